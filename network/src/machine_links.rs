@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use crate::ipv6::{IPV6_MTU_MIN, is_routable};
 use crate::link::Link;
 use crate::netlink::Message;
-use crate::netlink_socket::Socket;
+use crate::netlink_socket::{Socket, explained};
 use crate::sys::Family;
 use crate::{NetworkError, bridge, link};
 
@@ -36,7 +36,7 @@ impl MachineLinks {
     /// Sends a request that changes a bridge. `action` describes the request in error messages.
     pub(crate) fn change(&mut self, action: &'static str, bridge: &str, message: &Message) -> Result<(), NetworkError> {
         let done = self.socket().and_then(|socket| socket.request(message));
-        done.map_err(|source| NetworkError::Bridge { action, bridge: bridge.to_owned(), source })
+        done.map_err(|source| NetworkError::Bridge { action, bridge: bridge.to_owned(), source: explained(source) })
     }
 
     /// Returns the routable IPv6 addresses of non-Skep interfaces, in ascending order. The list is

@@ -153,6 +153,14 @@ pub(crate) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT | libc::ENOENT | libc::EPROTONOSUPPORT))
 }
 
+/// The errors of a request for which the kernel has no module.
+pub(crate) const NO_MODULE: [i32; 2] = [libc::EOPNOTSUPP, libc::EPROTONOSUPPORT];
+
+/// Adds advice to an error if the kernel has no module for the request.
+pub(crate) fn explained(error: io::Error) -> io::Error {
+    skep_common::kernel::explain(error, &NO_MODULE)
+}
+
 /// Receives a notification from the kernel for each change of a link or an address. If nothing has
 /// changed, a check needs only one system call.
 #[derive(Debug)]

@@ -79,7 +79,7 @@ use crate::firewall_cmd::Firewalld;
 use crate::forwarding::ForeignTraffic;
 use crate::mesh::MeshPart;
 use crate::netlink::Message;
-use crate::netlink_socket::{Socket, is_missing, is_unsupported};
+use crate::netlink_socket::{Socket, explained, is_missing, is_unsupported};
 use crate::nftables::{ListedChain, TableFamily, TableId, read_chains, read_generation};
 use crate::ports::{PortKey, Ports};
 use crate::sys::Family;
@@ -268,9 +268,9 @@ impl Table {
         (self.bridges, self.allowed) = Default::default();
         for family in [TableFamily::Ip, TableFamily::Ip6, TableFamily::Bridge] {
             match self.replace(&self.id(family), Vec::new(), &Chains::new()) {
-                Err(error) if family == TableFamily::Ip || !is_unsupported(&error) => {
-                    return Err(self.change_error("delete everything", error));
-                }
+                Err(error) if !is_unsupported(&error) => return Err(self.change_error("delete everything", error)),
+                // A kernel without nftables has no rules to remove.
+                Err(_) if family == TableFamily::Ip => return Ok(()),
                 _ => {}
             }
         }
@@ -412,11 +412,12 @@ impl Table {
     }
 
     fn query<T>(&mut self, read: impl FnOnce(&mut Socket) -> io::Result<T>) -> Result<T, NetworkError> {
-        self.socket().and_then(read).map_err(|source| NetworkError::ReadTable { table: self.name.clone(), source })
+        let found = self.socket().and_then(read).map_err(explained);
+        found.map_err(|source| NetworkError::ReadTable { table: self.name.clone(), source })
     }
 
     fn change_error(&self, change: &str, source: io::Error) -> NetworkError {
-        NetworkError::ChangeTable { change: change.to_owned(), table: self.name.clone(), source }
+        NetworkError::ChangeTable { change: change.to_owned(), table: self.name.clone(), source: explained(source) }
     }
 
     fn socket(&mut self) -> io::Result<&mut Socket> {

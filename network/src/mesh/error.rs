@@ -3,7 +3,10 @@
 use std::error::Error;
 use std::io;
 
+use skep_common::kernel::MISSING_MODULE_ADVICE;
+
 use crate::NetworkError;
+use crate::netlink_socket::NO_MODULE;
 
 /// An operation of the mesh failed. Error messages show this error after the words "failed to".
 #[derive(Debug, thiserror::Error)]
@@ -92,9 +95,9 @@ impl MeshError {
     /// Returns the error and its causes as one sentence.
     pub(super) fn sentence(&self) -> String {
         let causes = std::iter::successors(self.source(), |&cause| cause.source());
-        let is_unsupported = |cause: &io::Error| cause.raw_os_error() == Some(libc::EOPNOTSUPP);
+        let is_unsupported = |cause: &io::Error| cause.raw_os_error().is_some_and(|code| NO_MODULE.contains(&code));
         let lacks_feature = causes.clone().filter_map(|cause| cause.downcast_ref()).any(is_unsupported);
-        let advice = if lacks_feature { "; `skep system check` on that node names the missing module" } else { "" };
+        let advice = if lacks_feature { MISSING_MODULE_ADVICE } else { "" };
         causes.fold(format!("failed to {self}"), |text, cause| format!("{text}: {cause}")) + advice
     }
 }

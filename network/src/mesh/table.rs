@@ -13,7 +13,7 @@ use super::tables::listing::{TableListing, Tally};
 use super::tables::set_sizes::SetSizes;
 use super::{MeshError, MeshPart, flows};
 use crate::netlink::Message;
-use crate::netlink_socket::{Socket, is_missing};
+use crate::netlink_socket::{NO_MODULE, Socket, is_missing};
 use crate::nftables::{TableFamily, TableId, read_generation};
 use crate::sys::{Family, in_namespace};
 
@@ -133,7 +133,7 @@ impl KernelTable {
         self.status.tally = Tally::default();
         match self.send(self.id.remove()) {
             // The kernel does not support this nftables family.
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EPROTONOSUPPORT)) => Ok(()),
+            Err(error) if error.raw_os_error().is_some_and(|code| NO_MODULE.contains(&code)) => Ok(()),
             other => other,
         }
     }
@@ -155,7 +155,8 @@ impl KernelTable {
             pass.repaired(&self.part, damage);
         }
         match self.send(batch::replace(&self.id, &wanted.layout, wanted.contents, &self.sizes, self.can_own)) {
-            Err(error) if self.can_own && error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+            // Old kernels call an unknown flag invalid, and newer ones call it unsupported.
+            Err(error) if self.can_own && matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EINVAL)) => {
                 self.send(batch::replace(&self.id, &wanted.layout, wanted.contents, &self.sizes, false))?;
                 self.can_own = false;
                 Ok(())
