@@ -1,10 +1,11 @@
 //! Tests what the tools around Docker expect of a node: its paths, its sockets and its answers.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
 
@@ -113,7 +114,8 @@ fn commands_and_the_usual_socket_path_work_wherever_the_docker_socket_is() {
         ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin"].map(|dir| Path::new(dir).join("dockerd"));
     let has_docker = engines.iter().any(|engine| engine.exists()) || Path::new("/snap/docker").exists();
     machine.import_busybox("busybox");
-    let mount = ["run", "--rm", "-v", "/run/docker.sock:/s", "busybox", "sh", "-c", "test -S /s"];
+    // The target is an empty directory, like the mount point that a release has left in a container.
+    let mount = ["run", "--rm", "-v", "/run/docker.sock:/tmp", "busybox", "sh", "-c", "test -S /tmp"];
     for socket in [machine.scratch("other.sock"), "/var/run/docker.sock".into(), "none".into()] {
         assert!(if has_docker && usual.is_dir() { !usual.is_symlink() } else { is_skep(&machine, &usual) });
         machine.skep(&mount).ok();
@@ -193,6 +195,23 @@ fn both_clients_reach_a_daemon_through_ssh() {
     assert_eq!(call(&text(&docker), &machine.run_dir().join("docker.sock"), "run --rm busybox echo far"), "far");
     let missing = call(SKEP, &odd.join("missing.sock"), "node ls");
     assert!(missing.contains("ssh://ann@node:22/") && missing.contains("is it running?"), "{missing}");
+}
+
+#[test]
+fn dial_stdio_ends_when_the_client_of_a_silent_stream_is_gone() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    let mut command = machine.skep_command(&["system", "dial-stdio"]);
+    let mut dial = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    dial.stdin.as_ref().unwrap().write_all(b"GET /events HTTP/1.1\r\nHost: d\r\n\r\n").unwrap();
+    let mut start = [0; 12];
+    dial.stdout.take().unwrap().read_exact(&mut start).unwrap();
+    assert_eq!(&start, b"HTTP/1.1 200");
+    wait_for("the end of the command", SOON, || dial.try_wait().unwrap());
+    assert!(dial.wait().unwrap().success());
 }
 
 #[test]

@@ -1,9 +1,12 @@
 //! The command `system dial-stdio`, which connects standard input and output to the daemon.
 
 use std::io::ErrorKind;
+use std::os::fd::AsFd;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::{AsyncWriteExt, copy, stdin, stdout};
 
 use crate::connect::{connect_main, docker_client};
@@ -28,7 +31,7 @@ pub(crate) struct DialFlags {
     api: Option<DaemonApi>,
 }
 
-/// Copies bytes in both directions until the daemon closes the connection.
+/// Copies bytes in both directions until the daemon or the client closes the connection.
 ///
 /// # Errors
 /// If no daemon answers.
@@ -51,7 +54,12 @@ pub(crate) async fn run(host: &str, flags: &DialFlags) -> anyhow::Result<Exit> {
         }
         copy(&mut from_daemon, &mut output).await
     };
-    match relay.await {
+    let relayed = tokio::select! {
+        relayed = relay => relayed,
+        // A stream such as `events` can stay silent for ever, so no write would show that the client is gone.
+        _ = tokio::task::spawn_blocking(wait_until_output_is_closed) => return Ok(Exit::Done),
+    };
+    match relayed {
         // One side has left before it has read everything.
         Err(error) if matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => {
             drop(output.flush().await);
@@ -59,4 +67,10 @@ pub(crate) async fn run(host: &str, flags: &DialFlags) -> anyhow::Result<Exit> {
         result => _ = result.context("pass on the daemon's answer")?,
     }
     Ok(Exit::Done)
+}
+
+fn wait_until_output_is_closed() {
+    let output = std::io::stdout();
+    // Without requested events, `poll` reports only errors and the end of the connection.
+    while poll(&mut [PollFd::new(output.as_fd(), PollFlags::empty())], PollTimeout::NONE) == Err(Errno::EINTR) {}
 }
