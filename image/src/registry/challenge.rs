@@ -12,6 +12,8 @@ pub(super) enum Challenge {
         /// The name by which the token service knows the registry. This is often the registry's
         /// host name.
         service: String,
+        /// The permissions that the request needs, separated by spaces. Can be empty.
+        scope: String,
     },
 }
 
@@ -49,7 +51,11 @@ impl ChallengeParser<'_> {
             if scheme.eq_ignore_ascii_case("basic") {
                 found.push(Challenge::Basic);
             } else if scheme.eq_ignore_ascii_case("bearer") && !value("realm").is_empty() {
-                found.push(Challenge::Bearer { realm: value("realm"), service: value("service") });
+                found.push(Challenge::Bearer {
+                    realm: value("realm"),
+                    service: value("service"),
+                    scope: value("scope"),
+                });
             }
         }
     }
@@ -114,7 +120,7 @@ mod tests {
     use super::*;
 
     fn bearer(realm: &str, service: &str) -> Challenge {
-        Challenge::Bearer { realm: realm.to_owned(), service: service.to_owned() }
+        Challenge::Bearer { realm: realm.to_owned(), service: service.to_owned(), scope: String::new() }
     }
 
     #[test]
@@ -122,7 +128,11 @@ mod tests {
         let table = [
             (
                 r#"Bearer realm="https://auth.docker.io/token",service="registry.docker.io",scope="repository:a/b:pull,push""#,
-                vec![bearer("https://auth.docker.io/token", "registry.docker.io")],
+                vec![Challenge::Bearer {
+                    realm: "https://auth.docker.io/token".into(),
+                    service: "registry.docker.io".into(),
+                    scope: "repository:a/b:pull,push".into(),
+                }],
             ),
             (r#"Basic realm="Registry Realm""#, vec![Challenge::Basic]),
             (r"basic", vec![Challenge::Basic]),

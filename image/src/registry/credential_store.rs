@@ -2,16 +2,29 @@
 //! are configured there.
 
 use std::env;
+use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::printable;
 use crate::registry::credentials::{Credentials, DockerConfig, HelperEntry, server_key};
 
 /// Maximum size of a credential helper's output in bytes. Tokens have a few kilobytes.
 const ANSWER_BYTES_MAX: u64 = 256 << 10;
+
+/// Maximum time that the daemon waits for a credential helper. After this time, the helper is
+/// killed. Commands have no limit, because a helper may ask the user for a passphrase.
+const HELPER_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The home directory of the daemon if `HOME` is not set, as under systemd. A static binary cannot
+/// ask the user database of the C library.
+const ROOT_HOME: &str = "/root";
 
 /// The user's credentials cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +79,8 @@ pub enum CredentialError {
 #[derive(Clone, Debug)]
 pub struct CredentialStore {
     path: PathBuf,
+    /// Additional variables for credential helpers.
+    environment: Vec<(&'static str, OsString)>,
 }
 
 impl CredentialStore {
@@ -77,7 +92,23 @@ impl CredentialStore {
         let directory = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let home = || directory("HOME").map(|home| home.join(".docker"));
         let directory = directory("DOCKER_CONFIG").or_else(home).ok_or(CredentialError::NoHome)?;
-        Ok(Self { path: directory.join("config.json") })
+        Ok(Self { path: directory.join("config.json"), environment: Vec::new() })
+    }
+
+    /// Returns the store of the daemon: the store of the current user, or that of root.
+    #[must_use]
+    pub fn of_node() -> Self {
+        let path =
+            Self::of_user().map_or_else(|_| Path::new(ROOT_HOME).join(".docker/config.json"), |store| store.path);
+        // Helpers find their own keys in the home directory, such as `~/.aws`.
+        let home = env::var_os("HOME").filter(|home| !home.is_empty()).unwrap_or_else(|| ROOT_HOME.into());
+        Self { path, environment: vec![("HOME", home)] }
+    }
+
+    /// Returns a store whose file and helpers are in `directory`.
+    #[cfg(test)]
+    pub(super) fn in_directory(directory: &Path) -> Self {
+        Self { path: directory.join("config.json"), environment: vec![("PATH", directory.into())] }
     }
 
     /// Returns the path of the file.
@@ -93,9 +124,28 @@ impl CredentialStore {
     pub fn get(&self, registry: &str) -> Result<Option<Credentials>, CredentialError> {
         let config = self.read()?;
         match config.helper(registry) {
-            Some(helper) => ask_helper(helper, registry),
+            Some(helper) => self.ask_helper(helper, registry),
             None => Ok(config.credentials(registry)),
         }
+    }
+
+    /// Like [`Self::get`], but does not block while a helper runs, and limits the helper's time.
+    pub(super) async fn get_in_background(&self, registry: &str) -> Result<Option<Credentials>, CredentialError> {
+        let config = self.read()?;
+        let Some(helper) = config.helper(registry) else { return Ok(config.credentials(registry)) };
+        let run = async {
+            let mut child = tokio::process::Command::from(self.command(helper, "get")).kill_on_drop(true).spawn()?;
+            // Ignore an error, for the same reason as `run_helper`.
+            let _ = child.stdin.take().expect("it is piped").write_all(server_key(registry).as_bytes()).await;
+            let mut output = String::new();
+            child.stdout.take().expect("it is piped").take(ANSWER_BYTES_MAX).read_to_string(&mut output).await?;
+            Ok((child.wait().await?, output))
+        };
+        let Ok(ended) = tokio::time::timeout(HELPER_TIME_MAX, run).await else {
+            let message = format!("it did not answer within {} s", HELPER_TIME_MAX.as_secs());
+            return Err(CredentialError::Helper { program: program(helper), action: "get", message });
+        };
+        read_entry(helper, helper_output(helper, "get", ended))
     }
 
     /// Stores credentials. Returns `true` if they were written unencrypted to the file, and `false`
@@ -112,7 +162,7 @@ impl CredentialStore {
         if let Some(helper) = &helper {
             let entry =
                 serde_json::to_string(&HelperEntry::new(registry, credentials)).expect("text can be written as JSON");
-            run_helper(helper, "store", &entry)?;
+            self.run_helper(helper, "store", &entry)?;
         }
         config.insert(registry, Some(credentials).filter(|_| helper.is_none()));
         self.write(&config)?;
@@ -128,9 +178,9 @@ impl CredentialStore {
         let helper = config.helper(registry).map(str::to_owned);
         let mut was_stored = false;
         if let Some(helper) = helper
-            && ask_helper(&helper, registry)?.is_some()
+            && self.ask_helper(&helper, registry)?.is_some()
         {
-            run_helper(&helper, "erase", server_key(registry))?;
+            self.run_helper(&helper, "erase", server_key(registry))?;
             was_stored = true;
         }
         if config.remove(registry) {
@@ -138,6 +188,32 @@ impl CredentialStore {
             was_stored = true;
         }
         Ok(was_stored)
+    }
+
+    /// Asks a helper for credentials. Returns `None` if the helper has no credentials for the
+    /// registry.
+    fn ask_helper(&self, helper: &str, registry: &str) -> Result<Option<Credentials>, CredentialError> {
+        read_entry(helper, self.run_helper(helper, "get", server_key(registry)))
+    }
+
+    /// Runs `docker-credential-HELPER ACTION` with this input, and returns its output.
+    fn run_helper(&self, helper: &str, action: &'static str, input: &str) -> Result<String, CredentialError> {
+        let ended = self.command(helper, action).spawn().and_then(|mut child| {
+            // Ignore an error, because a helper may end without reading its input. The exit code
+            // shows whether the helper has failed.
+            let _ = child.stdin.take().expect("it is piped").write_all(input.as_bytes());
+            let mut output = String::new();
+            let read = child.stdout.take().expect("it is piped").take(ANSWER_BYTES_MAX).read_to_string(&mut output);
+            let status = child.wait()?;
+            read.map(|_| (status, output))
+        });
+        helper_output(helper, action, ended)
+    }
+
+    fn command(&self, helper: &str, action: &str) -> Command {
+        let mut command = Command::new(program(helper));
+        command.arg(action).envs(self.environment.clone()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
     }
 
     fn read(&self) -> Result<DockerConfig, CredentialError> {
@@ -171,9 +247,9 @@ impl CredentialStore {
     }
 }
 
-/// Asks a helper for credentials. Returns `None` if the helper has no credentials for the registry.
-fn ask_helper(helper: &str, registry: &str) -> Result<Option<Credentials>, CredentialError> {
-    let answer = match run_helper(helper, "get", server_key(registry)) {
+/// Reads the answer of a helper to `get`. Returns `None` if the helper has no credentials.
+fn read_entry(helper: &str, answer: Result<String, CredentialError>) -> Result<Option<Credentials>, CredentialError> {
+    let answer = match answer {
         // *Source*: all helpers of Docker send this message if they have no credentials for the
         // registry.
         Err(CredentialError::Helper { message, .. }) if message.contains("credentials not found") => return Ok(None),
@@ -192,24 +268,23 @@ fn program(helper: &str) -> String {
     format!("docker-credential-{helper}")
 }
 
-/// Runs `docker-credential-HELPER ACTION` with this input, and returns its output. Helpers also
-/// write their error messages to standard output.
-fn run_helper(helper: &str, action: &'static str, input: &str) -> Result<String, CredentialError> {
+/// Returns the output of a helper that has succeeded. Helpers also write their error messages to
+/// standard output.
+fn helper_output(
+    helper: &str,
+    action: &'static str,
+    ended: io::Result<(ExitStatus, String)>,
+) -> Result<String, CredentialError> {
     let program = program(helper);
-    let failed = |source| CredentialError::NoHelper { program: program.clone(), source };
-    let mut command = Command::new(&program);
-    let mut child = command.arg(action).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(failed)?;
-    // Ignore an error, because a helper may end without reading its input. The exit code shows
-    // whether the helper has failed.
-    let _ = child.stdin.take().expect("it is piped").write_all(input.as_bytes());
-    let mut output = String::new();
-    let read = child.stdout.take().expect("it is piped").take(ANSWER_BYTES_MAX).read_to_string(&mut output);
-    let status = child.wait().map_err(failed)?;
-    read.map_err(failed)?;
-    if status.success() {
-        return Ok(output);
+    match ended {
+        Ok((status, output)) if status.success() => Ok(output),
+        Ok((status, output)) => {
+            let message =
+                if output.trim().is_empty() { status.to_string() } else { printable(output.trim().as_bytes()) };
+            Err(CredentialError::Helper { program, action, message })
+        }
+        Err(source) => Err(CredentialError::NoHelper { program, source }),
     }
-    Err(CredentialError::Helper { program, action, message: output.trim().to_owned() })
 }
 
 #[cfg(test)]
@@ -225,7 +300,7 @@ mod tests {
     #[test]
     fn credentials_file_is_not_readable_by_other_users() {
         let directory = tempfile::tempdir().unwrap();
-        let store = CredentialStore { path: directory.path().join("new/config.json") };
+        let store = CredentialStore::in_directory(&directory.path().join("new"));
         assert_eq!(store.get("reg.io").unwrap(), None);
         assert!(store.store("reg.io", &password("one")).unwrap());
         assert!(store.store("docker.io", &password("two")).unwrap());
@@ -239,7 +314,7 @@ mod tests {
     #[test]
     fn damaged_credentials_file_is_not_overwritten() {
         let directory = tempfile::tempdir().unwrap();
-        let store = CredentialStore { path: directory.path().join("config.json") };
+        let store = CredentialStore::in_directory(directory.path());
         fs::write(store.path(), "{").unwrap();
         assert!(matches!(store.store("reg.io", &password("one")), Err(CredentialError::Invalid { .. })));
         assert_eq!(fs::read_to_string(store.path()).unwrap(), "{");

@@ -15,6 +15,9 @@ use crate::{Digest, ImageError, parse_reference, printable};
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 /// If an entry has this user name, its secret is an identity token instead of a password.
 const TOKEN_USER: &str = "<token>";
+/// If credentials have this user name, their password is a token for the registry itself. In this
+/// form, the token passes every interface and stored format that can carry a password.
+const REGISTRY_TOKEN_USER: &str = "<registrytoken>";
 
 /// Credentials for one registry.
 #[derive(Clone, PartialEq, Eq)]
@@ -41,6 +44,23 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
+    /// Returns credentials with a token that the registry itself accepts, without a token service.
+    /// Docker calls it `registrytoken`.
+    #[must_use]
+    pub fn registry_token(token: String) -> Self {
+        Self::Password { username: REGISTRY_TOKEN_USER.to_owned(), password: token }
+    }
+
+    /// Returns the `Authorization` header value for a [`Self::registry_token`].
+    pub(super) fn bearer(&self) -> Option<String> {
+        match self {
+            Self::Password { username, password } if username == REGISTRY_TOKEN_USER => {
+                Some(format!("Bearer {password}"))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the `Authorization` header value for Basic authentication. Returns `None` for an
     /// identity token, because only a token service accepts such a token.
     pub(super) fn basic(&self) -> Option<String> {
@@ -124,6 +144,9 @@ impl DockerConfig {
     pub(super) fn credentials(&self, registry: &str) -> Option<Credentials> {
         let (_, entry) = find(self.fields.get("auths")?.as_object()?, registry)?;
         let text = |name: &str| entry.get(name).and_then(Value::as_str).filter(|text| !text.is_empty());
+        if let Some(token) = text("registrytoken") {
+            return Some(Credentials::registry_token(token.to_owned()));
+        }
         if let Some(token) = text("identitytoken") {
             return Some(Credentials::IdentityToken(token.to_owned()));
         }
@@ -235,11 +258,13 @@ mod tests {
     fn each_registry_has_its_own_credentials() {
         let text = json!({"auths": {
             "a.io": {"auth": STANDARD.encode("a:1\0\0")}, "b.io": {"username": "b", "password": "2"},
-            "c.io": {"auth": STANDARD.encode("<token>:"), "identitytoken": "long"}, "d.io": {}, "e.io": {"auth": "?"}}});
+            "c.io": {"auth": STANDARD.encode("<token>:"), "identitytoken": "long"}, "d.io": {}, "e.io": {"auth": "?"},
+            "g.io": {"auth": STANDARD.encode("g:3"), "registrytoken": "direct"}}});
         let config = DockerConfig::parse(&text.to_string()).unwrap();
         assert_eq!(config.credentials("a.io"), Some(password("a", "1")));
         assert_eq!(config.credentials("b.io"), Some(password("b", "2")));
         assert_eq!(config.credentials("c.io"), Some(Credentials::IdentityToken("long".into())));
+        assert_eq!(config.credentials("g.io").unwrap().bearer().as_deref(), Some("Bearer direct"));
         assert!(["d.io", "e.io", "f.io", "docker.io"].iter().all(|registry| config.credentials(registry).is_none()));
     }
 

@@ -3,6 +3,7 @@
 use serde::Deserialize;
 use skep_image_reference::ImageReference;
 
+use super::documents::DocumentSource;
 use super::registries::Registries;
 use crate::Digest;
 use crate::oci::{Document, INDEX_TYPES, MANIFEST_TYPES, OciIndex, OciManifest, Platform};
@@ -39,52 +40,49 @@ impl Registries {
     ///
     /// # Errors
     /// If the registry has no such image, denies access or cannot be reached.
-    ///
-    /// # Panics
-    /// Never: the registry itself is always one of the servers.
     pub async fn describe(
         &self,
         name: &ImageReference,
         credentials: Option<&Credentials>,
     ) -> Result<RemoteImage, RegistryError> {
-        let sessions = self.sessions(name, credentials);
-        let (registry, mirrors) = sessions.split_last().expect("the registry itself comes last");
-        for mirror in mirrors {
-            if let Ok(image) = describe(mirror, name).await {
-                return Ok(image);
-            }
-        }
-        describe(registry, name).await
+        let ask = |session: RegistrySession| async move {
+            describe(DocumentSource { images: &self.images, session: &session }, name).await
+        };
+        self.ask_mirrors_first(name, credentials, ask).await
     }
 
-    /// Returns one image name for each tag in the repository of `name`. Mirrors are skipped,
-    /// because a mirror may know only some of the tags.
+    /// Returns one image name for each tag in the repository of `name`.
     ///
     /// # Errors
     /// If the registry has no such repository, denies access or cannot be reached.
-    ///
-    /// # Panics
-    /// Never: the registry itself is always one of the servers.
     pub async fn tags(
         &self,
         name: &ImageReference,
         credentials: Option<&Credentials>,
     ) -> Result<Vec<ImageReference>, RegistryError> {
-        let registry = self.sessions(name, credentials).pop().expect("the registry itself comes last");
+        let ask = |session: RegistrySession| async move {
+            let tags = session.tags().await?;
+            if tags.is_empty() && !session.endpoint.is_registry {
+                let (server, what) = (session.endpoint.server, session.repository);
+                return Err(RegistryError::NotFound { server, what, detail: String::new() });
+            }
+            Ok(tags)
+        };
+        let tags = self.ask_mirrors_first(name, credentials, ask).await?;
         let repository = name.repository();
         // Skip invalid tags. A malicious registry could send a tag that makes the image name point
         // to another repository.
         let with_tag =
             |tag: &String| ImageReference::parse(&format!("{repository}:{tag}")).ok().filter(|name| name.tag() == tag);
-        Ok(registry.tags().await?.iter().filter_map(with_tag).collect())
+        Ok(tags.iter().filter_map(with_tag).collect())
     }
 }
 
-async fn describe(session: &RegistrySession, name: &ImageReference) -> Result<RemoteImage, RegistryError> {
-    let document = session.manifest(name.tag(), Digest::of_reference(name).as_ref()).await?;
+async fn describe(source: DocumentSource<'_>, name: &ImageReference) -> Result<RemoteImage, RegistryError> {
+    let document = source.named(name).await?;
     let kind: DocumentMediaType = document.json()?;
     let is_index = kind.manifests.is_some();
-    let platforms = if is_index { index_platforms(&document)? } else { vec![platform(session, &document).await?] };
+    let platforms = if is_index { index_platforms(&document)? } else { vec![platform(source, &document).await?] };
     let default = if is_index { INDEX_TYPES[0] } else { MANIFEST_TYPES[0] };
     Ok(RemoteImage {
         digest: document.digest().clone(),
@@ -99,8 +97,8 @@ fn index_platforms(document: &Document) -> Result<Vec<Platform>, RegistryError> 
     Ok(platforms.filter(|platform| platform.os != UNKNOWN).collect())
 }
 
-async fn platform(session: &RegistrySession, document: &Document) -> Result<Platform, RegistryError> {
+async fn platform(source: DocumentSource<'_>, document: &Document) -> Result<Platform, RegistryError> {
     let manifest: OciManifest = document.json()?;
     let config = manifest.image_config().ok_or(SearchError::NotAnImage)?;
-    Ok(session.config(config).await?.json()?)
+    Ok(source.config(config).await?.json()?)
 }

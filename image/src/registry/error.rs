@@ -68,6 +68,23 @@ pub enum RegistryError {
         /// The error message of the registry in parentheses, or an empty text.
         detail: String,
     },
+    /// The server demands a client certificate, and has not got a valid one.
+    #[error(
+        "log in to {server}: it needs a client certificate that it trusts; store one as client.cert and client.key in /etc/docker/certs.d/{server}"
+    )]
+    ClientCertificate {
+        /// Name of the server.
+        server: String,
+    },
+    /// The registry refuses a pull, and the node's own login could not be read.
+    #[error("the login of this node cannot be read ({reason})")]
+    NodeLogin {
+        /// Why the login could not be read.
+        reason: String,
+        /// The refusal of the registry.
+        #[source]
+        source: Box<Self>,
+    },
     /// The registry's rate limit was reached, so it temporarily refuses all requests.
     #[error("ask {server}: it accepts no more requests{}; log in for a higher limit, or use a mirror", wait(*.retry_after))]
     TooManyRequests {
@@ -165,6 +182,16 @@ impl RegistryError {
             Self::Pull { source, .. } => source.is_unavailable(),
             Self::Unreachable { .. } => true,
             other => other.is_temporary(),
+        }
+    }
+
+    /// Returns whether the registry has refused the login, or may need one.
+    #[must_use]
+    pub fn needs_login(&self) -> bool {
+        match self {
+            Self::Pull { source, .. } => source.needs_login(),
+            Self::Denied { .. } | Self::BadCredentials { .. } | Self::NodeLogin { .. } => true,
+            _ => false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Pulls images from registries into the image store of this machine, and pushes images.
 //!
 //! **Owns** the connections to registries, their tokens, and Docker's file with credentials
-//! (`~/.docker/config.json`, which is used only by the command line). It owns no images: they
+//! (`~/.docker/config.json`, which commands and the pulls of tasks use). It owns no images: they
 //! belong to the [`ImageStore`](crate::ImageStore).
 //!
 //! **Input**: the name of an image, a platform and perhaps credentials ([`PullRequest`]), and the
@@ -11,7 +11,8 @@
 //! **Invariants**
 //! - Credentials are sent only to their own registry and to its token service. A token service on
 //!   another host gets them only if the registry announced that service over TLS. Credentials are
-//!   not sent to another server after a redirect.
+//!   not sent to another server after a redirect. If that server asks for a login, it gets an
+//!   anonymous token.
 //! - Connections are encrypted, and certificates are verified. The only exceptions are registries
 //!   that the operator lists as insecure, and host names that resolve only to loopback addresses.
 //!   To prevent DNS rebinding, the connector resolves a host name only once. It then checks these
@@ -25,11 +26,12 @@
 //! **Crash**: the store removes unfinished layers at the next start. The next pull downloads the
 //! missing layers again.
 //!
-//! **How a pull works.** The pull requests the document that the image name refers to. If this
-//! document is an index, the pull chooses the manifest for the platform. Then it downloads the
-//! missing layers in parallel. Each layer is unpacked while it arrives, so the disk does not need
-//! additional time after the download. If a connection breaks, the download continues at the same
-//! byte. Callers that want the same image at the same time share one pull.
+//! **How a pull works.** The pull asks for the digest that the image name refers to, and downloads
+//! this document unless the store has it. If the document is an index, the pull chooses the
+//! manifest for the platform. Then it downloads the missing layers in parallel. Each layer is
+//! unpacked while it arrives, so the disk does not need additional time after the download. If a
+//! connection breaks, the download continues at the same byte. Callers that want the same image at
+//! the same time share one pull.
 //!
 //! **How a push works.** If the image was pulled before, the push sends the original manifest and
 //! the original compressed layers, so the digest stays the same. For other images, the image store
@@ -56,7 +58,9 @@ mod connection;
 mod credential_store;
 mod credentials;
 mod describe;
+mod documents;
 mod error;
+mod node_login;
 mod pin;
 mod progress;
 mod pull;

@@ -8,13 +8,14 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::sync::{mpsc, watch};
 
+use super::documents::DocumentSource;
 use super::registries::{PullRequest, PulledImage, Registries};
 use crate::oci::{Document, Platform};
 use crate::registry::client::RegistrySession;
 use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
 use crate::registry::search::{ManifestSearch, SearchStep};
-use crate::{Digest, ImageError, IncomingImage};
+use crate::{ImageError, IncomingImage};
 
 /// Maximum number of downloaded chunks per layer that are queued for the disk. The download pauses
 /// while the queue is full. A chunk has at most 400 KiB, so a layer needs only a few megabytes of
@@ -32,13 +33,13 @@ struct FoundImage {
 /// Pulls an image. Tries the mirrors first, and then the registry itself.
 pub(super) async fn pull(
     registries: &Registries,
-    request: &PullRequest,
+    request: PullRequest,
     platform: Platform,
     progress: &watch::Sender<PullProgress>,
 ) -> Result<PulledImage, RegistryError> {
     let mut sessions = registries.sessions(&request.name, request.credentials.as_ref());
     let found = loop {
-        match find(&sessions[0], request, &platform).await {
+        match find(DocumentSource { images: &registries.images, session: &sessions[0] }, &request, &platform).await {
             // Remove this mirror from the list, because it cannot provide the image. Later steps
             // then skip it.
             Err(error) if sessions.len() > 1 => log_mirror(&sessions.remove(0), &error),
@@ -69,23 +70,23 @@ fn log_mirror(mirror: &RegistrySession, error: &RegistryError) {
 
 /// Finds the manifest for the platform and reads the configuration.
 async fn find(
-    session: &RegistrySession,
+    source: DocumentSource<'_>,
     request: &PullRequest,
     platform: &Platform,
 ) -> Result<FoundImage, RegistryError> {
     let mut search = ManifestSearch::new(platform.clone());
-    let first = session.manifest(request.name.tag(), Digest::of_reference(&request.name).as_ref()).await?;
+    let first = source.named(&request.name).await?;
     let mut step = search.read(&first)?;
     let mut last = None;
     loop {
         match step {
             SearchStep::Fetch(descriptor) => {
-                let document = session.manifest("", Some(&descriptor.digest)).await?;
+                let document = source.manifest(&descriptor.digest).await?;
                 step = search.read(&document)?;
                 last = Some(document);
             }
             SearchStep::Found(descriptor) => {
-                let config = session.config(&descriptor).await?;
+                let config = source.config(&descriptor).await?;
                 match config.other_platform(platform)? {
                     None => return Ok(FoundImage { documents: [first].into_iter().chain(last).collect(), config }),
                     Some(other) => step = search.reject(&other)?,

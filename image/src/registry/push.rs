@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::pull::blocking;
 use super::registries::Registries;
-use crate::registry::client::{HttpClient, RegistrySession, UploadContent, UploadOutcome, UploadSource};
+use crate::registry::client::{RegistrySession, UploadContent, UploadOutcome, UploadSource};
 use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
@@ -66,9 +66,8 @@ async fn push(
     let outgoing = Arc::new(blocking(move || images.send(&source)).await?);
     progress.send_replace(initial_progress(&outgoing));
     let sources = sources(name, outgoing.layers());
-    let http = HttpClient::new(&registries.settings);
     let endpoint = registry_endpoint(name.registry());
-    let session = RegistrySession::new(&http, &registries.tokens, endpoint, name.path(), credentials);
+    let session = RegistrySession::new(&registries.settings, &registries.tokens, endpoint, name.path(), credentials);
     let session = session.for_push(sources.iter().cloned());
     let indexes = 0..outgoing.layers().len();
     let send = |index| {

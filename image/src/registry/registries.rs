@@ -11,9 +11,11 @@ use parking_lot::Mutex;
 use skep_image_reference::ImageReference;
 use tokio::sync::{Semaphore, watch};
 
+use super::credential_store::CredentialStore;
+use super::node_login::pull_with_logins;
 use super::pull::pull;
 use crate::oci::Platform;
-use crate::registry::client::{HttpClient, RegistrySession, SharedTokens};
+use crate::registry::client::{RegistrySession, SharedTokens};
 use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::progress::PullProgress;
@@ -65,9 +67,9 @@ pub struct PulledImage {
     pub is_new: bool,
 }
 
-/// Identifies a pull by the image name, the platform, and a fingerprint of the credentials.
-/// Requests with the same key share one pull.
-type PullKey = (String, Platform, Option<Digest>);
+/// Identifies a pull by the image name, the platform, a fingerprint of the credentials, and
+/// whether it may use the node's login. Requests with the same key share one pull.
+type PullKey = (String, Platform, Option<Digest>, bool);
 type PullResult = Result<PulledImage, Arc<RegistryError>>;
 type PullWork = BoxFuture<'static, PullResult>;
 
@@ -146,10 +148,21 @@ impl Registries {
     /// Begins to pull an image, or joins a running pull of the same image.
     #[must_use]
     pub fn pull(&self, request: PullRequest) -> RunningPull {
+        self.begin_pull(request, None)
+    }
+
+    /// Like [`Self::pull`], but uses the login in `logins` if the request has no credentials, or if
+    /// the registry refuses them.
+    #[must_use]
+    pub fn pull_with_node_login(&self, request: PullRequest, logins: CredentialStore) -> RunningPull {
+        self.begin_pull(request, Some(logins))
+    }
+
+    fn begin_pull(&self, request: PullRequest, logins: Option<CredentialStore>) -> RunningPull {
         let platform = request.platform.clone().unwrap_or_else(Platform::of_this_machine);
         let fingerprint = request.credentials.as_ref().map(Credentials::fingerprint);
         let image = request.name.to_string();
-        let key = (image.clone(), platform.clone(), fingerprint);
+        let key = (image.clone(), platform.clone(), fingerprint, logins.is_some());
         let mut running = self.running.lock();
         let joined = running.get(&key).and_then(|pull| Some((pull.work.upgrade()?, pull.progress.clone())));
         // Do not join a finished pull, because the tag may refer to another image now.
@@ -157,7 +170,14 @@ impl Registries {
             let (sender, progress) = watch::channel(PullProgress::default());
             let registries = self.clone();
             let work = async move {
-                let pulled = pull(&registries, &request, platform, &sender).await.map_err(Arc::new)?;
+                let attempt = |credentials| {
+                    pull(&registries, PullRequest { credentials, ..request.clone() }, platform.clone(), &sender)
+                };
+                let pulled = match &logins {
+                    Some(logins) => pull_with_logins(&request, logins, attempt).await,
+                    None => attempt(request.credentials.clone()).await,
+                };
+                let pulled = pulled.map_err(Arc::new)?;
                 if let Some(listener) = registries.listener.get() {
                     listener.pulled(&short_name(&request.name), &request.name.repository(), &pulled.image);
                 }
@@ -176,31 +196,46 @@ impl Registries {
     ///
     /// # Errors
     /// If the registry has no such image, denies access or cannot be reached.
-    ///
-    /// # Panics
-    /// Never: the registry itself is always one of the servers.
     pub async fn resolve(
         &self,
         name: &ImageReference,
         credentials: Option<&Credentials>,
     ) -> Result<Digest, RegistryError> {
-        let sessions = self.sessions(name, credentials);
         let digest = Digest::of_reference(name);
-        let (registry, mirrors) = sessions.split_last().expect("the registry itself comes last");
+        let resolve = |session: RegistrySession| {
+            let digest = digest.as_ref();
+            async move {
+                match session.manifest_digest(name.tag(), digest).await? {
+                    Some(digest) => Ok(digest),
+                    None => Ok(session.manifest(name.tag(), digest).await?.digest().clone()),
+                }
+            }
+        };
+        self.ask_mirrors_first(name, credentials, resolve).await
+    }
+
+    /// Returns the answer of the first mirror that has one, or else that of the registry.
+    pub(super) async fn ask_mirrors_first<T, F: Future<Output = Result<T, RegistryError>>>(
+        &self,
+        name: &ImageReference,
+        credentials: Option<&Credentials>,
+        ask: impl Fn(RegistrySession) -> F,
+    ) -> Result<T, RegistryError> {
+        let mut mirrors = self.sessions(name, credentials);
+        let registry = mirrors.pop().expect("the registry itself comes last");
         for mirror in mirrors {
-            if let Ok(document) = mirror.manifest(name.tag(), digest.as_ref()).await {
-                return Ok(document.digest().clone());
+            if let Ok(answer) = ask(mirror).await {
+                return Ok(answer);
             }
         }
-        Ok(registry.manifest(name.tag(), digest.as_ref()).await?.digest().clone())
+        ask(registry).await
     }
 
     /// Returns a session for each server that may have the image. The registry itself comes last.
     pub(super) fn sessions(&self, name: &ImageReference, credentials: Option<&Credentials>) -> Vec<RegistrySession> {
-        let http = HttpClient::new(&self.settings);
         let endpoints = self.settings.endpoints(name.registry()).into_iter();
         endpoints
-            .map(|endpoint| RegistrySession::new(&http, &self.tokens, endpoint, name.path(), credentials))
+            .map(|endpoint| RegistrySession::new(&self.settings, &self.tokens, endpoint, name.path(), credentials))
             .collect()
     }
 
@@ -209,7 +244,21 @@ impl Registries {
     /// # Errors
     /// If the registry refuses the credentials or cannot be reached.
     pub async fn log_in(&self, registry: &str, credentials: &Credentials) -> Result<(), RegistryError> {
-        let http = HttpClient::new(&self.settings);
-        RegistrySession::new(&http, &self.tokens, registry_endpoint(registry), "", Some(credentials)).log_in().await
+        self.log_in_for_token(registry, credentials).await.map(drop)
+    }
+
+    /// Like [`Self::log_in`], but returns the identity token that the user can store in place of
+    /// the password. Most registries offer none.
+    ///
+    /// # Errors
+    /// If the registry refuses the credentials or cannot be reached.
+    pub async fn log_in_for_token(
+        &self,
+        registry: &str,
+        credentials: &Credentials,
+    ) -> Result<Option<String>, RegistryError> {
+        // With a cached token, the token service would not be asked.
+        let tokens = SharedTokens::default();
+        RegistrySession::new(&self.settings, &tokens, registry_endpoint(registry), "", Some(credentials)).log_in().await
     }
 }

@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::uri::Authority;
+use hyper_util::client::proxy::matcher::Matcher;
 use ipnet::IpNet;
 
 use super::url::is_server;
@@ -17,8 +19,8 @@ const DOCKER_HUB_SERVER: &str = "registry-1.docker.io";
 /// The folders of Docker and of Skep that contain root certificates for individual registries.
 const CERTIFICATE_DIRS: [&str; 2] = ["/etc/docker/certs.d", "/etc/skep/certs.d"];
 
-/// Maximum time to wait for more data from a server. The timeout is long because a mirror may first
-/// have to fetch the image from another registry.
+/// Maximum pause in a running transfer. After this time, the transfer continues on a new
+/// connection. For the first byte of an answer, the client waits ten times as long.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Size in bytes of one upload part. A file is uploaded in parts if the registry or its proxy
@@ -36,12 +38,15 @@ pub struct RegistrySettings {
     /// Networks in which all servers may be unencrypted or have an invalid certificate.
     insecure_networks: Vec<IpNet>,
     /// Folders with extra root certificates. Each registry has its own subfolder, named HOST or
-    /// HOST:PORT. The `*.crt` files in a subfolder are trusted only for that registry.
+    /// HOST:PORT. The `*.crt` files in a subfolder are trusted only for that registry, its token
+    /// service and its blob store. Each `NAME.cert` with a `NAME.key` is a client certificate.
     pub certificate_dirs: Vec<PathBuf>,
     /// Maximum time to wait for the next data from a server. Tests use a shorter time.
     pub(super) read_timeout: Duration,
     /// Size in bytes of one upload part, see `PART_BYTES`. Tests use smaller parts.
     pub(super) part_bytes: u64,
+    /// The proxies from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
+    pub(super) proxies: Arc<Matcher>,
 }
 
 /// A setting that is invalid.
@@ -76,6 +81,7 @@ impl Default for RegistrySettings {
             certificate_dirs,
             read_timeout: READ_TIMEOUT,
             part_bytes: PART_BYTES,
+            proxies: Arc::new(Matcher::from_env()),
         }
     }
 }

@@ -7,9 +7,10 @@ use std::time::Duration;
 use http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::credentials::Credentials;
-use super::url::{is_encrypted, same_host};
+use super::url::{is_encrypted, same_host, same_server};
 use crate::Digest;
 
 /// Lifetime of a token if the token service does not specify one. *Source*: "Token Authentication
@@ -41,16 +42,37 @@ pub(super) struct TokenRequest {
 /// `registry` is the URL of the registry that named this token service.
 ///
 /// If the registry uses TLS, the token service must use TLS, too. If the registry is unencrypted,
-/// the token service must be unencrypted and on the same host. The host is restricted because an
+/// the token service must be on the same host. The host is restricted because an
 /// attacker can modify an unencrypted response. The attacker could then send the client to a
 /// malicious token service and steal the password (CVE-2026-33540).
 pub(super) fn may_get_credentials(registry: &Uri, service: &Uri) -> bool {
     let is_trusted = is_encrypted(registry) && is_encrypted(service);
-    is_trusted || (same_host(registry, service) && is_encrypted(registry) == is_encrypted(service))
+    is_trusted || (same_host(registry, service) && !is_encrypted(registry))
+}
+
+/// Returns whether the credentials for the token service at `from` may follow its redirect to
+/// `target`. They may stay on the same server, or move from HTTP to HTTPS on the same host.
+pub(super) fn may_follow_with_credentials(from: &Uri, target: &Uri) -> bool {
+    same_server(from, target) || (same_host(from, target) && !is_encrypted(from) && is_encrypted(target))
+}
+
+/// Returns the scopes for a token. `wanted` are the scopes of the session, and `demanded` is the
+/// scope of a challenge. A gateway can map the repository to another name, which only the challenge
+/// shows. `is_registry` is `false` after a redirect to another server, which may not know `wanted`.
+pub(super) fn scopes(wanted: &[String], demanded: &str, is_registry: bool) -> Vec<String> {
+    let resource = |scope: &str| scope.rsplit_once(':').map(|(resource, _)| resource.to_owned());
+    let mut scopes = if is_registry || demanded.is_empty() { wanted.to_vec() } else { Vec::new() };
+    for scope in demanded.split_whitespace() {
+        // A login needs no permissions.
+        if !wanted.is_empty() && scopes.iter().all(|known| resource(known) != resource(scope)) {
+            scopes.push(scope.to_owned());
+        }
+    }
+    scopes
 }
 
 /// Builds the request for a token with the permissions in `scopes`. If `scopes` is empty, the
-/// request only checks the credentials.
+/// request checks the credentials and asks for an identity token.
 pub(super) fn request(
     realm: &str,
     service: &str,
@@ -68,6 +90,9 @@ pub(super) fn request(
     fields.extend(scopes.iter().map(|scope| ("scope", scope.as_str())));
     if let Some(Credentials::Password { username, .. }) = credentials {
         fields.push(("account", username));
+        if scopes.is_empty() {
+            fields.extend([("client_id", "skep"), ("offline_token", "true")]);
+        }
     }
     let separator = if realm.contains('?') { '&' } else { '?' };
     let url = format!("{realm}{separator}{}", query(&fields));
@@ -80,22 +105,28 @@ fn query(fields: &[(&str, &str)]) -> String {
 }
 
 /// The response of a token service.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
 pub(super) struct TokenReply {
-    #[serde(default)]
-    token: String,
-    #[serde(default)]
-    access_token: String,
-    expires_in: Option<u64>,
+    token: Option<String>,
+    access_token: Option<String>,
+    refresh_token: Option<String>,
+    /// Seconds, as a number or as text.
+    expires_in: Value,
 }
 
 impl TokenReply {
     /// Returns the value of the header `Authorization` and its lifetime, or `None` if the answer
     /// has no token.
     pub(super) fn authorization(self) -> Option<(String, Duration)> {
-        let token = if self.token.is_empty() { self.access_token } else { self.token };
-        let lifetime = self.expires_in.map_or(LIFETIME_DEFAULT, Duration::from_secs);
-        (!token.is_empty()).then(|| (format!("Bearer {token}"), lifetime))
+        let token = [self.token, self.access_token].into_iter().flatten().find(|token| !token.is_empty())?;
+        let seconds = self.expires_in.as_u64().or_else(|| self.expires_in.as_str()?.parse().ok());
+        Some((format!("Bearer {token}"), seconds.map_or(LIFETIME_DEFAULT, Duration::from_secs)))
+    }
+
+    /// Returns the token that the client can store in place of the password.
+    pub(super) fn identity_token(&self) -> Option<String> {
+        self.refresh_token.clone().filter(|token| !token.is_empty())
     }
 }
 
@@ -103,7 +134,10 @@ impl TokenReply {
 /// never share a token.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TokenKey {
-    /// HOST or HOST:PORT of the registry.
+    /// HOST or HOST:PORT of the registry. A token that the client got by a redirect from another
+    /// registry is anonymous, and must not be used for this one.
+    pub(super) registry: String,
+    /// Scheme, host and port of the server that gets the token.
     pub(super) server: String,
     /// The token's permission scopes, separated by spaces.
     pub(super) scopes: String,
@@ -149,7 +183,7 @@ mod tests {
 
     fn key(scopes: &str, credentials: Option<&Credentials>) -> TokenKey {
         let credentials = credentials.map(Credentials::fingerprint);
-        TokenKey { server: "reg.io".into(), scopes: scopes.into(), credentials }
+        TokenKey { registry: "reg.io".into(), server: "https://reg.io:443".into(), scopes: scopes.into(), credentials }
     }
 
     #[test]
@@ -160,6 +194,7 @@ mod tests {
             ("https://reg.io/v2/", "http://reg.io/token", false),
             ("http://localhost:5000/v2/", "https://evil.io/token", false),
             ("http://localhost:5000/v2/", "http://localhost:5001/token", true),
+            ("http://reg.io:5000/v2/", "https://reg.io/token", true),
         ];
         for (registry, service, allowed) in table {
             assert_eq!(
@@ -193,6 +228,47 @@ mod tests {
         assert_eq!(read(r#"{"token":"a","expires_in":300}"#), Some(("Bearer a".into(), Duration::from_secs(300))));
         assert_eq!(read(r#"{"access_token":"b"}"#), Some(("Bearer b".into(), LIFETIME_DEFAULT)));
         assert_eq!(read("{}"), None);
+    }
+
+    #[test]
+    fn null_and_odd_fields_do_not_hide_a_good_token() {
+        for (text, seconds) in [
+            (r#"{"token":"a","access_token":null,"expires_in":null,"refresh_token":null}"#, 60),
+            (r#"{"token":null,"access_token":"a","expires_in":"300"}"#, 300),
+            (r#"{"token":"","access_token":"a","expires_in":-1}"#, 60),
+        ] {
+            let found = serde_json::from_str::<TokenReply>(text).unwrap().authorization();
+            assert_eq!(found, Some(("Bearer a".into(), Duration::from_secs(seconds))), "{text}");
+        }
+    }
+
+    #[test]
+    fn credentials_follow_a_redirect_only_on_the_same_server() {
+        for (from, target, allowed) in [
+            ("https://auth.io/token", "https://auth.io/new", true),
+            ("http://auth.io/token", "https://auth.io/token", true),
+            ("https://auth.io/token", "http://auth.io/token", false),
+            ("https://auth.io/token", "https://auth.io:8443/token", false),
+            ("https://auth.io/token", "https://eu.auth.io/token", false),
+            ("http://auth.io/token", "https://other.io/token", false),
+        ] {
+            assert_eq!(
+                may_follow_with_credentials(&from.parse().unwrap(), &target.parse().unwrap()),
+                allowed,
+                "{target}"
+            );
+        }
+    }
+
+    #[test]
+    fn token_covers_the_repository_that_the_challenge_names() {
+        let (own, other) = ("repository:a:pull,push", "repository:team/a:pull");
+        let wanted = [own.to_owned()];
+        assert_eq!(scopes(&wanted, "repository:a:pull", true), [own]);
+        assert_eq!(scopes(&wanted, other, true), [own, other]);
+        assert_eq!(scopes(&wanted, other, false), [other]);
+        assert_eq!(scopes(&wanted, "", false), [own]);
+        assert!(scopes(&[], other, true).is_empty());
     }
 
     #[test]

@@ -2,24 +2,44 @@
 
 use http::Uri;
 use http::uri::Authority;
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
+
+/// Characters that servers send in URLs, although a request line must not contain them.
+const FORBIDDEN: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 /// Resolves `location` against `base`, the URL of the server that sent it. Returns the absolute
 /// URL, or `None` if the URL is invalid.
 ///
-/// *Source*: RFC 3986, section 4.2.
-pub(super) fn resolve(base: &Uri, location: &str) -> Option<Uri> {
+/// *Source*: RFC 3986, sections 4.2 and 5.2.
+pub(super) fn resolve(base: &Uri, location: &[u8]) -> Option<Uri> {
     let (scheme, authority) = (base.scheme_str()?, base.authority()?);
-    let text = if location.starts_with("https://") || location.starts_with("http://") {
-        location.to_owned()
+    let location = percent_encode(location, FORBIDDEN).to_string();
+    let own_scheme = location.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
+    let text = if matches!(own_scheme.as_deref(), Some("https" | "http")) {
+        location
     } else if location.starts_with("//") {
         format!("{scheme}:{location}")
     } else if location.starts_with('/') {
         format!("{scheme}://{authority}{location}")
+    } else if location.starts_with('?') {
+        format!("{scheme}://{authority}{}{location}", base.path())
     } else {
-        let directory = base.path().rsplit_once('/').map_or("", |(directory, _)| directory);
-        format!("{scheme}://{authority}{directory}/{location}")
+        let (mut directory, mut rest) = (parent(base.path()), location.trim_start_matches("./"));
+        while let Some(below) = rest.strip_prefix("../") {
+            (directory, rest) = (parent(directory), below);
+        }
+        format!("{scheme}://{authority}{directory}/{rest}")
     };
     text.parse::<Uri>().ok().filter(|url| url.authority().is_some_and(is_server))
+}
+
+fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(directory, _)| directory)
+}
+
+/// Returns the scheme, the host and the port of a URL as text.
+pub(super) fn origin(url: &Uri) -> String {
+    format!("{}://{}:{}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default(), port(url))
 }
 
 /// Returns whether the authority of a URL is HOST or HOST:PORT. A user name is not allowed, because
@@ -68,13 +88,21 @@ mod tests {
             ("//cdn.io/b", "https://cdn.io/b"),
             ("/b", "https://reg.io:5000/b"),
             ("b", "https://reg.io:5000/v2/a/blobs/b"),
+            ("../../b", "https://reg.io:5000/v2/b"),
+            ("?z=2", "https://reg.io:5000/v2/a/blobs/x?z=2"),
+            ("HTTPS://cdn.io/b", "https://cdn.io/b"),
+            ("/ä b?a=\"b\"|{c} <d>", "https://reg.io:5000/%C3%A4%20b?a=%22b%22|{c}%20%3Cd%3E"),
         ] {
-            assert_eq!(resolve(&base, location), Some(url(target)), "{location}");
+            assert_eq!(resolve(&base, location.as_bytes()), Some(url(target)), "{location}");
         }
         for location in ["https://", "https://a b/", "https://reg.io@evil.io/", "https://reg.io:x/"] {
-            assert_eq!(resolve(&base, location), None, "{location}");
+            assert_eq!(resolve(&base, location.as_bytes()), None, "{location}");
         }
-        assert_eq!(resolve(&base, "ftp://x/"), Some(url("https://reg.io:5000/v2/a/blobs/ftp://x/")), "a relative path");
+        assert_eq!(
+            resolve(&base, b"ftp://x/"),
+            Some(url("https://reg.io:5000/v2/a/blobs/ftp://x/")),
+            "a relative path"
+        );
     }
 
     #[test]

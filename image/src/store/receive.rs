@@ -52,6 +52,13 @@ pub struct IncomingLayer {
 }
 
 impl ImageStore {
+    /// Returns the index, manifest or configuration with this digest, if the store has it undamaged.
+    pub(crate) fn document(&self, digest: &Digest) -> Option<Document> {
+        // Without this check, the digest of a layer would load the whole layer into memory.
+        let is_manifest = self.catalogue().manifests.contains_key(digest);
+        if is_manifest { self.inner.dir.read_manifest(digest).ok() } else { self.inner.dir.read_config(digest).ok() }
+    }
+
     /// Begins to receive an image. `documents` contains the index of the image, if the image has
     /// one, and then the manifest.
     ///

@@ -18,11 +18,6 @@ use tokio::time::timeout;
 /// Number of bytes that are read from a file at once.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// After a file is completely uploaded, the client waits for the response this many times longer
-/// than usual. The registry needs the extra time to verify the digest, and perhaps to copy the file
-/// to other storage.
-const SLOW_ANSWER: u32 = 10;
-
 pub(super) type RegistryBody = UnsyncBoxBody<Bytes, io::Error>;
 
 /// The content of a request.
@@ -107,12 +102,17 @@ pub(super) struct FileProgress {
 
 impl FileProgress {
     /// Waits for the response to an upload. Returns `None` on timeout. The timeout restarts
-    /// whenever the upload makes progress.
-    pub(super) async fn wait<T>(mut self, answer: impl Future<Output = T>, read_timeout: Duration) -> Option<T> {
+    /// whenever the upload makes progress. `answer_timeout` applies when the whole file is sent.
+    pub(super) async fn wait<T>(
+        mut self,
+        answer: impl Future<Output = T>,
+        read_timeout: Duration,
+        answer_timeout: Duration,
+    ) -> Option<T> {
         tokio::pin!(answer);
         loop {
             let is_complete = *self.sent.borrow_and_update() == self.end;
-            let patience = if is_complete { read_timeout * SLOW_ANSWER } else { read_timeout };
+            let patience = if is_complete { answer_timeout } else { read_timeout };
             let next = async {
                 tokio::select! {
                     biased;

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_RANGE, RANGE};
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::session::{RegistrySession, chance, innermost};
+use super::session::{RegistryRequest, RegistrySession, chance, innermost};
 use crate::Digest;
 use crate::oci::{Descriptor, Document, INDEX_TYPES, MANIFEST_TYPES};
 use crate::registry::error::RegistryError;
@@ -20,7 +20,31 @@ const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 /// minimum, the client would retry forever if a server sent one byte per connection.
 pub(super) const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
+/// The response header in which a registry reports the digest of a manifest.
+const CONTENT_DIGEST: &str = "docker-content-digest";
+
 impl RegistrySession {
+    /// Asks for the digest of a manifest or an index with a HEAD request, which Docker Hub does not
+    /// count as a pull. If `digest` is given, the function ignores `tag`. Returns `None` if the
+    /// caller must use [`Self::manifest`] instead: some registries support only GET, and only the
+    /// answer to GET explains an error.
+    ///
+    /// # Errors
+    /// If the registry cannot be reached or refuses the credentials.
+    pub(in crate::registry) async fn manifest_digest(
+        &self,
+        tag: &str,
+        digest: Option<&Digest>,
+    ) -> Result<Option<Digest>, RegistryError> {
+        let version = digest.map_or_else(|| tag.to_owned(), ToString::to_string);
+        let call = RegistryRequest { headers: accept_manifests(), ..RegistryRequest::new(Method::HEAD) };
+        match self.call(&format!("/v2/{}/manifests/{version}", self.repository), &call).await {
+            Ok(answer) => Ok(digest.cloned().or_else(|| content_digest(answer.response.headers()))),
+            Err(error @ (RegistryError::Unreachable { .. } | RegistryError::BadCredentials { .. })) => Err(error),
+            Err(_) => Ok(None),
+        }
+    }
+
     /// Fetches a manifest or an index by tag or by digest. If `digest` is given, the function
     /// ignores `tag` and verifies the digest of the document.
     ///
@@ -32,13 +56,9 @@ impl RegistrySession {
         tag: &str,
         digest: Option<&Digest>,
     ) -> Result<Document, RegistryError> {
-        let mut headers = HeaderMap::new();
-        for kind in INDEX_TYPES.into_iter().chain(MANIFEST_TYPES) {
-            headers.append(ACCEPT, HeaderValue::from_static(kind));
-        }
         let version = digest.map_or_else(|| tag.to_owned(), ToString::to_string);
         let path = format!("/v2/{}/manifests/{version}", self.repository);
-        let document = self.document(&path, &headers, digest).await;
+        let document = self.document(&path, &accept_manifests(), digest).await;
         document.map_err(|error| match error {
             RegistryError::NotFound { server, what, detail } => {
                 let separator = if digest.is_some() { '@' } else { ':' };
@@ -82,7 +102,7 @@ impl RegistrySession {
         pieces: &mpsc::Sender<Bytes>,
         arrived: impl Fn(u64),
     ) -> Result<(), RegistryError> {
-        let mut transfer = Transfer { size_bytes, offset: 0, pieces, arrived };
+        let mut transfer = Transfer { size_bytes, offset: 0, has_paused: false, pieces, arrived };
         let mut backoff = Backoff::default();
         while transfer.offset < size_bytes && !pieces.is_closed() {
             let before = transfer.offset;
@@ -129,9 +149,18 @@ impl RegistrySession {
             return Err(self.malformed("a layer has another size than its manifest says"));
         }
         let interrupted = |reason| RegistryError::Interrupted { server: self.endpoint.server.clone(), reason };
-        let mut body = response.into_body();
+        let (mut body, start) = (response.into_body(), transfer.offset);
         while transfer.offset < transfer.size_bytes {
-            let frame = timeout(self.http.read_timeout, body.frame()).await;
+            // The first pause in the middle of a layer suggests a dead connection. A pause before
+            // the first byte, or a second pause, suggests a slow server.
+            let is_slow = transfer.offset == start || transfer.has_paused;
+            let patience = if is_slow { self.http.answer_timeout } else { self.http.read_timeout };
+            let frame = timeout(patience, body.frame()).await;
+            transfer.has_paused |= frame.is_err();
+            if frame.is_err() && is_slow {
+                let (server, reason) = (self.endpoint.server.clone(), "no more data arrives".to_owned());
+                return Err(RegistryError::Unreachable { server, reason });
+            }
             let frame = frame.map_err(|_| interrupted("no more data arrives".to_owned()))?;
             let frame = frame.ok_or_else(|| interrupted("it ended too early".to_owned()))?;
             let Ok(mut piece) = frame.map_err(|error| interrupted(innermost(&error)))?.into_data() else { continue };
@@ -146,10 +175,21 @@ impl RegistrySession {
     }
 }
 
+fn accept_manifests() -> HeaderMap {
+    INDEX_TYPES.into_iter().chain(MANIFEST_TYPES).map(|kind| (ACCEPT, HeaderValue::from_static(kind))).collect()
+}
+
+/// Returns the digest that a registry reports for a manifest.
+pub(super) fn content_digest(headers: &HeaderMap) -> Option<Digest> {
+    Digest::parse(headers.get(CONTENT_DIGEST)?.to_str().ok()?).ok()
+}
+
 /// The state of a download.
 struct Transfer<'a, F> {
     size_bytes: u64,
     offset: u64,
+    /// Whether a connection of this download has timed out.
+    has_paused: bool,
     pieces: &'a mpsc::Sender<Bytes>,
     arrived: F,
 }

@@ -12,5 +12,5 @@ mod tags;
 mod upload;
 
 pub(super) use authorization::SharedTokens;
-pub(super) use session::{HttpClient, RegistrySession};
+pub(super) use session::RegistrySession;
 pub(super) use upload::{UploadContent, UploadOutcome, UploadSource};

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_LENGTH, LOCATION, RETRY_AFTER, USER_AGENT};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, LOCATION, PROXY_AUTHORIZATION, RETRY_AFTER, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::authorization::SharedTokens;
 use super::body::{FileProgress, Payload, RegistryBody};
 use crate::printable;
-use crate::registry::connection::{Connector, RegistryConnectError};
+use crate::registry::connection::{Connector, RegistryConnectError, refuses_client_certificate};
 use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::retry::{Backoff, retry_after};
@@ -26,7 +26,7 @@ use crate::registry::url::{resolve, same_server};
 
 /// Maximum number of redirects for one request. Registries usually redirect only once, to a content
 /// delivery network.
-const REDIRECTS_MAX: usize = 5;
+pub(super) const REDIRECTS_MAX: usize = 10;
 
 /// Maximum size of an error response body in bytes.
 const ERROR_BYTES_MAX: usize = 16 << 10;
@@ -35,23 +35,37 @@ const ERROR_BYTES_MAX: usize = 16 << 10;
 /// without the message of the registry.
 const DETAIL_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The HTTP client for all servers of one pull. The client reuses connections, so the download of
-/// the next layer needs no new handshake.
+/// The client waits this many read timeouts for a slow server. A cache may first fetch the whole
+/// layer from another registry, and a registry may first verify and copy an uploaded layer.
+const SLOW_ANSWER: u32 = 10;
+
+/// The HTTP client for one registry or mirror, its token service and its blob store. The client
+/// reuses connections, so the download of the next layer needs no new handshake.
 #[derive(Clone, Debug)]
-pub(in crate::registry) struct HttpClient {
+pub(super) struct HttpClient {
     client: Client<Connector, RegistryBody>,
-    /// Maximum time to wait for the next data from a server.
+    connector: Connector,
+    /// Maximum pause in a running transfer. After this time, the client opens a new connection.
     pub(super) read_timeout: Duration,
+    /// Maximum time to wait for a slow server.
+    pub(super) answer_timeout: Duration,
     /// Size in bytes of one upload part. A file is split into parts if the registry refuses large
     /// requests.
     pub(super) part_bytes: u64,
 }
 
 impl HttpClient {
-    pub(in crate::registry) fn new(settings: &Arc<RegistrySettings>) -> Self {
+    fn new(settings: &Arc<RegistrySettings>, registry: &str) -> Self {
         let builder = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).clone();
-        let client = builder.build(Connector::new(Arc::clone(settings)));
-        Self { client, read_timeout: settings.read_timeout, part_bytes: settings.part_bytes }
+        let connector = Connector::new(Arc::clone(settings), registry);
+        let (client, read_timeout) = (builder.build(connector.clone()), settings.read_timeout);
+        Self {
+            client,
+            connector,
+            read_timeout,
+            answer_timeout: read_timeout * SLOW_ANSWER,
+            part_bytes: settings.part_bytes,
+        }
     }
 }
 
@@ -69,6 +83,8 @@ pub(in crate::registry) struct RegistrySession {
     /// The scheme that works for this server: `https` or `http`. It is empty before the first
     /// successful request.
     scheme: OnceLock<&'static str>,
+    /// The identity token that the token service has sent.
+    pub(super) identity_token: OnceLock<String>,
 }
 
 /// A request.
@@ -111,7 +127,7 @@ struct RegistryErrorDetail {
 impl RegistrySession {
     /// Creates a session without connecting. Ignores the credentials if the server is a mirror.
     pub(in crate::registry) fn new(
-        http: &HttpClient,
+        settings: &Arc<RegistrySettings>,
         tokens: &SharedTokens,
         endpoint: RegistryEndpoint,
         repository: &str,
@@ -120,13 +136,14 @@ impl RegistrySession {
         let credentials = credentials.filter(|_| endpoint.is_registry).cloned();
         let scopes = if repository.is_empty() { Vec::new() } else { vec![format!("repository:{repository}:pull")] };
         Self {
+            http: HttpClient::new(settings, &endpoint.server),
             endpoint,
             repository: repository.to_owned(),
             credentials,
-            http: http.clone(),
             tokens: tokens.clone(),
             scopes,
             scheme: OnceLock::new(),
+            identity_token: OnceLock::new(),
         }
     }
 
@@ -138,14 +155,15 @@ impl RegistrySession {
         self
     }
 
-    /// Checks whether the registry accepts the credentials.
+    /// Checks whether the registry accepts the credentials. Returns the identity token that its
+    /// token service offers in place of the password, if any.
     ///
     /// # Errors
     /// If the registry refuses the credentials or cannot be reached.
-    pub(in crate::registry) async fn log_in(&self) -> Result<(), RegistryError> {
+    pub(in crate::registry) async fn log_in(&self) -> Result<Option<String>, RegistryError> {
         let headers = HeaderMap::new();
         match self.retried(|| self.get("/v2/", &headers)).await {
-            Ok(_) => Ok(()),
+            Ok(_) => Ok(self.identity_token.get().cloned()),
             Err(RegistryError::Denied { server, detail, .. }) => Err(RegistryError::BadCredentials { server, detail }),
             Err(error) => Err(error),
         }
@@ -184,83 +202,78 @@ impl RegistrySession {
     /// Like [`Self::call`], but for a URL that the registry returned earlier. Sends no credentials
     /// if the URL belongs to another server.
     pub(super) async fn call_url(&self, url: &Uri, call: &RegistryRequest) -> Result<RegistryAnswer, RegistryError> {
-        let registry = self.url(self.scheme.get().copied().unwrap_or("https"), "/v2/")?;
-        let is_registry = same_server(&registry, url);
-        let authorization = self.cached_authorization().filter(|_| is_registry);
-        let response = self.send(url, call, authorization.as_deref()).await?;
-        if is_registry {
-            return self.complete(url.clone(), call, response).await;
-        }
-        Ok(RegistryAnswer { url: url.clone(), response: self.check(response).await? })
+        let response = self.send(url, call, self.cached_authorization(url).as_deref()).await?;
+        self.complete(url.clone(), call, response).await
     }
 
+    /// Answers login challenges and follows redirects. Each server gets only the authorization that
+    /// it has asked for itself.
     async fn complete(
         &self,
-        url: Uri,
+        mut url: Uri,
         call: &RegistryRequest,
-        response: Response<Incoming>,
+        mut response: Response<Incoming>,
     ) -> Result<RegistryAnswer, RegistryError> {
-        let response = if response.status() == StatusCode::UNAUTHORIZED {
-            self.forget_authorization();
-            let authorization = self.authorize(&url, response).await?;
-            self.send(&url, call, Some(&authorization)).await?
-        } else {
-            response
-        };
-        self.follow(url, call, response).await
+        for _ in 0..=REDIRECTS_MAX {
+            if response.status() == StatusCode::UNAUTHORIZED {
+                self.forget_authorization(&url);
+                let authorization = self.authorize(&url, response).await?;
+                response = self.send(&url, call, Some(&authorization)).await?;
+            }
+            if !is_redirect(&response) {
+                return Ok(RegistryAnswer { url, response: self.check(response).await? });
+            }
+            url = location(&url, &response).ok_or_else(|| self.malformed("it redirects to an invalid URL"))?;
+            response = self.send(&url, call, self.cached_authorization(&url).as_deref()).await?;
+        }
+        Err(self.malformed("it redirects too often"))
     }
 
-    /// Sends the request with HTTPS, and falls back to HTTP. The connector allows the fallback only
-    /// for insecure registries.
+    /// Sends the request with HTTPS. Falls back to HTTP if the registry is insecure.
     async fn first_answer(
         &self,
         path: &str,
         call: &RegistryRequest,
     ) -> Result<(Uri, Response<Incoming>), RegistryError> {
-        let authorization = self.cached_authorization();
         if let Some(scheme) = self.scheme.get() {
-            let url = self.url(scheme, path)?;
-            let response = self.send(&url, call, authorization.as_deref()).await?;
-            return Ok((url, response));
+            return self.send_with_scheme(scheme, path, call).await;
         }
-        let mut first_error = None;
-        for scheme in ["https", "http"] {
-            let url = self.url(scheme, path)?;
-            match self.send(&url, call, authorization.as_deref()).await {
-                Ok(response) => {
-                    // Ignore an error: a parallel request has already stored the scheme.
-                    let _ = self.scheme.set(scheme);
-                    return Ok((url, response));
-                }
-                Err(error @ RegistryError::Unreachable { .. }) => first_error = first_error.or(Some(error)),
-                Err(error) => return Err(error),
-            }
+        let first_error = match self.send_with_scheme("https", path, call).await {
+            Err(error @ RegistryError::Unreachable { .. }) => error,
+            other => return other,
+        };
+        if !self.http.connector.allows_unencrypted(&self.url("http", path)?, &self.url("https", path)?) {
+            return Err(first_error);
         }
-        Err(first_error.expect("each scheme failed"))
+        match self.send_with_scheme("http", path, call).await {
+            Err(RegistryError::Unreachable { .. }) => Err(first_error),
+            other => other,
+        }
+    }
+
+    async fn send_with_scheme(
+        &self,
+        scheme: &'static str,
+        path: &str,
+        call: &RegistryRequest,
+    ) -> Result<(Uri, Response<Incoming>), RegistryError> {
+        let url = self.url(scheme, path)?;
+        let response = self.send(&url, call, self.cached_authorization(&url).as_deref()).await?;
+        // Ignore an error: an earlier request has already stored the scheme.
+        let _ = self.scheme.set(scheme);
+        Ok((url, response))
+    }
+
+    /// Returns whether `url` belongs to the server of this session. Returns `false` until this
+    /// server has answered.
+    pub(super) fn is_own(&self, url: &Uri) -> bool {
+        let own = self.scheme.get().and_then(|scheme| self.url(scheme, "/v2/").ok());
+        own.is_some_and(|own| same_server(&own, url))
     }
 
     fn url(&self, scheme: &str, path: &str) -> Result<Uri, RegistryError> {
         let RegistryEndpoint { server, prefix, .. } = &self.endpoint;
         format!("{scheme}://{server}{prefix}{path}").parse().map_err(|_| self.malformed("the name is not a valid URL"))
-    }
-
-    /// Follows redirects. Sends the authorization to the registry itself, but not to other servers.
-    async fn follow(
-        &self,
-        registry: Uri,
-        call: &RegistryRequest,
-        mut response: Response<Incoming>,
-    ) -> Result<RegistryAnswer, RegistryError> {
-        let mut url = registry.clone();
-        for _ in 0..=REDIRECTS_MAX {
-            if !matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
-                return Ok(RegistryAnswer { url, response: self.check(response).await? });
-            }
-            url = location(&url, &response).ok_or_else(|| self.malformed("it redirects to an invalid URL"))?;
-            let authorization = self.cached_authorization().filter(|_| same_server(&registry, &url));
-            response = self.send(&url, call, authorization.as_deref()).await?;
-        }
-        Err(self.malformed("it redirects too often"))
     }
 
     async fn send(
@@ -295,22 +308,28 @@ impl RegistrySession {
             value.set_sensitive(true);
             request.headers_mut().insert(AUTHORIZATION, value);
         }
-        let answer = self.http.client.request(request);
+        if let Some(value) = self.http.connector.proxy_authorization(request.uri()) {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, value);
+        }
+        let (answer, is_upload) = (self.http.client.request(request), sent.is_some());
         let answered = match sent {
-            None => timeout(self.http.read_timeout, answer).await.ok(),
-            Some(sent) => sent.wait(answer, self.http.read_timeout).await,
+            None => timeout(self.http.answer_timeout, answer).await.ok(),
+            Some(sent) => sent.wait(answer, self.http.read_timeout, self.http.answer_timeout).await,
         };
         match answered {
             Some(Ok(response)) => Ok(response),
             Some(Err(error)) => Err(transport_error(server, &error)),
-            None => Err(RegistryError::Interrupted { server, reason: "it does not answer".to_owned() }),
+            None if is_upload => Err(RegistryError::Interrupted { server, reason: "it does not answer".to_owned() }),
+            // This error is not retried, because the client has waited for minutes.
+            None => Err(RegistryError::Unreachable { server, reason: "it does not answer".to_owned() }),
         }
     }
 
     /// Reads the whole response body.
     pub(super) async fn read(&self, response: Response<Incoming>, bytes_max: usize) -> Result<Bytes, RegistryError> {
         let server = || self.endpoint.server.clone();
-        let collected = timeout(self.http.read_timeout, Limited::new(response.into_body(), bytes_max).collect()).await;
+        let collected =
+            timeout(self.http.answer_timeout, Limited::new(response.into_body(), bytes_max).collect()).await;
         match collected {
             Ok(Ok(body)) => Ok(body.to_bytes()),
             Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => {
@@ -346,7 +365,12 @@ impl RegistrySession {
 
 /// Returns the URL in the header `Location`.
 pub(super) fn location(url: &Uri, response: &Response<Incoming>) -> Option<Uri> {
-    resolve(url, response.headers().get(LOCATION)?.to_str().ok()?)
+    resolve(url, response.headers().get(LOCATION)?.as_bytes())
+}
+
+/// Returns whether the client must repeat its request at the URL in the header `Location`.
+pub(super) fn is_redirect(response: &Response<Incoming>) -> bool {
+    matches!(response.status().as_u16(), 301..=303 | 307 | 308)
 }
 
 /// Returns the error message of the registry in parentheses, or an empty text.
@@ -362,6 +386,9 @@ pub(super) async fn detail(response: Response<Incoming>) -> String {
 /// Converts an error of the HTTP client. Uses the message of the underlying cause, because the HTTP
 /// client's own messages do not explain the problem.
 fn transport_error(server: String, error: &(dyn Error + 'static)) -> RegistryError {
+    if refuses_client_certificate(error) {
+        return RegistryError::ClientCertificate { server };
+    }
     let mut cause = Some(error);
     while let Some(error) = cause {
         if error.is::<RegistryConnectError>() {

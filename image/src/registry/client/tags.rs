@@ -56,7 +56,7 @@ impl RegistrySession {
             None => self.call(&format!("/v2/{}/tags/list", self.repository), &request).await?,
         };
         let link = answer.response.headers().get(LINK).and_then(|link| link.to_str().ok());
-        let next = link.and_then(next_page).and_then(|target| resolve(&answer.url, target));
+        let next = link.and_then(next_page).and_then(|target| resolve(&answer.url, target.as_bytes()));
         Ok((self.read(answer.response, bytes_max).await?, next))
     }
 }

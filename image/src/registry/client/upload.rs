@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use tokio::sync::watch;
 
 use super::body::Payload;
-use super::content::PROGRESS_BYTES_MIN;
+use super::content::{PROGRESS_BYTES_MIN, content_digest};
 use super::session::{RegistryAnswer, RegistryRequest, RegistrySession, chance, location};
 use crate::Digest;
 use crate::oci::Document;
@@ -20,9 +20,6 @@ use crate::registry::retry::Backoff;
 const SINGLE_REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 const NO_URL: &str = "it names no valid URL for an upload";
-
-/// The response header in which a registry reports the digest of the document that it has stored.
-const STORED_DIGEST: &str = "docker-content-digest";
 
 /// Content that is uploaded to a registry.
 pub(in crate::registry) struct UploadSource<'a> {
@@ -230,9 +227,7 @@ impl RegistrySession {
         call.headers.insert(CONTENT_TYPE, HeaderValue::from_static(manifest.manifest_type()));
         call.payload = Payload::Bytes(Bytes::copy_from_slice(manifest.bytes()));
         let answer = self.retried(|| self.call(&path, &call)).await?;
-        let stored =
-            answer.response.headers().get(STORED_DIGEST).and_then(|digest| Digest::parse(digest.to_str().ok()?).ok());
-        match stored {
+        match content_digest(answer.response.headers()) {
             Some(stored) if stored != *manifest.digest() => {
                 Err(self.malformed("it has stored another manifest than the one that was sent"))
             }

@@ -12,32 +12,33 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http::Uri;
-use http::uri::InvalidUri;
+use http::uri::Authority;
+use http::{HeaderValue, Uri};
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use rustls::{CertificateError, InvalidMessage};
 use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, Join};
 use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tower::{Service, ServiceExt, service_fn};
 
 use super::certificates::TlsSettings;
+use super::lookup::KnownAddresses;
 use crate::registry::settings::RegistrySettings;
 use crate::registry::url::{is_encrypted, port};
 
-/// Timeout for one DNS lookup. By default, the C library waits up to 10 seconds for each
-/// unresponsive name server. The timeout must be short, because on a node without internet access,
-/// every task that needs a registry waits for this timeout.
-const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
-
 /// Total timeout for connecting to a server, even if several of its addresses are tried.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Time between the TCP probes of a quiet connection. They tell a dead server from a slow one.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -63,11 +64,14 @@ pub(in crate::registry) enum RegistryConnectError {
     /// The certificate has an unknown issuer.
     #[error("this machine does not trust its certificate; add its root certificate as /etc/docker/certs.d/{0}/ca.crt")]
     UnknownIssuer(String),
+    /// The certificate names no host.
+    #[error("its certificate has no subjectAltName; give the server a certificate that lists its host name there")]
+    NoNames,
     /// The TLS handshake failed for another reason.
     #[error("no encrypted connection is possible")]
     Tls(#[source] io::Error),
-    /// A root certificate for this server cannot be read.
-    #[error("its root certificate {path} cannot be read")]
+    /// A root certificate or a client certificate for this server cannot be read.
+    #[error("the certificate {path} cannot be used")]
     Certificate {
         /// Path of the file.
         path: PathBuf,
@@ -87,28 +91,55 @@ pub(in crate::registry) struct Connector {
 struct ConnectorInner {
     settings: Arc<RegistrySettings>,
     tls: TlsSettings,
-    proxies: Matcher,
+    addresses: KnownAddresses,
 }
 
 /// A connection with or without TLS.
-pub(in crate::registry) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+pub(in crate::registry) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
+    /// Returns whether the other end is a proxy, which needs the whole URL in each request.
+    fn is_proxy(&self) -> bool {
+        false
+    }
+}
+
+impl Duplex for TcpStream {}
+impl Duplex for TlsStream<TcpStream> {}
+
+/// An unencrypted connection to a proxy. The type differs from [`TcpStream`] only to mark this.
+type ProxyStream = Join<OwnedReadHalf, OwnedWriteHalf>;
+
+impl Duplex for ProxyStream {
+    fn is_proxy(&self) -> bool {
+        true
+    }
+}
 
 impl Connection for Box<dyn Duplex> {
     fn connected(&self) -> Connected {
-        Connected::new()
+        Connected::new().proxy(self.is_proxy())
     }
 }
 
 impl Connector {
-    /// Creates a connector with the proxies of the environment (`HTTPS_PROXY` and so on).
-    pub(in crate::registry) fn new(settings: Arc<RegistrySettings>) -> Self {
-        Self::with_proxies(settings, Matcher::from_env())
+    /// Creates a connector for a registry (HOST or HOST:PORT) and the servers to which it refers.
+    pub(in crate::registry) fn new(settings: Arc<RegistrySettings>, registry: &str) -> Self {
+        let tls = TlsSettings::new(settings.certificate_dirs.clone(), registry);
+        Self { inner: Arc::new(ConnectorInner { settings, tls, addresses: KnownAddresses::default() }) }
     }
 
-    fn with_proxies(settings: Arc<RegistrySettings>, proxies: Matcher) -> Self {
-        let tls = TlsSettings::new(settings.certificate_dirs.clone());
-        Self { inner: Arc::new(ConnectorInner { settings, tls, proxies }) }
+    /// Returns whether a request for `url` is worth trying after the same request for `encrypted`
+    /// has failed. The connection checks the addresses again.
+    pub(in crate::registry) fn allows_unencrypted(&self, url: &Uri, encrypted: &Uri) -> bool {
+        match self.inner.addresses.last(host(url)).as_slice() {
+            // A proxy has done the lookup, or the lookup has failed.
+            [] => self.inner.proxy(encrypted).is_some() || self.inner.proxy(url).is_some(),
+            addresses => self.inner.is_insecure(url, addresses),
+        }
+    }
+
+    /// Returns the login for the proxy if the proxy reads the request for `url` itself.
+    pub(in crate::registry) fn proxy_authorization(&self, url: &Uri) -> Option<HeaderValue> {
+        self.inner.proxy(url).filter(|_| !is_encrypted(url))?.basic_auth().cloned()
     }
 }
 
@@ -129,26 +160,40 @@ impl Service<Uri> for Connector {
 
 impl ConnectorInner {
     async fn connect(&self, url: Uri) -> Result<Box<dyn Duplex>, RegistryConnectError> {
-        let server = url.authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-        // Like most programs, never use a proxy for connections to this machine.
-        let proxy = self.proxies.intercept(&url).filter(|_| !is_loopback);
-        let (stream, addresses) = match proxy {
-            // The proxy looks up the name, so this machine does not know the addresses.
-            Some(proxy) => (open_tunnel(&proxy, &url).await?, Vec::new()),
-            None => {
-                let addresses = lookup(&url).await?;
-                (open(http_connector(addresses.clone()), url.clone()).await?, addresses)
-            }
-        };
-        let addresses: Vec<IpAddr> = addresses.iter().map(SocketAddr::ip).collect();
-        let is_insecure = self.settings.is_insecure(&server, &addresses);
-        match is_encrypted(&url) {
-            true => self.start_tls(stream, &server, host, is_insecure).await,
-            false if is_insecure => Ok(Box::new(stream)),
-            false => Err(RegistryConnectError::Unencrypted(server)),
+        let proxy = self.proxy(&url);
+        let next = proxy.as_ref().map_or(&url, Intercept::uri);
+        let addresses = self.addresses.look_up(host(next), port(next)).await?;
+        // A proxy looks up the name itself, so this machine does not know the server's addresses.
+        let is_insecure = self.is_insecure(&url, if proxy.is_some() { &[] } else { &addresses });
+        let connector = http_connector(addresses);
+        if is_encrypted(&url) {
+            let stream = match &proxy {
+                Some(proxy) => open_tunnel(proxy, connector, &url).await?,
+                None => open(connector, url.clone()).await?,
+            };
+            return self.start_tls(stream, server(&url), host(&url).to_owned(), is_insecure).await;
         }
+        if !is_insecure {
+            return Err(RegistryConnectError::Unencrypted(server(&url).to_owned()));
+        }
+        let stream = open(connector, next.clone()).await?;
+        if proxy.is_none() {
+            return Ok(Box::new(stream));
+        }
+        let (input, output) = stream.into_split();
+        Ok(Box::new(tokio::io::join(input, output)))
+    }
+
+    /// Returns the proxy for a URL. Like most programs, never uses one for this machine.
+    fn proxy(&self, url: &Uri) -> Option<Intercept> {
+        let is_loopback = host(url) == "localhost" || host(url).parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
+        self.settings.proxies.intercept(url).filter(|_| !is_loopback)
+    }
+
+    fn is_insecure(&self, url: &Uri, addresses: &[SocketAddr]) -> bool {
+        // An address in the URL is known even behind a proxy.
+        let addresses: Vec<IpAddr> = addresses.iter().map(SocketAddr::ip).chain(host(url).parse()).collect();
+        self.settings.is_insecure(server(url), &addresses)
     }
 
     async fn start_tls(
@@ -168,7 +213,7 @@ impl ConnectorInner {
     }
 }
 
-/// Converts an error of the TLS handshake. The two most common causes get separate error variants,
+/// Converts an error of the TLS handshake. The most common causes get separate error variants,
 /// whose messages tell the operator how to fix the problem.
 fn tls_error(error: io::Error, server: &str) -> RegistryConnectError {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
@@ -178,15 +223,19 @@ fn tls_error(error: io::Error, server: &str) -> RegistryConnectError {
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             RegistryConnectError::UnknownIssuer(server.to_owned())
         }
+        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForName)) => RegistryConnectError::NoNames,
         _ => RegistryConnectError::Tls(error),
     }
 }
 
-/// Returns all addresses of the host in a URL.
-async fn lookup(url: &Uri) -> Result<Vec<SocketAddr>, RegistryConnectError> {
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    let found = timeout(LOOKUP_TIME_MAX, tokio::net::lookup_host((host, port(url)))).await;
-    Ok(found.map_err(|_| RegistryConnectError::LookupTime)?.map_err(RegistryConnectError::Lookup)?.collect())
+/// Returns HOST or HOST:PORT, as the URL has it.
+fn server(url: &Uri) -> &str {
+    url.authority().map_or("", Authority::as_str)
+}
+
+/// Returns the host of a URL, without the brackets of an IPv6 address.
+fn host(url: &Uri) -> &str {
+    url.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
 /// Returns a connector that uses only `addresses`, without another DNS lookup. It tries IPv4 and
@@ -200,20 +249,23 @@ fn http_connector(
     let mut connector = HttpConnector::new_with_resolver(answer);
     connector.enforce_http(false);
     connector.set_nodelay(true);
+    connector.set_keepalive(Some(KEEPALIVE_TIME));
+    connector.set_keepalive_interval(Some(KEEPALIVE_TIME));
     connector.set_connect_timeout(Some(CONNECT_TIME_MAX));
     connector
 }
 
 /// Opens a connection through a proxy.
-async fn open_tunnel(proxy: &Intercept, url: &Uri) -> Result<TcpStream, RegistryConnectError> {
-    let mut tunnel = Tunnel::new(proxy.uri().clone(), http_connector(lookup(proxy.uri()).await?));
+async fn open_tunnel<C>(proxy: &Intercept, connector: C, url: &Uri) -> Result<TcpStream, RegistryConnectError>
+where
+    C: Service<Uri, Response = TokioIo<TcpStream>, Future: Send + 'static>,
+    C::Error: Into<Box<dyn Error + Send + Sync>>,
+{
+    let mut tunnel = Tunnel::new(proxy.uri().clone(), connector);
     if let Some(authorization) = proxy.basic_auth() {
         tunnel = tunnel.with_auth(authorization.clone());
     }
-    // Add the port to the URL. Without it, the tunnel would always use port 443, even for HTTP.
-    let target = format!("{}:{}", url.host().unwrap_or_default(), port(url));
-    let target = target.parse().map_err(|error: InvalidUri| RegistryConnectError::Tcp(error.into()))?;
-    open(tunnel, target).await
+    open(tunnel, url.clone()).await
 }
 
 async fn open<C>(connector: C, url: Uri) -> Result<TcpStream, RegistryConnectError>
@@ -227,6 +279,7 @@ where
 
 #[cfg(test)]
 mod tests {
+    use hyper_util::client::proxy::matcher::Matcher;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -249,22 +302,36 @@ mod tests {
         (address, served)
     }
 
-    async fn connect(proxy: &str, settings: RegistrySettings, url: &'static str) -> Result<(), RegistryConnectError> {
-        let proxies = Matcher::builder().all(proxy).build();
-        let connector = Connector::with_proxies(Arc::new(settings), proxies);
+    async fn connect(
+        proxy: &str,
+        mut settings: RegistrySettings,
+        url: &'static str,
+    ) -> Result<(), RegistryConnectError> {
+        settings.proxies = Arc::new(Matcher::builder().all(proxy).build());
+        let connector = Connector::new(Arc::new(settings), "reg.test");
         connector.oneshot(Uri::from_static(url)).await.map(drop)
     }
 
     #[tokio::test]
     async fn plain_http_through_a_proxy_is_allowed_only_for_insecure_registries() {
-        for (insecure, is_allowed) in [("reg.test", true), ("other.test", false)] {
-            let (address, served) = proxy().await;
-            let settings = RegistrySettings::new(&[], &[insecure.to_owned()]).unwrap();
-            let (connected, request) = tokio::join!(connect(&address, settings, "http://reg.test/v2/"), served);
-            assert!(request.starts_with("CONNECT reg.test:80 HTTP/1.1\r\n"), "{request}");
-            assert!(request.contains("Proxy-Authorization: Basic dXNlcjp3b3Jk\r\n"), "{request}");
-            assert_eq!(connected.is_ok(), is_allowed, "{connected:?}");
+        let (address, _served) = proxy().await;
+        for (insecure, url, is_allowed) in [
+            ("reg.test", "http://reg.test/v2/", true),
+            ("other.test", "http://reg.test/v2/", false),
+            ("192.0.2.0/24", "http://192.0.2.1/v2/", true),
+            ("192.0.2.0/24", "http://198.51.100.1/v2/", false),
+        ] {
+            let connected = connect(&address, RegistrySettings::new(&[], &[insecure.to_owned()]).unwrap(), url).await;
+            assert_eq!(connected.is_ok(), is_allowed, "{insecure} {url}: {connected:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn encrypted_connection_through_a_proxy_uses_a_tunnel() {
+        let (address, served) = proxy().await;
+        let (_, request) = tokio::join!(connect(&address, RegistrySettings::default(), "https://reg.test/v2/"), served);
+        assert!(request.starts_with("CONNECT reg.test:443 HTTP/1.1\r\n"), "{request}");
+        assert!(request.contains("Proxy-Authorization: Basic dXNlcjp3b3Jk\r\n"), "{request}");
     }
 
     #[tokio::test]

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, RANGE};
-use http::{HeaderMap, Method, Request, Response};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, PROXY_AUTHORIZATION, RANGE};
+use http::{HeaderMap, HeaderName, Method, Request, Response};
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -39,6 +40,8 @@ pub(super) enum RegistryFault {
     Replace(Vec<u8>),
     /// Sends the whole content, although the client has requested only a part of it.
     IgnoreRange,
+    /// Waits this long before the headers, and again before the content.
+    Delay(Duration),
 }
 
 /// A request that has arrived.
@@ -47,6 +50,7 @@ pub(super) struct SeenRequest {
     pub(super) method: Method,
     pub(super) path: String,
     pub(super) authorization: Option<String>,
+    pub(super) proxy_authorization: Option<String>,
     pub(super) range: Option<String>,
 }
 
@@ -56,11 +60,15 @@ pub(super) struct FakeState {
     /// Content by path.
     pub(super) content: BTreeMap<String, Vec<u8>>,
     /// Faults to inject, each with the path suffix to which it applies. Each fault is used once,
-    /// oldest first.
+    /// oldest first. A HEAD request for a manifest uses none.
     pub(super) faults: Vec<(String, RegistryFault)>,
     /// The required `Authorization` header value, and the challenge to send when a request lacks
     /// it.
     pub(super) guard: Option<(String, String)>,
+    /// Redirects every request whose path begins with the first text. The second text replaces it.
+    pub(super) moved: Option<(&'static str, String)>,
+    /// Whether the registry refuses HEAD requests for manifests.
+    pub(super) lacks_head: bool,
     pub(super) seen: Vec<SeenRequest>,
     /// Uploads in progress, by upload id.
     pub(super) uploads: BTreeMap<usize, Vec<u8>>,
@@ -140,9 +148,15 @@ impl FakeRegistry {
         self.state.lock().seen.iter().filter(|request| request.path.contains(part)).cloned().collect()
     }
 
+    /// Returns the number of GET requests whose path contains `part`.
+    pub(super) fn downloads(&self, part: &str) -> usize {
+        self.seen(part).iter().filter(|request| request.method == Method::GET).count()
+    }
+
     /// Answers a request. An error breaks the connection.
     async fn serve(&self, request: Request<Incoming>) -> io::Result<Response<Body>> {
-        let is_read = request.method() == Method::GET || request.method() == Method::HEAD;
+        let is_token = request.uri().path().ends_with("token");
+        let is_read = request.method() == Method::GET || request.method() == Method::HEAD || is_token;
         let is_upload = request.uri().path().contains("/blobs/uploads/");
         match self.check(&request) {
             Err(refusal) => {
@@ -150,6 +164,17 @@ impl FakeRegistry {
                 // and the client could get a write error instead of the response.
                 request.into_body().collect().await.map_err(io::Error::other)?;
                 Ok(refusal)
+            }
+            Ok(Some(RegistryFault::Delay(delay))) => {
+                tokio::time::sleep(delay).await;
+                let late = |body: Body| {
+                    let body = async move {
+                        tokio::time::sleep(delay).await;
+                        BodyStream::new(body)
+                    };
+                    StreamBody::new(futures_util::stream::once(body).flatten()).boxed_unsync()
+                };
+                Ok(self.answer(&request, None).map(late))
             }
             Ok(fault) if is_read && !is_upload => Ok(self.answer(&request, fault)),
             Ok(fault) => self.write(request, fault).await,
@@ -167,14 +192,23 @@ impl FakeRegistry {
             method: request.method().clone(),
             path: request.uri().to_string(),
             authorization: text(AUTHORIZATION),
+            proxy_authorization: text(PROXY_AUTHORIZATION),
             range: text(RANGE).or_else(|| text(CONTENT_RANGE)),
         };
         state.seen.push(seen.clone());
+        if let Some((old, new)) = &state.moved
+            && let Some(rest) = seen.path.strip_prefix(old)
+        {
+            return Err(reply(307, &[("location", format!("{new}{rest}"))], whole(Vec::new())));
+        }
         if let Some((needed, challenge)) = &state.guard
             && path.starts_with("/v2/")
             && seen.authorization.as_ref() != Some(needed)
         {
             return Err(reply(401, &[("www-authenticate", challenge.clone())], whole(b"{}".to_vec())));
+        }
+        if seen.method == Method::HEAD && path.contains("/manifests/") {
+            return if state.lacks_head { Err(reply(405, &[], whole(Vec::new()))) } else { Ok(None) };
         }
         let fault =
             state.faults.iter().position(|(end, _)| path.ends_with(end)).map(|index| state.faults.remove(index).1);
@@ -194,7 +228,10 @@ impl FakeRegistry {
         if path.contains("/manifests/") && !accepts_manifests(request.headers()) {
             return reply(406, &[], whole(Vec::new()));
         }
-        send(content, range.as_deref(), fault)
+        let digest = path.contains("/manifests/").then(|| Digest::of(&content).to_string().parse().unwrap());
+        let mut response = send(content, range.as_deref(), fault);
+        response.headers_mut().extend(digest.map(|digest| (HeaderName::from_static("docker-content-digest"), digest)));
+        response
     }
 }
 

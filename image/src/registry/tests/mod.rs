@@ -20,8 +20,12 @@ use crate::{Digest, ImageError, ImageStore};
 
 mod describing;
 mod fake;
+mod logins;
+pub(super) mod openssl;
 mod pushing;
+mod quota;
 mod real;
+mod slow;
 
 use fake::{FakeRegistry, RegistryFault};
 
@@ -151,6 +155,7 @@ async fn pull_picks_the_requested_platform_from_an_index() {
 #[tokio::test]
 async fn pulled_manifest_must_match_the_digest_in_the_image_name() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
+    registry.state.lock().lacks_head = true;
     let manifest = registry.add_manifest("web", &[tar(1, 10)]).to_string();
     let digest = Digest::of(manifest.as_bytes());
     let name = format!("{}/web@{digest}", registry.address);
@@ -217,13 +222,13 @@ async fn credentials_are_not_sent_to_another_server_after_a_redirect() {
 #[tokio::test]
 async fn pull_fails_after_too_many_redirects() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
-    for _ in 0..20 {
+    for _ in 0..40 {
         let location = "/v2/web/manifests/latest".to_owned();
         registry.fail("latest", RegistryFault::Status(302, vec![("location", location)]));
     }
     let error = node.pull(&format!("{}/web", registry.address)).await.unwrap_err();
     assert!(matches!(cause(&error), RegistryError::Malformed { .. }), "{error}");
-    assert!(registry.seen("latest").len() < 10);
+    assert_eq!(registry.downloads("latest"), 12, "the first request and eleven redirects");
 }
 
 #[tokio::test]
@@ -243,6 +248,7 @@ async fn interrupted_download_is_resumed() {
 async fn request_is_retried_after_a_temporary_failure() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     registry.add_image("web", "latest", &[tar(1, 10)]);
+    registry.state.lock().lacks_head = true;
     registry.fail("latest", RegistryFault::Status(503, Vec::new()));
     registry.fail("latest", RegistryFault::Status(429, vec![("retry-after", "1".to_owned())]));
     node.pull(&format!("{}/web", registry.address)).await.unwrap();
@@ -298,7 +304,7 @@ async fn simultaneous_pulls_of_the_same_image_share_one_download() {
     let pulled = futures_util::future::join_all(pulls).await;
     assert!(pulled.iter().all(|pulled| pulled.as_ref().unwrap().is_new));
     assert_eq!(registry.seen(&layers[0].to_string()).len(), 1);
-    assert_eq!(registry.seen("latest").len(), 1);
+    assert_eq!(registry.downloads("latest"), 1);
 }
 
 #[tokio::test]
@@ -326,7 +332,7 @@ async fn image_is_pulled_from_a_mirror_without_credentials() {
     let node = Node::with(RegistrySettings::new(&mirrors, &[]).unwrap());
     let pulled = node.pull_with("web", password()).await.unwrap();
     assert_eq!(pulled.image.references, ["web:latest"]);
-    assert_eq!(broken.seen("/v2/").len(), 1, "a mirror without the image is not asked for layers");
+    assert_eq!(broken.downloads("/v2/"), 1, "a mirror without the image is not asked for layers");
     assert!(
         [broken, mirror].iter().all(|server| server.seen("").iter().all(|request| request.authorization.is_none()))
     );

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use tokio::sync::watch;
 
+use super::openssl::Certificates;
 use super::*;
 use crate::ImageConfig;
 use crate::registry::progress::PullProgress;
@@ -19,8 +20,8 @@ struct RealRegistry {
 
 impl RealRegistry {
     /// Starts a registry on a free port. Returns `None` if `docker-registry` or `skopeo` is not
-    /// installed.
-    async fn start() -> Option<Self> {
+    /// installed. `more` has further settings of its section `http`.
+    async fn start(more: &str) -> Option<Self> {
         let has = |name: &str| Path::new("/usr/bin").join(name).exists();
         if !has("docker-registry") || !has("skopeo") {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs docker-registry and skopeo");
@@ -32,7 +33,7 @@ impl RealRegistry {
         let directory = tempfile::tempdir().unwrap();
         let (config, storage) = (directory.path().join("config.yml"), directory.path().join("storage"));
         let text = format!(
-            "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: {address}}}\n",
+            "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: {address}, {more}}}\n",
             storage.display()
         );
         fs::write(&config, text).unwrap();
@@ -73,7 +74,7 @@ impl Drop for RealRegistry {
 /// The image has a small and a large layer, because only large layers need several requests.
 #[tokio::test]
 async fn image_pushed_to_a_real_registry_can_be_pulled_again() {
-    let Some(registry) = RealRegistry::start().await else { return };
+    let Some(registry) = RealRegistry::start("").await else { return };
     let (node, other) = (Node::new(), Node::new());
     let (images, first) = (&node.registries.images, registry.name("a/web:1"));
     let base = images.import(&mut &tar(1, 10)[..], "base", ImageConfig::default()).unwrap();
@@ -101,5 +102,24 @@ async fn image_pushed_to_a_real_registry_can_be_pulled_again() {
         let to = format!("docker://{}", registry.name(target));
         registry.skopeo(&["copy", "--quiet", "--dest-tls-verify=false", source, &to]);
         assert_eq!(Node::new().pull(&registry.name(target)).await.unwrap().image.id, image.id, "{source}");
+    }
+}
+
+#[tokio::test]
+async fn real_registry_accepts_the_client_certificate() {
+    let made = Certificates::new();
+    made.authority("root", "P-521", "");
+    let (certificate, key) = (made.path("root.cert"), made.path("root.key"));
+    let tls = format!("tls: {{certificate: {0}, key: {1}, clientcas: [{0}]}}", certificate.display(), key.display());
+    let Some(registry) = RealRegistry::start(&tls).await else { return };
+    let mut settings = RegistrySettings::default();
+    settings.certificate_dirs = vec![made.path("")];
+    let node = Node::with(settings);
+    let refused = node.registries.log_in(&registry.address, &password()).await;
+    assert!(matches!(refused, Err(RegistryError::ClientCertificate { .. })), "{refused:?}");
+    fs::create_dir(made.path(&registry.address)).unwrap();
+    for curve in ["P-256", "P-521"] {
+        made.bare(&format!("{}/client", registry.address), curve, "root");
+        node.registries.log_in(&registry.address, &password()).await.unwrap();
     }
 }
