@@ -160,6 +160,8 @@ fn node_pulls_a_private_image_with_the_service_credentials() {
         logged_in(&format!("service create --update-monitor 1ms {flags} {REGISTRY}/team/box:1 sleep 1000"))
     };
     assert_eq!(create("--name without --restart-condition none").status.code(), Some(1));
+    let refused = machine.skep(&["service", "ps", "--no-trunc", "without"]).ok();
+    assert!(refused.contains("service update --with-registry-auth"), "{refused}");
     let created = create("--name with --with-registry-auth");
     assert!(created.status.success(), "{created:?}");
     let before = machine.container_pids();

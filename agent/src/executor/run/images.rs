@@ -1,6 +1,6 @@
 //! Gets the images of a task: from this node, from their registry, or from another node.
 
-use skep_image::registry::{PullRequest, RegistryError};
+use skep_image::registry::{CredentialStore, PullRequest, RegistryError};
 use skep_image::{ImageError, parse_reference};
 use skep_image_reference::ImageReference;
 use skep_proto::model::{ContainerSpec, TaskId};
@@ -38,6 +38,9 @@ impl RuntimeExecutor {
     /// requires a digest in the image name, because the digest is used to verify the copied data.
     async fn pull_or_copy(&self, task: TaskId, name: ImageReference) -> Result<(), MissingImage> {
         let Err(source) = self.pull(task, name.clone()).await else { return Ok(()) };
+        if source.needs_login() {
+            return Err(MissingImage::Login(source));
+        }
         if !source.is_unavailable() || name.digest().is_none() {
             return Err(MissingImage::Registry(source));
         }
@@ -45,11 +48,14 @@ impl RuntimeExecutor {
         copied.map_err(|copy| MissingImage::Nodes { copy: Box::new(copy), source })
     }
 
-    /// Pulls an image with the newest registry login of the task's service. If no manager is
-    /// connected, first tries an anonymous pull, so that public images work without a manager.
+    /// Pulls an image with the newest registry login of the task's service, or else with the login
+    /// of this node. If no manager is connected, first tries without the login of the service.
     async fn pull(&self, task: TaskId, name: ImageReference) -> Result<(), RegistryError> {
         let manager = &self.supervisor.manager;
-        let pull = |credentials| self.registries.pull(PullRequest { name: name.clone(), platform: None, credentials });
+        let pull = |credentials| {
+            let request = PullRequest { name: name.clone(), platform: None, credentials };
+            self.registries.pull_with_node_login(request, CredentialStore::of_node())
+        };
         if !manager.has_session() && pull(None).finish().await.is_ok() {
             return Ok(());
         }
@@ -75,6 +81,10 @@ fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<Ima
 enum MissingImage {
     #[error("this node has no such image")]
     Registry(#[source] RegistryError),
+    #[error(
+        "this node has no such image (for a private image, run `skep login` and `skep service update --with-registry-auth SERVICE`, or log in as root on this node)"
+    )]
+    Login(#[source] RegistryError),
     #[error("this node has no such image, and no other node has sent it ({copy})")]
     Nodes { copy: Box<CopyError>, source: RegistryError },
 }
