@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 
 use anyhow::Context;
 use clap::Args;
-use skep_image::registry::{CredentialStore, Credentials, registry_name};
+use skep_image::registry::{CredentialError, CredentialStore, Credentials, registry_name};
 use skep_proto::pb;
 use tokio::task::spawn_blocking;
 
@@ -86,11 +86,26 @@ pub(crate) fn logout(flags: &LogoutFlags) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
+/// Like [`stored_credentials`], but only warns if a credential helper is missing or fails, because
+/// the image may be public.
+///
+/// # Errors
+/// If the file with the credentials cannot be read.
+pub(crate) fn credentials_for(registry: &str) -> anyhow::Result<Option<pb::RegistryCredentials>> {
+    stored_credentials(registry).or_else(|error| match error.downcast_ref() {
+        Some(CredentialError::NoHelper { .. } | CredentialError::Helper { .. }) => {
+            print_to_stderr(&format!("WARNING: no login is used for {registry}; failed to {error}"))?;
+            Ok(None)
+        }
+        _ => Err(error),
+    })
+}
+
 /// Returns the user's credentials for a registry, as a message for the daemon.
 ///
 /// # Errors
 /// If the file with the credentials cannot be read, or if a credential helper fails.
-pub(crate) fn credentials_for(registry: &str) -> anyhow::Result<Option<pb::RegistryCredentials>> {
+pub(crate) fn stored_credentials(registry: &str) -> anyhow::Result<Option<pb::RegistryCredentials>> {
     // If the user has no home directory, there are no stored credentials.
     let Ok(store) = CredentialStore::of_user() else { return Ok(None) };
     Ok(store.get(registry)?.map(message))

@@ -62,3 +62,17 @@ fn password_is_stored_by_the_credential_helper() {
     assert_eq!(run(&fake, "logout reg.io", "").out, "Removing login credentials for reg.io\n");
     assert!(!home.join("kept").exists());
 }
+
+#[test]
+fn missing_credential_helper_does_not_stop_a_command() {
+    let fake = FakeDaemon::start(DaemonState::default());
+    fs::create_dir(fake.path("docker")).unwrap();
+    fs::write(fake.path("docker/config.json"), r#"{"credsStore": "gone"}"#).unwrap();
+    let result = run(&fake, "service create --detach --name web reg.io/web", "");
+    assert_exit_code(&result, 0);
+    assert!(
+        result.err.contains("WARNING: no login is used for reg.io; failed to run docker-credential-gone"),
+        "{result:?}"
+    );
+    assert_exit_code(&run(&fake, "service create --detach --with-registry-auth --name db reg.io/db", ""), 1);
+}

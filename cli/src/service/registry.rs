@@ -6,7 +6,7 @@ use skep_image_reference::ImageReference;
 use skep_proto::pb;
 
 use crate::connect::Daemon;
-use crate::login::credentials_for;
+use crate::login::{credentials_for, stored_credentials};
 use crate::output::print_to_stderr;
 
 /// Flags for registries.
@@ -29,7 +29,7 @@ impl RegistryFlags {
     pub(crate) fn login(&self, image: &str) -> anyhow::Result<Option<pb::RegistryLogin>> {
         let Some(name) = ImageReference::parse(image).ok().filter(|_| self.with_registry_auth) else { return Ok(None) };
         let registry = name.registry();
-        let Some(pb::RegistryCredentials { username, password, identity_token }) = credentials_for(registry)? else {
+        let Some(pb::RegistryCredentials { username, password, identity_token }) = stored_credentials(registry)? else {
             print_to_stderr(&format!("WARNING: you have no login for {registry}, so none was sent; use `skep login`"))?;
             return Ok(None);
         };

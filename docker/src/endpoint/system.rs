@@ -84,6 +84,6 @@ async fn log_in(mut call: Call) -> Answer {
     let registry = registry_name(&auth.serveraddress)?;
     let credentials = auth.credentials();
     let credentials = credentials.ok_or_else(|| HttpError::invalid("a user name and a password are required"))?;
-    call.api.config.images.registries().log_in(&registry, &credentials).await?;
-    Ok(Reply::json(&AuthReply { identity_token: "", status: "Login Succeeded" }))
+    let token = call.api.config.images.registries().log_in_for_token(&registry, &credentials).await?;
+    Ok(Reply::json(&AuthReply { identity_token: token.unwrap_or_default(), status: "Login Succeeded" }))
 }

@@ -360,6 +360,6 @@ pub struct DiskUsage {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct AuthReply {
-    pub(crate) identity_token: &'static str,
+    pub(crate) identity_token: String,
     pub(crate) status: &'static str,
 }

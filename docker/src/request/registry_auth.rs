@@ -27,11 +27,16 @@ pub struct AuthConfig {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub serveraddress: String,
     pub identitytoken: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub registrytoken: String,
 }
 
 impl AuthConfig {
     /// Returns the credentials, or `None` if there are none.
     pub(crate) fn credentials(self) -> Option<Credentials> {
+        if !self.registrytoken.is_empty() {
+            return Some(Credentials::registry_token(self.registrytoken));
+        }
         if !self.identitytoken.is_empty() {
             return Some(Credentials::IdentityToken(self.identitytoken));
         }
@@ -72,6 +77,7 @@ mod tests {
             (r#"{"username":"a","password":"b?>","serveraddress":"x"}"#, password("a", "b?>")),
             (r#"{"auth":"YTpiOmM="}"#, password("a", "b:c")),
             (r#"{"username":"a","identitytoken":"t"}"#, Some(Credentials::IdentityToken("t".to_owned()))),
+            (r#"{"username":"a","registrytoken":"r"}"#, Some(Credentials::registry_token("r".to_owned()))),
         ] {
             assert_eq!(registry_credentials(&URL_SAFE_NO_PAD.encode(json)), expected, "{json}");
             assert_eq!(registry_credentials(&PADDED.encode(json)), expected, "{json}");
