@@ -9,7 +9,7 @@ use skep_common::{decimal, size};
 
 use super::text;
 use crate::remark::{ComposeError, Place, Result};
-use crate::yaml::{Map, Value, YamlNode};
+use crate::yaml::{Map, TypedScalar, Value, YamlNode};
 
 /// The value of a key. The value counts as "not set" if it is missing, null or an empty string.
 #[derive(Clone, Copy, Debug)]
@@ -179,19 +179,24 @@ impl<'a> Field<'a> {
     }
 
     pub(crate) fn optional_flag(self) -> Result<Option<bool>> {
-        self.parsed("true or false", |text| match text.to_ascii_lowercase().as_str() {
-            "true" | "yes" | "y" | "on" => Some(true),
-            "false" | "no" | "n" | "off" => Some(false),
-            _ => None,
-        })
+        self.parsed("true or false", TypedScalar::boolean)
     }
 
     pub(crate) fn flag(self) -> Result<bool> {
         Ok(self.optional_flag()?.unwrap_or(false))
     }
 
+    /// Same as [`Field::parsed`], but `parse` gets decimal digits for a number such as `0x10` or `1_000`.
+    fn numeric<T>(self, form: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
+        let is_plain = matches!(self.value, Value::Text { is_plain: true, .. });
+        self.parsed(form, |text| match TypedScalar::of(text).filter(|_| is_plain) {
+            Some(number) => parse(&number.decimal()),
+            None => parse(text),
+        })
+    }
+
     pub(crate) fn number<T: FromStr>(self) -> Result<Option<T>> {
-        self.parsed("a whole number in the usual range", |text| text.parse().ok())
+        self.numeric("a whole number in the usual range", |text| text.parse().ok())
     }
 
     pub(crate) fn duration_ms(self) -> Result<Option<u64>> {
@@ -199,11 +204,11 @@ impl<'a> Field<'a> {
     }
 
     pub(crate) fn bytes(self) -> Result<Option<u64>> {
-        self.parsed("a size such as 512m or 2g", size::parse)
+        self.numeric("a size such as 512m or 2g", size::parse)
     }
 
     pub(crate) fn nano_cpus(self) -> Result<Option<u64>> {
-        self.parsed("a number of CPUs such as 0.5", |text| decimal::parse(text, 1_000_000_000))
+        self.numeric("a number of CPUs such as 0.5", |text| decimal::parse(text, 1_000_000_000))
     }
 
     /// Returns file permissions. As in Docker, a number without quotes and without a leading zero

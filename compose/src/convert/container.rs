@@ -20,6 +20,7 @@ impl Converter<'_> {
         // removes the keys, but keeps them if it has reported a missing file.
         service.get("env_file");
         service.get("label_file");
+        ["entrypoint", "command"].into_iter().try_for_each(|key| self.mention_operator(service.get(key)))?;
         Ok(pb::ContainerSpec {
             image: self.image(service)?,
             command: entrypoint(service.get("entrypoint"))?,
@@ -58,6 +59,21 @@ impl Converter<'_> {
             pre_stop: hooks(service.get("pre_stop"))?,
             ..defaults
         })
+    }
+
+    /// Adds a notice if a command contains an operator of the shell. `docker stack deploy` passes it
+    /// to the program, too, but `docker compose` cuts the command there.
+    fn mention_operator(&mut self, field: Field<'_>) -> Result<()> {
+        let (text, words) = if field.is_text() { (field.text()?, field.words()?) } else { return Ok(()) };
+        let is_used = |operator: &&str| {
+            words.iter().any(|word| word == operator) && text.split_whitespace().any(|word| word == *operator)
+        };
+        if let Some(operator) = ["&&", "||", "|", "&", ";", ">", ">>", "<", "2>&1"].into_iter().find(is_used) {
+            let message =
+                format!("no shell reads {operator}, so it is an argument; write sh -c \"COMMAND\" to use a shell");
+            self.remarks.notice(field.place, message);
+        }
+        Ok(())
     }
 
     fn log_driver(&mut self, field: Field<'_>) -> Result<Option<pb::LogDriver>> {

@@ -191,6 +191,10 @@ fn short_tmpfs(item: Field<'_>) -> Result<pb::Mount> {
         match option.split_once('=').unwrap_or((option, "")) {
             ("" | "rw", _) => {}
             ("ro", _) => mount.read_only = true,
+            // The kernel of the node computes a share of its memory.
+            ("size", size) if size.strip_suffix('%').is_some_and(|share| share.parse::<u32>().is_ok()) => {
+                tmpfs.options.push(option.to_owned());
+            }
             ("size", size) => tmpfs.size_bytes = skep_common::size::parse(size).ok_or_else(invalid)?,
             ("mode", mode) => set_mode(&mut tmpfs, u32::from_str_radix(mode, 8).map_err(|_| invalid())?),
             _ => tmpfs.options.push(option.to_owned()),

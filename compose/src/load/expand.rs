@@ -4,7 +4,7 @@
 
 use super::path::absolute;
 use crate::remark::{Place, Result};
-use crate::yaml::{Map, Value, YamlNode};
+use crate::yaml::{MAP_BYTES, Map, Value, YamlNode};
 
 /// Expands the values of one file.
 pub(super) struct Expander<'a> {
@@ -17,6 +17,13 @@ pub(super) struct Expander<'a> {
 }
 
 impl Expander<'_> {
+    /// Returns an upper limit for the memory that the long syntax adds to a document.
+    pub(super) fn added_bytes(document: &mut YamlNode) -> usize {
+        let keys = ["ports", "volumes", "devices", "env_file", "secrets", "configs", "depends_on"];
+        let count = |service: &mut YamlNode| keys.iter().map(|key| children(service, key).len()).sum::<usize>();
+        children(document, "services").into_iter().map(count).sum::<usize>() * 2 * MAP_BYTES
+    }
+
     pub(super) fn document(&self, document: &mut YamlNode) -> Result<()> {
         for section in ["networks", "volumes", "secrets", "configs"] {
             for object in children(document, section) {

@@ -8,7 +8,7 @@ use super::interpolate::Variables;
 use super::project::Loader;
 use crate::field::Field;
 use crate::remark::Result;
-use crate::yaml::{Map, Value, YamlNode};
+use crate::yaml::{Map, MemoryBudget, Value, YamlNode};
 
 impl Loader<'_> {
     /// Removes the services whose profiles are not active, and returns them.
@@ -50,10 +50,10 @@ impl Loader<'_> {
             let own: Variables = own.filter_map(|(name, node)| Some((name.clone(), node.text()?.to_owned()))).collect();
             self.merge_files(service, ("env_file", "environment"), &[variables, &own])?;
             self.merge_files(service, ("label_file", "labels"), &[variables])?;
-            inherit_variables(service, variables);
+            inherit_variables(service, variables, &mut self.budget)?;
             for key in ["pre_start", "post_start", "pre_stop"] {
                 for hook in service.get_mut(key).map(YamlNode::children_mut).unwrap_or_default() {
-                    inherit_variables(hook, variables);
+                    inherit_variables(hook, variables, &mut self.budget)?;
                 }
             }
         }
@@ -99,7 +99,7 @@ impl Loader<'_> {
             (path.required_text()?, is_required.unwrap_or(true), is_raw.unwrap_or(false))
         };
         let place = self.place(&path);
-        match self.text(&path)? {
+        match self.lossy_text(&path)? {
             Ok(text) => EnvFileReader { outer, is_raw, remarks: &mut self.remarks, budget: &mut self.budget }
                 .read(&text, &place, found)?,
             Err(error) if !is_required && error.kind() == std::io::ErrorKind::NotFound => {}
@@ -111,12 +111,14 @@ impl Loader<'_> {
 
 /// Completes the `environment` of a service or hook. If a variable has no value, its value is
 /// copied from `variables`. If `variables` has no value either, the variable is removed.
-fn inherit_variables(owner: &mut YamlNode, variables: &Variables) {
-    let Some(environment) = owner.get_mut("environment").and_then(YamlNode::map_mut) else { return };
-    environment.retain(|name, node| {
+fn inherit_variables(owner: &mut YamlNode, variables: &Variables, budget: &mut MemoryBudget) -> Result<()> {
+    let Some(environment) = owner.get_mut("environment").and_then(YamlNode::map_mut) else { return Ok(()) };
+    for (name, node) in environment.iter_mut() {
         if let (Value::Null, Some(value)) = (&node.value, variables.get(name)) {
+            budget.spend(value.len(), &node.place)?;
             *node = YamlNode::from_text(&node.place, value);
         }
-        !matches!(node.value, Value::Null)
-    });
+    }
+    environment.retain(|_, node| !matches!(node.value, Value::Null));
+    Ok(())
 }

@@ -10,7 +10,7 @@
 //! 4. [`merge`] merges the file into the earlier files.
 //!
 //! At the end, [`finish`] removes the services of inactive profiles. It also reads the env files
-//! and label files of the remaining services.
+//! and label files of the remaining services. [`values`] converts numbers in variables to texts.
 
 mod default_files;
 mod env_file;
@@ -21,6 +21,8 @@ mod interpolate;
 mod merge;
 mod name;
 mod path;
+mod print;
 mod project;
+mod values;
 
 pub use project::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, load};

@@ -11,9 +11,10 @@ use super::interpolate::{Interpolator, Variables};
 use super::merge::{merge, remove_resets};
 use super::name::NAME_VARIABLE;
 use super::path::{absolute, parent, shown};
+use super::{print, values};
 use crate::field::Field;
 use crate::remark::{ComposeError, Place, Remarks, Result};
-use crate::yaml::{self, Map, MemoryBudget, Value, YamlNode};
+use crate::yaml::{self, ENTRY_BYTES, Map, MemoryBudget, Value, YamlNode};
 
 /// The path that stands for the standard input.
 pub const STANDARD_INPUT: &str = "-";
@@ -49,7 +50,8 @@ pub struct LoadOptions {
     /// The Compose files. Later files override earlier ones. If the list is empty, the variable
     /// `COMPOSE_FILE` names the files, or else `compose.yaml` in the working directory is read.
     pub files: Vec<String>,
-    /// The env files. If the list is empty, `.env` in the folder of the first Compose file is read.
+    /// The env files. If the list is empty, the variable `COMPOSE_ENV_FILES` names them, or else
+    /// `.env` in the folder of the first Compose file is read.
     pub env_files: Vec<String>,
     /// The active profiles. If the list is empty, the variable `COMPOSE_PROFILES` selects them.
     pub profiles: Vec<String>,
@@ -77,10 +79,12 @@ pub struct Project {
 }
 
 impl Project {
-    /// Returns the project as one Compose file in the long syntax.
+    /// Returns the project as one Compose file that Docker can read, too.
     #[must_use]
     pub fn to_yaml(&self) -> String {
-        yaml::write(&self.document, !self.keeps_variables)
+        let mut document = self.document.clone();
+        print::shorten(&mut document);
+        yaml::write(&document, !self.keeps_variables)
     }
 }
 
@@ -125,9 +129,12 @@ impl Loader<'_> {
     fn project(&mut self) -> Result<Project> {
         let LoadOptions { files, env_files, working_directory: here, environment, .. } = self.options;
         let located = |path: &String| if path == STANDARD_INPUT { path.clone() } else { absolute(here, path) };
-        let env_files: Vec<String> = env_files.iter().map(located).collect();
+        let listed = environment.get("COMPOSE_ENV_FILES").filter(|_| env_files.is_empty());
+        let listed = listed.into_iter().flat_map(|list| list.split(',')).filter(|path| !path.is_empty());
+        let env_files: Vec<String> =
+            env_files.iter().map(located).chain(listed.map(|path| absolute(here, path))).collect();
         // The env files of the working directory can name the Compose files.
-        let local = files.is_empty().then(|| self.variables(&env_files, here, environment)).transpose()?;
+        let local = files.is_empty().then(|| self.main_variables(&env_files, here, environment)).transpose()?;
         let paths = match &local {
             Some(variables) => self.default_files(variables)?,
             None => files.iter().map(located).collect(),
@@ -136,12 +143,13 @@ impl Loader<'_> {
         let folder = if first == STANDARD_INPUT { here.clone() } else { parent(first) };
         let mut variables = match local {
             Some(local) if folder == *here || !env_files.is_empty() => local,
-            local => self.variables(&env_files, &folder, local.as_ref().unwrap_or(environment))?,
+            local => self.main_variables(&env_files, &folder, local.as_ref().unwrap_or(environment))?,
         };
         let name = self.project_name(&paths, &folder, &variables)?;
         variables.insert(NAME_VARIABLE.to_owned(), name.clone());
         let mut document = self.merged(&paths, &folder, &variables, None)?;
         let inactive = self.select_profiles(&mut document, &variables)?;
+        values::convert_to_texts(&mut document, &mut self.remarks);
         let mut scopes = std::mem::take(&mut self.scopes);
         scopes.main = variables;
         self.read_service_files(&mut document, &scopes)?;
@@ -150,13 +158,27 @@ impl Loader<'_> {
         Ok(Project { name, document, inactive, variables: scopes, folder, keeps_variables, remarks })
     }
 
+    /// Same as [`Loader::variables`], but `COMPOSE_DISABLE_ENV_FILE` can forbid `.env`. As in Compose,
+    /// it does not apply to included projects.
+    fn main_variables(&mut self, env_files: &[String], folder: &str, outer: &Variables) -> Result<Variables> {
+        let is_disabled = match self.options.environment.get("COMPOSE_DISABLE_ENV_FILE").map_or("", String::as_str) {
+            "1" | "t" | "T" | "true" | "True" | "TRUE" => true,
+            "" | "0" | "f" | "F" | "false" | "False" | "FALSE" => false,
+            other => {
+                let message = format!("COMPOSE_DISABLE_ENV_FILE must be true or false, not {other:?}");
+                return Err(self.place(&absolute(folder, ".env")).error(message));
+            }
+        };
+        if is_disabled && env_files.is_empty() { Ok(outer.clone()) } else { self.variables(env_files, folder, outer) }
+    }
+
     /// Returns the variables from `env_files`. If this list is empty, reads `.env` in `folder`. The
     /// variables in `outer` override the variables from the files.
     pub(super) fn variables(&mut self, env_files: &[String], folder: &str, outer: &Variables) -> Result<Variables> {
         let (mut found, default) = (Variables::new(), [absolute(folder, ".env")]);
         for path in if env_files.is_empty() { &default } else { env_files } {
             let place = self.place(path);
-            match self.text(path)? {
+            match self.lossy_text(path)? {
                 Ok(text) => EnvFileReader {
                     outer: &[outer],
                     is_raw: false,
@@ -173,6 +195,8 @@ impl Loader<'_> {
                 Err(error) => return Err(place.error(error.to_string())),
             }
         }
+        let bytes = outer.iter().map(|(name, value)| ENTRY_BYTES + name.len() + value.len()).sum();
+        self.budget.spend(bytes, &self.place(&default[0]))?;
         found.extend(outer.clone());
         Ok(found)
     }
@@ -227,26 +251,38 @@ impl Loader<'_> {
                 Interpolator { variables: &[variables], remarks: &mut self.remarks, budget: &mut self.budget }
                     .tree(document)?;
             }
+            self.budget.spend(Expander::added_bytes(document), &place)?;
             Expander { folder, home: variables.get("HOME").map(String::as_str), keeps_variables }.document(document)?;
         }
         Ok(documents)
     }
 
-    /// Reads a text file, removes the byte order mark and replaces CRLF with LF. An error in the
-    /// outer `Result` is fatal. The inner `Result` holds an I/O error, which the caller may ignore.
+    /// Reads a text file in UTF-8 or UTF-16. An error in the outer `Result` is fatal. The inner
+    /// `Result` holds an I/O error, which the caller may ignore.
     pub(super) fn text(&mut self, path: &str) -> Result<io::Result<String>> {
-        if let Some(text) = self.read_ahead.remove(path) {
-            return Ok(text);
+        match self.read_ahead.remove(path) {
+            Some(text) => Ok(text),
+            None => self.decoded(path, |bytes| String::from_utf8(bytes).ok()),
         }
+    }
+
+    /// Same as [`Loader::text`], but replaces bytes that are not UTF-8, as Compose does in env files.
+    pub(super) fn lossy_text(&mut self, path: &str) -> Result<io::Result<String>> {
+        self.decoded(path, |bytes| Some(String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    fn decoded(&mut self, path: &str, from_utf8: fn(Vec<u8>) -> Option<String>) -> Result<io::Result<String>> {
         let (place, bytes) = (self.place(path), self.machine.read(path));
         self.budget.spend(bytes.as_ref().map_or(0, Vec::len).max(FILE_BYTES_MIN), &place)?;
-        let bytes = match bytes {
-            Ok(bytes) => bytes,
+        let text = match bytes {
+            Ok(bytes) if bytes.starts_with(&[0xff, 0xfe]) => from_utf16(&bytes, u16::from_le_bytes),
+            Ok(bytes) if bytes.starts_with(&[0xfe, 0xff]) => from_utf16(&bytes, u16::from_be_bytes),
+            Ok(bytes) => from_utf8(bytes),
             Err(error) => return Ok(Err(error)),
         };
-        let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+        let text = text.filter(|text| !text.contains('\0'));
         let text = text.ok_or_else(|| place.error("the file is not a text in UTF-8; save it with this encoding"))?;
-        Ok(Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n")))
+        Ok(Ok(text.trim_start_matches('\u{feff}').to_owned()))
     }
 
     pub(super) fn place(&self, path: &str) -> Place {
@@ -261,6 +297,9 @@ impl Loader<'_> {
         variables: &Variables,
     ) -> Result<()> {
         let Some(services) = document.get_mut("services").and_then(YamlNode::map_mut) else { return Ok(()) };
+        if services.values().all(|service| service.get("extends").is_none()) {
+            return Ok(());
+        }
         let own =
             Rc::new(ServiceSource { path: path.to_owned(), folder: folder.to_owned(), services: services.clone() });
         for (name, service) in services {
@@ -313,6 +352,11 @@ impl Loader<'_> {
         }
         Ok(ServiceSource { path, folder, services })
     }
+}
+
+fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
+    let (pairs, []) = bytes.as_chunks() else { return None };
+    char::decode_utf16(pairs.iter().copied().map(unit)).map(|letter| letter.ok()).collect()
 }
 
 /// Returns the file and the service to which `extends` refers. The file name is empty for a service

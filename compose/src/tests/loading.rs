@@ -267,7 +267,7 @@ fn project_survives_a_round_trip_through_yaml() {
     ) + "secrets:\n  key: {environment: TAG}\n";
     let printed = project(&[("compose.yaml", &text)]).unwrap().to_yaml();
     assert_eq!(stack(&printed).spec, stack(&text).spec, "{printed}");
-    assert!(printed.contains("      A: \"no\"\n      B: 007\n"), "{printed}");
+    assert!(printed.contains("      A: \"no\"\n      B: \"7\"\n"), "{printed}");
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn project_can_be_printed_without_replacing_variables() {
     let text = web("ports: ['${PORT:-80}:80']");
     let files = [("compose.yaml", &*text)];
     let options = LoadOptions { keeps_variables: true, ..options(&files) };
-    assert!(load(&options, &Files(&files)).unwrap().to_yaml().contains("- \"${PORT:-80}:80\""));
+    assert!(load(&options, &Files(&files)).unwrap().to_yaml().contains("- ${PORT:-80}:80\n"));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests that read whole projects from files in memory.
 
+mod input;
 mod keys;
 mod loading;
 mod refusals;

@@ -1,96 +1,62 @@
-//! Builds trees from the events of the YAML parser. Resolves aliases and the merge key `<<`.
+//! Builds trees from the tokens of a file. Resolves aliases and the merge key `<<`.
 
-use std::collections::BTreeMap;
-
-use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
-
+use super::tokens::{self, Token, TokenKind, check_depth};
 use super::tree::{Map, MemoryBudget, MergeTag, Value, YamlNode};
 use crate::remark::{Place, Result};
 
-/// Maximum depth of a tree. Real Compose files need eight levels. The limit prevents a stack
-/// overflow, because the tree functions are recursive.
-const DEPTH_MAX: usize = 48;
+/// The beginning of the standard tags, such as `!!str`.
+const STANDARD_TAG: &str = "tag:yaml.org,2002:";
 
 /// Parses a file and returns its non-empty YAML documents.
 pub(crate) fn parse(text: &str, file: &Place, budget: &mut MemoryBudget) -> Result<Vec<YamlNode>> {
-    let mut builder = TreeBuilder { events: Parser::new_from_str(text), file, anchors: BTreeMap::new(), budget };
-    let mut documents = Vec::new();
-    loop {
-        match builder.next()? {
-            (Event::StreamEnd, _) => break,
-            (Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd, _) => {}
-            (event, place) => documents.push(builder.node(event, place, 0)?),
-        }
-    }
+    let mut builder = TreeBuilder { tokens: &tokens::read(text, file, budget)?, next: 0, file };
+    let mut documents = builder.list(0)?;
     documents.retain(|document| !matches!(document.value, Value::Null));
     Ok(documents)
 }
 
 struct TreeBuilder<'a> {
-    events: Parser<'a, StrInput<'a>>,
+    tokens: &'a [Token],
+    /// The position of the next token.
+    next: usize,
     file: &'a Place,
-    anchors: BTreeMap<usize, YamlNode>,
-    budget: &'a mut MemoryBudget,
 }
 
-impl<'a> TreeBuilder<'a> {
-    fn next(&mut self) -> Result<(Event<'a>, Place)> {
-        match self.events.next_event() {
-            Some(Ok((event, span))) => Ok((event, self.file.at_line(span.start.line()))),
-            Some(Err(error)) => {
-                Err(self.file.at_line(error.marker().line()).error(format!("this is not valid YAML: {}", error.info())))
-            }
-            None => Ok((Event::StreamEnd, self.file.clone())),
-        }
-    }
-
-    fn node(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<YamlNode> {
+impl TreeBuilder<'_> {
+    /// Returns the next node. Returns `None` at the end of a list, a mapping or the file.
+    fn node(&mut self, depth: usize) -> Result<Option<YamlNode>> {
+        let Some(token) = self.tokens.get(self.next) else { return Ok(None) };
+        self.next += 1;
+        let (place, tag) = (self.file.at_line(token.line), token.tag.as_deref());
         check_depth(depth, &place)?;
-        self.budget.spend(size_of::<YamlNode>(), &place)?;
-        let (value, anchor, tag) = match event {
-            Event::Alias(anchor) => return self.alias(anchor, &place, depth),
-            Event::Scalar(text, style, anchor, tag) => {
-                let is_text = tag.as_ref().is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
-                (scalar(text.into_owned(), style == ScalarStyle::Plain && !is_text), anchor, tag)
+        let value = match &token.kind {
+            TokenKind::End => return Ok(None),
+            TokenKind::Alias { start } => return TreeBuilder { next: *start, ..*self }.node(depth),
+            TokenKind::Scalar { text, is_plain } => {
+                let is_text = tag.is_some_and(|tag| tag.strip_prefix(STANDARD_TAG) == Some("str"));
+                scalar(text.clone(), *is_plain && !is_text)
             }
-            Event::SequenceStart(anchor, tag) => (self.list(depth)?, anchor, tag),
-            Event::MappingStart(anchor, tag) => (self.map(depth)?, anchor, tag),
-            _ => return Err(place.error("this is not valid YAML: a value is missing")),
+            TokenKind::ListStart => Value::List(self.list(depth + 1)?),
+            TokenKind::MapStart => self.map(depth + 1)?,
         };
-        let node = YamlNode { tag: merge_tag(tag.as_deref(), &place)?, place, value };
-        if anchor != 0 {
-            self.anchors.insert(anchor, self.budget.copy(&node, &node.place)?);
-        }
-        Ok(node)
+        Ok(Some(YamlNode { tag: merge_tag(tag, &place)?, place, value }))
     }
 
-    fn alias(&mut self, anchor: usize, place: &Place, depth: usize) -> Result<YamlNode> {
-        let node = self.anchors.get(&anchor);
-        let node =
-            node.ok_or_else(|| place.error("this alias is a part of its own anchor; move it out of the anchor"))?;
-        check_depth(depth + node.depth(), place)?;
-        self.budget.copy(node, place)
-    }
-
-    fn list(&mut self, depth: usize) -> Result<Value> {
+    fn list(&mut self, depth: usize) -> Result<Vec<YamlNode>> {
         let mut items = Vec::new();
-        loop {
-            match self.next()? {
-                (Event::SequenceEnd, _) => return Ok(Value::List(items)),
-                (event, place) => items.push(self.node(event, place, depth + 1)?),
-            }
+        while let Some(item) = self.node(depth)? {
+            items.push(item);
         }
+        items.shrink_to_fit();
+        Ok(items)
     }
 
     fn map(&mut self, depth: usize) -> Result<Value> {
         let (mut own, mut inherited) = (Map::new(), Map::new());
-        loop {
-            let key = match self.next()? {
-                (Event::MappingEnd, _) => break,
-                (event, place) => self.node(event, place, depth + 1)?,
-            };
-            let (event, place) = self.next()?;
-            let node = YamlNode { place: key.place.clone(), ..self.node(event, place, depth + 1)? };
+        while let Some(key) = self.node(depth)? {
+            let node =
+                self.node(depth)?.ok_or_else(|| key.place.error("this is not valid YAML: a value is missing"))?;
+            let node = YamlNode { place: key.place.clone(), ..node };
             match key.value {
                 Value::Text { text, is_plain: true } if text == "<<" => inherit(node, &mut inherited)?,
                 Value::Text { text, .. } => {
@@ -105,10 +71,6 @@ impl<'a> TreeBuilder<'a> {
         inherited.append(&mut own);
         Ok(Value::Map(inherited))
     }
-}
-
-fn check_depth(depth: usize, place: &Place) -> Result<()> {
-    if depth > DEPTH_MAX { Err(place.error(format!("the file has more than {DEPTH_MAX} levels"))) } else { Ok(()) }
 }
 
 fn scalar(text: String, is_plain: bool) -> Value {
@@ -130,11 +92,11 @@ fn inherit(node: YamlNode, inherited: &mut Map) -> Result<()> {
     }
 }
 
-fn merge_tag(tag: Option<&Tag>, place: &Place) -> Result<MergeTag> {
-    let Some(tag) = tag.filter(|tag| !tag.is_yaml_core_schema()) else { return Ok(MergeTag::Merge) };
-    match tag.suffix.as_str() {
-        "reset" => Ok(MergeTag::Reset),
-        "override" => Ok(MergeTag::Override),
+fn merge_tag(tag: Option<&str>, place: &Place) -> Result<MergeTag> {
+    let Some(tag) = tag.filter(|tag| *tag != "!" && !tag.starts_with(STANDARD_TAG)) else { return Ok(MergeTag::Merge) };
+    match tag {
+        "!reset" => Ok(MergeTag::Reset),
+        "!override" => Ok(MergeTag::Override),
         _ => Err(place.error(format!("the tag {tag} is unknown; use !reset or !override, or put the text in quotes"))),
     }
 }

@@ -8,6 +8,12 @@ use crate::remark::{Place, Result};
 /// refused. Large real projects need one megabyte.
 const PROJECT_BYTES_MAX: usize = 64 << 20;
 
+/// The memory of a small mapping in bytes. A B-tree allocates room for eleven entries at once.
+pub(crate) const MAP_BYTES: usize = 1 << 10;
+
+/// The memory of an entry of a large mapping in bytes, without its texts.
+pub(crate) const ENTRY_BYTES: usize = 2 * size_of::<YamlNode>();
+
 /// The entries of a mapping.
 pub(crate) type Map = BTreeMap<String, YamlNode>;
 
@@ -113,34 +119,31 @@ impl YamlNode {
                 Value::Null => 0,
                 Value::Text { text, .. } => text.len(),
                 Value::List(items) => items.iter().map(Self::bytes).sum(),
-                Value::Map(map) => map.iter().map(|(key, node)| key.len() + node.bytes()).sum(),
+                Value::Map(map) => {
+                    map.iter().fold(MAP_BYTES, |sum, (key, node)| sum + size_of::<Self>() + key.len() + node.bytes())
+                }
             }
-    }
-
-    /// Returns the number of levels of the tree.
-    pub(super) fn depth(&self) -> usize {
-        let below = match &self.value {
-            Value::List(items) => items.iter().map(Self::depth).max(),
-            Value::Map(map) => map.values().map(Self::depth).max(),
-            Value::Null | Value::Text { .. } => None,
-        };
-        1 + below.unwrap_or(0)
     }
 }
 
 /// Counts the memory that a project has used.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct MemoryBudget {
     used: usize,
 }
 
 impl MemoryBudget {
+    pub(super) fn used(&self) -> usize {
+        self.used
+    }
+
     /// Adds `bytes` to the used memory. Fails if the project becomes too large.
     pub(crate) fn spend(&mut self, bytes: usize, place: &Place) -> Result<()> {
         self.used = self.used.saturating_add(bytes);
         if self.used > PROJECT_BYTES_MAX {
             let max = PROJECT_BYTES_MAX >> 20;
-            return Err(place.error(format!("the files grow to more than {max} MiB; use fewer aliases and variables")));
+            let advice = "use fewer aliases and variables, or split the stack";
+            return Err(place.error(format!("the files grow to more than {max} MiB; {advice}")));
         }
         Ok(())
     }
