@@ -106,15 +106,19 @@ impl NetworkView {
         let targets = self.targets.get(&service).into_iter().flatten().filter(|(peer, _)| Some(**peer) != own);
         let has_certain = !local.is_empty() || targets.clone().any(|(peer, _)| self.is_up(*peer));
         let others = targets.filter(|(peer, _)| self.is_routable(**peer, has_certain));
-        let mut own_ports = self.ports.get(&service).into_iter().flatten();
-        let second = own_ports.find(|other| other.pairs_with(port)).and_then(|other| other.bind_address);
-        let (address, ipv6_address) = match (port.bind_address, second) {
-            (Some(IpAddr::V6(ipv6)), Some(ipv4)) | (Some(ipv4), Some(IpAddr::V6(ipv6))) => (Some(ipv4), Some(ipv6)),
-            (address, _) => (address, None),
-        };
+        let paired = self.ports.get(&service).into_iter().flatten().filter(|other| other.pairs_with(port));
+        let mut addresses: Vec<IpAddr> = paired.chain([port]).filter_map(|it| it.bind_address).collect();
+        addresses.sort_unstable();
+        let address = addresses.first().copied();
+        let ipv6_address = addresses.iter().find_map(|it| match (address?, it) {
+            (IpAddr::V4(_), IpAddr::V6(ipv6)) => Some(*ipv6),
+            _ => None,
+        });
+        addresses.retain(|it| ![address, ipv6_address.map(IpAddr::V6)].contains(&Some(*it)));
         IngressPort {
             address,
             ipv6_address,
+            further_addresses: addresses,
             is_local_only: port.local_only,
             backends: chosen().map(backend).collect(),
             ipv6_backends: chosen().filter_map(ipv6_backend).collect(),
@@ -358,14 +362,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn ipv4_and_ipv6_bindings_are_merged_into_one_ingress_port() {
-        let ports = ["127.0.0.1", "::1"].map(|address| PortConfig { bind_address: address.parse().ok(), ..PORT });
+    fn all_bindings_are_merged_into_one_ingress_port() {
+        let ports = ["127.0.0.1", "::2", "127.0.0.2", "::1"]
+            .map(|address| PortConfig { bind_address: address.parse().ok(), ..PORT });
         let service = pb::IngressService { service_id: WEB.to_bytes(), ports: ports.iter().map(Into::into).collect() };
         let mut view = view();
         view.receive(page(vec![Change::Ingress(service)]));
         for port in &ports {
             let merged = view.ingress_port(WEB, port, &[]);
             assert_eq!((merged.address, merged.ipv6_address), (ports[0].bind_address, "::1".parse().ok()));
+            assert_eq!(format!("{:?}", merged.further_addresses), "[127.0.0.2, ::2]");
         }
     }
 }

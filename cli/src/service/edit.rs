@@ -91,8 +91,8 @@ impl ListEdits {
 
     /// Removes and adds published ports. A new port replaces an old port with the same published
     /// number and protocol. If the two ports have different bind addresses, the function fails,
-    /// because the user probably wants both ports. However, it keeps both ports if one binds to
-    /// IPv4, the other binds to IPv6, and all other fields are equal. A new port without a
+    /// because the user probably wants both ports. However, it keeps both ports if their addresses
+    /// do not overlap, and all other fields are equal. A new port without a
     /// published number replaces only an identical port.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
@@ -135,7 +135,7 @@ fn address_conflict(old: &PortConfig) -> anyhow::Error {
     let address = old.bind_address.map_or_else(|| "all addresses".to_owned(), |address| address.to_string());
     usage(format!(
         "failed to publish port {published}: the service already publishes it on {address}, and a number can have \
-         only one target and one address of each IP version; choose another number, or add --publish-rm \
+         only one target, and no addresses that overlap; choose another number, or add --publish-rm \
          {published}:{target}/{protocol} to replace the port"
     ))
 }
@@ -283,11 +283,12 @@ mod tests {
             let mut spec = ServiceSpec { ports: ports("10.0.0.1:8080:80").unwrap(), ..start() };
             TestCommand::try_parse_from(words).unwrap().flags.edit(&mut spec, &|_| None).map(|()| spec.ports)
         };
-        for line in ["--publish-add 10.0.0.2:8080:80", "--publish-add 8080:80"] {
+        for line in ["--publish-add 10.0.0.2:8080:81", "--publish-add 8080:80"] {
             let error = update(line).unwrap_err().to_string();
             assert!(error.contains("on 10.0.0.1") && error.contains("--publish-rm 8080:80/tcp"), "{error}");
         }
         assert_eq!(update("--publish-add [::1]:8080:80").unwrap().len(), 2, "the IP versions differ");
+        assert_eq!(update("--publish-add 10.0.0.2:8080:80").unwrap().len(), 2);
         let moved = update("--publish-add 10.0.0.2:8080:80 --publish-rm 8080:80/tcp");
         assert_eq!(moved.unwrap(), ports("10.0.0.2:8080:80").unwrap());
         assert_eq!(update("--publish-add 10.0.0.1:8080:81").unwrap(), ports("10.0.0.1:8080:81").unwrap());

@@ -137,11 +137,11 @@ pub(super) fn waits(task: &Task) -> bool {
 }
 
 /// Returns the host-mode ports that have a fixed number. Two tasks with the same host-mode port
-/// cannot run on the same node. A port that is bound to both an IPv4 and an IPv6 address is
-/// returned once.
+/// cannot run on the same node. A port that is bound to several addresses is returned once.
 pub(super) fn host_ports(ports: &[PortConfig]) -> impl Iterator<Item = (Protocol, u16)> {
     let is_second = move |port: &PortConfig| {
-        port.bind_address.is_some_and(|address| address.is_ipv6()) && ports.iter().any(|other| other.pairs_with(port))
+        port.bind_address.is_some()
+            && ports.iter().any(|other| other.bind_address < port.bind_address && other.pairs_with(port))
     };
     let fixed = ports.iter().filter(|port| port.mode == PublishMode::Host && port.published != 0);
     fixed.filter(move |port| !is_second(port)).map(|port| (port.protocol, port.published))

@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn host_port_bound_to_two_addresses_is_counted_once() {
         let on = |address: &str| PortConfig { bind_address: address.parse().ok(), ..port(80, 81, PublishMode::Host) };
-        for ports in [vec![on("::1")], vec![on("::1"), on("127.0.0.1")]] {
+        for ports in [vec![on("::1")], vec![on("::1"), on("127.0.0.1")], vec![on("127.0.0.2"), on("127.0.0.1")]] {
             assert_eq!(Vec::from_iter(host_ports(&ports)), [(Protocol::Tcp, 81)]);
         }
     }

@@ -150,11 +150,14 @@ pub struct Balancer {
 /// A published port that accepts connections on every peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IngressPort {
-    /// The only address on which the port accepts connections. If `None`, the port accepts them on
+    /// The address on which the port accepts connections. If `None`, the port accepts them on
     /// all IPv4 and IPv6 addresses.
     pub address: Option<IpAddr>,
     /// An additional IPv6 address for the port, used when `address` is an IPv4 address.
     pub ipv6_address: Option<Ipv6Addr>,
+    /// More addresses for the port. The two fields above must have a single address of the same IP
+    /// version.
+    pub further_addresses: Vec<IpAddr>,
     /// Whether connections go only to local backends, and are never forwarded to another peer.
     pub is_local_only: bool,
     /// The backends on this machine.

@@ -44,6 +44,8 @@ struct PortState {
     addresses: [Option<IpAddr>; 2],
     ipv4: HeldPort,
     ipv6: HeldPort,
+    /// The reservations for [`IngressPort::further_addresses`].
+    further: BTreeMap<IpAddr, HeldPort>,
     /// The relay for connections from other peers, used if the port is published on a single IPv6
     /// address. This machine usually does not have that address, so the relay listens on the
     /// machine's ingress address instead.
@@ -85,8 +87,8 @@ impl IngressPorts {
     pub(super) fn set_host(&mut self, id: PortId, port: Option<HostPort>) {
         self.host.remove(&id);
         if let Some(HostPort { address, backends }) = port {
-            let (address, targets) = (Some(IpAddr::V6(address)), backends.into_iter().map(SocketAddr::V6).collect());
-            self.host.insert(id, PortRules { address, is_served: false, is_relayed: false, targets });
+            let (addresses, targets) = (vec![IpAddr::V6(address)], backends.into_iter().map(SocketAddr::V6).collect());
+            self.host.insert(id, PortRules { addresses, is_served: false, is_relayed: false, targets });
         }
         self.changed.insert(id);
     }
@@ -171,7 +173,10 @@ impl IngressPorts {
         if inner.is_none() {
             state.for_peers = HeldPort::No;
         }
-        let reserved = state.reserve(id, [port.address, for_ipv6], &ipv4, &mut self.relay);
+        state.further.retain(|address, _| port.further_addresses.contains(address));
+        let first = state.reserve(id, [port.address, for_ipv6], &ipv4, &mut self.relay);
+        let further = state.reserve_further(id, &port.further_addresses, &ipv4, &mut self.relay);
+        let reserved = more_serious(first, further);
         let relayed = inner.map_or(Ok(()), |own| state.for_peers.relay(id, own.into(), &ipv4, &mut self.relay));
         if reserved.is_err() || relayed.is_err() {
             self.changed.insert(id);
@@ -185,12 +190,17 @@ impl IngressPorts {
         pass.finish(&part(id), &mut state.status, result.map_err(MeshError::from));
 
         let address = ipv4_address(port.address).filter(|_| !matches!(state.ipv4, HeldPort::No)).map(IpAddr::V4);
-        let ipv4 = PortRules { address, is_served, is_relayed: false, targets: ipv4 };
+        let ipv4 = PortRules {
+            addresses: state.addresses_with(address, IpVersion::V4),
+            is_served,
+            is_relayed: false,
+            targets: ipv4,
+        };
         let address = Some(for_ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED.into()));
-        let address = address.filter(|_| !matches!(state.ipv6, HeldPort::No));
+        let addresses = state.addresses_with(address.filter(|_| !matches!(state.ipv6, HeldPort::No)), IpVersion::V6);
         let relay = if has_one_address { &state.for_peers } else { &state.ipv6 };
         let is_relayed = is_served && matches!(relay, HeldPort::Relayed(_));
-        [Some(ipv4), has_ipv6.then_some(PortRules { address, is_served, is_relayed, targets: ipv6 })]
+        [Some(ipv4), has_ipv6.then_some(PortRules { addresses, is_served, is_relayed, targets: ipv6 })]
     }
 }
 
@@ -224,6 +234,40 @@ impl PortState {
         };
         reserved.and(missing)
     }
+
+    /// Reserves the port on each of these addresses that this machine has.
+    fn reserve_further(
+        &mut self,
+        id: PortId,
+        addresses: &[IpAddr],
+        targets: &[SocketAddr],
+        relay: &mut Relay,
+    ) -> Result<(), NetworkError> {
+        let mut result = Ok(());
+        for address in addresses {
+            let held = self.further.entry(*address).or_default();
+            let reserved = match (address, &*held) {
+                (IpAddr::V6(_), _) => {
+                    held.relay(id, *address, if id.0 == Protocol::Sctp { &[] } else { targets }, relay)
+                }
+                (_, HeldPort::No) => open(id, *address).map(|socket| *held = HeldPort::Closed { _socket: socket }),
+                _ => Ok(()),
+            };
+            result = more_serious(result, reserved);
+        }
+        result
+    }
+
+    /// Returns `first`, and the further addresses of this IP version on which the port is reserved.
+    fn addresses_with(&self, first: Option<IpAddr>, version: IpVersion) -> Vec<IpAddr> {
+        let held = self.further.iter().filter(|(_, held)| !matches!(held, HeldPort::No)).map(|(address, _)| *address);
+        first.into_iter().chain(held.filter(|address| IpVersion::of(*address) == version)).collect()
+    }
+}
+
+/// Combines the results of two reservations. A missing address must not hide another error.
+fn more_serious(first: Result<(), NetworkError>, second: Result<(), NetworkError>) -> Result<(), NetworkError> {
+    if matches!(first, Err(NetworkError::NoAddress { .. })) { second.and(first) } else { first.and(second) }
 }
 
 impl HeldPort {

@@ -257,12 +257,15 @@ impl PortConfig {
         Self { protocol, target, published, mode, bind_address: None, local_only: false }
     }
 
-    /// Returns whether the two ports are the IPv4 and IPv6 bindings of the same port, and are
-    /// otherwise identical. Only such a pair may share a published port number.
+    /// Returns whether the two ports have addresses that do not overlap, and are otherwise
+    /// identical. Only such ports may share a published port number.
     #[must_use]
     pub fn pairs_with(&self, other: &Self) -> bool {
-        let addresses = self.bind_address.zip(other.bind_address);
-        addresses.is_some_and(|(first, second)| first.is_ipv4() != second.is_ipv4())
+        let are_apart = |(first, second): (IpAddr, IpAddr)| {
+            first.is_ipv4() != second.is_ipv4()
+                || (first != second && !first.is_unspecified() && !second.is_unspecified())
+        };
+        self.bind_address.zip(other.bind_address).is_some_and(are_apart)
             && self.published != 0
             && Self { bind_address: other.bind_address, ..*self } == *other
     }

@@ -139,8 +139,8 @@ pub enum Invalid {
     },
     /// A published port occurs twice.
     #[error(
-        "publish port {port} twice: a service can publish each port only once, or with the same settings on one IPv4 \
-         address and one IPv6 address"
+        "publish port {port} twice: a service can publish each port only once, or with the same settings on several \
+         addresses that do not overlap"
     )]
     PortTwice {
         /// The published port.

@@ -77,12 +77,13 @@ fn duplicate_published_port_is_refused() {
 }
 
 #[test]
-fn port_can_be_published_on_one_ipv4_and_one_ipv6_address() {
+fn port_can_be_published_on_addresses_that_do_not_overlap() {
     let on = |address: &str| PortConfig { bind_address: address.parse().ok(), ..port(80, PublishMode::Ingress) };
     let is_valid = |ports: &[PortConfig]| with(|spec| spec.ports = ports.to_vec()).is_ok();
     assert!(is_valid(&[on("127.0.0.1"), on("::1")]) && is_valid(&[on("::"), on("0.0.0.0")]));
-    assert!(!is_valid(&[on("127.0.0.1"), on("127.0.0.2")]) && !is_valid(&[on(""), on("::1")]));
-    assert!(!is_valid(&[on("127.0.0.1"), on("::1"), on("::2")]));
+    assert!(!is_valid(&[on("127.0.0.1"), on("0.0.0.0")]) && !is_valid(&[on(""), on("::1")]));
+    assert!(is_valid(&[on("127.0.0.1"), on("127.0.0.2"), on("::1"), on("::2")]));
+    assert!(!is_valid(&[on("127.0.0.1"), on("::1"), on("127.0.0.1")]));
     assert!(!is_valid(&[on("127.0.0.1"), PortConfig { target: 7, ..on("::1") }]));
 }
 

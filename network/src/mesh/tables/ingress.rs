@@ -208,9 +208,8 @@ pub(crate) fn targets(
 /// Describes the rules that are needed for one port and one IP version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PortRules {
-    /// The address on which the port is published. `0.0.0.0` or `::` means all addresses. `None`
-    /// means that the port is not published on any address.
-    pub(crate) address: Option<IpAddr>,
+    /// The addresses on which the port is published. `0.0.0.0` or `::` means all addresses.
+    pub(crate) addresses: Vec<IpAddr>,
     /// Whether other peers may send connections to this port.
     pub(crate) is_served: bool,
     /// Whether the relay accepts the connections from other peers.
@@ -231,12 +230,12 @@ pub(crate) fn set_port(
     let new = new.filter(|rules| version == IpVersion::V4 || !rules.targets.is_empty());
     for (rules, value) in [(old, None), (new, Some(chain.clone().into_bytes()))] {
         let Some(rules) = rules else { continue };
-        match rules.address {
-            Some(address) if address.is_unspecified() => content.put(Set::AnyAddress, key.clone(), value.clone()),
-            Some(address) => {
-                content.put(Set::OneAddress(version), [octets(address), key.clone()].concat(), value.clone())
+        for address in &rules.addresses {
+            if address.is_unspecified() {
+                content.put(Set::AnyAddress, key.clone(), value.clone());
+            } else {
+                content.put(Set::OneAddress(version), [octets(*address), key.clone()].concat(), value.clone());
             }
-            None => {}
         }
         content.put(Set::Served, key.clone(), value.filter(|_| rules.is_served));
     }
@@ -283,8 +282,8 @@ mod tests {
     #[test]
     fn ipv6_port_without_targets_is_handled_by_the_relay() {
         let (id, mut content) = ((Protocol::Tcp, 80), TableContent::default());
-        let (address, targets) = (Some(Ipv6Addr::UNSPECIFIED.into()), vec!["[fd00::7]:80".parse().unwrap()]);
-        let old = PortRules { address, is_served: true, is_relayed: true, targets };
+        let (addresses, targets) = (vec![Ipv6Addr::UNSPECIFIED.into()], vec!["[fd00::7]:80".parse().unwrap()]);
+        let old = PortRules { addresses, is_served: true, is_relayed: true, targets };
         set_port(&mut content, IpVersion::V6, id, None, Some(&old));
         assert_eq!(content.chains.len(), 1);
         set_port(&mut content, IpVersion::V6, id, Some(&old), Some(&PortRules { targets: vec![], ..old.clone() }));
@@ -295,13 +294,13 @@ mod tests {
     fn changing_the_address_of_a_port_removes_the_old_entries() {
         let (id, mut content) = ((Protocol::Udp, 53), TableContent::default());
         let old = PortRules {
-            address: Some([0, 0, 0, 0].into()),
+            addresses: vec![[0, 0, 0, 0].into()],
             is_served: true,
             is_relayed: false,
             targets: vec!["172.29.0.7:53".parse().unwrap()],
         };
         let new =
-            PortRules { address: Some([127, 0, 0, 1].into()), is_served: false, is_relayed: false, targets: vec![] };
+            PortRules { addresses: vec![[127, 0, 0, 1].into()], is_served: false, is_relayed: false, targets: vec![] };
         set_port(&mut content, IpVersion::V4, id, None, Some(&old));
         set_port(&mut content, IpVersion::V4, id, Some(&old), Some(&new));
         assert_eq!(content.elements.keys().collect::<Vec<_>>(), [&Set::OneAddress(IpVersion::V4)]);

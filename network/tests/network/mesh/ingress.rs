@@ -201,6 +201,20 @@ fn ingress_port_can_have_an_ipv4_and_an_ipv6_address() {
 }
 
 #[test]
+fn ingress_port_can_have_several_addresses_of_one_version() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, both) = (one.start(11), [&one, &two]);
+    let IpAddr::V6(first) = ipv6(1) else { unreachable!() };
+    let local = IngressPort { address: Some(LOCALHOST.into()), ipv6_address: Some(first), ..IngressPort::default() };
+    publish(&both, &[&a], &IngressPort { further_addresses: vec![ipv4(2), ipv6(2)], ..local.clone() });
+    assert!(two.namespace.ask(LOCALHOST, 8080).is_ok() && is_refused(ask(ipv4(1), 8080)));
+    assert!([ipv4(2), ipv6(1), ipv6(2)].into_iter().all(|entry| ask(entry, 8080).is_ok()));
+
+    publish(&both, &[&a], &local);
+    assert!([ipv4(2), ipv6(2)].into_iter().all(|entry| is_refused(ask(entry, 8080))));
+}
+
+#[test]
 fn ingress_port_can_be_limited_to_one_machine_or_address() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, both) = (one.start(11), [&one, &two]);
