@@ -33,7 +33,9 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
     let stack = state.stack(name).map(|(_, stack)| stack);
     let entry = |service: &Service| {
         let mut progress = service_progress(state, leader_state, service.id);
-        progress.slots.retain(|slot| !slot.error.is_empty());
+        // A held service has no task. Its only slot explains the wait to other commands than a deploy.
+        let is_held = stack.is_some_and(|stack| stack.dependencies_of(service.id).is_some());
+        progress.slots.retain(|slot| !slot.error.is_empty() && !is_held);
         progress.slots.truncate(1);
         stack.into_iter().for_each(|stack| require_completion(state, stack, service, &mut progress));
         let jobs = stack.and_then(|stack| stack.jobs_before_update_of(service.id));

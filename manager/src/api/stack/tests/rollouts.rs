@@ -9,6 +9,10 @@ fn new_service_gets_no_task_until_its_dependency_is_running() {
     let web = |image| pb::StackService { dependencies: vec![dependency.clone()], ..service("web", image) };
     world.deploy(&request(vec![service("db", "slow"), web("v1")]));
     assert_eq!(world.state.tasks_of(world.named("web").id).count(), 0);
+    let name = &request(Vec::new()).spec.unwrap().name;
+    let held = super::super::progress::stack_progress(&world.state, &Default::default(), name).services.pop().unwrap();
+    assert_eq!(held.waits_for, ["db"]);
+    assert_eq!(held.progress.unwrap().slots, [], "a deploy must not advise to deploy");
     world.deploy(&request(vec![service("db", "v1"), web("v1")]));
     assert_eq!(world.running_images(), ["db=v1", "web=v1"]);
     assert_eq!(world.stack_states(), [StackState::Replaced, StackState::Completed]);
