@@ -16,6 +16,7 @@ static ALLOCATOR: Allocator = Allocator;
 pub(crate) const HELLO_WORD: &str = "hello";
 
 fn main() -> ExitCode {
+    skep_daemon::use_builtin_name_lookup();
     let mut arguments = env::args_os().skip(1);
     match arguments.next().as_deref().and_then(|word| word.to_str()) {
         Some(SHIM_WORD) => skep_runtime::shim::main(&arguments.collect::<Vec<OsString>>()),

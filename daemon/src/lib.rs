@@ -42,6 +42,7 @@ mod sys;
 mod telemetry;
 mod threads;
 
+pub use skep_image::registry::use_builtin_name_lookup;
 pub use sys::Allocator;
 
 /// First argument that starts the shim of a container. A shim must stay small and single-threaded.

@@ -1,6 +1,6 @@
 //! Configures the name lookup of the C library so that it is safe in a static binary.
 
-/// Limits the name lookup of this process to `/etc/hosts` and DNS. Call this function once, before
+/// Limits the name lookup of this process to the files in `/etc` and DNS. Call this function before
 /// the process starts other threads.
 ///
 /// The limit prevents a crash. By default, the C library loads a module, such as
@@ -17,11 +17,13 @@ pub fn use_builtin_name_lookup() {
         unsafe extern "C" {
             fn __nss_configure_lookup(database: *const libc::c_char, services: *const libc::c_char) -> libc::c_int;
         }
-        // SAFETY: both arguments are constant strings with a zero byte at the end, and the function
-        // copies them.
-        let result = unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
-        if result != 0 {
-            tracing::warn!("the C library may load modules of another version for the name lookup");
+        let files = [c"passwd", c"group", c"shadow", c"initgroups", c"services"].map(|database| (database, c"files"));
+        for (database, services) in files.into_iter().chain([(c"hosts", c"files dns")]) {
+            // SAFETY: both arguments are constant strings with a zero byte at the end, and the
+            // function copies them.
+            if unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) } != 0 {
+                tracing::warn!("the C library may load modules of another version for the name lookup");
+            }
         }
     }
 }
