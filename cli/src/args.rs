@@ -59,6 +59,12 @@ enum Command {
     Down(DownOptions),
     /// Print a completion script for a shell
     Completion(CompletionFlags),
+    /// Show the help of a command
+    Help {
+        /// The command, such as "service create"
+        #[arg(value_name = "COMMAND")]
+        words: Vec<String>,
+    },
     /// Print the possible words at the cursor, for the completion script
     #[command(name = "__complete", hide = true)]
     Complete(CompleteFlags),
@@ -189,6 +195,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Up(options) => block_on(crate::up::steps::up(&options)),
         Command::Down(options) => block_on(crate::up::steps::down(&options)),
         Command::Completion(flags) => completion::run(&flags),
+        Command::Help { words } => Ok(crate::show_help(&words)),
         Command::Complete(flags) => block_on(completion::complete(&flags)),
         Command::Logout(flags) => login::logout(&flags),
         Command::Version(flags) => block_on(version::run(&host, &flags)),

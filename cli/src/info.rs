@@ -10,7 +10,7 @@ use super::connect::Daemon;
 use super::format::inspect::{InspectFormat, render};
 use super::format::units::{binary_size, go_duration, human_duration};
 use super::json::id_text;
-use super::output::{print, print_to_stderr};
+use super::output::{print, print_exact, print_to_stderr};
 use super::service::pretty::cpus;
 use crate::exit::Exit;
 
@@ -34,7 +34,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &InfoFlags) -> anyhow::Result<Ex
     let format = InspectFormat::parse(flags.format.as_deref())?;
     let info = daemon.local().info(pb::InfoRequest {}).await?.into_inner();
     if format != InspectFormat::Array {
-        print(&render(&[object(&info)], &format)?)?;
+        print_exact(&render(&[object(&info)], &format)?)?;
         return Ok(Exit::Done);
     }
     print(&page(&info))?;

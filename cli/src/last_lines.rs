@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_common::terminal::is_control;
 use skep_proto::pb;
 use tokio::time::timeout;
 
@@ -108,8 +109,7 @@ fn excerpt(entry: &pb::TaskEntry, task: &pb::Task, lines: &[Vec<u8>]) -> String 
 fn plain(line: &str) -> String {
     let mut text = String::new();
     for letter in super::format::units::ellipsis(line, WIDTH_MAX).chars() {
-        let changes_direction = matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if changes_direction || (letter.is_control() && letter != '\t') {
+        if is_control(letter) && letter != '\t' {
             text.extend(letter.escape_default());
         } else {
             text.push(letter);

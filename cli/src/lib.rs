@@ -74,27 +74,48 @@ pub use crate::exit::Exit;
 /// Parses the command line, runs the command, and prints any error. Returns the exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let matches = usage_error::allow_hyphen_values(help::with_groups(args::Arguments::command())).try_get_matches();
+    let matches = parser().try_get_matches();
     let arguments = match matches.and_then(|mut found| args::Arguments::from_arg_matches_mut(&mut found)) {
         Ok(arguments) => arguments,
-        Err(error) => return usage(&error),
+        Err(error) => return usage(&error, &env::args_os().skip(1).collect::<Vec<OsString>>()).into(),
     };
     match args::run(arguments) {
         Ok(exit) => exit.into(),
         Err(error) => {
             // If a command has several arguments, the message has one line for each argument that
             // failed.
-            for line in error::message(&error).lines() {
-                eprintln!("skep: {line}");
-            }
+            error::message(&error).lines().for_each(report);
             error::exit(&error).into()
         }
     }
 }
 
+fn parser() -> clap::Command {
+    usage_error::allow_hyphen_values(help::with_groups(args::Arguments::command()))
+}
+
+fn report(line: &str) {
+    // There is nowhere to report that standard error is closed.
+    let _ = output::print_to_stderr(&format!("skep: {line}"));
+}
+
+/// Prints the help of a command. Ignores the words after a command that has no subcommands.
+fn show_help(words: &[String]) -> Exit {
+    let (mut tree, mut path) = (args::Arguments::command(), Vec::<OsString>::new());
+    tree.build();
+    let mut command = Some(&tree);
+    for word in words {
+        let Some(group) = command.filter(|command| command.has_subcommands()) else { break };
+        path.push(word.into());
+        command = group.find_subcommand(word);
+    }
+    let line = ["skep".into()].into_iter().chain(path.clone()).chain(["--help".into()]);
+    parser().try_get_matches_from(line).map_or_else(|page| usage(&page, &path), |_| Exit::Usage)
+}
+
 /// Prints the help, the version, or an error message about wrong usage. A group of commands, such
 /// as `skep node`, prints its help if the subcommand is missing.
-fn usage(error: &clap::Error) -> ExitCode {
+fn usage(error: &clap::Error, words: &[OsString]) -> Exit {
     use clap::error::ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand, DisplayVersion};
     match error.kind() {
         DisplayHelp | DisplayVersion | DisplayHelpOnMissingArgumentOrSubcommand => {
@@ -103,11 +124,11 @@ fn usage(error: &clap::Error) -> ExitCode {
             let _ = error.print();
         }
         _ => {
-            let (words, mut tree) = (env::args_os().skip(1).collect::<Vec<OsString>>(), args::Arguments::command());
+            let mut tree = args::Arguments::command();
             tree.build();
-            eprintln!("skep: {}", usage_error::message(error, &tree, &words));
-            return usage_error::exit(&tree, &words).into();
+            report(&usage_error::message(error, &tree, words));
+            return usage_error::exit(&tree, words);
         }
     }
-    if error.use_stderr() { Exit::Usage.into() } else { Exit::Done.into() }
+    if error.use_stderr() { Exit::Usage } else { Exit::Done }
 }

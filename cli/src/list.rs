@@ -10,7 +10,7 @@ use super::format::filter::ListFilters;
 use super::format::inspect::{InspectFormat, render};
 use super::format::table::{Format, Listing};
 use super::json::without_nulls;
-use super::output::{print, width};
+use super::output::{print, print_exact, width};
 
 /// Flags of a listing.
 #[derive(Args, Clone, Debug, Default)]
@@ -64,7 +64,7 @@ impl ListFlags {
     /// # Errors
     /// Same as [`ListFlags::show`].
     pub(crate) fn show_whole(&self, listing: &Listing) -> anyhow::Result<()> {
-        print(&listing.render(&Format::parse(self.format.as_deref())?, self.quiet)?)
+        print_exact(&listing.render(&Format::parse(self.format.as_deref())?, self.quiet)?)
     }
 }
 
@@ -110,7 +110,7 @@ impl InspectFlags {
             NullFields::Drop if !is_template => without_nulls(object),
             _ => object,
         });
-        print(&render(&objects.collect::<Vec<_>>(), &format)?)?;
+        print_exact(&render(&objects.collect::<Vec<_>>(), &format)?)?;
         error::all(errors)
     }
 }
@@ -149,6 +149,20 @@ impl PrettyFlags {
         found: Vec<anyhow::Result<T>>,
         json: fn(&T) -> Value,
         page: fn(&T) -> String,
+    ) -> anyhow::Result<()> {
+        self.show_with(found, json, page, print)
+    }
+
+    /// Same as [`PrettyFlags::show`], but the function `print` prints the pages.
+    ///
+    /// # Errors
+    /// Same as [`InspectFlags::show`].
+    pub(crate) fn show_with<T>(
+        &self,
+        found: Vec<anyhow::Result<T>>,
+        json: fn(&T) -> Value,
+        page: fn(&T) -> String,
+        print: fn(&str) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         if !self.pretty {
             let found = found.into_iter().map(|found| found.map(|object| json(&object))).collect();

@@ -1,4 +1,7 @@
 //! Access to standard output, the terminal, the environment and the clock.
+//!
+//! Any text can come from an image, a container or another user. So every function here escapes
+//! control codes before they reach a terminal. The exception is [`write()`].
 
 use std::env;
 use std::io::{self, ErrorKind, IsTerminal, Write};
@@ -7,11 +10,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use jiff::tz::TimeZone;
+use skep_common::terminal::escape_lines;
 use skep_proto::model::Moment;
 use skep_proto::model::moment::millis;
 
 use super::error;
-use super::format::progress::ProgressOutput;
+use super::format::progress::{ProgressOutput, Screen};
 
 /// One of the two output streams of this program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +31,24 @@ pub(crate) enum Sink {
 /// # Errors
 /// If the output cannot be written. For a broken pipe, the error has no message.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
-    write(Sink::Out, text.as_bytes())
+    write(Sink::Out, escape_lines(text).as_bytes())
+}
+
+/// Same as [`print()`], but a pipe or a file gets the exact text. Use it for output that scripts
+/// read, such as the result of a template.
+///
+/// # Errors
+/// Same as [`print()`].
+pub(crate) fn print_exact(text: &str) -> anyhow::Result<()> {
+    if io::stdout().is_terminal() { print(text) } else { write(Sink::Out, text.as_bytes()) }
+}
+
+/// Shows new lines in a progress display on standard output.
+///
+/// # Errors
+/// Same as [`print()`].
+pub(crate) fn draw_progress(screen: &mut Screen, lines: &[String]) -> anyhow::Result<()> {
+    write(Sink::Out, screen.draw(lines).as_bytes())
 }
 
 /// Writes a line to standard error, for messages that are not part of the result.
@@ -35,7 +56,7 @@ pub(crate) fn print(text: &str) -> anyhow::Result<()> {
 /// # Errors
 /// Same as [`print()`].
 pub(crate) fn print_to_stderr(text: &str) -> anyhow::Result<()> {
-    write(Sink::Err, format!("{text}\n").as_bytes())
+    prompt(&format!("{text}\n"))
 }
 
 /// Writes a question to standard error, without a line break.
@@ -43,11 +64,12 @@ pub(crate) fn print_to_stderr(text: &str) -> anyhow::Result<()> {
 /// # Errors
 /// Same as [`print()`].
 pub(crate) fn prompt(text: &str) -> anyhow::Result<()> {
-    write(Sink::Err, text.as_bytes())
+    write(Sink::Err, escape_lines(text).as_bytes())
 }
 
-/// Writes bytes to an output stream. Flushes them immediately, because users watch logs and
-/// progress live.
+/// Writes bytes to an output stream, with their control codes. Use it only for the streams of a
+/// program, for archives, and for Skep's own codes. Flushes the bytes immediately, because users
+/// watch logs and progress live.
 ///
 /// # Errors
 /// Same as [`print()`].

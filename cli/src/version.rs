@@ -6,7 +6,7 @@ use skep_proto::pb;
 
 use super::connect::Daemon;
 use super::format::inspect::{InspectFormat, render};
-use super::output::print;
+use super::output::{print, print_exact};
 use crate::exit::Exit;
 
 /// Flags of `version`.
@@ -27,7 +27,7 @@ pub(crate) async fn run(host: &str, flags: &VersionFlags) -> anyhow::Result<Exit
     let shown = versions(server.as_ref().ok());
     match format {
         InspectFormat::Array => print(&page(&shown))?,
-        _ => print(&render(&[shown], &format)?)?,
+        _ => print_exact(&render(&[shown], &format)?)?,
     }
     server.map(|_| Exit::Done)
 }

@@ -23,7 +23,7 @@ use super::error::{exit, timed_out};
 use super::format::progress::{Screen, WaitPhase, lines};
 use super::format::units::{go_duration, parse_duration};
 use super::last_lines::LastLines;
-use super::output::{print, print_to_stderr, progress_output};
+use super::output::{draw_progress, print, print_to_stderr, progress_output};
 use super::{outcome, service};
 use crate::exit::Exit;
 
@@ -184,8 +184,7 @@ impl ServiceWait {
         let is_stuck = convergence::cannot_converge(&progress, &self.target);
         let phase = if self.watches { convergence::phase(&progress, &self.target) } else { WaitPhase::Working };
         if !self.quiet {
-            let drawn = self.screen.draw(&lines(&convergence::snapshot(&progress, &self.target, phase)));
-            print(&drawn)?;
+            draw_progress(&mut self.screen, &lines(&convergence::snapshot(&progress, &self.target, phase)))?;
         }
         if let Some(error) = outcome::error(&progress, &self.asked) {
             return Err(error);

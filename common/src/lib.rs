@@ -11,5 +11,6 @@ pub mod label;
 pub mod name;
 pub mod size;
 pub mod sys;
+pub mod terminal;
 
 pub use container_id::ContainerId;

@@ -1,6 +1,8 @@
 //! The Docker API of the fake daemon, and the tests of commands that use it.
 
 use std::convert::Infallible;
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::sync::{Arc, Mutex};
 
 use http_body_util::{BodyExt, Full};
@@ -142,4 +144,42 @@ fn remove_command_continues_after_an_error_for_one_container() {
     let result = fake.run("rm -f a b c");
     assert_exit_code(&result, 1);
     assert_eq!((result.out.as_str(), result.err.as_str()), ("a\nc\n", "skep: no such object\n"));
+}
+
+/// A container whose user has control codes.
+const HOSTILE: (&str, u16, &str) =
+    ("GET /containers/c/json", 200, r#"{"Id":"c","Config":{"User":"\u001b]0;T\u0007\u007f\u009b"}}"#);
+
+const ESCAPED: &str = r"\u001b]0;T\u0007\u007f\u009b";
+
+#[test]
+fn control_codes_of_containers_are_escaped() {
+    let events = r#"{"Type":"container","Action":"exec: \u001b]0;T\u0007\u007f\u009b","Actor":{"ID":"c","Attributes":{}},"scope":"local","time":1,"timeNano":1}
+"#;
+    let cases = [
+        ("container inspect c", HOSTILE),
+        ("container inspect -f json c", HOSTILE),
+        ("diff c", ("GET /containers/c/changes", 200, r#"[{"Kind":1,"Path":"\u001b]0;T\u0007\u007f\u009b"}]"#)),
+        (
+            "top c",
+            ("GET /containers/c/top", 200, r#"{"Titles":["CMD"],"Processes":[["\u001b]0;T\u0007\u007f\u009b"]]}"#),
+        ),
+        ("events", ("GET /events", 200, events)),
+        ("start c", ("POST /containers/c/start", 500, r#"{"message":"find \u001b]0;T\u0007\u007f\u009b x"}"#)),
+    ];
+    for (line, answer) in cases {
+        let result = fake(&[answer]).run(line);
+        assert!(format!("{}{}", result.out, result.err).contains(ESCAPED), "{line}: {result:?}");
+    }
+}
+
+#[test]
+fn template_gives_exact_values_to_a_pipe_but_not_to_a_terminal() {
+    let line = "container inspect -f {{.Config.User}} c";
+    assert_eq!(fake(&[HOSTILE]).run(line).out, "\x1b]0;T\x07\x7f\u{9b}\n");
+    let (fake, terminal) = (fake(&[HOSTILE]), nix::pty::openpty(None, None).unwrap());
+    assert!(fake.command(line).stdout(terminal.slave.try_clone().unwrap()).status().unwrap().success());
+    let mut shown = String::new();
+    BufReader::new(File::from(terminal.master)).read_line(&mut shown).unwrap();
+    assert_eq!(shown.trim_end(), ESCAPED);
 }

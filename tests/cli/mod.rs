@@ -277,3 +277,17 @@ fn wrong_usage_exits_with_code_2() {
         assert_exit_code(&fake.run(line), 2);
     }
 }
+
+#[test]
+fn help_command_prints_the_same_page_as_the_flag() {
+    let fake = FakeDaemon::start(DaemonState::default());
+    for (words, command) in [("", ""), ("service create", "service create"), ("run busybox", "run")] {
+        let result = fake.run(&format!("help {words}"));
+        assert_exit_code(&result, 0);
+        assert!(result.out.contains(&format!("Usage: skep {command}")), "{result:?}");
+        assert_eq!(result.out, fake.run(&format!("{command} --help")).out);
+    }
+    let result = fake.run("help service craete");
+    assert_exit_code(&result, 2);
+    assert!(result.err.contains("skep service craete: there is no such command; did you mean"), "{result:?}");
+}

@@ -13,7 +13,7 @@ use super::format::{FileHeader, FrameWriter};
 use super::key::{Secret, derive, generate_salt};
 use crate::connect::Daemon;
 use crate::exit::Exit;
-use crate::format::units::decimal_size;
+use crate::format::units::{counted, decimal_size};
 use crate::json::id_text;
 use crate::output::print;
 
@@ -99,9 +99,11 @@ impl BackupSummary {
         }
         let cluster = id_text(&self.header.cluster_id);
         let size = decimal_size(self.bytes);
-        let summary = format!(
-            "Backup of swarm {cluster}: {nodes} nodes, {services} services, {tasks} tasks, {objects} configs and secrets; {size} in {file}.\n"
-        );
+        let counts =
+            [(nodes, "node"), (services, "service"), (tasks, "task")].map(|(count, noun)| counted(count, noun));
+        let kinds = if objects == 1 { "config or secret" } else { "configs and secrets" };
+        let summary =
+            format!("Backup of swarm {cluster}: {}, {objects} {kinds}; {size} in {file}.\n", counts.join(", "));
         let key = match generated {
             Some(key) => format!(
                 "\nRecovery key: it is shown only now, and the backup cannot be read without it. Do not keep it together with \
@@ -127,14 +129,12 @@ mod tests {
 
     #[test]
     fn backup_command_prints_a_summary_with_restore_instructions() {
-        let end = Some(pb::BackupEnd { nodes: 3, services: 2, tasks: 9, objects: 1 });
+        let end = Some(pb::BackupEnd { nodes: 3, services: 1, tasks: 9, objects: 1 });
         let summary = BackupSummary { end, bytes: 5_000, ..BackupSummary::default() };
         let text = summary.report(&flags(), Some("skepbak-x"));
-        for part in [
-            "3 nodes, 2 services, 9 tasks, 1 configs and secrets; 5kB in /x/b.",
-            "    skepbak-x\n",
-            "skep restore /x/b\n",
-        ] {
+        for part in
+            ["3 nodes, 1 service, 9 tasks, 1 config or secret; 5kB in /x/b.", "    skepbak-x\n", "skep restore /x/b\n"]
+        {
             assert!(text.contains(part), "{text}");
         }
         assert_eq!(summary.report(&BackupFlags { quiet: true, ..flags() }, Some("skepbak-x")), "skepbak-x\n");

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use skep_common::terminal::escape_line;
 use skep_docker::model::{ContainerCommitted, FileChange};
 use skep_image::parse_reference;
 
@@ -62,7 +63,7 @@ pub(super) async fn diff(client: &DockerClient, flags: &DiffFlags) -> anyhow::Re
         client.json(ApiRequest::get("/containers/{}/changes", &flags.container)).await?;
     let line = |change: &FileChange| {
         let letter = ["C", "A", "D"].get(usize::from(change.kind)).unwrap_or(&"?");
-        format!("{letter} {}\n", change.path)
+        format!("{letter} {}\n", escape_line(&change.path))
     };
     print(&changes.iter().flatten().map(line).collect::<String>())?;
     Ok(Exit::Done)

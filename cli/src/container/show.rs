@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, anyhow};
 use clap::Args;
+use skep_common::terminal::escape_line;
 use skep_docker::model::{ContainerInspect, PortBinding, ProcessTable};
 
 use crate::docker::output::print_body;
@@ -96,7 +97,8 @@ fn port_lines(ports: &InspectedPorts, wanted: Option<&str>) -> String {
 pub(super) async fn top(client: &DockerClient, flags: &TopFlags) -> anyhow::Result<Exit> {
     let request = ApiRequest::get("/containers/{}/top", &flags.container);
     let table: ProcessTable = client.json(request.with_non_empty("ps_args", &flags.options.join(" "))).await?;
-    let lines: Vec<Vec<String>> = [table.titles].into_iter().chain(table.processes).collect();
+    let cells = |line: Vec<String>| line.iter().map(|cell| escape_line(cell)).collect();
+    let lines: Vec<Vec<String>> = [table.titles].into_iter().chain(table.processes).map(cells).collect();
     print(&align_wide(&lines))?;
     Ok(Exit::Done)
 }

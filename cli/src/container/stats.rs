@@ -16,7 +16,7 @@ use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
 use crate::format::units::{binary_size, decimal_size, short_id};
-use crate::output::print;
+use crate::output::{Sink, print_exact, write};
 
 /// Interval at which the command updates the display and searches for new containers.
 const SHOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -113,7 +113,7 @@ pub(super) async fn run(client: &DockerClient, flags: &StatsFlags) -> anyhow::Re
     if flags.no_stream {
         let calls = names.iter().map(|name| client.json::<Stats>(request(name).with("stream", "0")));
         let (samples, errors) = split_results(join_all(calls).await);
-        print(&listing(samples.iter(), flags.no_trunc).render(&format, false)?)?;
+        print_exact(&listing(samples.iter(), flags.no_trunc).render(&format, false)?)?;
         all(errors)?;
         return Ok(Exit::Done);
     }
@@ -149,28 +149,29 @@ async fn follow(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            Some((name, sample)) = samples.recv() => match sample {
-                Some(sample) => drop(newest.insert(name, Some(sample))),
-                None => drop(newest.remove(&name)),
-            },
-            _ = ticks.tick() => {
-                let text = listing(newest.values().flatten(), flags.no_trunc).render(format, false)?;
-                let clear = if matches!(format, Format::Table | Format::TableOf(_)) { CLEAR } else { "" };
-                print(&format!("{clear}{text}"))?;
-                if !flags.containers.is_empty() {
-                    if newest.is_empty() {
-                        return Ok(Exit::Done);
+                    Some((name, sample)) = samples.recv() => match sample {
+                        Some(sample) => drop(newest.insert(name, Some(sample))),
+                        None => drop(newest.remove(&name)),
+                    },
+                    _ = ticks.tick() => {
+                        let text = listing(newest.values().flatten(), flags.no_trunc).render(format, false)?;
+                        let clear = if matches!(format, Format::Table | Format::TableOf(_)) { CLEAR } else { "" };
+                        write(Sink::Out, clear.as_bytes())?;
+        print_exact(&text)?;
+                        if !flags.containers.is_empty() {
+                            if newest.is_empty() {
+                                return Ok(Exit::Done);
+                            }
+                            continue;
+                        }
+                        for name in running(client, flags.all).await? {
+                            if !newest.contains_key(&name) {
+                                // The container may have been removed since the list was made.
+                                let _ = watch(client, name, &sender, &mut newest).await;
+                            }
+                        }
                     }
-                    continue;
                 }
-                for name in running(client, flags.all).await? {
-                    if !newest.contains_key(&name) {
-                        // The container may have been removed since the list was made.
-                        let _ = watch(client, name, &sender, &mut newest).await;
-                    }
-                }
-            }
-        }
     }
 }
 

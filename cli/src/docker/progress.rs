@@ -1,6 +1,7 @@
 //! Shows the progress of a pull or push.
 
 use serde::Deserialize;
+use skep_common::terminal::escape_line;
 use skep_docker::model::{ErrorLine, ProgressLine};
 
 use super::error::DockerError;
@@ -63,7 +64,7 @@ impl TransferDisplay {
             // A message without a layer id is about the whole image, and must not be overwritten.
             // Reset the display, so that later progress lines appear below the message.
             *self = Self::new(self.output);
-            return format!("{}\n", message.status);
+            return escape_line(&message.status) + "\n";
         };
         let (current, total) = message.detail.as_ref().map_or((0, 0), |bytes| (bytes.current, bytes.total));
         let is_moving = current > 0 && total > 0;

@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use regex::bytes::RegexBuilder;
 use skep_common::label::has_label;
+use skep_common::name::has_prefix;
 
 use super::error::FormatError;
 
@@ -84,15 +86,16 @@ impl ListFilters {
     }
 
     /// Returns true if `actual` begins with one of the values of the filter, or if the filter was
-    /// not given.
+    /// not given. As in Docker Swarm, the case of letters does not matter.
     pub(crate) fn is_prefix(&self, name: &str, actual: &str) -> bool {
-        self.holds(name, |wanted| actual.starts_with(wanted))
+        self.holds(name, |wanted| has_prefix(actual, wanted))
     }
 
-    /// Returns true if `actual` contains one of the values of the filter, or if the filter was not
-    /// given.
-    pub(crate) fn is_substring(&self, name: &str, actual: &str) -> bool {
-        self.holds(name, |wanted| actual.contains(wanted))
+    /// Returns true if a part of `actual` matches one of the regular expressions of the filter, or if
+    /// the filter was not given.
+    pub(crate) fn is_match(&self, name: &str, actual: &str) -> bool {
+        let pattern = |wanted: &str| RegexBuilder::new(wanted).unicode(false).build();
+        self.holds(name, |wanted| actual == wanted || pattern(wanted).is_ok_and(|it| it.is_match(actual.as_bytes())))
     }
 
     /// Returns whether `labels` contains every `key` or `key=value` of the filter.
@@ -102,7 +105,7 @@ impl ListFilters {
 
     /// Returns whether an object matches the common filters `id`, `name` and `label`.
     pub(crate) fn fits(&self, id: &str, name: &str, labels: &BTreeMap<String, String>) -> bool {
-        self.is_prefix("id", id) && self.is_substring("name", name) && self.has_labels("label", labels)
+        self.is_prefix("id", id) && self.is_prefix("name", name) && self.has_labels("label", labels)
     }
 
     fn holds(&self, name: &str, fits: impl Fn(&str) -> bool) -> bool {
@@ -135,7 +138,9 @@ mod tests {
         for (name, holds) in [("web", true), ("api-2", true), ("db", true), ("my-web", false), ("other", false)] {
             assert_eq!(filters.is_prefix("name", name), holds, "{name}");
         }
-        assert!(filters.is_substring("name", "my-web"));
+        assert!(filters.is_match("name", "my-web"));
+        let anchored = self::filters(&[r"name=^web-\d$"]);
+        assert!(anchored.is_match("name", "web-1") && !anchored.is_match("name", "my-web-1"));
         assert!(filters.is_exact("name", "web") && !filters.is_exact("name", "web2"));
     }
 
@@ -170,9 +175,10 @@ mod tests {
     #[test]
     fn object_must_match_all_given_filters() {
         let labels = BTreeMap::from([("a".to_owned(), "1".to_owned())]);
-        let cases: [(&[&str], bool); 5] = [
+        let cases: [(&[&str], bool); 6] = [
             (&[], true),
-            (&["id=x1", "name=eb", "label=a"], true),
+            (&["id=x1", "name=WE", "label=a"], true),
+            (&["name=eb"], false),
             (&["id=1"], false),
             (&["name=db"], false),
             (&["label=b"], false),

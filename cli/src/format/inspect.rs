@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde_json::Value;
 use serde_json::ser::{PrettyFormatter, Serializer};
+use skep_common::terminal::escape_lines;
 
 use super::error::FormatError;
 use super::template::{OutputTemplate, Row};
@@ -41,8 +42,8 @@ impl InspectFormat {
 pub(crate) fn render(objects: &[Value], format: &InspectFormat) -> Result<String, FormatError> {
     let mut out = String::new();
     match format {
-        InspectFormat::Array => out.push_str(&indented(&Value::from(objects))),
-        InspectFormat::Json => out.extend(objects.iter().map(|object| format!("{object}\n"))),
+        InspectFormat::Array => out.push_str(&escape_lines(&indented(&Value::from(objects)))),
+        InspectFormat::Json => out.extend(objects.iter().map(|object| escape_lines(&format!("{object}\n")))),
         InspectFormat::Each(template) => {
             for object in objects {
                 out.push_str(&template.render(&Row::new(object.clone()))?);

@@ -11,7 +11,7 @@ use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size, ellipsis, short_id};
 use crate::format::words::created_at;
-use crate::output::{now, print};
+use crate::output::{now, print_exact};
 
 /// Maximum number of characters in the column `CREATED BY`, which shows the instruction of a build
 /// step.
@@ -50,7 +50,7 @@ pub(crate) async fn run(client: &DockerClient, flags: &HistoryFlags) -> anyhow::
     let format = Format::parse(flags.format.as_deref())?;
     let entries: Vec<HistoryItem> = client.json(ApiRequest::get("/images/{}/history", &flags.image)).await?;
     let rows = entries.iter().map(|entry| row(entry, flags.no_trunc, now())).collect();
-    print(&Listing { columns: &COLUMNS, rows, id_field: "ID" }.render(&format, flags.quiet)?)?;
+    print_exact(&Listing { columns: &COLUMNS, rows, id_field: "ID" }.render(&format, flags.quiet)?)?;
     Ok(Exit::Done)
 }
 

@@ -15,7 +15,7 @@ use crate::exit::Exit;
 use crate::format::progress::{ProgressOutput, Screen, transfer_bar};
 use crate::format::units::short_id;
 use crate::login::credentials_for;
-use crate::output::{Sink, print, progress_output};
+use crate::output::{Sink, draw_progress, print, progress_output};
 
 /// Maximum number of layers that get their own lines on a terminal. More lines would scroll the
 /// header off the screen. For a larger image, the display only counts the completed layers.
@@ -61,7 +61,7 @@ pub(crate) async fn pull(daemon: &Daemon, flags: &PullFlags) -> anyhow::Result<E
     let mut screen = Screen::new(output);
     while let Some(reply) = replies.message().await? {
         if !flags.quiet {
-            print(&screen.draw(&lines(&reply.layers, output)))?;
+            draw_progress(&mut screen, &lines(&reply.layers, output))?;
         }
         if let Some(pulled) = reply.pulled {
             print(&footer(&name, &pulled, flags.quiet))?;

@@ -15,7 +15,7 @@ use crate::format::inspect::{InspectFormat, render};
 use crate::format::table::align;
 use crate::format::units::{ago, natural_cmp, short_id};
 use crate::list::collect;
-use crate::output::{now, print};
+use crate::output::{now, print, print_exact};
 
 /// Maximum number of nodes that are examined at the same time. The leader must open one tunnel for
 /// each of these nodes.
@@ -51,7 +51,7 @@ pub(crate) async fn doctor(host: &str, flags: &DoctorFlags) -> anyhow::Result<Ex
         let report = daemon.local().examine_network(pb::Empty {}).await?.into_inner();
         (page(&report, now()), vec![object(&report)], faults(&report))
     };
-    print(&if format == InspectFormat::Array { text } else { render(&objects, &format)? })?;
+    if format == InspectFormat::Array { print(&text) } else { print_exact(&render(&objects, &format)?) }?;
     if faults.is_empty() {
         return Ok(Exit::Done);
     }

@@ -17,7 +17,7 @@ use crate::flags::labels::labels;
 use crate::format::progress::Screen;
 use crate::format::units::go_duration;
 use crate::json::meta_id;
-use crate::output::{print, print_to_stderr, progress_output};
+use crate::output::{draw_progress, print, print_to_stderr, progress_output};
 use crate::volume::moving::move_all_from;
 use crate::wait::{WaitFlags, retry_after_delay};
 
@@ -145,7 +145,7 @@ async fn follow(
 }
 
 fn draw(moves: &TaskMoves, screen: Option<&mut Screen>) -> anyhow::Result<()> {
-    screen.map_or(Ok(()), |screen| print(&screen.draw(&moves.lines())))
+    screen.map_or(Ok(()), |screen| draw_progress(screen, &moves.lines()))
 }
 
 /// Changes the spec of the node and returns the node's id.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use skep_common::terminal::escape_line;
 use skep_proto::model::ObjectKind;
 use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
@@ -13,6 +14,7 @@ use crate::exit::Exit;
 use crate::json;
 use crate::json::{meta_id, time};
 use crate::list::PrettyFlags;
+use crate::output::print_exact;
 
 /// Flags of `config inspect` and `secret inspect`.
 #[derive(Args, Clone, Debug)]
@@ -34,7 +36,8 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ObjectInspect
     for word in &flags.objects {
         found.push(get(daemon, kind, word).await.map_err(Into::into));
     }
-    flags.inspect.show(found, json::object::object, pretty)?;
+    // Scripts take the data of a config from its page.
+    flags.inspect.show_with(found, json::object::object, pretty, print_exact)?;
     Ok(Exit::Done)
 }
 
@@ -67,8 +70,8 @@ fn labels(labels: &BTreeMap<String, String>) -> String {
         return String::new();
     }
     let line = |(key, value): (&String, &String)| match value.as_str() {
-        "" => format!(" - {key}\n"),
-        _ => format!(" - {key}={value}\n"),
+        "" => format!(" - {}\n", escape_line(key)),
+        _ => format!(" - {}={}\n", escape_line(key), escape_line(value)),
     };
     format!("Labels:\n{}", labels.iter().map(line).collect::<String>())
 }

@@ -55,18 +55,11 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ObjectsFlags)
 fn listing(kind: ObjectKind, objects: Vec<pb::Object>, filters: &ListFilters, now: Moment) -> Listing {
     let mut shown: Vec<(pb::Meta, pb::ObjectSpec)> =
         objects.into_iter().map(|object| (object.meta.unwrap_or_default(), object.spec.unwrap_or_default())).collect();
-    shown.retain(|(meta, spec)| fits(meta, spec, filters));
+    shown.retain(|(meta, spec)| filters.fits(&meta_id(Some(meta)), &spec.name, &spec.labels));
     shown.sort_by(|(_, a), (_, b)| natural_cmp(&a.name, &b.name));
     let columns = if kind == ObjectKind::Secret { &SECRET_COLUMNS[..] } else { &CONFIG_COLUMNS };
     let rows = shown.iter().map(|(meta, spec)| row(kind, meta, spec, now)).collect();
     Listing { columns, rows, id_field: "ID" }
-}
-
-/// Returns whether an object matches the filters. As in Docker, the `name` filter matches only a
-/// prefix. A looser match would be dangerous, because scripts use this filter to delete old
-/// versions of a config or secret.
-fn fits(meta: &pb::Meta, spec: &pb::ObjectSpec, filters: &ListFilters) -> bool {
-    filters.fits(&meta_id(Some(meta)), &spec.name, &spec.labels) && filters.is_prefix("name", &spec.name)
 }
 
 fn row(kind: ObjectKind, meta: &pb::Meta, spec: &pb::ObjectSpec, now: Moment) -> Row {

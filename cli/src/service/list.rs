@@ -159,7 +159,8 @@ mod tests {
     fn service_list_can_be_filtered() {
         assert_eq!(names(&[]), "web-2\nweb-10\n");
         assert_eq!(names(&["mode=global"]), "web-2\n");
-        assert_eq!(names(&["name=10", "label=a=1", "id=000"]), "web-10\n");
+        assert_eq!(names(&["name=web-1", "label=a=1", "id=000"]), "web-10\n");
         assert_eq!(names(&["label=b"]), "");
+        assert_eq!(names(&["name=10"]), "");
     }
 }

@@ -18,7 +18,7 @@ use crate::exit::Exit;
 use crate::format::progress::{Screen, WaitPhase, lines};
 use crate::format::units::go_duration;
 use crate::outcome::failed_task;
-use crate::output::{print, print_to_stderr, progress_output};
+use crate::output::{draw_progress, print_to_stderr, progress_output};
 use crate::wait::{WaitFlags, WatchError, converge_until, interrupted, retry_after_delay, watch_once};
 
 /// The scaling progress of a service whose update is paused.
@@ -121,7 +121,7 @@ impl PausedWait {
         let (running, leftover) = (paused.serving, paused.stopping);
         let progress = pb::ServiceProgress { running, leftover, ..progress };
         if let Some(screen) = &mut self.screen {
-            print(&screen.draw(&lines(&convergence::snapshot(&progress, &self.target, WaitPhase::Working))))?;
+            draw_progress(screen, &lines(&convergence::snapshot(&progress, &self.target, WaitPhase::Working)))?;
         }
         self.last = Some(progress);
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_common::terminal::escape_line;
 use skep_proto::pb;
 
 use crate::format::units::short_id;
@@ -69,7 +70,7 @@ impl Prefixes {
             (service, true) => format!("{service}.{slot}"),
             (service, false) => format!("{service}.{slot}.{id}"),
         };
-        format!("{task}@{node}{padding}    | ")
+        escape_line(&format!("{task}@{node}{padding}    | "))
     }
 }
 

@@ -211,7 +211,7 @@ impl DisplayedTask {
         let desired =
             if desired == "ready" && filters.is_exact("desired-state", "accepted") { "accepted" } else { desired };
         filters.is_prefix("id", &self.id())
-            && filters.is_prefix("name", &self.name)
+            && filters.is_prefix("name", &format!("{}.{}", self.name, self.id()))
             && (filters.is_exact("node", &self.node) || filters.is_prefix("node", &id_text(&self.task.node_id)))
             && filters.is_exact("desired-state", desired)
             && filters.is_exact("state", displayed_state(&self.entry).word)
@@ -358,6 +358,7 @@ mod tests {
         let names = |filters: &[&str]| shown(entries(), filters, short(), "{{.Name}}");
         assert_eq!(names(&["desired-state=running"]), "web.1\n");
         assert_eq!(names(&["name=web.2"]), "web.2\n");
+        assert_eq!(names(&["name=WEB.2."]), "web.2\n");
         assert_eq!(names(&["node=one", "desired-state=shutdown"]), "web.2\n");
         assert_eq!(names(&["node=two"]), "");
         assert_eq!(names(&["state=running"]), "web.1\n");

@@ -2,12 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use clap::{Args, ValueEnum};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use prost::Message;
 use skep_compose::Stack;
+use skep_manager::limits::{REQUEST_BYTES_MAX, STACK_PARTS_MAX};
 use skep_proto::model::stack::is_same_image_name;
 use skep_proto::pb;
+use skep_proto::pb::control_client::ControlClient;
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::files::{FileFlags, refuse_remarks};
@@ -15,6 +19,7 @@ use super::{list, plan, wait};
 use crate::connect::Daemon;
 use crate::error;
 use crate::exit::Exit;
+use crate::format::units::binary_size;
 use crate::output::{print, print_to_stderr};
 use crate::service::history::network_names;
 use crate::service::registry::{RegistryFlags, image_content};
@@ -88,6 +93,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     let stack = flags.request.files.stack(Some(&flags.stack))?;
     refuse_remarks(&stack.remarks.missing)?;
     let request = || pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
+    check_size("deploy", &request())?;
     // The plan has all problems, with their line numbers. The user must see them before any registry
     // is contacted. Without a registry, the plan is needed only to explain a refusal.
     let asks_registry = flags.request.resolve_image != ResolveImage::Never;
@@ -114,7 +120,31 @@ async fn send(
         let login = registry.login(image(service.spec.as_ref()))?;
         request.registry_logins.extend(login.map(|login| (service.name().to_owned(), login)));
     }
-    Ok(daemon.control().deploy_stack(request).await?.into_inner())
+    check_size("deploy", &request)?;
+    Ok(control(daemon).deploy_stack(request).await?.into_inner())
+}
+
+/// Returns a client that accepts large answers. A plan has the old and the new spec of each service.
+fn control(daemon: &Daemon) -> ControlClient<Channel> {
+    daemon.control().max_decoding_message_size(usize::MAX)
+}
+
+/// Fails if the managers would refuse the request because of its size.
+fn check_size(verb: &str, request: &pb::DeployStackRequest) -> anyhow::Result<()> {
+    let Some(pb::StackSpec { name, services, .. }) = &request.spec else { return Ok(()) };
+    let (count, bytes) = (services.len(), request.encoded_len());
+    ensure!(
+        count <= STACK_PARTS_MAX,
+        "{verb} stack {name}: it has {count} services, and the limit is {STACK_PARTS_MAX}; split it into several stacks"
+    );
+    ensure!(
+        bytes <= REQUEST_BYTES_MAX,
+        "{verb} stack {name}: its services, secrets and configs have {}, and the limit is {}; split it into several \
+         stacks, or create large secrets and configs first and declare them external",
+        binary_size(bytes as u64),
+        binary_size(REQUEST_BYTES_MAX as u64)
+    );
+    Ok(())
 }
 
 /// Returns whether the error comes from the content of the request, and not from the connection.
@@ -125,14 +155,15 @@ fn is_refusal(error: &anyhow::Error) -> bool {
 
 /// Fails if the managers find problems in the stack.
 async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) -> anyhow::Result<()> {
-    refuse_problems("deploy", stack, daemon.control().get_stack_plan(request).await?.get_ref().problems.iter())
+    refuse_problems("deploy", stack, control(daemon).get_stack_plan(request).await?.get_ref().problems.iter())
 }
 
 pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
     let stack = flags.request.files.stack(flags.stack.as_deref())?;
     let mut request = flags.request.of(&stack);
     resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
-    let mut planned = daemon.control().get_stack_plan(request).await?.into_inner();
+    check_size("plan", &request)?;
+    let mut planned = control(daemon).get_stack_plan(request).await?.into_inner();
     refuse_problems("plan", &stack, planned.problems.iter().filter(|problem| !problem.missing))?;
     plan::name_networks(&mut planned, &stack.spec, &network_names(daemon).await?);
     print(&plan::describe(&stack, &planned))?;
@@ -141,7 +172,7 @@ pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<E
 
 pub(super) async fn rollback(daemon: &Daemon, flags: &StackRollbackFlags) -> anyhow::Result<Exit> {
     let request = pb::RollbackStackRequest { name: flags.stack.clone(), revision: flags.to.unwrap_or(0) };
-    let applied = daemon.control().rollback_stack(request).await?.into_inner();
+    let applied = control(daemon).rollback_stack(request).await?.into_inner();
     follow(daemon, ("roll back", &flags.stack), &applied, &flags.wait).await
 }
 
@@ -156,7 +187,7 @@ fn refuse_problems<'a>(
     stack: &Stack,
     problems: impl Iterator<Item = &'a pb::StackProblem>,
 ) -> anyhow::Result<()> {
-    error::all(problems.map(|problem| anyhow!(plan::problem_text(verb, stack, problem))).collect())
+    error::all(plan::problem_texts(verb, stack, problems).into_iter().map(|text| anyhow!(text)).collect())
 }
 
 /// Prints the changes that the managers have made. Then waits until the deploy has succeeded or
@@ -209,4 +240,23 @@ async fn resolve_images(
         container.image_digest = contents.get(&container.image).cloned().unwrap_or_default();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stack_that_is_too_large_is_refused_with_advice() {
+        let refusal = |count, name_bytes| {
+            let spec = Some(pb::ServiceSpec { name: "a".repeat(name_bytes), ..Default::default() });
+            let services = vec![pb::StackService { spec, dependencies: Vec::new() }; count];
+            let spec = Some(pb::StackSpec { name: "s".to_owned(), services, ..Default::default() });
+            check_size("plan", &pb::DeployStackRequest { spec, ..Default::default() }).err().map(|it| it.to_string())
+        };
+        assert_eq!(refusal(1_024, 4_000), None);
+        let many = "plan stack s: it has 5000 services, and the limit is 1024; split it into several stacks";
+        assert_eq!(refusal(5_000, 1).unwrap(), many);
+        assert!(refusal(5, 1 << 20).unwrap().contains("have 5MiB, and the limit is 4MiB; split it"));
+    }
 }

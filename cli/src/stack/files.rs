@@ -11,7 +11,7 @@ use skep_manager::api::stack::deploy::service_problem;
 
 use crate::error;
 use crate::exit::Exit;
-use crate::output::{print, print_to_stderr};
+use crate::output::{print_exact, print_to_stderr};
 
 /// Maximum size of a file in bytes. The limit protects against endless input.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -113,6 +113,6 @@ pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
         refuse_remarks(&problems)?;
         remarks.missing.iter().try_for_each(|remark| print_to_stderr(&format!("WARNING: {remark}")))?;
     }
-    print(&project.to_yaml())?;
+    print_exact(&project.to_yaml())?;
     Ok(Exit::Done)
 }

@@ -10,6 +10,9 @@ use skep_proto::pb::{self, StackAction};
 use crate::format::words::without_digest;
 use crate::service::conflict::{changes, short_text};
 
+/// Maximum number of lines with the same problem. More such lines become one line.
+const REPEATS_MAX: usize = 3;
+
 /// Returns the labels of an action: a symbol and a verb for `stack plan` (such as `+` and
 /// `create`), and a verb for `stack deploy` (such as `Creating`).
 fn words(action: StackAction) -> Option<(char, &'static str, &'static str)> {
@@ -141,10 +144,37 @@ fn place(stack: &Stack, problem: &pb::StackProblem) -> String {
     stack.place_of(problem).map_or_else(|| subject.clone(), |place| format!("{subject} ({place})"))
 }
 
-/// Describes a problem. The caller puts "failed to" in front of the returned text. `verb`
-/// is the command, such as "plan".
-pub(super) fn problem_text(verb: &str, stack: &Stack, problem: &pb::StackProblem) -> String {
-    format!("{verb} {}: failed to {}", place(stack, problem), problem.message)
+/// Describes problems. The caller puts "failed to" in front of each text. `verb` is the command,
+/// such as "plan".
+pub(super) fn problem_texts<'a>(
+    verb: &str,
+    stack: &Stack,
+    problems: impl Iterator<Item = &'a pb::StackProblem>,
+) -> Vec<String> {
+    let problems: Vec<_> = problems.map(|problem| (place(stack, problem), problem.message.as_str())).collect();
+    summarized(&problems)
+        .into_iter()
+        .map(|(subject, message)| format!("{verb} {subject}: failed to {message}"))
+        .collect()
+}
+
+/// Keeps only the first subject of a message that more than [`REPEATS_MAX`] subjects have, and
+/// counts the others.
+fn summarized<'a>(problems: &[(String, &'a str)]) -> Vec<(String, &'a str)> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    problems.iter().for_each(|(_, message)| *counts.entry(message).or_default() += 1);
+    let mut lines = Vec::new();
+    for (subject, message) in problems {
+        match counts.get(message).copied() {
+            Some(count) if count > REPEATS_MAX => {
+                lines.push((format!("{subject} and {} others", count - 1), *message));
+                counts.remove(message);
+            }
+            Some(_) => lines.push((subject.clone(), *message)),
+            None => {}
+        }
+    }
+    lines
 }
 
 #[cfg(test)]
@@ -152,6 +182,14 @@ mod tests {
     use skep_proto::model::Protocol;
 
     use super::*;
+
+    #[test]
+    fn problem_of_many_services_is_one_line() {
+        let problems = [("a", "x"), ("b", "full"), ("c", "full"), ("d", "x"), ("e", "full"), ("f", "full")];
+        let wanted = [("a", "x"), ("b and 3 others", "full"), ("d", "x")];
+        let owned = |(subject, message): (&str, &'static str)| (subject.to_owned(), message);
+        assert_eq!(summarized(&problems.map(owned)), wanted.map(owned));
+    }
 
     #[test]
     fn plan_shows_the_address_and_mode_of_each_port() {

@@ -18,7 +18,7 @@ use crate::exit::Exit;
 use crate::format::progress::Screen;
 use crate::format::units::go_duration;
 use crate::last_lines::LastLines;
-use crate::output::{print, progress_output};
+use crate::output::{draw_progress, print, progress_output};
 use crate::wait::{WaitFlags, retry_after_delay};
 
 /// Interval at which the command fetches the log lines of failing services while it waits.
@@ -39,7 +39,7 @@ pub(super) async fn converge(
         progress.services.retain(|service| !is_orphan(&service.name));
         last.borrow_mut().clone_from(progress);
         if !flags.quiet {
-            print(&screen.draw(&lines(progress, applied.revision)))?;
+            draw_progress(&mut screen, &lines(progress, applied.revision))?;
         }
         match verdict(progress, applied.revision) {
             Verdict::Waiting => Ok(false),

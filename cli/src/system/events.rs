@@ -4,6 +4,7 @@ use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::Value;
+use skep_common::terminal::escape_line;
 use skep_docker::model::EventMessage;
 
 use crate::container::seconds;
@@ -12,7 +13,7 @@ use crate::exit::Exit;
 use crate::flags::since::since;
 use crate::format::filter::ListFilters;
 use crate::format::inspect::{InspectFormat, render};
-use crate::output::{now, print, zone};
+use crate::output::{now, print_exact, zone};
 
 /// Flags of `events`.
 #[derive(Args, Clone, Debug)]
@@ -68,7 +69,7 @@ pub(crate) async fn run(client: &DockerClient, flags: &EventFlags) -> anyhow::Re
             InspectFormat::Array => line(&serde_json::from_value(event)?, &zone),
             _ => render(&[event], &format)?,
         };
-        print(&text)?;
+        print_exact(&text)?;
     }
     Ok(Exit::Done)
 }
@@ -81,7 +82,7 @@ fn line(event: &EventMessage, zone: &TimeZone) -> String {
         event.actor.attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let attributes = if attributes.is_empty() { String::new() } else { format!(" ({})", attributes.join(", ")) };
     let time = time.strftime("%Y-%m-%dT%H:%M:%S%.9f");
-    format!("{time}{offset} {} {} {}{attributes}\n", event.kind, event.action, event.actor.id)
+    escape_line(&format!("{time}{offset} {} {} {}{attributes}", event.kind, event.action, event.actor.id)) + "\n"
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<E
     let mut client = daemon.volumes().max_decoding_message_size(usize::MAX);
     let volumes = client.list_cluster_volumes(request).await?.into_inner().volumes;
     let wanted = volumes.iter().filter(|volume| {
-        filters.is_substring("name", &volume.name)
+        filters.is_match("name", &volume.name)
             && filters.is_exact("state", &volume.state)
             && (filters.is_exact("node", &volume.node_name) || filters.is_exact("node", &id_text(&volume.node)))
     });

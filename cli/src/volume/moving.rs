@@ -15,7 +15,7 @@ use crate::error::{all, silent, timed_out};
 use crate::exit::Exit;
 use crate::format::progress::{Screen, bar};
 use crate::format::units::{decimal_size, go_duration};
-use crate::output::{print, print_to_stderr, progress_output};
+use crate::output::{draw_progress, print, print_to_stderr, progress_output};
 use crate::wait::{WaitFlags, retry_after_delay};
 
 /// How often the command asks for the progress.
@@ -116,7 +116,7 @@ async fn follow(daemon: &Daemon, moves: &mut [pb::VolumeMoveEntry], is_quiet: bo
     let (mut screen, mut tries) = (Screen::new(progress_output()), 0);
     loop {
         if !is_quiet {
-            print(&screen.draw(&moves.iter().flat_map(lines).collect::<Vec<_>>()))?;
+            draw_progress(&mut screen, &moves.iter().flat_map(lines).collect::<Vec<_>>())?;
         }
         if moves.iter().all(|entry| has_ended(&state(entry))) {
             return Ok(());

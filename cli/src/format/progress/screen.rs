@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use skep_common::terminal::is_control;
+
 use super::lines::{COUNTDOWN, has_bar};
 use crate::format::units::ellipsis;
 
@@ -69,7 +71,7 @@ impl Screen {
     fn append(&mut self, lines: &[String]) -> String {
         let useful: Vec<String> = lines.iter().filter(|line| !has_bar(line) && !is_empty_slot(line)).cloned().collect();
         let new = useful.iter().filter(|line| !self.drawn.iter().any(|drawn| is_repeated(drawn, line)));
-        let out = new.map(|line| format!("{line}\n")).collect();
+        let out = new.map(|line| clip(line, 0) + "\n").collect();
         self.drawn = useful;
         out
     }
@@ -135,7 +137,7 @@ fn wrapped(line: &str, columns: usize) -> Vec<String> {
 /// the cursor.
 fn clip(line: &str, columns: usize) -> String {
     let most = if columns == 0 { usize::MAX } else { columns.saturating_sub(1) };
-    line.chars().take(most).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
+    line.chars().take(most).map(|letter| if is_control(letter) { ' ' } else { letter }).collect()
 }
 
 #[cfg(test)]

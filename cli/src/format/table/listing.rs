@@ -1,6 +1,7 @@
 //! A listing (the output of `ls` or `ps`) and its formats.
 
 use serde_json::Value;
+use skep_common::terminal::escape_line;
 
 use super::fit::fitted;
 use super::header::header_line;
@@ -69,7 +70,7 @@ impl Listing {
         match format {
             Format::Table if quiet => Ok(self.ids()),
             Format::Table => Ok(self.table()),
-            Format::Json => Ok(self.rows.iter().map(|row| format!("{}\n", row.fields)).collect()),
+            Format::Json => Ok(self.rows.iter().map(|row| escape_line(&row.fields.to_string()) + "\n").collect()),
             Format::Each(template) => self.each(template),
             Format::TableOf(template) => {
                 let header = header_line(template, self.columns);
@@ -117,7 +118,7 @@ impl Listing {
 fn cell(row: &Row, field: &str) -> String {
     match row.fields.get(field) {
         None | Some(Value::Null) => String::new(),
-        Some(value) => display(value).replace(['\n', '\r', '\t'], " "),
+        Some(value) => escape_line(&display(value).replace(['\n', '\r', '\t'], " ")),
     }
 }
 

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use serde_json::Value;
+use skep_common::terminal::escape_line;
 
 use super::printf;
 use super::value::{display, equal, kind, order, truth};
@@ -37,7 +38,7 @@ pub(super) fn call(name: &'static str, arguments: CallArguments<'_, '_>) -> Call
         "len" => call.length(),
         "index" => call.index(),
         "slice" => call.slice(),
-        "json" => Ok(Value::String(call.only()?.to_string())),
+        "json" => Ok(Value::String(escape_line(&call.only()?.to_string()))),
         "lower" => Ok(Value::String(call.text(0, 1)?.to_lowercase())),
         "upper" => Ok(Value::String(call.text(0, 1)?.to_uppercase())),
         "title" => Ok(Value::String(title(call.text(0, 1)?))),

@@ -14,7 +14,7 @@ use crate::error::timed_out;
 use crate::exit::Exit;
 use crate::format::progress::{Overall, Screen, WaitPhase, lines};
 use crate::format::units::go_duration;
-use crate::output::{now, print, print_to_stderr, progress_output};
+use crate::output::{draw_progress, now, print, print_to_stderr, progress_output};
 use crate::wait::{WaitFlags, WatchError, interrupted, retry_after_delay, watch_once};
 use crate::{convergence, service};
 
@@ -155,7 +155,7 @@ impl RunWait<'_> {
         let [completed, total, active, concurrent] =
             [run.completed, run.total, self.last.running, concurrent].map(u64::from);
         snapshot.overall = Overall::Job { completed, total, active, concurrent };
-        print(&screen.draw(&lines(&snapshot)))
+        draw_progress(screen, &lines(&snapshot))
     }
 
     fn timeout_message(&self, flags: &WaitFlags) -> String {
