@@ -99,11 +99,9 @@ impl BackupSummary {
         }
         let cluster = id_text(&self.header.cluster_id);
         let size = decimal_size(self.bytes);
-        let counts =
-            [(nodes, "node"), (services, "service"), (tasks, "task")].map(|(count, noun)| counted(count, noun));
-        let kinds = if objects == 1 { "config or secret" } else { "configs and secrets" };
-        let summary =
-            format!("Backup of swarm {cluster}: {}, {objects} {kinds}; {size} in {file}.\n", counts.join(", "));
+        let counts = [(nodes, "node"), (services, "service"), (tasks, "task"), (objects, "other object")];
+        let counts = counts.map(|(count, noun)| counted(count, noun)).join(", ");
+        let summary = format!("Backup of swarm {cluster}: {counts}; {size} in {file}.\n");
         let key = match generated {
             Some(key) => format!(
                 "\nRecovery key: it is shown only now, and the backup cannot be read without it. Do not keep it together with \
@@ -133,7 +131,7 @@ mod tests {
         let summary = BackupSummary { end, bytes: 5_000, ..BackupSummary::default() };
         let text = summary.report(&flags(), Some("skepbak-x"));
         for part in
-            ["3 nodes, 1 service, 9 tasks, 1 config or secret; 5kB in /x/b.", "    skepbak-x\n", "skep restore /x/b\n"]
+            ["3 nodes, 1 service, 9 tasks, 1 other object; 5kB in /x/b.", "    skepbak-x\n", "skep restore /x/b\n"]
         {
             assert!(text.contains(part), "{text}");
         }
