@@ -35,11 +35,14 @@
 
 mod answer;
 mod records;
+mod resolv_conf;
 mod scope;
 mod server;
 
 pub use answer::{QueryTransport, Resolution, resolve};
 pub use records::{DnsNetwork, NameRecord, Records};
+pub use resolv_conf::listed_servers;
+pub(crate) use resolv_conf::machine_name_servers;
 pub use scope::{NameScope, with_scopes};
 pub use server::{
     DNS_ADDRESS, DnsError, DnsListener, DnsSockets, DnsView, NameServer, RecordKeeper, ServerParts, Upstreams,

@@ -27,7 +27,7 @@ use crate::mesh::MeshMember;
 pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// The standard DNS port.
-const DNS_PORT: u16 = 53;
+pub(super) const DNS_PORT: u16 = 53;
 
 /// Maximum number of in-flight UDP queries to upstream servers for one container. Further queries
 /// for unknown names fail immediately.

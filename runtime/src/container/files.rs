@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use skep_network::dns::DNS_ADDRESS;
+use skep_network::dns::{DNS_ADDRESS, listed_servers};
 use skep_network::{Endpoint, GATEWAY_NETWORK};
 
 use super::ContainerSpec;
@@ -75,7 +75,7 @@ pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr)
         SYSTEMD_RESOLVED if !upstream.is_empty() => name_servers(upstream).next().is_some(),
         _ => !server.is_loopback() || is_listening(server),
     };
-    let mut servers = name_servers(own).filter_map(|server| server.parse::<IpAddr>().ok()).peekable();
+    let mut servers = listed_servers(own).map(|server| server.ip()).peekable();
     // If the file lists no servers, the default is localhost. *Source:* resolv.conf(5).
     if servers.peek().is_none() { works(Ipv4Addr::LOCALHOST.into()) } else { servers.any(works) }
 }
@@ -219,6 +219,7 @@ mod tests {
         let stub = "nameserver 127.0.0.53\n";
         let cases = [
             (["nameserver 2001:db8::1\n", ""], false, true),
+            (["nameserver fe80::1%eth0\n", ""], false, true),
             ([stub, "nameserver 10.9.9.9\n"], true, true),
             ([stub, "# No DNS servers known.\n"], true, false),
             ([stub, ""], false, false),

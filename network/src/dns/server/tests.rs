@@ -87,6 +87,19 @@ async fn dns_server_tolerates_faulty_upstream_servers() {
 }
 
 #[tokio::test]
+async fn answer_of_a_slow_upstream_server_counts_after_the_next_one_was_asked() {
+    let namespace = new_namespace();
+    let _listener = serve(&namespace, Upstreams::Servers(vec![[127, 0, 0, 2].into(), [127, 0, 0, 3].into()]));
+    let [slow, next, client] = ["127.0.0.2:53", "127.0.0.3:53", "0.0.0.0:0"].map(|at| udp_socket(&namespace, at));
+    client.send_to(&query("example.com", TYPE::A), SERVER).await.unwrap();
+    let (mut message, sender) = next_datagram(&slow).await;
+    next_datagram(&next).await;
+    message[2] |= 0x80;
+    slow.send_to(&message, sender).await.unwrap();
+    assert_eq!(next_datagram(&client).await.0, message);
+}
+
+#[tokio::test]
 async fn flood_of_queries_from_one_container_does_not_block_other_containers() {
     let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };

@@ -1,7 +1,7 @@
 //! Forwards queries for unknown names to upstream servers.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +9,11 @@ use std::time::Duration;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
 use super::super::answer::{ErrorCode, QueryTransport, UDP_BYTES_MAX, error_answer, is_answer_to, is_server_failure};
+use super::super::listed_servers;
 use super::{DNS_ADDRESS, DNS_PORT, Upstreams};
 use crate::in_namespace;
 
@@ -19,16 +21,15 @@ use crate::in_namespace;
 /// not used.
 const SERVERS_MAX: usize = 3;
 
-/// Timeout for one upstream server. After this time, the next server is asked. The timeout is
-/// short, so that the third server can still answer before the client gives up (after 5 seconds by
-/// default).
-const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which the next server is asked, too. It is short, so that the third server can still
+/// answer before the client gives up (after 5 seconds by default).
+const NEXT_SERVER_DELAY: Duration = Duration::from_secs(2);
 
-/// Timeout for the last server. It is longer, because there is no other server left to ask.
+/// Time that the servers have after the last one was asked.
 const LAST_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the answer of the first server that works. If no server works, returns an answer that
-/// reports the failure.
+/// Returns the first answer of a server that works. A slow server can still answer after the next
+/// one was asked. If no server works, returns an answer that reports the failure.
 pub(super) async fn forward(
     query: &[u8],
     transport: QueryTransport,
@@ -37,16 +38,26 @@ pub(super) async fn forward(
 ) -> Vec<u8> {
     let (mut servers, namespace) = match upstreams {
         Upstreams::Machine => (machine_servers().await, None),
-        // Skip the server's own address, because forwarding to it would cause an endless loop.
-        Upstreams::Servers(servers) => (servers.into_iter().filter(|ip| *ip != DNS_ADDRESS).collect(), Some(container)),
+        Upstreams::Servers(servers) => {
+            // Skip the server's own address, because forwarding to it would cause an endless loop.
+            let others = servers.into_iter().filter(|ip| *ip != DNS_ADDRESS);
+            (others.map(|ip| SocketAddr::new(ip, DNS_PORT)).collect(), Some(container))
+        }
         Upstreams::None => (Vec::new(), None),
     };
     servers.truncate(SERVERS_MAX);
-    for (position, server) in servers.iter().enumerate() {
-        let limit = if position + 1 == servers.len() { LAST_SERVER_TIMEOUT } else { SERVER_TIMEOUT };
-        match timeout(limit, ask(query, transport, SocketAddr::new(*server, DNS_PORT), namespace)).await {
-            Ok(Ok(answer)) if !is_server_failure(&answer) => return answer,
-            _ => {}
+    let mut asked = JoinSet::new();
+    for (position, &server) in servers.iter().enumerate() {
+        let (query, namespace) = (query.to_vec(), namespace.cloned());
+        asked.spawn(async move { ask(&query, transport, server, namespace.as_ref()).await });
+        let is_last = position + 1 == servers.len();
+        let deadline = Instant::now() + if is_last { LAST_SERVER_TIMEOUT } else { NEXT_SERVER_DELAY };
+        while let Ok(Some(result)) = timeout_at(deadline, asked.join_next()).await {
+            match result {
+                Ok(Ok(answer)) if !is_server_failure(&answer) => return answer,
+                _ if is_last => {}
+                _ => break,
+            }
         }
     }
     error_answer(query, ErrorCode::ServerFailure)
@@ -54,12 +65,11 @@ pub(super) async fn forward(
 
 /// Returns the name servers of the machine. `/etc/resolv.conf` is read again for each query,
 /// because the file changes when the machine moves to another network.
-async fn machine_servers() -> Vec<IpAddr> {
+async fn machine_servers() -> Vec<SocketAddr> {
     let text = tokio::fs::read_to_string("/etc/resolv.conf").await.unwrap_or_default();
-    let words = text.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next());
-    let servers: Vec<IpAddr> = words.filter_map(|word| word.parse().ok()).collect();
+    let servers: Vec<SocketAddr> = listed_servers(&text).collect();
     // Without configured servers, use localhost. This is the default in resolv.conf(5).
-    if servers.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { servers }
+    if servers.is_empty() { vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()] } else { servers }
 }
 
 /// Asks one server. Each query has a new socket with a random port, so an answer is hard to forge.
