@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 use anyhow::{Context, bail};
+use skep_network::MachineNetwork;
 
 /// Default port for all traffic between nodes. Docker uses the same port.
 pub(crate) const PORT_DEFAULT: u16 = 2377;
@@ -17,6 +18,8 @@ pub(crate) struct AddressCandidate {
     pub interface: String,
     /// The IP address.
     pub address: IpAddr,
+    /// Whether the interface belongs to Skep or Docker. Such an address is used only on request.
+    pub is_for_containers: bool,
 }
 
 /// Addresses of this node.
@@ -41,15 +44,23 @@ pub(crate) fn candidates() -> anyhow::Result<Vec<AddressCandidate>> {
         let v4 = storage.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
         v4.or_else(|| storage.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
     };
+    let machine = MachineNetwork::read(BRIDGE_NAME, &[])?;
     let own = |name: &str| name == BRIDGE_NAME;
     let found = listed.filter(|entry| !own(&entry.interface_name)).filter_map(|entry| {
         let address = address(entry.address?)?;
-        Some(AddressCandidate { interface: entry.interface_name, address })
+        let is_for_containers = machine.is_own(&entry.interface_name) || is_bridge_of_docker(&entry.interface_name);
+        Some(AddressCandidate { interface: entry.interface_name, address, is_for_containers })
     });
     Ok(found.collect())
 }
 
-/// Parses a listen address of the form `IP[:PORT]`. An empty string means all IPv4 and IPv6
+/// Returns whether an interface has one of the names that dockerd gives to its bridges.
+fn is_bridge_of_docker(name: &str) -> bool {
+    let is_short_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    ["docker0", "docker_gwbridge"].contains(&name) || name.strip_prefix("br-").is_some_and(is_short_id)
+}
+
+/// Parses a listen address of the form `[IP][:PORT]`. A missing IP means all IPv4 and IPv6
 /// addresses of the machine.
 ///
 /// # Errors
@@ -57,6 +68,9 @@ pub(crate) fn candidates() -> anyhow::Result<Vec<AddressCandidate>> {
 pub(crate) fn listen(text: &str) -> anyhow::Result<SocketAddr> {
     if text.is_empty() {
         return Ok(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), PORT_DEFAULT));
+    }
+    if let Some(port) = text.strip_prefix(':').and_then(|port| port.parse().ok()) {
+        return Ok(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port));
     }
     parse(text, PORT_DEFAULT).with_context(|| format!("use {text:?} as the listen address: write IP or IP:PORT"))
 }
@@ -97,7 +111,7 @@ pub(crate) fn advertise(
     }
     let outward = |is_of: fn(&IpAddr) -> bool| {
         let covered = candidates.iter().filter(|c| is_usable_by_others(c.address) && covers(listen.ip(), c.address));
-        covered.filter(|c| is_of(&c.address)).collect::<Vec<_>>()
+        covered.filter(|c| is_of(&c.address) && !c.is_for_containers).collect::<Vec<_>>()
     };
     let found = Some(outward(IpAddr::is_ipv4)).filter(|found| !found.is_empty());
     match found.unwrap_or_else(|| outward(IpAddr::is_ipv6)).as_slice() {
@@ -249,7 +263,8 @@ mod tests {
     use super::*;
 
     fn candidate(interface: &str, address: &str) -> AddressCandidate {
-        AddressCandidate { interface: interface.into(), address: address.parse().unwrap() }
+        let is_for_containers = is_bridge_of_docker(interface);
+        AddressCandidate { interface: interface.into(), address: address.parse().unwrap(), is_for_containers }
     }
 
     fn any() -> SocketAddr {
@@ -260,6 +275,14 @@ mod tests {
     fn node_advertises_its_only_usable_address() {
         let one = [candidate("lo", "127.0.0.1"), candidate("eth0", "10.0.0.5"), candidate("eth0", "fe80::1")];
         assert_eq!(advertise("", any(), &one).unwrap().to_string(), "10.0.0.5:2377");
+    }
+
+    #[test]
+    fn bridges_of_docker_are_advertised_only_on_request() {
+        let names = ["docker0", "docker_gwbridge", "br-0123456789ab", "br-lan"];
+        let all: Vec<_> = names.iter().zip(1..).map(|(name, n)| candidate(name, &format!("10.{n}.0.1"))).collect();
+        assert_eq!(advertise("", any(), &all).unwrap().to_string(), "10.4.0.1:2377");
+        assert_eq!(advertise("docker0", any(), &all).unwrap().to_string(), "10.1.0.1:2377");
     }
 
     #[test]
@@ -363,6 +386,7 @@ mod tests {
     fn listen_address_is_accepted_with_or_without_a_port() {
         assert_eq!(listen("10.0.0.1").unwrap().to_string(), "10.0.0.1:2377");
         assert_eq!(listen("[::]:99").unwrap().to_string(), "[::]:99");
+        assert_eq!(listen(":2378").unwrap().to_string(), "[::]:2378");
         assert!(listen("nonsense").is_err());
     }
 }

@@ -1,7 +1,7 @@
 //! Starts and stops the daemon.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,7 +10,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use ipnet::Ipv4Net;
 use skep_agent::executor::units::NodeUnits;
 use skep_agent::executor::{TaskSettings, remove_task_files};
 use skep_agent::network::NodeNetworks;
@@ -52,10 +51,6 @@ const OWN_PROGRAM: &str = "/proc/self/exe";
 /// Maximum size of a message on the local socket in bytes. A backup sends each object in one
 /// message, and an object can be large.
 const MESSAGE_LEN_MAX: usize = 72 << 20;
-
-/// Address and prefix length of the container bridge. A fixed value causes no conflict, because
-/// each daemon on a machine has its own network namespace.
-const BRIDGE_ADDRESS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 1), 16);
 
 /// The nftables table that the runtime owns.
 const NFT_TABLE: &str = "skep";
@@ -129,7 +124,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let config = MembershipConfig {
         tasks: TaskSettings {
             dir: options.run_dir.join(TASKS_DIR),
-            gateway: BRIDGE_ADDRESS.addr(),
+            gateway: runtime.network().bridge_address().addr(),
             api,
             networks,
             units,
@@ -238,7 +233,7 @@ impl LocalResources {
             labels: options.labels()?.into_iter().map(label).collect(),
             cgroup_version: runtime.cgroup_version().to_owned(),
             bridge_name: BRIDGE_NAME.to_owned(),
-            bridge_address: BRIDGE_ADDRESS,
+            bridge_address: runtime.network().bridge_address(),
             registry_mirrors: options.registry_mirror.clone(),
             insecure_registries: options.insecure_registry.clone(),
         };
@@ -255,7 +250,9 @@ impl LocalResources {
 
 async fn open_runtime(options: &DaemonOptions, keeper: Keeper) -> anyhow::Result<Arc<Runtime>> {
     let config = runtime_config(&options.data_dir, &options.run_dir, &options.checked_cgroup_parent()?)?;
-    let runtime = Runtime::open_with_keeper(config, keeper).await?;
+    let (bridge_address, settings) = options.network.settle(&options.data_dir)?;
+    let runtime = Runtime::open_with_settings(RuntimeConfig { bridge_address, ..config }, keeper, settings).await?;
+    runtime.network().warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     if options.no_fast_path {
         runtime.network().turn_off_fast_path();
     }
@@ -283,7 +280,7 @@ fn runtime_config(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyho
         shim_command: vec![executable.into(), SHIM_WORD.into()],
         builtin_executable: fs::canonicalize(executable).unwrap_or_else(|_| executable.to_owned()),
         bridge_name: BRIDGE_NAME.to_owned(),
-        bridge_address: BRIDGE_ADDRESS,
+        bridge_address: crate::machine_network::USUAL[0],
         nft_table: NFT_TABLE.to_owned(),
     })
 }

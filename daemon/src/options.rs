@@ -54,6 +54,8 @@ pub struct DaemonOptions {
     /// Send all packets between containers through their bridge, so that the firewall and tcpdump see them
     #[arg(long)]
     pub no_fast_path: bool,
+    #[command(flatten)]
+    pub(crate) network: crate::machine_network::NetworkOptions,
     /// Mirror of Docker's registry, as a URL; may be given several times
     #[arg(long, value_name = "URL")]
     pub registry_mirror: Vec<String>,

@@ -54,12 +54,14 @@ pub(crate) struct Bridges {
     /// The last known MTU of the default route. It is cached so that interfaces keep their MTU if
     /// the route disappears briefly.
     outside_mtu: u32,
+    /// The MTU that the operator has chosen instead of the MTU of the default route.
+    chosen_mtu: Option<u32>,
     /// The MTUs that the mesh has computed for the overlays, by bridge name.
     overlay_mtus: BTreeMap<String, u32>,
 }
 
 impl Bridges {
-    pub(crate) fn new(main: String) -> Self {
+    pub(crate) fn new(main: String, chosen_mtu: Option<u32>) -> Self {
         Self {
             main,
             wanted: Vec::new(),
@@ -73,6 +75,7 @@ impl Bridges {
             others: Vec::new(),
             forwarding: ForwardingSwitch::default(),
             outside_mtu: MTU_DEFAULT,
+            chosen_mtu,
             overlay_mtus: BTreeMap::new(),
         }
     }
@@ -171,7 +174,7 @@ impl Bridges {
         self.needs_repair = true;
         let mut links = self.kernel.list(&link::list(), link::parse)?;
         self.remove_unwanted(&mut links)?;
-        self.outside_mtu = self.kernel.mtu().unwrap_or(self.outside_mtu);
+        self.outside_mtu = self.chosen_mtu.or_else(|| self.kernel.mtu()).unwrap_or(self.outside_mtu);
         let mut addresses = self.kernel.list(&bridge::list_all_addresses(), bridge::parse_any_address)?;
         let before = std::mem::take(&mut self.found);
         self.failures.clear();

@@ -86,6 +86,11 @@ impl EndpointTable {
         self.networks.values().filter_map(|network| Bridge::of(&network.spec)).collect()
     }
 
+    /// Returns the specs of all networks.
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &NetworkSpec> {
+        self.networks.values().map(|network| &network.spec)
+    }
+
     /// Returns the endpoints of a container, oldest first.
     pub(crate) fn of(&self, id: &ContainerId) -> &[Endpoint] {
         self.containers.get(id).map_or(&[], Vec::as_slice)

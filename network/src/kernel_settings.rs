@@ -1,4 +1,4 @@
-//! Reads and writes kernel settings in `/proc/sys`, and changes the rules of legacy iptables.
+//! Reads and writes kernel settings in `/proc/sys`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -6,11 +6,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use super::NetworkError;
 use super::bridge::Bridge;
-use super::firewall::{is_legacy_active, legacy_rules};
 use super::sysctl::{open_proc, write_below};
 
 /// With these settings, an interface ignores the routes and addresses that are announced by
@@ -223,51 +221,4 @@ fn write_setting(path: PathBuf, wanted: &str) -> Result<(), NetworkError> {
         Err(error) => Err(error),
     };
     result.map_err(|source| NetworkError::Setting { path, source })
-}
-
-/// The legacy iptables commands, each with the file that lists its active tables.
-const LEGACY_PROGRAMS: [(&str, &str); 2] =
-    [("iptables-legacy", "ip_tables_names"), ("ip6tables-legacy", "ip6_tables_names")];
-
-/// Adds our rules to the FORWARD chains of legacy iptables, if this machine uses legacy iptables and
-/// its programs are installed.
-pub(crate) fn repair_legacy(bridge: &str) -> io::Result<()> {
-    for program in used_legacy_programs() {
-        for (check, insert) in legacy_rules("-C", bridge).iter().zip(legacy_rules("-I", bridge)) {
-            if !run_legacy(program, check)? && !run_legacy(program, &insert)? {
-                return Err(io::Error::other(format!("{program} refused a rule")));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Removes our rules from the FORWARD chains of legacy iptables. Ignores missing rules.
-pub(crate) fn remove_legacy(bridge: &str) -> io::Result<()> {
-    for program in used_legacy_programs() {
-        for delete in legacy_rules("-D", bridge) {
-            run_legacy(program, &delete)?;
-        }
-    }
-    Ok(())
-}
-
-/// Returns the legacy iptables commands whose tables are active in the thread's network namespace.
-/// Reads this thread's `/proc` files, because other threads can be in another namespace.
-fn used_legacy_programs() -> impl Iterator<Item = &'static str> {
-    LEGACY_PROGRAMS.into_iter().filter_map(|(program, file)| {
-        let names = fs::read_to_string(format!("/proc/thread-self/net/{file}")).ok()?;
-        is_legacy_active(&names).then_some(program)
-    })
-}
-
-/// Runs a legacy iptables command and returns whether it succeeded. Also returns true if the
-/// command is not installed, because Skep then has no way to change the legacy rules.
-fn run_legacy(program: &str, arguments: &[String]) -> io::Result<bool> {
-    let status =
-        Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    match status {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        other => other.map(|status| status.success()),
-    }
 }

@@ -15,7 +15,8 @@
 //! - an eBPF filter on each veth pair, which lets most packets bypass the bridge (see `fast_path`),
 //! - up to three nftables tables: one for IPv4, one for frames on bridges, and one for IPv6 if a
 //!   network uses IPv6,
-//! - two rules for each bridge in the FORWARD chain of the machine's own firewall,
+//! - two rules for each bridge in the FORWARD chain of the machine's own firewall, and the jumps to
+//!   its chain DOCKER-USER,
 //! - one or two bound sockets for each published port, for IPv4 and IPv6,
 //! - the `forwarding` setting of each interface, unless the machine is already a router (see
 //!   `forwarding`). IPv6 forwarding is on for the whole machine while a network has IPv6.
@@ -80,7 +81,7 @@
 //! **Firewalls that drop by default.** The machine's FORWARD chain can drop container traffic. With
 //! `bridge-nf-call-iptables`, even frames between two ports of one bridge pass through this chain.
 //! Skep's own table cannot override a drop in another table. So Skep adds two accept rules per
-//! bridge to the FORWARD chain (see `firewall`), and changes no other chain of the firewall. If
+//! bridge to the FORWARD chain (see `firewall`), after a jump to the administrator's rules. If
 //! firewalld runs, Skep adds the bridges to a firewalld zone (see `firewalld`). An administrator
 //! who drops packets in another table must allow the bridges there.
 //!
@@ -100,6 +101,8 @@
 //! - `bridges` manages the bridges, and `forwarding_switch` the machine's forwarding settings.
 //! - `links` manages the host ends of interface pairs, and `link_remover` removes them in the
 //!   background. Both use `machine_links`.
+//! - `machine_network` finds the addresses that the machine uses without Skep. `settings` holds the
+//!   operator's choices.
 //! - `namespace` configures the network namespace of a container.
 //! - `tables` manages the nftables tables, and the rules in tables of other programs. It uses
 //!   `firewall_cmd` for the zones of firewalld. `nftables` encodes all requests for tables.
@@ -128,10 +131,12 @@ mod forwarding;
 mod forwarding_switch;
 mod ipv6;
 mod kernel_settings;
+mod legacy_iptables;
 mod link;
 mod link_remover;
 mod links;
 mod machine_links;
+mod machine_network;
 pub mod mesh;
 mod namespace;
 mod netlink;
@@ -144,6 +149,7 @@ mod ports;
 mod relay;
 mod repair_log;
 mod reserved_ports;
+mod settings;
 mod spec;
 mod state;
 mod subnet_text;
@@ -155,9 +161,11 @@ mod veth;
 pub use address::Lease;
 pub use bridge::hardware_address;
 pub use error::NetworkError;
+pub use machine_network::{MachineNetwork, overlap};
 pub use netlink_socket::switch_on_loopback;
 pub use network::{Network, NetworkConfig};
 pub(crate) use port_alias::{AliasChain, PortAlias, add_port_alias};
+pub use settings::{NetworkSettings, SubnetPool, parse_bridge_address};
 pub use spec::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, MacvlanMode, NameLink, NetworkDriver, NetworkSpec,
     Protocol, PublishedPort, Subnet, needs_gateway, port_address,

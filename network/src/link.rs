@@ -114,6 +114,11 @@ pub(crate) fn set_mtu(index: u32, mtu: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &header(index, false), &Attributes::new().u32(IFLA_MTU, mtu))
 }
 
+/// Creates a request that changes the hardware address of an interface.
+pub(crate) fn set_hardware(index: u32, address: [u8; 6]) -> Message {
+    Message::new(RTM_NEWLINK, 0, &header(index, false), &Attributes::new().bytes(IFLA_ADDRESS, &address))
+}
+
 /// Creates a request that brings an interface up.
 pub(crate) fn set_link_up(index: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &header(index, true), &Attributes::new())

@@ -9,12 +9,14 @@ use skep_common::ContainerId;
 
 use super::machine_links::MachineLinks;
 use super::state::NetworkState;
+use crate::ipv6::IPV6_MTU_MIN;
+use crate::machine_network::{overlap_sentence, summarize};
 use crate::mesh::MeshReport;
 use crate::namespace::ContainerNetns;
 use crate::ports::Publication;
 use crate::{
-    DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Lease, NetworkError, NetworkSpec, PublishedPort, Subnet,
-    bridge,
+    DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Lease, MachineNetwork, NetworkError, NetworkSettings,
+    NetworkSpec, PublishedPort, Subnet, bridge, overlap,
 };
 
 /// Names and addresses of the default network on this machine.
@@ -48,8 +50,12 @@ impl NetworkConfig {
     }
 }
 
+fn subnet_of(bridge: Ipv4Net) -> Subnet {
+    Subnet { gateway: Some(bridge.addr().into()), ..Subnet::new(bridge.into()) }
+}
+
 fn built_in(id: &str, bridge_name: String, address: Ipv4Net) -> NetworkSpec {
-    let ipv4 = Subnet { gateway: Some(address.addr().into()), ..Subnet::new(address.into()) };
+    let ipv4 = subnet_of(address);
     NetworkSpec { id: id.into(), name: id.into(), ipv4, bridge_name: Some(bridge_name), ..NetworkSpec::default() }
 }
 
@@ -58,6 +64,7 @@ fn built_in(id: &str, bridge_name: String, address: Ipv4Net) -> NetworkSpec {
 #[derive(Debug)]
 pub struct Network {
     config: NetworkConfig,
+    settings: NetworkSettings,
     pub(crate) state: Mutex<NetworkState>,
 }
 
@@ -67,12 +74,30 @@ impl Network {
     /// are first needed.
     #[must_use]
     pub fn new(config: NetworkConfig) -> Self {
-        let state = Mutex::new(NetworkState::new(&config));
-        Self { config, state }
+        Self::with_settings(config, NetworkSettings::default())
+    }
+
+    /// Like [`Self::new`], but with the settings of the operator.
+    #[must_use]
+    pub fn with_settings(config: NetworkConfig, settings: NetworkSettings) -> Self {
+        let state = Mutex::new(NetworkState::new(&config, settings.mtu));
+        Self { config, settings, state }
+    }
+
+    /// Returns the settings of the operator.
+    #[must_use]
+    pub const fn settings(&self) -> &NetworkSettings {
+        &self.settings
     }
 
     pub(crate) const fn config(&self) -> &NetworkConfig {
         &self.config
+    }
+
+    /// Returns [`NetworkConfig::bridge_address`].
+    #[must_use]
+    pub const fn bridge_address(&self) -> Ipv4Net {
+        self.config.bridge_address
     }
 
     /// Returns [`NetworkConfig::default_network`].
@@ -81,10 +106,11 @@ impl Network {
         self.config.default_network()
     }
 
-    /// Returns [`NetworkConfig::gateway_network`].
+    /// Returns [`NetworkConfig::gateway_network`], with the address from the settings.
     #[must_use]
     pub fn gateway_network(&self) -> NetworkSpec {
-        self.config.gateway_network()
+        let usual = self.config.gateway_network();
+        NetworkSpec { ipv4: self.settings.gateway_address.map_or_else(|| usual.ipv4.clone(), subnet_of), ..usual }
     }
 
     /// Creates a network now, and keeps the network even while it has no endpoints. Calling this
@@ -124,7 +150,7 @@ impl Network {
     /// use IPv6 on this machine.
     #[must_use]
     pub fn ipv6_addresses(&self) -> Vec<Ipv6Addr> {
-        if self.state.lock().has_ipv6_failed {
+        if self.state.lock().has_ipv6_failed || self.settings.mtu.is_some_and(|mtu| mtu < IPV6_MTU_MIN) {
             return Vec::new();
         }
         MachineLinks::default().ipv6_addresses().unwrap_or_default()
@@ -156,6 +182,43 @@ impl Network {
         MachineLinks::default().list(&bridge::list_routes(), bridge::parse_destination)
     }
 
+    /// Reads the addresses that the machine uses without Skep.
+    ///
+    /// # Errors
+    /// If the kernel does not answer.
+    pub fn machine(&self) -> Result<MachineNetwork, NetworkError> {
+        MachineNetwork::read(&self.config.bridge_name, &self.settings.dns)
+    }
+
+    /// Returns at most `max` IPv4 ranges that overlay networks should avoid: those of the machine,
+    /// of the built-in networks, and of the pools in the settings.
+    #[must_use]
+    pub fn used_ranges(&self, max: usize) -> Vec<IpNet> {
+        let own = [self.default_network(), self.gateway_network()].map(|network| network.ipv4.net);
+        let pools = self.settings.pools.iter().map(|pool| pool.base());
+        summarize(self.machine().unwrap_or_default().used_ranges().chain(own).chain(pools), max)
+    }
+
+    /// Returns a warning for each setting that is not in force, and for each network that overlaps
+    /// a built-in network or a range that the machine uses.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let (machine, built_in) =
+            (self.machine().unwrap_or_default(), [self.default_network(), self.gateway_network()]);
+        // A macvlan or ipvlan network is meant to share a subnet with the machine.
+        let has_bridge = |network: &&NetworkSpec| network.has_names() && bridge::Bridge::of(network).is_some();
+        let others: Vec<NetworkSpec> = self.state.lock().endpoints.networks().filter(has_bridge).cloned().collect();
+        let mut warnings = self.settings.postponed.clone();
+        for network in built_in.iter().chain(&others) {
+            warnings.extend(network.subnets().find_map(|subnet| machine.overlap_warning(&network.name, subnet.net)));
+        }
+        for NetworkSpec { name, ipv4, .. } in &built_in {
+            let other = others.iter().find(|other| overlap(other.ipv4.net, ipv4.net));
+            warnings.extend(other.map(|other| overlap_sentence(name, ipv4.net, &format!("network {}", other.name))));
+        }
+        warnings
+    }
+
     /// Repairs the bridges, the tables and the forwarding settings if they have changed.
     ///
     /// # Errors
@@ -178,7 +241,7 @@ impl Network {
     pub fn remove_all(&self) -> Result<(), NetworkError> {
         let mut state = self.state.lock();
         let removed = state.remove_all();
-        *state = NetworkState::new(&self.config);
+        *state = NetworkState::new(&self.config, self.settings.mtu);
         removed
     }
 }

@@ -228,7 +228,7 @@ impl Subnet {
         self.net.contains(&address) && address != self.net.network() && !is_broadcast
     }
 
-    fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         let net = self.net;
         let first = net.network();
         if net.prefix_len() + 2 > net.max_prefix_len() {

@@ -15,6 +15,7 @@ use crate::conntrack::StaleConnections;
 use crate::endpoints::EndpointTable;
 use crate::fast_path::filters::FastPath;
 use crate::mesh::MeshReport;
+use crate::nftables::IpVersion;
 use crate::ports::{PortKey, Ports, Publication, port_keys};
 use crate::tables::Table;
 use crate::tables::anti_spoofing::PortAddress;
@@ -53,7 +54,7 @@ pub(crate) struct NetworkState {
 }
 
 impl NetworkState {
-    pub(crate) fn new(config: &NetworkConfig) -> Self {
+    pub(crate) fn new(config: &NetworkConfig, mtu: Option<u32>) -> Self {
         let mut state = Self {
             endpoints: EndpointTable::with_kept(&config.default_network()),
             ports: Ports::default(),
@@ -61,7 +62,7 @@ impl NetworkState {
             has_ipv6_failed: false,
             main: Bridge::with_gateway(config.bridge_name.clone(), config.bridge_address),
             settings: kernel_settings::WatchedSettings::default(),
-            bridges: Bridges::new(config.bridge_name.clone()),
+            bridges: Bridges::new(config.bridge_name.clone(), mtu),
             links: Links::default(),
             fast_path: FastPath::default(),
             table: Table::new(config.nft_table.clone(), config.bridge_name.clone()),
@@ -199,6 +200,9 @@ impl NetworkState {
         self.is_active = true;
         self.repair_links()?;
         self.repair_table()?;
+        if self.fast_path.needs_repair {
+            self.repair_links()?;
+        }
         self.restored.clear();
         self.is_prepared = true;
         Ok(())
@@ -238,7 +242,9 @@ impl NetworkState {
             self.table.restrict_forwarding(allowed);
         }
         let has_lost_port = self.links.take_lost_port();
+        let had_user_rules = self.table.has_user_rules(IpVersion::V4);
         let repaired = self.table.repair(&self.ports, has_lost_port, || port_addresses(&self.links, &self.endpoints));
+        self.fast_path.needs_repair |= had_user_rules != self.table.has_user_rules(IpVersion::V4);
         self.table_problem = repaired.as_ref().err().map(ToString::to_string);
         if repaired? {
             self.repairs.add(self.table.part_name(), "rules were missing or changed");

@@ -163,6 +163,8 @@ pub(crate) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<Own
     }
     let fd = rustix::net::socket_with(AddressFamily::INET6, kind, flags, number)?;
     set_ipv6_v6only(&fd, true)?;
+    // Ignore a permission error. A process without this permission cannot use the firewall either.
+    let _ = setsockopt(&fd, sockopt::Mark, &crate::firewall::RELAY_MARK);
     if protocol == Protocol::Udp {
         setsockopt(&fd, sockopt::Ipv6RecvPacketInfo, &true)?;
         rustix::net::bind(&fd, &address)?;

@@ -60,6 +60,7 @@
 pub(crate) mod anti_spoofing;
 mod change;
 mod foreign_traffic;
+mod machine_firewall;
 mod port_addresses;
 mod rule;
 mod ruleset;
@@ -67,10 +68,11 @@ mod snapshot;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use self::anti_spoofing::PortAddress;
 use self::change::TableChange;
+use self::machine_firewall::Iptables;
 use self::ruleset::Chains;
 use self::snapshot::Snapshot;
 use crate::bridge::Bridge;
@@ -80,19 +82,16 @@ use crate::forwarding::ForeignTraffic;
 use crate::mesh::MeshPart;
 use crate::netlink::Message;
 use crate::netlink_socket::{Socket, explained, is_missing, is_unsupported};
-use crate::nftables::{ListedChain, TableFamily, TableId, read_chains, read_generation};
+use crate::nftables::{IpVersion, ListedChain, TableFamily, TableId, read_chains, read_generation};
 use crate::ports::{PortKey, Ports};
 use crate::sys::Family;
-use crate::{NetworkError, conntrack, firewall, firewalld, kernel_settings};
-
-/// Interval between checks of the legacy iptables rules. They rarely change, and each check starts
-/// two processes.
-const LEGACY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+use crate::{NetworkError, conntrack};
 
 /// Manages the tables, and remembers their last known state in the kernel.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     name: String,
+    main_bridge: String,
     bridges: Vec<Bridge>,
     /// Names in `bridges` that are already taken by non-Skep interfaces.
     refused: BTreeSet<String>,
@@ -112,6 +111,10 @@ pub(crate) struct Table {
     legacy_checked: Option<Instant>,
     /// The error of the last check of legacy iptables. Most repairs skip this check.
     legacy_error: Option<String>,
+    /// The variants of iptables in which the administrator has rules for containers.
+    user_rules: BTreeSet<(Iptables, IpVersion)>,
+    /// Whether the kernel has refused the table that marks the packets for the relay.
+    lacks_relay_marks: bool,
     firewalld: Firewalld,
     /// Whether the last repair succeeded, and the desired state has not changed since then.
     is_repaired: bool,
@@ -122,7 +125,7 @@ pub(crate) struct Table {
 
 impl Table {
     pub(crate) fn new(name: String, main_bridge: String) -> Self {
-        Self { name, firewalld: Firewalld::new(main_bridge), ..Self::default() }
+        Self { name, firewalld: Firewalld::new(main_bridge.clone()), main_bridge, ..Self::default() }
     }
 
     /// Replaces the bridges. The change takes effect at the next repair.
@@ -214,11 +217,11 @@ impl Table {
 
     /// Reads the tables and repairs all differences.
     fn rebuild(&mut self, ports: &Ports) -> Result<(), NetworkError> {
-        let chains = self.read()?;
+        self.read()?;
         let snapshot = self.snapshot.get_or_insert_default();
         let changes = change::diff(&self.base_chains, ports, snapshot);
         self.apply(&changes)?;
-        self.repair_firewall(&chains)
+        self.repair_firewall()
     }
 
     /// Updates only the rules of the ports in `keys`.
@@ -274,9 +277,7 @@ impl Table {
                 _ => {}
             }
         }
-        let chains = self.read()?;
-        self.snapshot = None;
-        self.repair_firewall(&chains)
+        self.repair_firewall()
     }
 
     fn id(&self, family: TableFamily) -> TableId {
@@ -356,61 +357,6 @@ impl Table {
         Ok(chains)
     }
 
-    /// Updates our rules in the machine's firewall. `chains` are the chains of the IPv4 family.
-    fn repair_firewall(&mut self, chains: &[ListedChain]) -> Result<(), NetworkError> {
-        let wanted = self.interfaces();
-        let unwanted: Vec<String> = self.forgotten.difference(&wanted).cloned().collect();
-        if firewall::has_forward_chain(chains) {
-            self.change_firewall(TableFamily::Ip, wanted.iter().cloned().collect(), &unwanted)?;
-        }
-        let with_ipv6 = self.bridges.iter().filter(|bridge| bridge.subnets.len() > 1 && wanted.contains(&bridge.name));
-        let routes_ipv6 = self.bridges.iter().any(Bridge::routes_ipv6);
-        let allowed = self.allowed.iter().filter(|_| routes_ipv6);
-        let with_ipv6: Vec<String> = with_ipv6.map(|bridge| &bridge.name).chain(allowed).cloned().collect();
-        if !with_ipv6.is_empty() || !unwanted.is_empty() {
-            let chains = self.query(|socket| read_chains(socket, TableFamily::Ip6))?;
-            if firewall::has_forward_chain(&chains) {
-                self.change_firewall(TableFamily::Ip6, with_ipv6, &unwanted)?;
-            }
-        }
-        let rules = self.query(|socket| TableId::new(TableFamily::Inet, firewalld::TABLE).read_rules(socket, None))?;
-        let zoned = rules.iter().filter_map(|rule| rule.input_name.as_deref()).map(firewalld::interface_name);
-        self.firewalld.repair(&zoned.collect(), &wanted, &unwanted);
-        unwanted.iter().try_for_each(|name| kernel_settings::remove_legacy(name).map_err(firewall_error(name)))?;
-        self.forgotten.clear();
-        Ok(())
-    }
-
-    fn change_firewall(
-        &mut self,
-        family: TableFamily,
-        wanted: Vec<String>,
-        unwanted: &[String],
-    ) -> Result<(), NetworkError> {
-        let table = TableId::new(family, firewall::TABLE);
-        let rules = self.query(|socket| table.read_rules(socket, Some(firewall::CHAIN)))?;
-        let added = wanted.iter().map(|name| (name, firewall::repair(&table, &rules, name)));
-        for (name, messages) in added.chain(unwanted.iter().map(|name| (name, firewall::remove(&table, &rules, name))))
-        {
-            self.send(&messages).map_err(|(_, error)| firewall_error(name)(error))?;
-        }
-        Ok(())
-    }
-
-    fn repair_legacy(&mut self) -> Result<(), NetworkError> {
-        let now = Instant::now();
-        if self.legacy_checked.is_some_and(|checked| now.duration_since(checked) < LEGACY_CHECK_INTERVAL) {
-            return Ok(());
-        }
-        self.legacy_checked = Some(now);
-        let result = self
-            .interfaces()
-            .iter()
-            .try_for_each(|name| kernel_settings::repair_legacy(name).map_err(firewall_error(name)));
-        self.legacy_error = result.as_ref().err().map(ToString::to_string);
-        result
-    }
-
     fn query<T>(&mut self, read: impl FnOnce(&mut Socket) -> io::Result<T>) -> Result<T, NetworkError> {
         let found = self.socket().and_then(read).map_err(explained);
         found.map_err(|source| NetworkError::ReadTable { table: self.name.clone(), source })
@@ -426,10 +372,6 @@ impl Table {
         }
         self.socket.as_mut().ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
-}
-
-fn firewall_error(bridge: &str) -> impl FnOnce(io::Error) -> NetworkError {
-    move |source| NetworkError::Firewall { bridge: bridge.to_owned(), source }
 }
 
 #[cfg(test)]

@@ -71,7 +71,10 @@ impl FoundNetwork {
 
     fn body(&self, call: &Call) -> NetworkResource {
         match self {
-            Self::Predefined(network) => NetworkResource::new(*network, &call.api.config.settings, call.api.started_ns),
+            Self::Predefined(network) => {
+                let mtu = call.api.config.containers.runtime().network().settings().mtu;
+                NetworkResource::new(*network, &call.api.config.settings, call.api.started_ns).with_mtu(mtu)
+            }
             Self::Created(network) => NetworkResource::created(network),
         }
     }

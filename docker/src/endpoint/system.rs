@@ -52,6 +52,8 @@ async fn info(call: Call) -> Answer {
     let machine = read_machine(&config.settings.data_dir);
     let info = Info::new(call.version, &config.settings, machine, counts, config.node.swarm());
     let runtime = config.containers.runtime();
+    let mesh = runtime.mesh().clone();
+    let info = info.with_warnings(blocking(move || mesh.network().warnings()).await);
     Ok(Reply::json(&info.with_security(runtime.security_module(), runtime.security_warning())))
 }
 

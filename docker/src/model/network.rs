@@ -143,6 +143,14 @@ impl NetworkResource {
         }
     }
 
+    /// Replaces the MTU of a predefined network, if the operator has chosen one.
+    pub(crate) fn with_mtu(mut self, mtu: Option<u32>) -> Self {
+        if let Some((shown, mtu)) = self.options.get_mut("com.docker.network.driver.mtu").zip(mtu) {
+            *shown = mtu.to_string();
+        }
+        self
+    }
+
     /// Describes a network that a user has created on this machine.
     pub(crate) fn created(network: &LocalNetwork) -> Self {
         let config = |subnet: &Subnet| {

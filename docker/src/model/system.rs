@@ -334,14 +334,19 @@ impl Info {
         }
     }
 
+    /// Adds warnings about the machine.
+    pub(crate) fn with_warnings(mut self, warnings: Vec<String>) -> Self {
+        for warning in warnings {
+            self.warnings.get_or_insert_default().push(format!("WARNING: {warning}"));
+        }
+        self
+    }
+
     /// Adds the active security module (AppArmor or SELinux), or a warning that explains why
     /// containers are not protected.
     pub(crate) fn with_security(mut self, module: Option<&str>, warning: Option<String>) -> Self {
         self.security_options.extend(module.map(|name| format!("name={name}")));
-        if let Some(warning) = warning {
-            self.warnings.get_or_insert_default().push(format!("WARNING: {warning}"));
-        }
-        self
+        self.with_warnings(Vec::from_iter(warning))
     }
 }
 

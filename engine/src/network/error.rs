@@ -51,7 +51,9 @@ pub enum NetworksError {
         other: String,
     },
     /// The pool has no free subnet.
-    #[error("choose a subnet: all subnets of the pool are in use; remove unused networks, or give a subnet")]
+    #[error(
+        "choose a subnet: all subnets of the pool are in use; remove unused networks, give a subnet, or start the daemon with another --default-address-pool"
+    )]
     PoolExhausted,
     /// The network is in use by running containers.
     #[error("remove network {name}: containers run on it ({}); stop or disconnect them first", users.join(", "))]

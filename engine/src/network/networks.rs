@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use ipnet::IpNet;
 use parking_lot::Mutex;
-use skep_network::{DEFAULT_NETWORK, NetworkError, NetworkSpec};
+use skep_network::{DEFAULT_NETWORK, NetworkError, NetworkSpec, SubnetPool};
 use skep_runtime::Runtime;
 
 use super::plan::{UsedAddresses, plan};
@@ -22,6 +22,10 @@ pub(crate) trait NetworkHost: Debug + Send + Sync {
     /// Returns the default network and the gateway network.
     fn built_in(&self) -> [NetworkSpec; 2];
     fn routes(&self) -> Result<Vec<IpNet>, NetworkError>;
+    /// Returns further ranges that a subnet from a pool must avoid, such as the name servers.
+    fn used_ranges(&self) -> Result<Vec<IpNet>, NetworkError>;
+    /// Returns the pools that the operator has chosen.
+    fn pools(&self) -> &[SubnetPool];
     fn add(&self, spec: &NetworkSpec) -> Result<(), NetworkError>;
     fn remove(&self, id: &str) -> Result<(), NetworkError>;
 }
@@ -33,6 +37,14 @@ impl NetworkHost for Runtime {
 
     fn routes(&self) -> Result<Vec<IpNet>, NetworkError> {
         self.network().machine_routes()
+    }
+
+    fn used_ranges(&self) -> Result<Vec<IpNet>, NetworkError> {
+        Ok(self.network().machine()?.used_ranges().collect())
+    }
+
+    fn pools(&self) -> &[SubnetPool] {
+        &self.network().settings().pools
     }
 
     fn add(&self, spec: &NetworkSpec) -> Result<(), NetworkError> {
@@ -87,7 +99,9 @@ impl Networks {
             return Err(NetworksError::NameInUse { name: request.name });
         }
         let others: Vec<NetworkSpec> = self.list().into_iter().map(|other| other.spec).chain(host.built_in()).collect();
-        let mut network = plan(request, random_id(), &UsedAddresses { networks: &others, routes: &host.routes()? })?;
+        let (routes, avoided) = (host.routes()?, host.used_ranges()?);
+        let used = UsedAddresses { networks: &others, routes: &routes, avoided: &avoided };
+        let mut network = plan(request, random_id(), &used, host.pools())?;
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         network.created_ns = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
         host.add(&network.spec)?;
@@ -212,6 +226,14 @@ pub(super) mod tests {
 
         fn routes(&self) -> Result<Vec<IpNet>, NetworkError> {
             Ok(Vec::new())
+        }
+
+        fn used_ranges(&self) -> Result<Vec<IpNet>, NetworkError> {
+            Ok(Vec::new())
+        }
+
+        fn pools(&self) -> &[SubnetPool] {
+            &[]
         }
 
         fn add(&self, spec: &NetworkSpec) -> Result<(), NetworkError> {

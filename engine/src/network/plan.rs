@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use skep_network::{MacvlanMode, NetworkDriver, NetworkSpec, Subnet};
+use skep_network::{MacvlanMode, NetworkDriver, NetworkSpec, Subnet, SubnetPool, overlap};
 
 use super::model::RECORD_VERSION;
 use super::{LocalNetwork, NetworksError, NewNetwork, WantedSubnet};
@@ -32,16 +32,24 @@ const POOL_PREFIX: u8 = 22;
 const NAME_MAX: usize = 253;
 
 /// The addresses that a new network must avoid.
+#[derive(Default)]
 pub(super) struct UsedAddresses<'a> {
     /// All other networks of the machine.
     pub(super) networks: &'a [NetworkSpec],
     /// The destinations of the machine's routes, including its own addresses.
     pub(super) routes: &'a [IpNet],
+    /// Ranges that only a subnet from a pool avoids. The user may choose them.
+    pub(super) avoided: &'a [IpNet],
 }
 
 /// Validates the request and returns the record for the new network. `id` must consist of 64 random
-/// hex digits.
-pub(super) fn plan(request: NewNetwork, id: String, used: &UsedAddresses<'_>) -> Result<LocalNetwork, NetworksError> {
+/// hex digits. `pools` replace the default pool of their address family.
+pub(super) fn plan(
+    request: NewNetwork,
+    id: String,
+    used: &UsedAddresses<'_>,
+    pools: &[SubnetPool],
+) -> Result<LocalNetwork, NetworksError> {
     let invalid = |reason| NetworksError::Invalid { name: request.name.clone(), reason };
     check_name(&request.name).map_err(invalid)?;
     let mut spec =
@@ -59,10 +67,10 @@ pub(super) fn plan(request: NewNetwork, id: String, used: &UsedAddresses<'_>) ->
     if let Some(wanted) = request.subnets.iter().find(|wanted| wanted.net != wanted.net.trunc()) {
         return Err(invalid(format!("invalid subnet {}: it should be {}", wanted.net, wanted.net.trunc())));
     }
-    spec.ipv4 = ipv4.first().map_or_else(|| used.choose(ipv4_pool()), |wanted| Ok(subnet(wanted)))?;
+    spec.ipv4 = ipv4.first().map_or_else(|| used.choose(pools, true, ipv4_pool()), |wanted| Ok(subnet(wanted)))?;
     spec.ipv6 = match ipv6.first() {
         Some(wanted) => Some(subnet(wanted)),
-        None => request.has_ipv6.then(|| used.choose(ipv6_pool(&spec.id))).transpose()?,
+        None => request.has_ipv6.then(|| used.choose(pools, false, ipv6_pool(&spec.id))).transpose()?,
     };
     spec.check()?;
     spec.subnets().try_for_each(|subnet| used.check(subnet.net, &spec.driver))?;
@@ -168,15 +176,22 @@ fn ipv6_pool(id: &str) -> impl Iterator<Item = IpNet> + use<> {
     prefix.and_then(|prefix| prefix.subnets(64)).into_iter().flatten().map(IpNet::V6)
 }
 
-fn overlap(one: &IpNet, other: &IpNet) -> bool {
-    one.contains(other) || other.contains(one)
-}
-
 impl UsedAddresses<'_> {
-    /// Returns the first subnet of a pool that overlaps with no network and no route.
-    fn choose(&self, mut pool: impl Iterator<Item = IpNet>) -> Result<Subnet, NetworksError> {
-        let is_free = |net: &IpNet| self.network_at(net).is_none() && !self.routes.iter().any(|to| overlap(net, to));
-        let net = pool.find(is_free).ok_or(NetworksError::PoolExhausted)?;
+    /// Returns the first free subnet of the `pools` of one family, or of `default` if there are none.
+    fn choose(
+        &self,
+        pools: &[SubnetPool],
+        is_ipv4: bool,
+        mut default: impl Iterator<Item = IpNet>,
+    ) -> Result<Subnet, NetworksError> {
+        let is_used = |net: &IpNet| self.routes.iter().chain(self.avoided).any(|used| overlap(*net, *used));
+        let is_free = |net: &IpNet| self.network_at(net).is_none() && !is_used(net);
+        let mut chosen = pools.iter().filter(|pool| pool.base().addr().is_ipv4() == is_ipv4).peekable();
+        let net = match chosen.peek() {
+            Some(_) => chosen.flat_map(|pool| pool.subnets()).find(is_free),
+            None => default.find(is_free),
+        };
+        let net = net.ok_or(NetworksError::PoolExhausted)?;
         Ok(subnet(&WantedSubnet { net, ..WantedSubnet::default() }))
     }
 
@@ -198,7 +213,7 @@ impl UsedAddresses<'_> {
     }
 
     fn network_at(&self, net: &IpNet) -> Option<&NetworkSpec> {
-        self.networks.iter().find(|network| network.subnets().any(|subnet| overlap(&subnet.net, net)))
+        self.networks.iter().find(|network| network.subnets().any(|subnet| overlap(subnet.net, *net)))
     }
 }
 
@@ -226,8 +241,8 @@ mod tests {
             ..Default::default()
         };
         let routes = ["172.18.5.0/24".parse().unwrap(), "10.0.0.0/8".parse().unwrap(), "10.7.0.1/32".parse().unwrap()];
-        let used = UsedAddresses { networks: &[old], routes: &routes };
-        plan(request, "0123456789ab".into(), &used).map(|network| network.spec).map_err(|error| error.to_string())
+        let used = UsedAddresses { networks: &[old], routes: &routes, avoided: &[] };
+        plan(request, "0123456789ab".into(), &used, &[]).map(|network| network.spec).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -241,8 +256,18 @@ mod tests {
     #[test]
     fn exhausted_address_pool_is_reported() {
         let routes = ["172.16.0.0/12".parse().unwrap(), "192.168.0.0/16".parse().unwrap()];
-        let result = plan(request(&[], &[]), "0".into(), &UsedAddresses { networks: &[], routes: &routes });
+        let result = plan(request(&[], &[]), "0".into(), &UsedAddresses { routes: &routes, ..Default::default() }, &[]);
         assert!(matches!(result, Err(NetworksError::PoolExhausted)));
+    }
+
+    #[test]
+    fn pools_of_the_operator_replace_the_default_and_avoid_name_servers() {
+        let pools = ["base=10.7.0.0/24,size=24", "base=fd07::/48,size=64", "base=10.8.0.0/16,size=26"];
+        let (pools, avoided) = (pools.map(|text| text.parse().unwrap()), ["10.7.0.53/32".parse().unwrap()]);
+        let used = UsedAddresses { avoided: &avoided, ..Default::default() };
+        let spec = plan(NewNetwork { has_ipv6: true, ..request(&[], &[]) }, "0".into(), &used, &pools).unwrap().spec;
+        assert_eq!(spec.subnets().map(|it| it.net.to_string()).collect::<Vec<_>>(), ["10.8.0.0/26", "fd07::/64"]);
+        plan(request(&["10.7.0.0/24"], &[]), "0".into(), &used, &pools).unwrap();
     }
 
     #[test]

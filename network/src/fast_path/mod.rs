@@ -12,6 +12,8 @@
 //! - The fast path delivers only packets that the bridge would also deliver. Both ports belong to
 //!   the same bridge, and the packet has the sender's own hardware address and IP address. Bridges
 //!   that isolate their containers have no fast path.
+//! - While the chain DOCKER-USER has rules, only overlays have a fast path. Docker's overlays do not
+//!   pass these rules either.
 //! - All other frames take the bridge. So the network also works on a kernel without eBPF filters.
 //! - Both directions of a connection take the same path. Otherwise, the machine's connection
 //!   tracking would see only one direction, and a firewall could drop those packets as invalid.

@@ -73,6 +73,11 @@ impl Mesh {
         self.change().set_local(local);
     }
 
+    /// Sets the VXLAN network identifier of the ingress device. All peers must use the same one.
+    pub fn set_ingress_vni(&self, vni: u32) {
+        self.change().set_ingress_vni(vni);
+    }
+
     /// Sets or removes a peer. A peer with this machine's own number is ignored. Ingress between
     /// two peers works only if both peers know each other.
     pub fn set_peer(&self, number: u16, peer: Option<Peer>) {

@@ -35,6 +35,8 @@ const FORWARDING: &str = "ingress forwarding";
 pub(super) struct Ingress {
     pub(super) ports: IngressPorts,
     pub(super) device: VxlanDevice,
+    /// The VXLAN network identifier of the device.
+    pub(super) vni: u32,
     /// Whether any port was ever published. The tables stay after the last port is removed, because
     /// open connections to that port still need the tables.
     pub(super) is_used: bool,
@@ -68,6 +70,7 @@ impl Ingress {
         Self {
             ports,
             device,
+            vni: INGRESS_VNI,
             is_used: false,
             addresses: IngressNetwork::RESERVED,
             main,
@@ -158,7 +161,7 @@ impl Ingress {
             transport => Ok(transport),
         });
         let role = DeviceRole::Routed { hardware: ingress_hardware(local.number), mtu, group: GROUP };
-        let spec = transport.map(|found| found.map(|transport| DeviceSpec { name, vni: INGRESS_VNI, transport, role }));
+        let spec = transport.map(|found| found.map(|transport| DeviceSpec { name, vni: self.vni, transport, role }));
         let before = self.device.index();
         self.device.update(spec.map_err(|missing| MeshError::Dependency { missing }), route.locate, access, pass);
         self.update_answers(before, access.socket, pass);

@@ -97,7 +97,7 @@ mod ports;
 mod probe;
 mod report;
 mod routes;
-mod routing;
+pub(crate) mod routing;
 mod state;
 mod sys;
 mod table;

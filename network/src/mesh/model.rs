@@ -12,7 +12,7 @@ use crate::{NetworkConfig, Protocol};
 /// The standard UDP port of VXLAN. *Source:* RFC 7348.
 pub const DEFAULT_PORT: u16 = 4789;
 
-/// The VXLAN network identifier of the ingress device. Overlays must use other numbers.
+/// The default VXLAN network identifier of the ingress device. Overlays must use other numbers.
 pub const INGRESS_VNI: u32 = 4096;
 
 /// Source ports of our VXLAN packets. Only root can bind these ports, so the receiver can detect

@@ -68,7 +68,7 @@ pub(super) fn parse_address(body: &[u8]) -> Option<(u32, IpAddr)> {
 }
 
 /// Like [`parse_address`], but also returns the prefix length.
-pub(super) fn parse_address_with_prefix(body: &[u8]) -> Option<(u32, IpAddr, u8)> {
+pub(crate) fn parse_address_with_prefix(body: &[u8]) -> Option<(u32, IpAddr, u8)> {
     let (device, address) = parse_address(body)?;
     Some((device, address, *body.get(1)?))
 }
@@ -91,7 +91,7 @@ pub(super) fn add_address(device: u32, address: IpAddr, prefix_len: u8) -> Messa
 }
 
 /// Returns the request that removes an address.
-pub(super) fn delete_address(device: u32, address: IpAddr, prefix_len: u8) -> Message {
+pub(crate) fn delete_address(device: u32, address: IpAddr, prefix_len: u8) -> Message {
     address_request((RTM_DELADDR, 0), device, address, prefix_len)
 }
 

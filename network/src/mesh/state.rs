@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use super::device::Transport;
 use super::ingress::Ingress;
-use super::model::{
-    DEFAULT_PORT, INGRESS_VNI, IngressNetwork, LocalPeer, MeshNames, Overlay, Peer, TunnelPeer, tunnel_address,
-};
+use super::model::{DEFAULT_PORT, IngressNetwork, LocalPeer, MeshNames, Overlay, Peer, TunnelPeer, tunnel_address};
 use super::notices::{NotificationQueue, Notifications};
 use super::overlays::{Overlays, PeerRoute};
 use super::pass::{Depth, Pass};
@@ -106,6 +104,13 @@ impl MeshState {
             self.ingress.set_addresses(local.ingress, &self.peers);
             self.underlay = None;
             self.changed_peers.extend(self.peers.keys());
+        }
+    }
+
+    pub(super) fn set_ingress_vni(&mut self, vni: u32) {
+        let old = std::mem::replace(&mut self.ingress.vni, vni);
+        for is_encrypted in [false, true].into_iter().filter(|_| old != vni) {
+            guard::set_vni(&mut self.guard.1, old, is_encrypted, false);
         }
     }
 
@@ -302,7 +307,7 @@ impl MeshState {
     fn update_guard(&mut self, underlay: Option<&Underlay>, pass: &mut Pass<'_>) {
         let (table, content) = &mut self.guard;
         for is_encrypted in [false, true] {
-            guard::set_vni(content, INGRESS_VNI, is_encrypted, is_encrypted == self.local.ingress.is_encrypted);
+            guard::set_vni(content, self.ingress.vni, is_encrypted, is_encrypted == self.local.ingress.is_encrypted);
         }
         let changes = content.take_changes();
         let (contents, changes) = (&[&*content], &[&changes]);

@@ -202,7 +202,14 @@ fn placement(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Option<(u32, 
 }
 
 fn create(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Link> {
-    socket.request(&spec.create())?;
+    socket.request(&spec.create()).map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => io::Error::other(format!(
+            "another program, such as a Docker swarm, uses its name or the VXLAN id {} on port {}; stop that program, \
+             or use a swarm with another --data-path-port",
+            spec.vni, spec.transport.port
+        )),
+        _ => error,
+    })?;
     let link = socket.get(&link::get(&spec.name), link::parse)?.ok_or(io::ErrorKind::NotFound)?;
     // Ignore errors. On a kernel without IPv6, this request fails but is not needed.
     let _ = socket.request(&device::without_automatic_address(link.index));

@@ -17,6 +17,7 @@ pub(crate) const RAW: (&str, i32) = ("filter", -300);
 pub(crate) const MANGLE: (&str, i32) = ("filter", -150);
 pub(crate) const REROUTE: (&str, i32) = ("route", -150);
 pub(crate) const DSTNAT: (&str, i32) = ("nat", -100);
+pub(crate) const BEFORE_FILTER: (&str, i32) = ("filter", -1);
 pub(crate) const FILTER: (&str, i32) = ("filter", 0);
 pub(crate) const SRCNAT: (&str, i32) = ("nat", 100);
 

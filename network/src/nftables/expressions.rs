@@ -63,6 +63,8 @@ pub(crate) enum PacketField {
     DestinationType,
     /// The index of the input interface if the route to the source address uses it, or else 0.
     ReturnInterface,
+    /// The mark of the local socket that receives the packet.
+    SocketMark,
     /// A random number below the limit.
     Random(u32),
     /// A counter that wraps to 0 at the limit.
@@ -168,6 +170,7 @@ impl Expressions {
             PacketField::Zone => self.then("ct", &numbers([(1, register), (2, 17)]).u8(3, 0)),
             PacketField::DestinationType => self.then("fib", &numbers([(1, register), (2, 3), (3, 2)])),
             PacketField::ReturnInterface => self.then("fib", &numbers([(1, register), (2, 1), (3, 1 | 8)])),
+            PacketField::SocketMark => self.then("socket", &numbers([(1, 1), (2, register)])),
             PacketField::Random(limit) => self.then("numgen", &numbers([(1, register), (2, limit), (3, 1)])),
             PacketField::Counter(limit) => self.then("numgen", &numbers([(1, register), (2, limit), (3, 0)])),
         }
@@ -189,6 +192,7 @@ impl Expressions {
             PacketField::Connection(_)
             | PacketField::DestinationType
             | PacketField::ReturnInterface
+            | PacketField::SocketMark
             | PacketField::Random(_)
             | PacketField::Counter(_) => self,
         }
@@ -234,6 +238,13 @@ impl Expressions {
     /// Matches if the field contains the name of another interface.
     pub(crate) fn other_interface(self, field: PacketField, name: &str) -> Self {
         self.different(field, &interface_bytes(name))
+    }
+
+    /// Matches packets with this mark, in the form that all versions of `iptables` can list.
+    /// *Source:* `struct xt_mark_mtinfo1`.
+    pub(crate) fn iptables_mark(self, mark: u32) -> Self {
+        let info = [mark, u32::MAX, 0, 0].map(u32::to_ne_bytes).concat();
+        self.then("match", &Attributes::new().text(1, "mark").be32(2, 1).bytes(3, &info))
     }
 
     /// Matches packets of one IP version.

@@ -11,6 +11,9 @@ const NFTA_IMMEDIATE_DATA: u16 = 2;
 const NFTA_META_KEY: u16 = 2;
 const NFTA_CMP_DATA: u16 = 3;
 const NFT_META_IIFNAME: u32 = 6;
+const NFTA_MATCH_NAME: u16 = 1;
+const NFTA_MATCH_INFO: u16 = 3;
+const NFT_RETURN: i32 = -5;
 
 /// A chain that the kernel has listed. It may belong to another program's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +39,10 @@ pub(crate) struct ListedRule {
     pub(crate) jumps_to: String,
     /// The bytes with which the rule compares the name of the input interface.
     pub(crate) input_name: Option<Bytes>,
+    /// Whether the rule has more than a verdict, a counter and a comment.
+    pub(crate) has_conditions: bool,
+    /// Whether the verdict is to return to the calling chain.
+    pub(crate) returns: bool,
 }
 
 /// Reads the kernel's change counter. This counter covers the changes of all tables.
@@ -99,13 +106,33 @@ fn parse_rule(table: &str, body: &[u8]) -> Option<ListedRule> {
     let list = body.get(4..).filter(|list| attribute(list, NFTA_TABLE_NAME).map(text) == Some(table))?;
     let expressions = attribute(list, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
     let jump = |(_, expression)| verdict_chain(field(expression, "immediate", NFTA_IMMEDIATE_DATA)?);
+    let each = || attributes(expressions).map(|(_, expression)| expression);
+    let is_plain = |expression| {
+        matches!(attribute(expression, NFTA_EXPR_NAME).map(text), Some("counter" | "immediate"))
+            || iptables_comment(expression).is_some()
+    };
+    let own_comment = attribute(list, NFTA_RULE_USERDATA).and_then(comment);
     Some(ListedRule {
         chain: text(attribute(list, NFTA_RULE_CHAIN)?).to_owned(),
         handle: u64::from_be_bytes(*attribute(list, NFTA_RULE_HANDLE)?.first_chunk()?),
-        comment: attribute(list, NFTA_RULE_USERDATA).and_then(comment).unwrap_or_default(),
+        comment: own_comment.or_else(|| each().find_map(iptables_comment).map(str::to_owned)).unwrap_or_default(),
         jumps_to: attributes(expressions).find_map(jump).unwrap_or_default().to_owned(),
         input_name: input_name(expressions).map(<[u8]>::to_vec),
+        has_conditions: !each().all(is_plain),
+        returns: each().find_map(verdict_code) == Some(NFT_RETURN),
     })
+}
+
+/// Returns the text of a comment that `iptables` has stored as an expression. Skep's own comments
+/// take this form when `iptables-restore` loads a saved firewall.
+fn iptables_comment(expression: &[u8]) -> Option<&str> {
+    field(expression, "match", NFTA_MATCH_NAME).filter(|name| text(name) == "comment")?;
+    field(expression, "match", NFTA_MATCH_INFO).map(text)
+}
+
+fn verdict_code(expression: &[u8]) -> Option<i32> {
+    let verdict = attribute(field(expression, "immediate", NFTA_IMMEDIATE_DATA)?, NFTA_DATA_VERDICT)?;
+    big(attribute(verdict, NFTA_VERDICT_CODE)?).map(u32::cast_signed)
 }
 
 /// Extracts the comment from a rule's user data. The user data is a list of type-length-value

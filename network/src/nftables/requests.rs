@@ -2,7 +2,7 @@
 
 use super::wire::*;
 use super::{ChainHook, DataType, Expressions, SetSpec};
-use crate::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
+use crate::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use crate::netlink::{Attributes, Message};
 
 /// The table flags `OWNER` and `PERSIST`.
@@ -74,7 +74,16 @@ impl TableId {
     }
 
     pub(crate) fn add_chain(&self, name: &str, hook: Option<&ChainHook>) -> Message {
-        self.request(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |list| {
+        self.chain_request(NLM_F_CREATE, name, hook)
+    }
+
+    /// Creates a chain. Fails if another program has just created it, so that its policy stays.
+    pub(crate) fn add_missing_chain(&self, name: &str, hook: &ChainHook) -> Message {
+        self.chain_request(NLM_F_CREATE | NLM_F_EXCL, name, Some(hook))
+    }
+
+    fn chain_request(&self, flags: u16, name: &str, hook: Option<&ChainHook>) -> Message {
+        self.request(NFT_MSG_NEWCHAIN, flags, |list| {
             let list = list.text(NFTA_CHAIN_NAME, name);
             let Some(ChainHook { kind, number, priority, device, accepts }) = hook else { return list };
             let place = Attributes::new().be32(NFTA_HOOK_HOOKNUM, *number);

@@ -9,6 +9,7 @@ use super::super::bridges::FoundBridge;
 use super::{NetworkState, port_addresses};
 use crate::conntrack::StaleConnections;
 use crate::fast_path::FastPort;
+use crate::nftables::IpVersion;
 use crate::tables::anti_spoofing::PortAddress;
 use crate::{Endpoint, NetworkDriver, NetworkError};
 
@@ -108,7 +109,9 @@ impl NetworkState {
 
     /// Returns the bridge port of an endpoint, if the port exists and may use the fast path.
     pub(super) fn fast_port(&self, id: &ContainerId, endpoint: &Endpoint) -> Option<FastPort> {
-        let index = self.links.port(id, endpoint).filter(|_| !endpoint.network().isolates_containers)?;
+        let network = endpoint.network();
+        let is_filtered = network.driver == NetworkDriver::Bridge && self.table.has_user_rules(IpVersion::V4);
+        let index = self.links.port(id, endpoint).filter(|_| !network.isolates_containers && !is_filtered)?;
         let bridge = self.bridges.found(&endpoint.network().bridge())?.index;
         Some(FastPort { bridge, index, mac: endpoint.mac, ipv4: endpoint.ipv4 })
     }

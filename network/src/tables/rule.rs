@@ -8,10 +8,11 @@ use super::anti_spoofing::{AllowedFrame, PortRule};
 use crate::Protocol;
 use crate::bridge::{GROUP, octets};
 use crate::fingerprint::fingerprint;
+use crate::firewall::RELAY_MARK;
 use crate::nftables::IpVersion::V4;
 use crate::nftables::{
-    Bytes, DESTINATION_PORT, DataType, Expressions, INPUT_GROUP, INPUT_NAME, IpVersion, OUTPUT_GROUP, OUTPUT_NAME,
-    PROTOCOL, PacketField, SetSpec, destination, port_bytes, protocol_number, rule, source,
+    Bytes, DESTINATION_PORT, DataType, Expressions, INPUT_GROUP, INPUT_NAME, IpVersion, MARK, OUTPUT_GROUP,
+    OUTPUT_NAME, PROTOCOL, PacketField, SetSpec, destination, port_bytes, protocol_number, rule, source,
 };
 use crate::ports::{ANY, PortBackend, PortKey};
 
@@ -128,6 +129,9 @@ pub(crate) enum Rule {
     /// overlay can use the same addresses as one of the machine's networks, and connection tracking
     /// would confuse the connections of the two networks.
     AcceptUntracked { bridge: String },
+    /// Marks the packets that other interfaces deliver to the relay, so that iptables can recognise
+    /// them.
+    MarkRelayed,
     /// Drops forbidden frames from the ports of a bridge.
     Port(PortRule),
     /// Accepts frames early if they would pass all later `Port` rules anyway.
@@ -191,6 +195,10 @@ impl Rule {
             Self::DropLeaving { bridge } => rule().other_interface(OUTPUT_NAME, bridge).discard(),
             Self::DropFrom { bridge } => from(bridge).discard(),
             Self::AcceptUntracked { bridge } => from(bridge).untracked().accept(),
+            Self::MarkRelayed => {
+                let outside = rule().other_interface(INPUT_NAME, "lo");
+                outside.equal(PacketField::SocketMark, &RELAY_MARK.to_ne_bytes()).store(MARK)
+            }
             Self::Port(port) => port.condition().discard(),
             Self::AcceptFrame(frame) => frame.condition().accept(),
         }

@@ -9,7 +9,7 @@ use super::networks::{Member, bridge, on};
 use super::support::{REPLY_TIMEOUT, enter_test_machine, finish_setup, network, run, send_frame, tcp};
 
 /// Returns whether a request from `client` to `server` and its reply pass a bridge.
-fn takes_the_bridge(client: &Member, (server, name): (&Member, &str)) -> bool {
+pub(super) fn takes_the_bridge(client: &Member, (server, name): (&Member, &str)) -> bool {
     run("nft 'add table bridge count; add chain bridge count syns { type filter hook forward priority 0; }; \
          flush chain bridge count syns; add rule bridge count syns tcp flags & syn == syn counter'");
     client.assert_reaches(server.address(), 80, name);

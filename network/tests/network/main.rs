@@ -10,6 +10,7 @@ mod hostile;
 mod mesh;
 mod networks;
 mod support;
+mod user_rules;
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::fd::AsFd;
@@ -117,7 +118,7 @@ fn flushed_firewall_rules_are_added_again() {
     assert_eq!(order(), [[true, false, false], ours, ours, [false, false, true]]);
     run("iptables -F FORWARD");
     network.reconcile().unwrap();
-    assert_eq!(order(), [ours, ours]);
+    assert_eq!(order(), [[true, false, false], ours, ours]);
     network.remove_all().unwrap();
 }
 

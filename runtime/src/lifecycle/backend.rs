@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_image::{Image, ImageStore};
 use skep_network::mesh::Mesh;
-use skep_network::{Network, NetworkConfig};
+use skep_network::{Network, NetworkConfig, NetworkSettings};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::runtime::Runtime;
@@ -22,13 +22,14 @@ pub(crate) enum Backend {
 }
 
 impl Backend {
-    pub(crate) fn full(config: &RuntimeConfig) -> Result<Self, RuntimeError> {
+    pub(crate) fn full(config: &RuntimeConfig, settings: NetworkSettings) -> Result<Self, RuntimeError> {
         let images = ImageStore::open(&config.data_dir, &config.builtin_executable)?;
-        let network = Arc::new(Network::new(NetworkConfig {
+        let names = NetworkConfig {
             bridge_name: config.bridge_name.clone(),
             bridge_address: config.bridge_address,
             nft_table: config.nft_table.clone(),
-        }));
+        };
+        let network = Arc::new(Network::with_settings(names, settings));
         Ok(Self::Full { images, mesh: Mesh::new(Arc::clone(&network), config.run_dir.join("network.key")), network })
     }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+use skep_network::Network;
 
 use super::RuntimeError;
 use super::create::file_error;
@@ -16,7 +17,7 @@ use super::endpoints::Connections;
 use super::runtime::Runtime;
 use crate::cgroup::device_access::{all_rules, own_rules_parent};
 use crate::cgroup::{self, CgroupError, ControlGroup, DeviceAccess, DeviceControl, DeviceProgram};
-use crate::container::{ContainerSpec, RuntimeConfig, files};
+use crate::container::{ContainerSpec, NetworkMode, RuntimeConfig, files};
 use crate::rootfs::mounts::{FILES, MOUNT_POINTS};
 use crate::shim::state::containers_dir;
 
@@ -144,7 +145,28 @@ impl Runtime {
         let no_device_control = cgroup::device_control(&parents).is_none();
         let no_device_control = no_device_control
             .then(|| format!("this node cannot run containers: failed to {}", CgroupError::NoDeviceControl));
-        no_device_control.into_iter().chain(dns_warning().map(str::to_owned)).chain(self.security.warning()).collect()
+        let network = self.backend.network();
+        let dns = dns_warning().filter(|_| network.is_none_or(|network| network.settings().dns.is_empty()));
+        let machine = no_device_control.into_iter().chain(dns.map(str::to_owned)).chain(self.security.warning());
+        machine.chain(network.into_iter().flat_map(Network::warnings)).collect()
+    }
+
+    /// Fills the empty DNS settings of a container with the defaults of the daemon. A container in
+    /// the network of another one keeps the settings of that container.
+    pub(super) fn with_dns_defaults(&self, mut spec: ContainerSpec) -> ContainerSpec {
+        let is_guest = matches!(spec.namespaces.network, NetworkMode::Container(_));
+        let Some(defaults) = self.backend.network().filter(|_| !is_guest).map(Network::settings) else { return spec };
+        let servers: Vec<String> = defaults.dns.iter().map(ToString::to_string).collect();
+        for (own, default) in [
+            (&mut spec.dns, &servers),
+            (&mut spec.dns_search, &defaults.dns_search),
+            (&mut spec.dns_options, &defaults.dns_options),
+        ] {
+            if own.is_empty() {
+                own.clone_from(default);
+            }
+        }
+        spec
     }
 }
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skep_common::disk::BackgroundRemover;
 use skep_image::{Image, ImageStore};
-use skep_network::Network;
 use skep_network::mesh::Mesh;
+use skep_network::{Network, NetworkSettings};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -79,7 +79,7 @@ impl Runtime {
     /// # Errors
     /// If the directories or the image store cannot be opened.
     pub async fn open(config: RuntimeConfig) -> Result<Arc<Self>, RuntimeError> {
-        Self::blocking(move || Self::open_with(Backend::full(&config)?, config, None)).await
+        Self::blocking(move || Self::open_with(Backend::full(&config, NetworkSettings::default())?, config, None)).await
     }
 
     /// Like [`Self::open`], but `keeper` answers the DNS queries. The runtime starts the keeper for
@@ -88,7 +88,19 @@ impl Runtime {
     /// # Errors
     /// Returns the same errors as [`Self::open`].
     pub async fn open_with_keeper(config: RuntimeConfig, keeper: Keeper) -> Result<Arc<Self>, RuntimeError> {
-        Self::blocking(move || Self::open_with(Backend::full(&config)?, config, Some(keeper))).await
+        Self::open_with_settings(config, keeper, NetworkSettings::default()).await
+    }
+
+    /// Like [`Self::open_with_keeper`], but with the operator's settings for networks and DNS.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::open`].
+    pub async fn open_with_settings(
+        config: RuntimeConfig,
+        keeper: Keeper,
+        settings: NetworkSettings,
+    ) -> Result<Arc<Self>, RuntimeError> {
+        Self::blocking(move || Self::open_with(Backend::full(&config, settings)?, config, Some(keeper))).await
     }
 
     /// Opens a runtime for tests and measurements. All its containers use `image`, and have no
@@ -145,7 +157,7 @@ impl Runtime {
             return Err(e);
         }
         self.container_names.keeper.iter().for_each(Keeper::start);
-        create::create(self, id, spec).map(|c| c.info())
+        create::create(self, id, self.with_dns_defaults(spec)).map(|c| c.info())
     }
 
     pub(super) fn mounts(&self) -> Vec<PathBuf> {
