@@ -20,6 +20,7 @@ mod keeper;
 mod leaving;
 mod locking;
 mod machine;
+mod machine_network;
 mod managers;
 mod networks;
 mod nodes;

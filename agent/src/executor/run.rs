@@ -173,7 +173,8 @@ impl Executor for RuntimeExecutor {
         let generic_resources = self.supervisor.settings.units.resources().to_vec();
         let (data_path_key, ipv6_addresses) = (self.networks.public_key().await, self.networks.ipv6_addresses().await);
         let data = self.inventory.report().await;
-        Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, data, ..machine()? })
+        let used_ranges = self.networks.used_ranges().await;
+        Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, data, used_ranges, ..machine()? })
     }
 
     fn watch_paths(&self, paths: Vec<String>) {

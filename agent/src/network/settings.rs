@@ -19,6 +19,7 @@ pub(super) type LocalTasks = BTreeMap<ServiceId, BTreeMap<TaskId, LocalTask>>;
 #[derive(Debug)]
 pub(super) enum TrafficSetting {
     Local(LocalPeer),
+    IngressVni(u32),
     /// A peer with its IPv6 addresses.
     Peer(u16, Option<Peer>, Vec<Ipv6Addr>),
     Network(Box<NetworkSpec>, Overlay),
@@ -61,6 +62,8 @@ impl GivenSettings {
         let mut settings = Vec::new();
         if view.data_path != self.data_path {
             settings.extend(view.data_path.as_ref().and_then(local_peer).map(TrafficSetting::Local));
+            let vni = view.data_path.as_ref().map(|own| own.ingress_vni).filter(|vni| *vni != 0);
+            settings.extend(vni.map(TrafficSetting::IngressVni));
             self.data_path.clone_from(&view.data_path);
         }
         let peers =

@@ -189,6 +189,7 @@ fn data_path(state: &State, node: NodeId) -> Option<pb::DataPath> {
         ingress_subnet: subnet.map(|subnet| subnet.cidr.to_string()).unwrap_or_default(),
         ingress_gateway: subnet.map(|subnet| subnet.gateway.to_string()).unwrap_or_default(),
         ingress_mtu: ingress.and_then(NetworkContent::mtu).unwrap_or(0),
+        ingress_vni: ingress.map_or(0, |network| network.vni),
         ingress_encrypted: ingress.is_some_and(NetworkContent::is_encrypted),
         number: state.networks().number(node)?.into(),
         address: state.node(node)?.data_path_address()?.to_string(),

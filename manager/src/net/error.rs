@@ -10,7 +10,7 @@ use skep_proto::tls::TlsError;
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// The port is in use, or the address does not belong to this machine.
-    #[error("listen on {address}")]
+    #[error("listen on {address} (--listen-addr chooses another address or port)")]
     Listen {
         /// The address.
         address: SocketAddr,

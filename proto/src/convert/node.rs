@@ -3,6 +3,7 @@
 use super::error::ConvertError;
 use super::fields::{meta, meta_out, required, unknown};
 use super::network::optional_text;
+use crate::model::network::USED_RANGES_MAX;
 use crate::model::{
     Availability, KeptVolumes, KeyFingerprint, ManagerStatus, Moment, Node, NodeData, NodeDescription, NodeId,
     NodeRole, NodeSpec, NodeState, NodeStatus, Platform,
@@ -152,6 +153,7 @@ impl From<pb::NodeDescription> for NodeDescription {
                 .filter_map(|text| text.parse().ok())
                 .collect(),
             data: part.data.unwrap_or_default().into(),
+            used_ranges: part.used_ranges.iter().take(USED_RANGES_MAX).filter_map(|text| text.parse().ok()).collect(),
         }
     }
 }
@@ -171,6 +173,7 @@ impl From<&NodeDescription> for pb::NodeDescription {
             data_path_key: part.data_path_key.map(Vec::from).unwrap_or_default(),
             ipv6_addresses: part.ipv6_addresses.iter().take(IPV6_ADDRESSES_MAX).map(ToString::to_string).collect(),
             data: (part.data != NodeData::default()).then(|| (&part.data).into()),
+            used_ranges: part.used_ranges.iter().take(USED_RANGES_MAX).map(ToString::to_string).collect(),
         }
     }
 }
@@ -242,6 +245,7 @@ mod tests {
                 data_path_address: Some([10, 0, 0, 1].into()),
                 data_path_key: Some([7; 32]),
                 ipv6_addresses: vec!["2001:db8::1".parse().unwrap()],
+                used_ranges: vec!["10.0.0.0/22".parse().unwrap()],
                 ..NodeDescription::default()
             },
             status: NodeStatus {

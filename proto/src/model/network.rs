@@ -12,7 +12,7 @@ use super::subnet::{Subnet, overlap};
 
 /// Name of the ingress network that is created with a new swarm.
 pub const INGRESS_NAME: &str = "ingress";
-/// VXLAN network identifier of the ingress traffic. All other networks have larger identifiers.
+/// VXLAN network identifier of the ingress traffic in a swarm that a release has created.
 pub const INGRESS_VNI: u32 = 4096;
 /// Option that encrypts the traffic between nodes.
 pub const OPTION_ENCRYPTED: &str = "encrypted";
@@ -26,7 +26,9 @@ const BUILT_IN_NAMES: [&str; 5] = ["host", "none", "bridge", "default", INGRESS_
 /// Addresses with a special meaning for the kernel.
 const SPECIAL_RANGES: [&str; 7] =
     ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/8", "fe80::/10", "ff00::/8"];
-/// The subnets of the bridges that every node has: the gateway network and the default network.
+/// Maximum number of used ranges in the description of a node. The node merges further ones.
+pub const USED_RANGES_MAX: usize = 64;
+/// The usual subnets of the bridges that every node has: the gateway network and the default network.
 pub const NODE_SUBNETS: [IpNet; 2] = [
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(172, 29, 0, 0), 16)),
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 0), 16)),

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
 use super::Meta;
@@ -147,6 +148,9 @@ pub struct NodeDescription {
     pub ipv6_addresses: Vec<Ipv6Addr>,
     /// The volumes and the host paths of the machine.
     pub data: NodeData,
+    /// The IPv4 ranges that the machine and its own bridges use. New overlay networks avoid them.
+    /// Agents of the releases report none, and all later agents at least one.
+    pub used_ranges: Vec<IpNet>,
 }
 
 /// Operating system and architecture.

@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use skep_network::NetworkSpec;
 use skep_proto::chain::chain;
+use skep_proto::model::network::USED_RANGES_MAX;
 use skep_proto::model::{ObjectId, TaskId};
 use skep_proto::pb;
 use skep_runtime::Runtime;
@@ -165,6 +167,11 @@ impl NodeNetworks {
         self.blocking(|shared| shared.runtime.mesh().ipv6_addresses()).await
     }
 
+    /// Returns the ranges that overlay networks should avoid on this node.
+    pub(crate) async fn used_ranges(&self) -> Vec<IpNet> {
+        self.blocking(|shared| shared.runtime.network().used_ranges(USED_RANGES_MAX)).await
+    }
+
     /// Runs a function that may block on the kernel or on the mesh lock.
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
@@ -238,6 +245,7 @@ impl SharedNetworks {
         let (mesh, names, network) = (self.runtime.mesh(), self.runtime.names(), self.runtime.network());
         match setting {
             TrafficSetting::Local(local) => mesh.set_local(local),
+            TrafficSetting::IngressVni(vni) => mesh.set_ingress_vni(vni),
             TrafficSetting::Peer(number, peer, ipv6) => {
                 mesh.set_peer(number, peer);
                 mesh.set_peer_ipv6(number, ipv6);

@@ -81,6 +81,7 @@ async fn cluster_creation_can_be_retried_after_a_port_conflict() {
     let error = Manager::create_cluster(new_cluster(dir.path(), port_in_use.local_addr().unwrap())).await.unwrap_err();
     let text = skep_proto::chain::chain(&error).to_string();
     assert!(text.contains("listen on 127.0.0.1:") && text.contains("in use"), "{text}");
+    assert!(text.contains("--listen-addr"), "{text}");
     let (manager, _) = Manager::create_cluster(new_cluster(dir.path(), ANY_PORT.into())).await.unwrap();
     manager.shutdown().await;
 }

@@ -12,6 +12,7 @@ mod service;
 mod stack;
 mod task;
 mod volume_move;
+mod vxlan_ids;
 
 use super::error::Refusal;
 

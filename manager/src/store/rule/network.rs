@@ -2,14 +2,15 @@
 //! numbers. `apply` chooses these values itself, so two proposals can never get the same value.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use skep_proto::model::network::{INGRESS_NAME, INGRESS_VNI, NODE_SUBNETS, overlays};
 use skep_proto::model::subnet::{free_ipv6, overlap};
 use skep_proto::model::{
     Cluster, EndpointMode, FeatureLevel, NetworkAddress, NetworkContent, Node, NodeId, Object, ObjectContent, ObjectId,
-    ObjectKind, ObjectSpec, PublishMode, Service, Subnet,
+    ObjectKind, ObjectSpec, OverlaySettings, PublishMode, Service, Subnet,
 };
 
 use super::super::apply::ApplyContext;
@@ -20,8 +21,12 @@ use super::super::task_table::Handle;
 use crate::feature;
 use crate::limits::NETWORKS_MAX;
 
-/// A VXLAN network identifier has 24 bits.
-const VNI_END: u32 = 1 << 24;
+/// The pools that replace the default pool if the nodes use all of it, for example in a VPN.
+const SPARE_POOLS: [Ipv4Net; 2] =
+    [Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 16), Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10)];
+/// The subnet of an ingress network without one of its own, and the pool for a replacement.
+const INGRESS_RANGES: [Ipv4Net; 2] =
+    [Ipv4Net::new_assert(Ipv4Addr::new(247, 90, 0, 0), 15), Ipv4Net::new_assert(Ipv4Addr::new(248, 0, 0, 0), 6)];
 /// Maximum number of services that are listed in an error message.
 const NAMED_MAX: usize = 10;
 
@@ -53,7 +58,7 @@ impl State {
         network.subnets.iter().try_fold(u128::MAX, |least, subnet| Ok(least.min(free(subnet)?)))
     }
 
-    fn all_networks(&self) -> impl Iterator<Item = (&str, &NetworkContent)> {
+    pub(super) fn all_networks(&self) -> impl Iterator<Item = (&str, &NetworkContent)> {
         let specs = self.objects(ObjectKind::Network).map(|object| &object.spec);
         specs.filter_map(|spec| Some((spec.name.as_str(), spec.content.network()?)))
     }
@@ -98,11 +103,14 @@ impl ApplyContext<'_> {
             }
         }
         if network.is_ingress {
-            network.vni = INGRESS_VNI;
+            network.vni = self.ingress_vni();
             return Ok(self.check_new_ingress(network)?);
         }
         let taken: Vec<IpNet> = taken.into_iter().map(|(range, _)| range).chain(NODE_SUBNETS).collect();
-        add_subnets(network, cluster, &taken).ok_or_else(|| NetworkRefusal::NoSubnet { name: spec.name.clone() })?;
+        let used: BTreeSet<IpNet> =
+            self.state.nodes().flat_map(|node| &node.description.used_ranges).copied().collect();
+        add_subnets(network, cluster, &taken, &used)
+            .ok_or_else(|| NetworkRefusal::NoSubnet { name: spec.name.clone() })?;
         network.vni = self.free_vni();
         Ok(())
     }
@@ -140,16 +148,6 @@ impl ApplyContext<'_> {
         let subnets = networks.flat_map(|(name, it)| it.subnets.iter().map(move |subnet| (subnet.cidr, Some(name))));
         let nodes = self.state.nodes().flat_map(|node| [node.status.address.parse().ok(), node.data_path_address()]);
         subnets.chain(nodes.flatten().map(|address| (address.into(), None))).collect()
-    }
-
-    /// Returns an unused VXLAN network identifier. The identifier of a recently removed network
-    /// should not be reused, because that network's last tasks may still be stopping. So the search
-    /// starts at a number derived from the Raft index, which keeps growing.
-    fn free_vni(&self) -> u32 {
-        let used: BTreeSet<u32> = self.state.all_networks().map(|(_, network)| network.vni).collect();
-        let first = INGRESS_VNI + 1;
-        let start = first + u32::try_from(self.state.index % u64::from(VNI_END - first)).unwrap_or(0);
-        (start..VNI_END).chain(first..start).find(|vni| !used.contains(vni)).expect("there are fewer networks")
     }
 
     /// Refuses to remove a network that is still needed by a service or one of its tasks. Stopping
@@ -273,14 +271,36 @@ fn node_number_max(ingress: &NetworkContent) -> u16 {
 }
 
 /// Allocates the subnets that the user did not specify. Returns `None` if an address pool is
-/// exhausted.
-fn add_subnets(network: &mut NetworkContent, cluster: &Cluster, taken: &[IpNet]) -> Option<()> {
+/// exhausted. A subnet overlaps the ranges that the nodes have `used` only if no other one is left.
+fn add_subnets(network: &mut NetworkContent, cluster: &Cluster, taken: &[IpNet], used: &BTreeSet<IpNet>) -> Option<()> {
     if !network.subnets.iter().any(|subnet| subnet.cidr.addr().is_ipv4()) {
-        network.subnets.push(Subnet::new(cluster.spec.overlay.free_ipv4(taken)?));
+        let (settings, both) = (cluster.spec.overlay, Vec::from_iter(taken.iter().chain(used).copied()));
+        // An empty list must not lead to a spare pool, because the releases know no such pools.
+        let has_spares = settings.pools[0].is_none() && !used.is_empty();
+        let spare = || {
+            SPARE_POOLS.into_iter().filter(|_| has_spares).find_map(|pool| free_in(pool, settings.subnet_bits, &both))
+        };
+        network
+            .subnets
+            .push(Subnet::new(settings.free_ipv4(&both).or_else(spare).or_else(|| settings.free_ipv4(taken))?));
     }
     if network.has_ipv6 && !network.subnets.iter().any(|subnet| subnet.cidr.addr().is_ipv6()) {
         network.subnets.push(Subnet::new(free_ipv6(cluster.id, taken)?));
     }
     network.subnets.sort_by_key(|subnet| subnet.cidr);
     Some(())
+}
+
+/// Returns the subnets of a new swarm's ingress network. It needs none, unless the first node has
+/// `used` the default range.
+pub(super) fn ingress_subnets(used: &[IpNet]) -> Vec<Subnet> {
+    let [default, pool] = INGRESS_RANGES;
+    let is_used = used.iter().any(|range| overlap(*range, default.into()));
+    free_in(pool, default.prefix_len(), used).filter(|_| is_used).map(Subnet::new).into_iter().collect()
+}
+
+fn free_in(pool: Ipv4Net, subnet_bits: u8, taken: &[IpNet]) -> Option<IpNet> {
+    let mut settings = OverlaySettings { subnet_bits, ..OverlaySettings::default() };
+    settings.pools[0] = Some(pool).filter(|pool| pool.prefix_len() <= subnet_bits);
+    settings.free_ipv4(taken)
 }

@@ -154,6 +154,7 @@ impl ApplyContext<'_> {
 
     fn replace_node(&mut self, before: Option<&Arc<Node>>, after: Node) {
         let after = Node { description: self.known_at_level(after.description), ..after };
+        self.adapt_ingress(&after.description);
         let (id, takes) = (after.id, after.accepts_tasks());
         let meta = self.new_meta(before.map(|node| &node.meta));
         let affects_decisions = before.is_none_or(|before| affects_decisions(before, &after));
@@ -193,7 +194,7 @@ impl ApplyContext<'_> {
         if self.state.feature_level() >= crate::feature::LOCAL_DATA {
             return description;
         }
-        let description = NodeDescription { data: NodeData::default(), ..description };
+        let description = NodeDescription { data: NodeData::default(), used_ranges: Vec::new(), ..description };
         if self.state.feature_level() >= crate::feature::WORKLOADS {
             return description;
         }

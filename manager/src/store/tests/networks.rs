@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use skep_proto::model::{
-    AttachedContainer, Cluster, DesiredState, EndpointMode, NetworkAddress, ObjectContent, ObjectId, ObjectKind,
+    AttachedContainer, Cluster, DesiredState, EndpointMode, NetworkAddress, Node, ObjectContent, ObjectId, ObjectKind,
     PublishMode, Slot, TaskId, TaskState,
 };
 
@@ -45,6 +45,53 @@ fn new_subnet_does_not_overlap_networks_or_node_addresses() {
     let mut refused = |cidr| refusal(&mut world, vec![create_network(ObjectId::new(9), "c", &[cidr])]);
     assert!(refused("10.0.2.128/25").contains("overlaps 10.0.2.0/24 of network b"));
     assert!(refused("10.0.1.0/24").contains("10.0.1.9, the address of a node"));
+}
+
+/// Creates a swarm as `swarm init` does, on a machine that uses these ranges.
+fn new_swarm(used: &[&str]) -> World {
+    let old = World::with_networks(1);
+    let (mut cluster, mut node) =
+        (Cluster::clone(old.state.cluster().unwrap()), Node::clone(old.state.node(node_id(1)).unwrap()));
+    (cluster.meta.version, node.meta.version) = (0, 0);
+    node.description.used_ranges = used.iter().map(|range| range.parse().unwrap()).collect();
+    let mut world = World::new(0);
+    world.apply(vec![Change::PutCluster(Box::new(cluster)), Change::PutNode(Box::new(node))]);
+    world
+}
+
+fn new_overlay(world: &mut World, name: &str) -> (String, u32) {
+    let id = world.network(name, &[]);
+    let (_, network) = world.state.network(id).unwrap();
+    (network.subnets[0].cidr.to_string(), network.vni)
+}
+
+#[test]
+fn new_subnet_avoids_the_ranges_that_nodes_use() {
+    assert_eq!(new_overlay(&mut new_swarm(&["10.0.0.0/22"]), "a").0, "10.0.4.0/24");
+    assert_eq!(new_overlay(&mut new_swarm(&["10.0.0.0/8"]), "a").0, "172.16.0.0/24");
+    assert_eq!(new_overlay(&mut new_swarm(&["10.0.0.0/8", "172.16.0.0/12", "100.0.0.0/8"]), "a").0, "10.0.0.0/24");
+    let ingress = |used| new_swarm(&[used]).state.ingress_network().unwrap().1.subnets.first().map(|it| it.cidr);
+    assert_eq!([ingress("10.0.0.0/8"), ingress("247.90.3.0/24")], [None, "248.0.0.0/15".parse().ok()]);
+}
+
+#[test]
+fn new_swarm_avoids_the_vxlan_ids_of_docker_until_a_node_of_a_release_joins() {
+    let vni = |world: &World| world.state.ingress_network().unwrap().1.vni;
+    let mut world = new_swarm(&["172.30.0.0/16"]);
+    assert_eq!(vni(&world), 1 << 23);
+    assert!(new_overlay(&mut world, "a").1 > 1 << 23);
+    world.apply(vec![world.ingress_removal()]);
+    world.apply(vec![create_ingress("10.9.0.0/24")]);
+    assert_eq!(vni(&world), 1 << 23);
+    world.edit_node(1, |node| {
+        (node.description.used_ranges, node.description.engine_version) = (Vec::new(), "0.1.0".into());
+    });
+    assert_eq!(vni(&world), 4096);
+
+    let mut upgraded = World::with_networks(1);
+    upgraded.edit_node(1, |node| node.description.used_ranges = vec!["172.30.0.0/16".parse().unwrap()]);
+    assert_eq!(vni(&upgraded), 4096);
+    assert!(new_overlay(&mut upgraded, "a").1 < 5000);
 }
 
 #[test]
