@@ -20,6 +20,7 @@ use skep_engine::image::{DiskWatermarks, Images};
 use skep_engine::volume::Volumes;
 use skep_image::registry::Registries;
 use skep_proto::pb::local_server::{self, LocalServer};
+use skep_proto::pb::secret_import_server::{self, SecretImportServer};
 use skep_proto::sys::essential;
 use skep_runtime::keeper::Keeper;
 use skep_runtime::{Runtime, RuntimeConfig};
@@ -126,7 +127,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
             dir: options.run_dir.join(TASKS_DIR),
             gateway: runtime.network().bridge_address().addr(),
             api,
-            networks,
+            networks: networks.clone(),
             units,
         },
         data_dir: options.data_dir.clone(),
@@ -152,9 +153,8 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let api = engine.api(options, &runtime, &membership)?;
     let docker = docker.serve(&api);
     publish_api.send_replace(Some(api.clone()));
-    let containers = engine.containers.clone();
-    let local =
-        LocalService { runtime: Arc::clone(&runtime), containers, registries, membership: Arc::clone(&membership) };
+    let (runtime, containers) = (Arc::clone(&runtime), engine.containers.clone());
+    let local = LocalService { runtime, containers, registries, membership: Arc::clone(&membership), networks };
     let mut serving = tokio::spawn(essential("the local socket", serve(socket, local, gate, api, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
     tokio::select! {
@@ -311,7 +311,7 @@ pub fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyho
 ///
 /// Clients that speak HTTP/1 get the Docker API, so that `skep` also works without a Docker socket.
 async fn serve(socket: UnixListener, local: LocalService, gate: Gate, api: DockerApi, stop: CancellationToken) {
-    let local = LocalServer::new(local).max_decoding_message_size(MESSAGE_LEN_MAX);
+    let local = Arc::new(local);
     while let Some(accepted) = stop.run_until_cancelled(socket.accept()).await {
         if let Ok((stream, _)) = delay_after_error(accepted).await {
             let (local, gate, api, stop) = (local.clone(), gate.clone(), api.clone(), stop.clone());
@@ -327,11 +327,14 @@ async fn serve(socket: UnixListener, local: LocalService, gate: Gate, api: Docke
 }
 
 /// Serves one client connection. After `stop` is cancelled, only in-flight calls continue.
-async fn serve_connection(stream: UnixStream, local: LocalServer<LocalService>, gate: Gate, stop: CancellationToken) {
+async fn serve_connection(stream: UnixStream, local: Arc<LocalService>, gate: Gate, stop: CancellationToken) {
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         with_deadline(request.map(Body::new), |request| {
             if is_call_of(local_server::SERVICE_NAME, request.uri().path()) {
-                tower::Service::call(&mut local.clone(), request)
+                let mut server = LocalServer::from_arc(Arc::clone(&local)).max_decoding_message_size(MESSAGE_LEN_MAX);
+                tower::Service::call(&mut server, request)
+            } else if is_call_of(secret_import_server::SERVICE_NAME, request.uri().path()) {
+                tower::Service::call(&mut SecretImportServer::from_arc(Arc::clone(&local)), request)
             } else {
                 gate.call(request)
             }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use skep_agent::network::NodeNetworks;
 use skep_engine::container::Containers;
 use skep_image::registry::Registries;
 use skep_proto::pb;
@@ -26,6 +27,8 @@ pub(crate) struct LocalService {
     pub registries: Registries,
     /// The role of this machine in a swarm.
     pub membership: Arc<Membership>,
+    /// Has the connection of this node to its manager.
+    pub networks: NodeNetworks,
 }
 
 #[tonic::async_trait]

@@ -10,5 +10,6 @@ pub(crate) mod image;
 pub(crate) mod local;
 pub(crate) mod network;
 pub(crate) mod registry;
+pub(crate) mod secret_import;
 pub(crate) mod status;
 pub(crate) mod swarm;

@@ -1,5 +1,6 @@
 //! Errors of the RPCs for task data and for tunnels.
 
+use skep_proto::model::object::ObjectError;
 use skep_proto::model::{ParseIdError, TaskId};
 
 use crate::caller::CallerError;
@@ -49,7 +50,13 @@ pub enum AccessError {
     /// The node has exceeded its rate limit for attaching and detaching containers.
     #[error("connect the container: this node has changed too many connections just now; try again in a few seconds")]
     TooFrequent,
-    /// The attachment was not stored.
+    /// No permit lets this node create the secret.
+    #[error("import the secret: this node has no permit for it; run `skep migrate import` on a manager first")]
+    NoPermit,
+    /// The secret of an import is not valid.
+    #[error(transparent)]
+    Secret(#[from] ObjectError),
+    /// The attachment or the secret was not stored.
     #[error(transparent)]
     Write(#[from] crate::store::ProposeError),
     /// Too many tunnels are open.

@@ -11,6 +11,7 @@
 //! - **Images.** If a node cannot reach a registry, it opens a tunnel to another node that may have
 //!   the image ([`images`]). Workers do not listen for such requests, so the image also passes
 //!   through the leader.
+//! - **Imports.** A node can create a secret once, with a permit from a user ([`secret_import`]).
 //! - **Invariants.** A node gets a task's data only if the task is assigned to that node, should
 //!   run, and has not ended. The manager logs each tunnel and the user who opened it. A slow tunnel
 //!   does not delay other streams.
@@ -27,6 +28,7 @@ pub mod attachment;
 pub mod error;
 pub mod images;
 pub mod rules;
+pub mod secret_import;
 pub mod service;
 
 pub use error::AccessError;

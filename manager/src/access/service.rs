@@ -13,8 +13,9 @@ use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
 use skep_proto::model::text::{NAME_BYTES_MAX, shorten};
-use skep_proto::model::{NodeId, TaskId};
+use skep_proto::model::{NodeId, ObjectId, TaskId};
 use skep_proto::pb;
+use skep_proto::pb::secret_import_server::SecretImport;
 use skep_proto::pb::task_access_server::TaskAccess;
 use skep_proto::pb::tunnels_server::Tunnels;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -43,7 +44,7 @@ const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
 type Parts = Streaming<pb::TunnelPart>;
 
-/// The gRPC services `TaskAccess` and `Tunnels`.
+/// The gRPC services `TaskAccess`, `SecretImport` and `Tunnels`.
 #[derive(Clone, Debug)]
 pub struct AccessService {
     store: Store,
@@ -322,6 +323,24 @@ impl TaskAccess for AccessService {
         let tunnel = self.tunnels.lock().offered.remove(&(node, first.id)).ok_or(AccessError::NoStart)?;
         tunnel.accepted.send(from_node).map_err(|_| AccessError::NoStart)?;
         Ok(Response::new(relayed(tunnel.from_user, &self.stop)))
+    }
+}
+
+#[tonic::async_trait]
+impl SecretImport for AccessService {
+    async fn import_secret(
+        &self,
+        request: Request<pb::ImportSecretRequest>,
+    ) -> Result<Response<pb::ImportSecretReply>, Status> {
+        let (node, id) = (self.calling_node(&request)?, ObjectId::new(sys::random_id()));
+        let secret = shorten(&request.get_ref().name, NAME_BYTES_MAX).to_string();
+        let changes = super::secret_import::changes(&self.store.read(), node, request.into_inner(), id)?;
+        let is_created = !changes.is_empty();
+        if is_created {
+            self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(AccessError::Write)?;
+            tracing::info!(secret, node.id = %node, "a node has imported a secret");
+        }
+        Ok(Response::new(pb::ImportSecretReply { is_created }))
     }
 }
 

@@ -11,6 +11,7 @@ use skep_proto::pb::dispatcher_server::DispatcherServer;
 use skep_proto::pb::keeper_server::KeeperServer;
 use skep_proto::pb::log_broker_server::LogBrokerServer;
 use skep_proto::pb::membership_server::MembershipServer;
+use skep_proto::pb::secret_import_server::SecretImportServer;
 use skep_proto::pb::task_access_server::TaskAccessServer;
 use skep_proto::pb::tunnels_server::TunnelsServer;
 use skep_proto::pb::volume_agent_server::VolumeAgentServer;
@@ -87,6 +88,7 @@ impl ManagerServer {
             volumes: VolumesServer::new(volumes.clone()),
             volume_agent: VolumeAgentServer::new(volumes),
             access: TaskAccessServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
+            secret_import: SecretImportServer::new(access.clone()),
             tunnels: TunnelsServer::new(access).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             authority: AuthorityServer::new(ca.clone()),
             ca: CaServer::new(ca),

@@ -18,6 +18,7 @@ use skep_proto::pb::keeper_server::{self, KeeperServer};
 use skep_proto::pb::log_broker_server::{self, LogBrokerServer};
 use skep_proto::pb::membership_server::{self, MembershipServer};
 use skep_proto::pb::raft_server::{self, RaftServer};
+use skep_proto::pb::secret_import_server::{self, SecretImportServer};
 use skep_proto::pb::task_access_server::{self, TaskAccessServer};
 use skep_proto::pb::tunnels_server::{self, TunnelsServer};
 use skep_proto::pb::volume_agent_server::{self, VolumeAgentServer};
@@ -47,6 +48,7 @@ pub type LocalApi = LocalCalls<Services>;
 #[derive(Debug)]
 pub(super) struct ServiceSet {
     pub(super) access: TaskAccessServer<AccessService>,
+    pub(super) secret_import: SecretImportServer<AccessService>,
     pub(super) tunnels: TunnelsServer<AccessService>,
     pub(super) authority: AuthorityServer<CaService>,
     pub(super) ca: CaServer<CaService>,
@@ -88,6 +90,7 @@ impl Service<Request<Body>> for Services {
             (authority_server::SERVICE_NAME, _) => authority.clone().call(request),
             (volumes_server::SERVICE_NAME, _) => self.0.volumes.clone().call(request),
             (volume_agent_server::SERVICE_NAME, _) => self.0.volume_agent.clone().call(request),
+            (secret_import_server::SERVICE_NAME, _) => self.0.secret_import.clone().call(request),
             (unknown, _) => {
                 let status = Status::unimplemented(format!("there is no service {unknown:?} here"));
                 Box::pin(std::future::ready(Ok(status.into_http())))

@@ -96,6 +96,12 @@ impl ContainerAttachments {
 }
 
 impl NodeNetworks {
+    /// Returns the connection of this node's newest session with a manager.
+    #[must_use]
+    pub fn manager_channel(&self) -> Option<Channel> {
+        self.0.attachments.session.borrow().clone()
+    }
+
     /// Sends the requests for network attachments over `channel`, until the caller drops the
     /// future.
     pub(crate) async fn serve_attachments(&self, channel: Channel) -> Infallible {

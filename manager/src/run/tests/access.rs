@@ -64,7 +64,7 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         // that was just demoted can still ask about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership" | "GetSeat") => Some(CallerKind::Worker),
         ("Keeper", "ReportAbsence") => Some(CallerKind::Worker),
-        ("TaskAccess" | "VolumeAgent", _) => Some(CallerKind::Worker),
+        ("TaskAccess" | "SecretImport" | "VolumeAgent", _) => Some(CallerKind::Worker),
         ("Tunnels" | "Volumes", _) => Some(CallerKind::Manager),
         ("Control" | "Authority", _) | ("Membership", "Join") => Some(CallerKind::Manager),
         // The manager in this test has no Raft service. The access rights of that service are
