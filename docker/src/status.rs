@@ -224,6 +224,7 @@ fn volume_error(error: &VolumeError) -> HttpError {
         VolumeError::Exists { .. }
         | VolumeError::Old { .. }
         | VolumeError::Leaving { .. }
+        | VolumeError::Immovable { .. }
         | VolumeError::Arriving { .. } => other(StatusCode::CONFLICT, error),
         VolumeError::InUse { name, users } => {
             HttpError::conflict(format!("remove {name}: volume is in use - [{}]", users.join(", ")))

@@ -21,6 +21,7 @@ routes! {
     POST "/volumes/create" => create,
     POST "/volumes/prune" => prune,
     POST "/volumes/{}/restore" => restore,
+    POST "/volumes/{}/import" => import,
     GET "/volumes/{}" => inspect,
     PUT "/volumes/{}" => update,
     DELETE "/volumes/{}" => remove,
@@ -76,6 +77,16 @@ async fn restore(call: Call) -> Answer {
     let volumes = call.api.config.volumes.clone();
     blocking(move || volumes.restore(&call.name)).await?;
     Ok(Reply::status(StatusCode::NO_CONTENT))
+}
+
+/// Creates a volume from the stream that `skep migrate import` sends. Docker has no such call.
+async fn import(mut call: Call) -> Answer {
+    let labels = serde_json::from_str(call.query.optional("labels").unwrap_or("{}"))
+        .map_err(|error| HttpError::invalid(format!("the labels must be a JSON object with texts: {error}")))?;
+    let size_bytes = call.query.number("size")?.and_then(|size| size.try_into().ok()).unwrap_or(0);
+    let (volumes, name, mut stream) = (call.api.config.volumes.clone(), call.name.clone(), call.archive_body());
+    blocking(move || volumes.import(&name, labels, size_bytes, &mut stream)).await?;
+    Ok(Reply::status(StatusCode::CREATED))
 }
 
 /// Removes the volumes that no container uses. Since API version 1.42, named volumes are removed

@@ -144,6 +144,15 @@ pub enum VolumeError {
         #[source]
         source: FilesError,
     },
+    /// The files of an import could not be written or verified.
+    #[error("import volume {name}")]
+    Import {
+        /// Name of the volume.
+        name: String,
+        /// The cause.
+        #[source]
+        source: FilesError,
+    },
     /// A file operation failed.
     #[error("{action} {}", path.display())]
     File {

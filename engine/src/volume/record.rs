@@ -53,8 +53,11 @@ impl VolumeRecord {
 
     /// Returns the stored record of a copy on another machine. `machine` identifies this machine.
     pub(super) fn for_copy(&self, machine: &str) -> Vec<u8> {
-        let record = Self { origin: self.origin(machine), ..self.clone() };
-        serde_json::to_vec_pretty(&record).expect("a record can be written as JSON")
+        Self { origin: self.origin(machine), ..self.clone() }.to_bytes()
+    }
+
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        serde_json::to_vec_pretty(self).expect("a record can be written as JSON")
     }
 
     /// Returns whether an earlier move of the volume with the record `copy` has left this volume

@@ -9,12 +9,16 @@
 //! copy, the receiver first points the link to [`COMMITTED`]. So the next daemon can finish the
 //! installation before a container creates an empty volume of that name.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
+use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{StoredVolume, Volumes};
+use skep_runtime::files::{FilesError, TransferMeter, receive_tree};
+
+use super::{StoredVolume, Volumes, now_s};
 use crate::volume::directories::{DATA, RECORD, file_error, mount_points, sync_directory};
 use crate::volume::record::{VolumeRecord, check};
 use crate::volume::{MoveMark, NewVolume, VolumeError};
@@ -170,6 +174,47 @@ impl Volumes {
         };
         self.publish("create", name, &volume);
         self.sync_parents()
+    }
+
+    /// Creates a volume from the output of [`skep_runtime::files::send_tree`], which has about
+    /// `size_bytes`. The volume appears when the copy is verified and synced, and `stream` has ended
+    /// without an error. So the sender can still cancel the import after its last byte.
+    ///
+    /// # Errors
+    /// If the name is invalid or taken, or if the copy fails. No volume is created then.
+    pub fn import(
+        &self,
+        name: &str,
+        labels: BTreeMap<String, String>,
+        size_bytes: u64,
+        stream: &mut dyn Read,
+    ) -> Result<(), VolumeError> {
+        let request = NewVolume { name: name.to_owned(), labels, ..NewVolume::default() };
+        check(&request)?;
+        let record = VolumeRecord::new(request, now_s()).to_bytes();
+        let lock = self.lock(name);
+        self.check_arrival(name, &record, "")?;
+        self.check_not_arriving(name)?;
+        if size_bytes > self.room_bytes()? {
+            return Err(immovable(name, "the disk of the daemon's data directory has too little free space"));
+        }
+        if let Err(error) = self.receive(name, stream).and_then(|()| self.complete_arrival(name, &record)) {
+            self.discard_incoming(name)?;
+            return Err(error);
+        }
+        drop(lock);
+        self.install(name, COMMITTED)
+    }
+
+    /// Builds the copy of an import. It needs no decision of the managers, so only its record is missing.
+    fn receive(&self, name: &str, stream: &mut dyn Read) -> Result<(), VolumeError> {
+        let (dir, meter) = (self.incoming(name), TransferMeter::default());
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(file_error("create", &dir))?;
+        set_link(&dir, MOVE, COMMITTED)?;
+        let failed = |source: FilesError| VolumeError::Import { name: name.to_owned(), source };
+        let tree = receive_tree(&dir.join(DATA), stream, &meter).map_err(failed)?;
+        io::copy(stream, &mut io::sink()).map_err(file_error("receive", &dir))?;
+        tree.verify(&meter).map_err(failed)
     }
 
     /// Undoes the steps of all moves except those for which `is_open` returns true: removes the marks
@@ -332,6 +377,37 @@ mod tests {
 
     fn request() -> NewVolume {
         NewVolume { name: "data".to_owned(), labels: [("a".to_owned(), "b".to_owned())].into(), ..NewVolume::default() }
+    }
+
+    #[test]
+    fn imported_volume_is_complete_or_absent_and_replaces_nothing() {
+        struct Cancelled;
+        impl Read for Cancelled {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                Err(io::ErrorKind::ConnectionReset.into())
+            }
+        }
+        let stream = |content: &str| {
+            let (source, mut stream) = (tempdir().unwrap(), Vec::new());
+            fs::write(source.path().join("file"), content).unwrap();
+            skep_runtime::files::send_tree(source.path(), &mut stream, &TransferMeter::default()).unwrap();
+            stream
+        };
+        let (disk, whole) = (Disk::new("a"), stream("1"));
+        let volumes = disk.open();
+        let import =
+            |name, size_bytes, stream: &mut dyn Read| volumes.import(name, request().labels, size_bytes, stream);
+        assert!(matches!(import("data", 1, &mut &whole[..whole.len() - 1]), Err(VolumeError::Import { .. })));
+        assert!(matches!(import("data", 1, &mut (&whole[..]).chain(Cancelled)), Err(VolumeError::File { .. })));
+        assert!(matches!(import("data", u64::MAX, &mut &whole[..]), Err(VolumeError::Immovable { .. })));
+        assert!(matches!(import("../x", 1, &mut &whole[..]), Err(VolumeError::InvalidName { .. })));
+        assert!(volumes.list().is_empty());
+        import("data", 1, &mut &whole[..]).unwrap();
+        assert!(matches!(import("data", 1, &mut &stream("2")[..]), Err(VolumeError::Immovable { .. })));
+        assert_eq!(
+            (disk.content().unwrap().as_str(), disk.open().get("data").unwrap().labels),
+            ("1", request().labels)
+        );
     }
 
     #[test]
