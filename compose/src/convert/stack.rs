@@ -191,7 +191,9 @@ impl<'a> Converter<'a> {
 
     /// Returns the cluster-wide name of a service. The name is a single DNS label.
     pub(super) fn service_name(&self, key: &str) -> String {
-        self.scoped(key).replace('.', "-")
+        let extension = self.project.document.get("services").and_then(|services| services.get(key)?.get("x-skep"));
+        let own = extension.map(|extension| extension.text_of("name")).filter(|name| !name.is_empty());
+        own.map_or_else(|| self.scoped(key).replace('.', "-"), str::to_owned)
     }
 
     /// Returns the cluster-wide name of the service to which a field refers.
