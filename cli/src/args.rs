@@ -21,6 +21,7 @@ use super::image::{
 use super::info::{self, InfoFlags};
 use super::inspect::{self, InspectArguments};
 use super::login::{self, LoginFlags, LogoutFlags};
+use super::migrate::{self, MigrateCommand};
 use super::network::{self, DoctorFlags, NetworkCommand};
 use super::node::{self, NodeCommand};
 use super::object::{self, ObjectCommand};
@@ -81,6 +82,9 @@ enum Command {
     /// Manage stacks: groups of services from Compose files
     #[command(subcommand)]
     Stack(Deferred<StackCommand>),
+    /// Move stacks, images, volumes and secrets from Docker Swarm to Skep
+    #[command(subcommand)]
+    Migrate(Deferred<MigrateCommand>),
     #[command(flatten)]
     Docker(DockerCommand),
     #[command(flatten)]
@@ -214,6 +218,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
             SystemGroup::DialStdio(flags) => block_on(dial_stdio::run(&host, &flags)),
         },
         Command::Stack(command) => block_on(stack::run(&host, command.into_inner())),
+        Command::Migrate(command) => block_on(migrate::run(&host, command.into_inner())),
         Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, &host, command)),
         Command::Client(command) => block_on(call(&host, command)),
     }

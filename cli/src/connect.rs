@@ -10,6 +10,7 @@ use skep_proto::pb;
 use skep_proto::pb::authority_client::AuthorityClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
+use skep_proto::pb::secret_import_client::SecretImportClient;
 use skep_proto::pb::tunnels_client::TunnelsClient;
 use skep_proto::pb::volumes_client::VolumesClient;
 use tokio::net::UnixStream;
@@ -91,6 +92,11 @@ impl Daemon {
     /// Returns a client for calls about the volumes of all nodes.
     pub(crate) fn volumes(&self) -> VolumesClient<Channel> {
         VolumesClient::new(self.channel.clone())
+    }
+
+    /// Returns a client that creates secrets in the name of this node.
+    pub(crate) fn secret_import(&self) -> SecretImportClient<Channel> {
+        SecretImportClient::new(self.channel.clone())
     }
 
     /// Returns a client for calls about this machine.

@@ -43,6 +43,7 @@ mod last_lines;
 pub(crate) mod list;
 pub(crate) mod log;
 pub(crate) mod login;
+mod migrate;
 pub(crate) mod names;
 pub(crate) mod network;
 pub(crate) mod node;

@@ -4,6 +4,7 @@
 mod docker;
 mod fake;
 mod login;
+mod migrate;
 mod objects;
 
 use std::io::{BufRead, BufReader, Write};

@@ -22,6 +22,8 @@ mod locking;
 mod machine;
 mod machine_network;
 mod managers;
+mod migration;
+mod migration_dockerd;
 mod networks;
 mod nodes;
 mod old_spares;

@@ -530,7 +530,7 @@ impl Drop for Machine {
 
 /// Kills all processes below this parent cgroup and removes the cgroups, in every hierarchy. `skep
 /// down` cannot do this if the test has damaged or replaced the daemon's directories.
-fn remove_cgroups(parent: &str) {
+pub(crate) fn remove_cgroups(parent: &str) {
     let root = Path::new("/sys/fs/cgroup");
     let hierarchies = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
     let parents: Vec<PathBuf> = hierarchies.chain([root.to_owned()]).map(|dir| dir.join(parent)).collect();
