@@ -2,6 +2,9 @@
 //! rules and explains the exceptions.
 
 use std::fs;
+use std::process::Command;
+
+use serde_json::Value;
 
 use super::{report, root};
 
@@ -39,6 +42,25 @@ fn all_dependencies_come_from_one_registry() {
     assert!(packages.iter().any(|package| package.source == SOURCE), "Cargo.lock has another format");
     let foreign = packages.iter().filter(|package| !package.source.is_empty() && package.source != SOURCE);
     report(&foreign.map(|Package { name, source, .. }| format!("{name} comes from {source}")).collect::<Vec<_>>());
+}
+
+/// `cargo install --git` reads every manifest of the repository. It asks for the name of a package
+/// if several have a binary.
+#[test]
+fn only_the_root_package_has_a_binary() {
+    let mut with_binary = Vec::new();
+    for manifest in ["Cargo.toml", "tests/fuzz/Cargo.toml"] {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(["metadata", "--no-deps", "--offline", "--format-version=1", "--manifest-path"]);
+        let output = cargo.arg(root().join(manifest)).output().unwrap();
+        let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+        for package in metadata["packages"].as_array().unwrap() {
+            if package["targets"].as_array().unwrap().iter().any(|target| target["kind"][0] == "bin") {
+                with_binary.push(package["name"].clone());
+            }
+        }
+    }
+    assert_eq!(with_binary, ["skep"]);
 }
 
 #[test]
