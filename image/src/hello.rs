@@ -1,10 +1,11 @@
 //! Creates the image `skep/hello`. Its only program is the executable of Skep, so a new node can
 //! run a container without a registry.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use skep_common::disk::TempPath;
@@ -19,6 +20,7 @@ use crate::error::ImageError;
 use crate::layer::skeleton::SkeletonWriter;
 use crate::layer::stream::CountingReader;
 use crate::layer::unpack::{BUFFER_BYTES, unpack};
+use crate::libraries::{self, LIBRARY_DIR};
 use crate::store::directory::StagedPaths;
 
 /// Name of the image.
@@ -66,7 +68,8 @@ pub(crate) fn build(executable: &Path, temp: &TempPath) -> Result<BuiltinContent
     let mut source = File::open(executable).map_err(failed)?;
     let stamp = source.metadata().and_then(|metadata| stamp_from(&metadata)).map_err(failed)?;
     let mtime = u64::try_from(stamp.mtime_seconds).unwrap_or(0);
-    let other_files = other_files(mtime).map_err(failed)?;
+    let libraries = libraries::needed_by(executable).map_err(failed)?;
+    let other_files = other_files(&libraries, mtime).map_err(failed)?;
     let limits = crate::archive::ArchiveLimits::DEFAULT;
     let unpacked = unpack(&other_files[..], directory, &mut Budget::new(&limits), None)?;
     let copied = copy_executable(&mut source, &directory.join(PROGRAM), mtime);
@@ -81,20 +84,24 @@ pub(crate) fn build(executable: &Path, temp: &TempPath) -> Result<BuiltinContent
     skeleton.finish()?;
     let size = LayerSize { file_bytes, tar_bytes: (frame.head.len() + frame.tail.len()) as u64 + stamp.size_bytes };
     let step = HistoryEntry { created: rfc3339(mtime), ..HistoryEntry::default() };
-    Ok(BuiltinContents { document: ImageDocument::new(config(), diff_id, step), size, stamp })
+    Ok(BuiltinContents { document: ImageDocument::new(config(!libraries.is_empty()), diff_id, step), size, stamp })
 }
 
-fn config() -> ImageConfig {
+fn config(has_libraries: bool) -> ImageConfig {
+    let mut env = vec!["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/".to_owned()];
+    if has_libraries {
+        env.push(format!("LD_LIBRARY_PATH={LIBRARY_DIR}"));
+    }
     ImageConfig {
         entrypoint: vec!["/skep".to_owned(), "hello".to_owned()],
-        env: vec!["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/".to_owned()],
+        env,
         exposed_ports: vec!["80/tcp".to_owned()],
         ..ImageConfig::default()
     }
 }
 
 /// Returns a tar archive with all files of the image except the executable.
-fn other_files(mtime: u64) -> io::Result<Vec<u8>> {
+fn other_files(libraries: &BTreeMap<PathBuf, PathBuf>, mtime: u64) -> io::Result<Vec<u8>> {
     let mut tar = tar::Builder::new(Vec::new());
     let directories = [("./", 0o755), ("etc/", 0o755), ("tmp/", 0o1777)];
     for (path, mode) in directories {
@@ -106,6 +113,15 @@ fn other_files(mtime: u64) -> io::Result<Vec<u8>> {
     ];
     for (path, text) in files {
         tar.append(&header(path, EntryType::Regular, 0o644, text.len() as u64, mtime)?, text.as_bytes())?;
+    }
+    let inside = |path: &Path| path.to_string_lossy().trim_start_matches('/').to_owned();
+    let parents: BTreeSet<String> = libraries.keys().flat_map(|path| path.ancestors().skip(1)).map(inside).collect();
+    for path in parents.iter().filter(|path| !path.is_empty()) {
+        tar.append(&header(path, EntryType::Directory, 0o755, 0, mtime)?, io::empty())?;
+    }
+    for (path, source) in libraries {
+        let content = fs::read(source)?;
+        tar.append(&header(&inside(path), EntryType::Regular, 0o755, content.len() as u64, mtime)?, &content[..])?;
     }
     tar.into_inner()
 }

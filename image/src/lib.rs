@@ -53,6 +53,7 @@ mod error;
 pub mod header;
 pub(crate) mod hello;
 pub mod layer;
+mod libraries;
 mod manifest;
 pub mod oci;
 mod origin;

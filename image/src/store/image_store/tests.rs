@@ -194,6 +194,19 @@ fn hello_image_is_rebuilt_when_the_skep_binary_changes() {
 }
 
 #[test]
+fn dynamic_executable_runs_in_the_hello_image() {
+    let Some(()) = root_or_skip("hello belongs to root") else { return };
+    let fixture = Fixture::new();
+    // The shell of a distribution is linked dynamically.
+    fs::copy("/bin/sh", fixture.directory.path().join("program")).unwrap();
+    let image = fixture.store.get("skep/hello").unwrap();
+    let mut command = std::process::Command::new("env");
+    command.args(image.config.env.iter().filter(|variable| !variable.starts_with("PATH=")));
+    let output = command.arg("chroot").arg(&image.layers[0]).args(["/skep", "-c", "echo runs"]).output().unwrap();
+    assert_eq!(output.stdout, b"runs\n", "{output:?}");
+}
+
+#[test]
 fn layer_of_the_hello_image_has_the_correct_digest() {
     let Some(()) = root_or_skip("hello belongs to root") else { return };
     let fixture = Fixture::new();
