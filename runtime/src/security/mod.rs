@@ -36,7 +36,6 @@ pub mod apparmor;
 pub mod arguments;
 pub mod call_numbers;
 pub mod capability;
-#[cfg(target_arch = "x86_64")]
 pub mod compat;
 pub mod limits;
 pub(crate) mod modules;

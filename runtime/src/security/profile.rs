@@ -17,7 +17,6 @@ use serde::Deserialize;
 use super::CapabilitySet;
 use super::arguments::{ARGUMENTS, ArgumentCondition, Comparison, case_code};
 use super::call_numbers::call_numbers;
-#[cfg(target_arch = "x86_64")]
 use super::compat;
 use super::seccomp::{
     ALLOW, CallTable, ERRNO, FilterInstruction, RETURN, for_architectures, instruction, number_filter,
@@ -41,6 +40,9 @@ const ARCHITECTURE: (&str, &str) = ("SCMP_ARCH_AARCH64", "arm64");
 /// The name that profiles use for the 32-bit architecture.
 #[cfg(target_arch = "x86_64")]
 const COMPAT_ARCHITECTURE: &str = "SCMP_ARCH_X86";
+/// The name that profiles use for the 32-bit architecture.
+#[cfg(not(target_arch = "x86_64"))]
+const COMPAT_ARCHITECTURE: &str = "SCMP_ARCH_ARM";
 
 /// The profile cannot be used. The string says why.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -167,7 +169,7 @@ fn filter_for(
     // Actions are stored as indexes into this list, so that `number_filter` can compare them
     // quickly.
     let mut outcomes = [default, unknown].map(|code| Outcome { cases: Vec::new(), otherwise: Some(code) }).to_vec();
-    let newest = by_number.keys().last().copied().unwrap_or(0);
+    let newest = by_number.keys().copied().rfind(|number| !compat::is_private(*number)).unwrap_or(0);
     let actions = by_number.into_iter().map(|(number, outcome)| {
         let index = outcomes.iter().position(|known| *known == outcome).unwrap_or_else(|| {
             outcomes.push(outcome);
@@ -186,7 +188,6 @@ fn filter_for(
 
 /// Returns the part of the filter for 32-bit programs, or an empty list if the profile does not
 /// cover 32-bit programs.
-#[cfg(target_arch = "x86_64")]
 fn compat_filter(
     profile: &Profile,
     rules: &[SelectedRule<'_>],
@@ -194,12 +195,6 @@ fn compat_filter(
 ) -> Result<Vec<FilterInstruction>, InvalidProfile> {
     let has_compat = architectures(profile)?.iter().any(|name| name == COMPAT_ARCHITECTURE);
     Ok(if has_compat { filter_for(rules, default, &compat::call_numbers()) } else { Vec::new() })
-}
-
-/// Returns an empty list, because 32-bit programs are not allowed to make any system call.
-#[cfg(not(target_arch = "x86_64"))]
-fn compat_filter(profile: &Profile, _: &[SelectedRule<'_>], _: u32) -> Result<Vec<FilterInstruction>, InvalidProfile> {
-    architectures(profile).map(|_| Vec::new())
 }
 
 /// Returns the additional architectures that the profile lists. The filter always covers the native

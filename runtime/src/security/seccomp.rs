@@ -4,7 +4,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::CapabilitySet;
-#[cfg(target_arch = "x86_64")]
 use super::compat;
 use super::syscalls::{FilterAction, NEWEST, REFUSED, SystemCall, UNKNOWN, actions_by_number, call_rules};
 
@@ -72,7 +71,7 @@ pub(super) struct CallTable<A> {
     pub(super) newest: u32,
     /// Action for calls up to `newest` that are not in `actions`.
     pub(super) refused: A,
-    /// Action for calls with a number above `newest`.
+    /// Action for calls above `newest` that are not in `actions`.
     pub(super) unknown: A,
 }
 
@@ -143,33 +142,17 @@ fn share_returns(program: &[FilterInstruction]) -> Vec<FilterInstruction> {
 pub(super) fn for_architectures(native: &[FilterInstruction], compat: &[FilterInstruction]) -> Vec<FilterInstruction> {
     let beyond = u32::try_from(native.len()).unwrap_or(u32::MAX);
     let own = [instruction(LOAD, AT_ARCHITECTURE), branch(JUMP_EQUAL, ARCHITECTURE, 1, 0), instruction(JUMP, beyond)];
-    let other = match COMPAT_ARCHITECTURE {
-        Some(compat_architecture) if !compat.is_empty() => {
-            vec![branch(JUMP_EQUAL, compat_architecture, 1, 0), return_action(UNKNOWN)]
-        }
-        _ => vec![return_action(UNKNOWN)],
-    };
+    let mut other = vec![return_action(UNKNOWN)];
+    if !compat.is_empty() {
+        other.insert(0, branch(JUMP_EQUAL, compat::ARCHITECTURE, 1, 0));
+    }
     [&own[..], native, &other, compat].concat()
 }
 
-/// The kernel's number for the architecture of 32-bit programs, if they are supported.
-#[cfg(target_arch = "x86_64")]
-const COMPAT_ARCHITECTURE: Option<u32> = Some(compat::ARCHITECTURE);
-/// The kernel's number for the architecture of 32-bit programs, if they are supported.
-#[cfg(not(target_arch = "x86_64"))]
-const COMPAT_ARCHITECTURE: Option<u32> = None;
-
 /// Returns the part of the filter for 32-bit programs on the same processor.
-#[cfg(target_arch = "x86_64")]
 fn other_architecture(rules: &[(SystemCall, FilterAction)]) -> Vec<FilterInstruction> {
     let (actions, newest) = compat::actions_by_number(rules);
     number_filter(&CallTable { actions, newest, refused: REFUSED, unknown: UNKNOWN }, &action_code)
-}
-
-/// Returns an empty list, because 32-bit programs are not allowed to make any system call.
-#[cfg(not(target_arch = "x86_64"))]
-fn other_architecture(_: &[(SystemCall, FilterAction)]) -> Vec<FilterInstruction> {
-    Vec::new()
 }
 
 /// Returns the part of the filter that selects an action by the system call number. The callback
@@ -190,8 +173,11 @@ fn ranges<A: Copy + PartialEq>(table: &CallTable<A>) -> Vec<CallRange<A>> {
     };
     let mut next = 0;
     for (number, action) in &table.actions {
-        if *number > next {
+        if *number > next && next <= table.newest {
             push(next, table.refused);
+        }
+        if *number > next.max(table.newest + 1) {
+            push(next.max(table.newest + 1), table.unknown);
         }
         push(*number, *action);
         next = number + 1;

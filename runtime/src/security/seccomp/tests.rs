@@ -114,9 +114,18 @@ fn additional_capability_allows_more_system_calls() {
 }
 
 #[test]
+fn calls_between_the_newest_and_a_private_call_are_unknown() {
+    let actions = [1, 100, 102].map(|number| (number, FilterAction::Allow)).to_vec();
+    let program = number_filter(&CallTable { actions, newest: 3, refused: REFUSED, unknown: UNKNOWN }, &action_code);
+    let results = [1, 3, 4, 99, 100, 101, 102, 103].map(|number| ask(&program, number, 0));
+    assert_eq!(results, [ALLOW, DENIED, NO_SUCH_CALL, NO_SUCH_CALL, ALLOW, NO_SUCH_CALL, ALLOW, NO_SUCH_CALL]);
+}
+
+#[test]
 fn system_calls_of_other_architectures_are_refused() {
     let program = filter(CapabilitySet::ALL);
-    assert_eq!(run(&program, &Call { architecture: 0x4000_0028, ..Call::native(1, &[]) }), NO_SUCH_CALL);
+    let architecture = if cfg!(target_arch = "x86_64") { 0x4000_0028 } else { 0x4000_0003 };
+    assert_eq!(run(&program, &Call { architecture, ..Call::native(1, &[]) }), NO_SUCH_CALL);
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -156,7 +165,7 @@ fn optimized_seccomp_filter_behaves_like_the_original() {
         let native = CallTable { actions: actions_by_number(&rules), newest: 470, refused: REFUSED, unknown: UNKNOWN };
         let long = for_architectures(&number_filter(&native, &action_code), &other_architecture(&rules));
         let short = share_returns(&long);
-        for architecture in [ARCHITECTURE, COMPAT_ARCHITECTURE.unwrap_or(1), 0] {
+        for architecture in [ARCHITECTURE, compat::ARCHITECTURE, 0] {
             for number in 0..600 {
                 for argument in [0, 1, 8, 38, 40, 0x2_0000, 0x1000_0000, 0xffff_ffff] {
                     let call = Call { architecture, ..Call::native(number, &[argument]) };
