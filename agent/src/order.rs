@@ -84,6 +84,14 @@ pub struct Exited {
     pub error: Option<String>,
 }
 
+impl Exited {
+    /// Returns whether a shutdown of the machine has stopped the program. The task has then neither
+    /// completed nor failed, and gets a successor with any restart policy.
+    pub(crate) fn is_halted(&self) -> bool {
+        self.error.as_deref() == Some(skep_runtime::lifecycle::HALTED)
+    }
+}
+
 /// State of a task's container after a restart of the daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Recovered {

@@ -14,6 +14,7 @@ use super::container::{self, ContainerAction, ContainerCommand, ContainersFlags}
 use super::deferred::Deferred;
 use super::docker::DockerClient;
 use super::error::usage;
+use super::halt::{self, HaltFlags};
 use super::image::{
     self, HistoryFlags, ImageCommand, ImageRemoveFlags, ImagesFlags, ImportFlags, LoadFlags, PullFlags, PushFlags,
     SaveFlags, TagFlags,
@@ -58,6 +59,8 @@ enum Command {
     Up(UpOptions),
     /// Remove everything that `up` created
     Down(DownOptions),
+    /// Stop all containers of this machine, after its daemon has stopped
+    Halt(HaltFlags),
     /// Print a completion script for a shell
     Completion(CompletionFlags),
     /// Show the help of a command
@@ -198,6 +201,10 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         }
         Command::Up(options) => block_on(crate::up::steps::up(&options)),
         Command::Down(options) => block_on(crate::up::steps::down(&options)),
+        Command::Halt(_) if host.starts_with("ssh://") => {
+            Err(usage("failed to use an ssh:// host: halt changes only this machine; run it on the node"))
+        }
+        Command::Halt(flags) => halt::run(&flags),
         Command::Completion(flags) => completion::run(&flags),
         Command::Help { words } => Ok(crate::show_help(&words)),
         Command::Complete(flags) => block_on(completion::complete(&flags)),

@@ -13,7 +13,7 @@ const GROUPS: [(&str, &str); 4] = [
          stats stop top unpause update wait",
     ),
     ("Image Commands", "image images pull push login logout history import load rmi save tag"),
-    ("Machine Commands", "up down daemon system volume info inspect events version completion help"),
+    ("Machine Commands", "up down daemon halt system volume info inspect events version completion help"),
 ];
 
 /// Replaces the list of commands in the help page of `skep` with the groups.

@@ -34,6 +34,7 @@ pub(crate) mod error;
 mod exit;
 pub(crate) mod flags;
 pub(crate) mod format;
+mod halt;
 mod help;
 pub(crate) mod host;
 pub(crate) mod image;
@@ -89,6 +90,12 @@ pub fn main() -> ExitCode {
             error::exit(&error).into()
         }
     }
+}
+
+/// Returns the definitions of all commands, for tools that describe them.
+#[must_use]
+pub fn definitions() -> clap::Command {
+    args::Arguments::command()
 }
 
 fn parser() -> clap::Command {

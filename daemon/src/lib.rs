@@ -40,6 +40,7 @@ mod socket;
 mod socket_group;
 pub(crate) mod swarm_events;
 mod sys;
+mod systemd;
 mod telemetry;
 mod threads;
 

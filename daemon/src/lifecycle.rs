@@ -41,7 +41,7 @@ use super::socket_group::{SocketGroups, admit_to_dir, admit_to_socket};
 use super::swarm_events::SwarmEvents;
 use super::{metrics, threads};
 use crate::grpc::local::LocalService;
-use crate::{KEEPER_WORD, SHIM_WORD, data_dir, docker_link, telemetry};
+use crate::{KEEPER_WORD, SHIM_WORD, data_dir, docker_link, systemd, telemetry};
 
 /// Subdirectory of the run directory that holds the secrets and executor state of each task.
 const TASKS_DIR: &str = "tasks";
@@ -157,6 +157,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let local = LocalService { runtime, containers, registries, membership: Arc::clone(&membership), networks };
     let mut serving = tokio::spawn(essential("the local socket", serve(socket, local, gate, api, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
+    systemd::notify_ready();
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
@@ -249,7 +250,7 @@ impl LocalResources {
 }
 
 async fn open_runtime(options: &DaemonOptions, keeper: Keeper) -> anyhow::Result<Arc<Runtime>> {
-    let config = runtime_config(&options.data_dir, &options.run_dir, &options.checked_cgroup_parent()?)?;
+    let config = runtime_config(&options.data_dir, &options.run_dir, &systemd::use_containers_unit(options)?)?;
     let (bridge_address, settings) = options.network.settle(&options.data_dir)?;
     let runtime = Runtime::open_with_settings(RuntimeConfig { bridge_address, ..config }, keeper, settings).await?;
     runtime.network().warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -304,6 +305,26 @@ pub fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyho
         let volumes = Volumes::open(data_dir, Events::default()).context("open the volumes")?;
         tokio::task::spawn_blocking(move || volumes.unmount_unused()).await.context("unmount the volumes")
     })
+}
+
+/// Stops the containers of a node whose daemon has ended, and returns their number.
+///
+/// # Errors
+/// If the daemon runs, or if a container does not end.
+pub fn halt_node(data_dir: &Path, run_dir: &Path) -> anyhow::Result<usize> {
+    if !nix::unistd::geteuid().is_root() {
+        bail!("stop the containers: this needs root; run it as root, or with sudo");
+    }
+    if !run_dir.exists() {
+        return Ok(0);
+    }
+    if let Some(pid) = data_dir::lock_holder(run_dir) {
+        bail!("stop the containers: their daemon (process {pid}) would start them again; stop it first");
+    }
+    let _run_lock = data_dir::lock_run_dir(run_dir)?;
+    // Each container needs two file descriptors.
+    skep_runtime::raise_open_files();
+    Ok(skep_engine::container::halt(data_dir, run_dir)?)
 }
 
 /// Serves the local socket until the token `stop` is cancelled. Does not use tonic's server,

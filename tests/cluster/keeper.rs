@@ -133,3 +133,34 @@ fn mounted_socket_and_names_outlast_the_daemon_and_the_keeper() {
     kill(Pid::from_raw(a.parse().unwrap()), Signal::SIGKILL).unwrap();
     wait_for_value("the number of keepers without containers", 0, || machine.keepers().len());
 }
+
+/// The keeper reports the task of the worker. The agent reports the task of the only manager.
+#[test]
+fn halted_task_gets_a_successor_although_it_must_not_restart() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = Swarm::new(1, 1);
+    let create = "service create --mode global --restart-condition none --update-monitor 1ms --name web skep/hello";
+    run(&swarm.machines[0], create);
+    let count = |manager: &Machine, state: &str, error: &str| {
+        let tasks = manager.column(&["service", "ps", "--no-trunc", "web"], "{{.CurrentState}} {{.Error}}");
+        tasks.iter().filter(|task| task.starts_with(state) && task.contains(error)).count()
+    };
+    for (index, halted) in [(1, 1), (0, 2)] {
+        let machine = &mut swarm.machines[index];
+        let halt =
+            format!("halt --data-dir {} --run-dir {}", machine.data_dir().display(), machine.run_dir().display());
+        assert!(machine.skep(&halt.split(' ').collect::<Vec<_>>()).refused(1).contains("stop it first"));
+        machine.stop();
+        assert_eq!(run(machine, &halt), "Stopped containers: 1\n");
+        if index == 0 {
+            machine.start();
+        }
+        wait_for_value("halted tasks", halted, || count(&swarm.machines[0], "Shutdown", "shutdown of the machine"));
+        if index == 1 {
+            swarm.machines[1].start();
+        }
+        wait_for_value("running tasks", 2, || count(&swarm.machines[0], "Running", ""));
+    }
+}

@@ -125,6 +125,7 @@ fn final_status(exit: ContainerExit) -> TaskStatus {
     let (at, exit) = (Moment(exit.at_ms), exited(exit));
     let (state, error) = match (exit.code, &exit.error) {
         (0, None) => (TaskState::Complete, String::new()),
+        _ if exit.is_halted() => (TaskState::Shutdown, exit_reason(&exit)),
         _ => (TaskState::Failed, exit_reason(&exit)),
     };
     TaskStatus { error: error.into(), exit_code: Some(exit.code), ..TaskStatus::new(state, at, state_text(state)) }

@@ -252,12 +252,12 @@ impl TaskMachine {
             return;
         }
         self.exit_code = Some(exit.code);
-        let state = match (self.should_stop(), exit) {
+        let state = match (self.should_stop() || exit.is_halted(), exit) {
             (true, _) => TaskState::Shutdown,
             (false, Exited { code: 0, error: None, .. }) => TaskState::Complete,
             (false, _) => TaskState::Failed,
         };
-        let error = if state == TaskState::Failed { exit_reason(exit) } else { self.stop_reason() };
+        let error = if state == TaskState::Failed || exit.is_halted() { exit_reason(exit) } else { self.stop_reason() };
         self.end(now, state, error);
     }
 

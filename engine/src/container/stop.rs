@@ -14,7 +14,7 @@ use crate::container::lifecycle::{EndReason, RunAtStop};
 use crate::container::{ContainerError, ContainerState, WaitedExit, defaults};
 
 /// Default time between the stop signal and SIGKILL. *Source:* Docker.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Engine {
     /// Stops a container and waits for its end. Returns `false` if it was not running.

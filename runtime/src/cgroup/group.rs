@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Hierarchy, Version, controllers, devices};
 
+/// The parent of the containers' groups, unless the operator or systemd provides another one.
+pub const DEFAULT_PARENT: &str = "skep";
+
 /// A value to write to one cgroup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {

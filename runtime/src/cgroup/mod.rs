@@ -65,7 +65,9 @@ pub mod usage;
 pub use check::{InvalidLimit, check_limits, missing_controller};
 pub use device_access::DeviceAccess;
 pub use error::CgroupError;
-pub use group::{ControlGroup, DeviceControl, Setting, SettingNeed, device_control, freezer, groups, parents};
+pub use group::{
+    ControlGroup, DEFAULT_PARENT, DeviceControl, Setting, SettingNeed, device_control, freezer, groups, parents,
+};
 pub use hierarchy::{Hierarchy, Version, find_hierarchies};
 pub use limits::Limits;
 pub use sys::{

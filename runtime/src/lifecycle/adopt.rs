@@ -109,7 +109,8 @@ fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
         publish_again(runtime, &id, connections.port_address(), ports.as_ref().unwrap_or(&record.spec.ports));
     }
     let connection = shim.as_ref().and_then(|_| ShimConnection::connect(&dirs.run).ok());
-    let groups = devices::groups(runtime, name, &record.spec);
+    let parent = record.cgroup_parent.get_or_insert_with(|| unrecorded_parent(runtime, name));
+    let groups = devices::groups(runtime, parent, name, &record.spec);
     let live_state = LiveState {
         init: Some(state.init),
         started_ms: state.started_ms,
@@ -131,6 +132,14 @@ fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
         record,
         shim,
     }))
+}
+
+/// Returns the cgroup parent of a container that a release has started. Under systemd, a release
+/// uses the default parent, and this daemon uses a cgroup of a unit.
+fn unrecorded_parent(runtime: &Runtime, name: &str) -> String {
+    let default = cgroup::groups(&runtime.hierarchies, cgroup::DEFAULT_PARENT, name);
+    let is_in_default = default.iter().any(|group| group.dir.exists());
+    if is_in_default { cgroup::DEFAULT_PARENT.to_owned() } else { runtime.config.cgroup_parent.clone() }
 }
 
 /// Returns the network connections of an adopted container, and registers them with the network

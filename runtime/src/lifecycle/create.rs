@@ -46,7 +46,7 @@ pub(crate) fn create(
     id: &ContainerId,
     spec: ContainerSpec,
 ) -> Result<Arc<Container>, RuntimeError> {
-    let groups = devices::groups(runtime, id.as_str(), &spec);
+    let groups = devices::groups(runtime, &runtime.config.cgroup_parent, id.as_str(), &spec);
     let dirs = ContainerDirs { home: spec.home.clone(), ..ContainerDirs::new(&runtime.config, id.as_str()) };
     let builder = ContainerBuilder { runtime, id, dirs, groups };
     match builder.build(spec) {
@@ -174,6 +174,7 @@ impl ContainerBuilder<'_> {
             connections,
             confinement: shim_config.options().confinement(),
             created_ms: now_ms(),
+            cgroup_parent: Some(self.runtime.config.cgroup_parent.clone()),
             spec: Arc::new(spec),
         })
     }

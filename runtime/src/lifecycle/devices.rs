@@ -122,8 +122,8 @@ fn has_own_rules(spec: &ContainerSpec) -> bool {
 }
 
 /// Returns the cgroups of a container.
-pub(crate) fn groups(runtime: &Runtime, id: &str, spec: &ContainerSpec) -> Vec<ControlGroup> {
-    let mut groups = cgroup::groups(&runtime.hierarchies, &runtime.config.cgroup_parent, id);
+pub(crate) fn groups(runtime: &Runtime, parent: &str, id: &str, spec: &ContainerSpec) -> Vec<ControlGroup> {
+    let mut groups = cgroup::groups(&runtime.hierarchies, parent, id);
     if has_own_rules(spec) {
         use_own_rules(&mut groups);
     }

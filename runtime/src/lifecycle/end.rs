@@ -20,7 +20,7 @@ use crate::shim::protocol::{ShimReply, ShimRequest};
 
 /// Maximum time to wait for killed processes to exit, in seconds. Processes that still exist after
 /// this time are stuck in the kernel, so waiting longer does not help.
-const KILL_SECONDS: u64 = 20;
+pub(super) const KILL_SECONDS: u64 = 20;
 
 /// Sends a signal to the container's init process through the shim. A paused container handles the
 /// signal only after it is resumed. For SIGKILL, this function also resumes the container, because

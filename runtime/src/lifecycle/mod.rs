@@ -21,6 +21,7 @@
 //!   their processes.
 //! - `confinement.rs` chooses the AppArmor profile and the SELinux labels.
 //! - `steps.rs` contains functions for callers that stop and remove a container step by step.
+//!   `halt.rs` stops all containers without a daemon.
 //! - `log_stream.rs` sends the log of a container to a reader. `log_config.rs` checks the options
 //!   for this log. `kept_logs.rs` keeps it after a reboot.
 
@@ -34,6 +35,7 @@ pub(crate) mod endpoints;
 pub(crate) mod environment;
 pub mod error;
 pub(crate) mod fork_server;
+mod halt;
 pub(crate) mod host_setup;
 pub(crate) mod kept_logs;
 pub(crate) mod limits;
@@ -54,9 +56,11 @@ pub(crate) mod usage;
 pub(crate) mod watch;
 
 pub use error::RuntimeError;
+pub use halt::halt;
 pub use live::read_logs;
 pub use runtime::Runtime;
 pub use throttle::Throttle;
 
 pub use crate::security::sys::raise_open_files;
+pub use crate::shim::state::HALTED;
 pub use crate::shim::sys::set_terminal_size;

@@ -43,6 +43,10 @@ pub(crate) struct ContainerRecord {
     #[serde(default)]
     pub(crate) confinement: Confinement,
     pub(crate) created_ms: u64,
+    /// The parent of the container's cgroups. The next daemon may have another parent. The records
+    /// of releases lack this field.
+    #[serde(default)]
+    pub(crate) cgroup_parent: Option<String>,
 }
 
 /// The directories of a container.

@@ -28,6 +28,8 @@ pub mod file {
     /// File with the published ports. The daemon writes it at container start if any port number
     /// was chosen automatically.
     pub const PORTS: &str = "ports";
+    /// Empty file that exists if the container got its stop signal from `skep halt`.
+    pub const HALTED: &str = "halted";
 }
 
 /// Version of this protocol. Increase it whenever the format of a request changes. A shim runs as

@@ -21,6 +21,10 @@ const KILLED: i32 = 137;
 const SHIM_KILLED: &str =
     "killed from outside: the machine lost power or was restarted, or something killed the container's processes";
 
+/// The error of a container that was stopped without a daemon. Its exit code does not say whether
+/// the program has finished its work.
+pub const HALTED: &str = "stopped by a shutdown of the machine, or by `skep halt`";
+
 /// Returns the directory that contains the directories of all containers. `root` is the run
 /// directory or the data directory of the runtime.
 pub(crate) fn containers_dir(root: &Path) -> PathBuf {
@@ -34,7 +38,11 @@ pub(crate) fn read(dir: &Path) -> io::Result<ShimState> {
 
 /// Returns the exit that is stored in the run directory `dir`.
 pub(crate) fn recorded_exit(dir: &Path) -> Option<ContainerExit> {
-    serde_json::from_slice(&fs::read(dir.join(file::EXIT)).ok()?).ok()
+    let mut exit: ContainerExit = serde_json::from_slice(&fs::read(dir.join(file::EXIT)).ok()?).ok()?;
+    if dir.join(file::HALTED).exists() {
+        exit.error = Some(HALTED.to_owned());
+    }
+    Some(exit)
 }
 
 /// Returns the exit of a container whose shim was killed.

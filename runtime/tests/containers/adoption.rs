@@ -2,6 +2,7 @@
 //! these containers.
 
 use std::os::unix::process::CommandExt;
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -21,6 +22,8 @@ pub(crate) const TESTS: &[Test] = &[
     ("container_ends_when_its_shim_is_killed", container_ends_when_its_shim_is_killed),
     ("restarted_daemon_reports_that_the_shim_was_killed", restarted_daemon_reports_that_the_shim_was_killed),
     ("daemons_with_the_same_cgroup_parent_do_not_interfere", daemons_with_the_same_cgroup_parent_do_not_interfere),
+    ("daemon_with_another_cgroup_parent_adopts_containers", daemon_with_another_cgroup_parent_adopts_containers),
+    ("halt_stops_containers_without_a_daemon", halt_stops_containers_without_a_daemon),
     ("container_with_a_suspended_shim_can_be_removed", container_with_a_suspended_shim_can_be_removed),
     ("restarted_daemon_kills_a_shim_without_a_state_file", restarted_daemon_kills_a_shim_without_a_state_file),
     ("restarted_daemon_removes_incomplete_containers", restarted_daemon_removes_incomplete_containers),
@@ -169,6 +172,44 @@ fn restarted_daemon_removes_incomplete_containers() {
         let runtime = env.open().await;
         assert!(runtime.list().is_empty());
         assert!(containers.iter().all(|dir| !dir.exists()) && !group.exists());
+    });
+}
+
+fn daemon_with_another_cgroup_parent_adopts_containers() {
+    with_env(async |env| {
+        let first = env.open().await;
+        first.create(id("a"), spec(&["sleep", "1000"])).await.unwrap();
+        first.start(&id("a")).await.unwrap();
+        first.pause(&id("a")).await.unwrap();
+        drop(first);
+        let mut config = env.config.clone();
+        config.cgroup_parent.push_str("-other");
+        let second = skep_runtime::Runtime::open_bare(config, env.image.clone()).await.unwrap();
+        assert!(second.inspect(&id("a")).unwrap().paused);
+        second.unpause(&id("a")).await.unwrap();
+    });
+}
+
+fn halt_stops_containers_without_a_daemon() {
+    with_env(async |env| {
+        let first = env.open().await;
+        let scripts = [("polite", "trap 'exit 0' USR1"), ("paused", "trap 'exit 4' USR1"), ("deaf", "trap '' USR1")];
+        for (name, trap) in scripts {
+            let mut spec = shell(&format!("{trap}; echo ready; while true; do sleep 0.05; done"));
+            spec.stop_signal = Some("SIGUSR1".to_owned());
+            first.create(id(name), spec).await.unwrap();
+            first.start(&id(name)).await.unwrap();
+            printed(&first, name, "ready").await;
+        }
+        first.pause(&id("paused")).await.unwrap();
+        drop(first);
+        let grace = |name: &str| Duration::from_secs(if name == "deaf" { 0 } else { 60 });
+        assert_eq!(skep_runtime::lifecycle::halt(&env.config.run_dir, grace).unwrap(), 3);
+        let second = env.open().await;
+        for (name, code) in [("polite", 0), ("paused", 4), ("deaf", 137)] {
+            let exit = second.wait(&id(name)).await.unwrap();
+            assert_eq!((exit.code, exit.error.as_deref()), (code, Some(skep_runtime::lifecycle::HALTED)), "{name}");
+        }
     });
 }
 
