@@ -1,9 +1,12 @@
 //! Finds the files of the virtual machine, or reports which one is missing.
 
 use std::env;
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use tempfile::{NamedTempFile, TempPath};
 
 /// The command that downloads missing files.
 const REMEDY: &str = "run tests/vm/prepare";
@@ -18,8 +21,25 @@ pub(crate) struct VmFiles {
     pub(crate) modules: PathBuf,
     /// A static busybox.
     pub(crate) busybox: PathBuf,
+    /// The kind of machine that the emulator imitates.
+    pub(crate) board: &'static Board,
     emulator: Emulator,
 }
+
+/// A kind of machine.
+pub(crate) struct Board {
+    program: &'static str,
+    /// Arguments of the emulator.
+    pub(crate) arguments: [&'static str; 4],
+    /// Name of the serial port in the kernel.
+    pub(crate) console: &'static str,
+}
+
+const AMD64: Board = Board { program: "qemu-system-x86_64", arguments: ["-M", "q35", "-cpu", "max"], console: "ttyS0" };
+
+/// The processor of the Raspberry Pi 5. It supports 32-bit programs, and all sizes of pages.
+const ARM64: Board =
+    Board { program: "qemu-system-aarch64", arguments: ["-M", "virt", "-cpu", "cortex-a76"], console: "ttyAMA0" };
 
 enum Emulator {
     /// The emulator is installed on this machine.
@@ -35,27 +55,43 @@ impl VmFiles {
         Self::try_find().inspect_err(|missing| skip(missing)).ok()
     }
 
-    /// Finds the disk image with firewalld. A missing image is reported as in [`Self::find`].
-    pub(crate) fn firewalld(&self) -> Option<PathBuf> {
-        let image = self.dir.join("firewalld.img");
-        if image.exists() {
-            return Some(image);
+    /// Finds the files of an arm64 machine with this kernel. Missing files are reported as in
+    /// [`Self::find`].
+    pub(crate) fn find_arm64(kernel: &str) -> Option<Self> {
+        let dir = target().join("vm/arm64");
+        let found = Self::in_dir(&dir, kernel, dir.join("busybox-64/bin/busybox"), &ARM64);
+        found.inspect_err(|missing| skip(&format!("{missing}: {REMEDY}-arm64"))).ok()
+    }
+
+    /// Returns a temporary copy of a disk image. A missing image is reported as in [`Self::find`].
+    pub(crate) fn disk(&self, name: &str) -> Option<TempPath> {
+        let image = self.dir.join(name).with_extension("img");
+        if !image.exists() {
+            skip(&format!("{name}: {REMEDY}-{name}"));
+            return None;
         }
-        skip("firewalld: run tests/vm/prepare-firewalld");
-        None
+        let copy = NamedTempFile::new_in(&self.dir).expect("make a file").into_temp_path();
+        // `cp` keeps the holes of the image.
+        output_of(Command::new("cp").arg(image).arg(&copy));
+        Some(copy)
     }
 
     fn try_find() -> Result<Self, String> {
-        let dir = target().join("vm");
         let busybox = ["/usr/bin/busybox", "/bin/busybox"].map(PathBuf::from).into_iter().find(|path| path.exists());
-        let boot = fs::read_dir(dir.join("kernel/boot")).map_err(|_| format!("a kernel: {REMEDY}"))?;
+        let busybox = busybox.ok_or("busybox: install busybox-static")?;
+        Self::in_dir(&target().join("vm"), "kernel", busybox, &AMD64).map_err(|missing| format!("{missing}: {REMEDY}"))
+    }
+
+    fn in_dir(dir: &Path, kernel: &str, busybox: PathBuf, board: &'static Board) -> Result<Self, &'static str> {
+        let boot = fs::read_dir(dir.join(kernel).join("boot")).map_err(|_| "a kernel")?;
         let is_kernel = |path: &PathBuf| path.file_name().is_some_and(|n| n.to_string_lossy().starts_with("vmlinuz"));
         Ok(Self {
-            kernel: boot.flatten().map(|e| e.path()).find(is_kernel).ok_or(format!("a kernel: {REMEDY}"))?,
-            modules: dir.join("kernel/lib/modules"),
-            busybox: busybox.ok_or("busybox: install busybox-static")?,
-            emulator: emulator(&dir).ok_or(format!("qemu-system-x86_64: {REMEDY}"))?,
-            dir,
+            kernel: boot.flatten().map(|e| e.path()).find(is_kernel).ok_or("a kernel")?,
+            modules: dir.join(kernel).join("lib/modules"),
+            busybox,
+            board,
+            emulator: emulator(dir, board.program).ok_or(board.program)?,
+            dir: dir.to_owned(),
         })
     }
 
@@ -63,9 +99,9 @@ impl VmFiles {
     /// machine.
     pub(crate) fn emulator(&self) -> Command {
         match &self.emulator {
-            Emulator::Installed => Command::new("qemu-system-x86_64"),
+            Emulator::Installed => Command::new(self.board.program),
             Emulator::Unpacked(tree) => {
-                let mut command = Command::new(tree.join("usr/bin/qemu-system-x86_64"));
+                let mut command = Command::new(tree.join("usr/bin").join(self.board.program));
                 let libraries = ["usr/lib", "lib"].map(|dir| tree.join(dir).join("x86_64-linux-gnu"));
                 command.env("LD_LIBRARY_PATH", env::join_paths(libraries).expect("the target's path has no colon"));
                 for firmware in ["qemu", "seabios"] {
@@ -82,13 +118,13 @@ fn skip(missing: &str) {
     eprintln!("SKIP: this test needs {missing}");
 }
 
-fn emulator(dir: &Path) -> Option<Emulator> {
+fn emulator(dir: &Path, program: &str) -> Option<Emulator> {
     let tree = dir.join("emulator");
-    if tree.join("usr/bin/qemu-system-x86_64").exists() {
+    if tree.join("usr/bin").join(program).exists() {
         return Some(Emulator::Unpacked(tree));
     }
     let paths = env::var_os("PATH").unwrap_or_default();
-    env::split_paths(&paths).any(|dir| dir.join("qemu-system-x86_64").exists()).then_some(Emulator::Installed)
+    env::split_paths(&paths).any(|dir| dir.join(program).exists()).then_some(Emulator::Installed)
 }
 
 /// Returns the build directory, into which `prepare` downloads its files.
@@ -96,23 +132,40 @@ fn target() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("target")
 }
 
+/// Returns a command that runs in the root of the repository, and may call cargo.
+pub(crate) fn in_repository(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.current_dir(env!("CARGO_MANIFEST_DIR"));
+    // Build scripts watch the variables that cargo has set for this test, and would run again.
+    for (name, _) in env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.as_encoded_bytes().starts_with(start.as_bytes())) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// Runs a command that must succeed, and returns its output without the last line break.
+pub(crate) fn output_of(command: &mut Command) -> String {
+    let output = command.output().expect("start a command");
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
+}
+
+/// Returns a copy of a program without its symbols, which would fill the memory of the machine.
+pub(crate) fn stripped(strip: &str, program: impl AsRef<OsStr>) -> TempPath {
+    let copy = NamedTempFile::new().expect("make a file").into_temp_path();
+    output_of(Command::new(strip).arg("-o").arg(&copy).arg(program));
+    copy
+}
+
 /// Builds the runtime's container tests if necessary, and returns the path of their binary. The
 /// build selects the whole workspace, because selecting one crate would change the Cargo features
 /// and recompile everything.
 pub(crate) fn container_tests() -> PathBuf {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut build = Command::new(cargo);
-    build.current_dir(env!("CARGO_MANIFEST_DIR"));
-    // Build scripts watch the variables that cargo has set for this test, and would run again.
-    for (name, _) in env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.as_encoded_bytes().starts_with(start.as_bytes())) {
-            build.env_remove(name);
-        }
-    }
-    build.args(["test", "--workspace", "--locked", "--test", "containers", "--no-run", "--message-format=json"]);
-    let output = build.output().expect("run cargo");
-    assert!(output.status.success(), "build the container tests: {}", String::from_utf8_lossy(&output.stderr));
-    let messages = String::from_utf8_lossy(&output.stdout).into_owned();
+    let arguments = ["test", "--workspace", "--locked", "--test", "containers", "--no-run", "--message-format=json"];
+    let messages = output_of(in_repository(cargo).args(arguments));
     let mut built = messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let executable = built.find_map(|message| {
         // Select the test binary by its source path, because the engine has one with the same name.

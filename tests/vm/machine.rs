@@ -30,7 +30,7 @@ const MEMORY_MIB: &str = "1024";
 
 /// The kernel command line. `quiet` and `loglevel=1` suppress all kernel messages except panics,
 /// because a message could appear in the middle of a test result.
-const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet loglevel=1 panic=-1 cgroup_no_v1=all";
+const KERNEL_ARGUMENTS: &str = "quiet loglevel=1 panic=-1 cgroup_no_v1=all";
 
 /// Prefixes of the output lines that show progress.
 const TEST_RESULT: &str = "test ";
@@ -45,7 +45,7 @@ pub(crate) struct Guest<'a> {
     pub(crate) programs: &'a [(&'a str, &'a Path)],
     /// The shell script with the tests.
     pub(crate) script: &'a str,
-    /// Image of a disk. The machine's changes are not written to the image.
+    /// Image of a disk, which the machine changes.
     pub(crate) disk: Option<&'a Path>,
 }
 
@@ -68,11 +68,12 @@ pub(crate) fn run(files: &VmFiles, guest: &Guest<'_>) -> Transcript {
     let root = tempfile::NamedTempFile::new().expect("make a file");
     write_root(files, guest, root.reopen().expect("open the file")).expect("write the first root filesystem");
     let mut command = files.emulator();
-    command.args(["-M", "q35", "-accel", ACCELERATOR, "-cpu", "max", "-smp", "2", "-m", MEMORY_MIB]);
-    command.args(["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio", "-append", KERNEL_ARGUMENTS]);
+    command.args(files.board.arguments).args(["-accel", ACCELERATOR, "-smp", "2", "-m", MEMORY_MIB]);
+    command.args(["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"]);
+    command.arg("-append").arg(format!("console={} {KERNEL_ARGUMENTS}", files.board.console));
     command.arg("-kernel").arg(&files.kernel).arg("-initrd").arg(root.path());
     if let Some(disk) = guest.disk {
-        command.arg("-drive").arg(format!("file={},format=raw,if=virtio,snapshot=on", disk.display()));
+        command.arg("-drive").arg(format!("file={},format=raw,if=virtio,cache=unsafe", disk.display()));
     }
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("start the emulator");
     let mut emulator = Emulator(child);
@@ -96,7 +97,7 @@ fn write_root(files: &VmFiles, guest: &Guest<'_>, file: File) -> io::Result<()> 
     root.program("init", include_bytes!("guest/init"))?;
     root.program("guest/main", include_bytes!("guest/main"))?;
     root.program("guest/tests", guest.script.as_bytes())?;
-    for file in std::fs::read_dir(files.dir.join("apparmor"))? {
+    for file in std::fs::read_dir(files.dir.join("apparmor")).into_iter().flatten() {
         let file = file?;
         root.copy(&format!("guest/apparmor/{}", file.file_name().display()), &file.path())?;
     }

@@ -10,9 +10,11 @@
 //! These tests cannot measure speed, because emulated processors are five to ten times slower.
 
 mod archive;
+mod arm64;
 mod files;
 mod machine;
 mod modules;
+mod systemd;
 
 use std::path::Path;
 
@@ -110,7 +112,7 @@ fn networks_work_with_wireguard_and_without_ipvs() {
 #[ignore = "takes minutes; `tests/run --all` runs it"]
 fn networks_work_with_firewalld() {
     let Some(files) = VmFiles::find() else { return };
-    let Some(disk) = files.firewalld() else { return };
+    let Some(disk) = files.disk("firewalld") else { return };
     let (skep, script) = (Path::new(env!("CARGO_BIN_EXE_skep")), [NETWORKS, include_str!("guest/firewalld")].concat());
     let guest = Guest { name: "firewalld", programs: &[("skep", skep)], script: &script, disk: Some(&disk) };
     assert_all_passed(&machine::run(&files, &guest));

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 /// Modules for containers and their network. The kernel could load most of them on demand, but this
 /// needs `modprobe`, which the virtual machine does not have.
 const WANTED: &[&str] = &[
+    // Other modules need this one, but do not list it as a dependency.
+    "crc32c_generic",
     "overlay",
     "bridge",
     "br_netfilter",
