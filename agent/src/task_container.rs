@@ -11,16 +11,17 @@ pub(crate) const LABEL_PREFIX: &str = "com.docker.swarm.";
 /// label preserves the old ports across a daemon restart.
 pub const PORTS_LABEL: &str = "skep.ingress-ports";
 
-/// Returns the id of a task's container. Checks the legacy format first: earlier Skep versions used
-/// the task id as the container id, and their containers keep running after an upgrade.
-///
-/// # Panics
-/// Never: the old and the new id format are both valid (at most 32 characters of 0-9 and a-z).
+/// Returns the id of a task's container. An existing container can have the id format of an earlier
+/// Skep version.
 #[must_use]
 pub fn container_id(runtime: &Runtime, task: TaskId) -> ContainerId {
-    let id = |text: String| ContainerId::new(text).expect("the id has only digits and letters");
-    let earlier = id(task.to_string());
-    if runtime.inspect(&earlier).is_ok() { earlier } else { id(task.container_id()) }
+    existing_or_first(runtime, task.container_ids())
+}
+
+/// Returns the first of these ids that a container has, or else the first id.
+pub(crate) fn existing_or_first<const N: usize>(runtime: &Runtime, ids: [String; N]) -> ContainerId {
+    let ids = ids.map(|text| ContainerId::new(text).expect("the id has at most 64 characters of a-z, 0-9 and '-'"));
+    ids.iter().find(|id| runtime.inspect(id).is_ok()).unwrap_or(&ids[0]).clone()
 }
 
 /// Returns the id of the task to which a container belongs. Returns `None` for all other
@@ -30,7 +31,7 @@ pub fn task_id(info: &ContainerInfo) -> Option<TaskId> {
     let task: TaskId = info.spec.labels.get(&format!("{LABEL_PREFIX}task.id"))?.parse().ok()?;
     // Check the id as well as the label. A user can forge the label on a standalone container, but
     // cannot choose the container id.
-    (info.id.as_str() == task.container_id() || info.id.as_str() == task.to_string()).then_some(task)
+    task.container_ids().iter().any(|id| id == info.id.as_str()).then_some(task)
 }
 
 /// Returns the service of a task's container.

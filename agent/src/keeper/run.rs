@@ -115,8 +115,7 @@ async fn report_to(
 /// Returns the final status of a task, if its container has ended.
 fn final_report(task: &[u8]) -> Option<pb::TaskReport> {
     let id = TaskId::from_bytes(task).ok()?;
-    // Earlier versions used the task id as the container id.
-    let mut containers = [id.container_id(), id.to_string()].into_iter().filter_map(|text| ContainerId::new(text).ok());
+    let mut containers = id.container_ids().into_iter().filter_map(|text| ContainerId::new(text).ok());
     let status = final_status(containers.find_map(|container| keeper::container_exit(&container))?);
     Some(pb::TaskReport { task: task.to_vec(), status: Some((&status).into()) })
 }

@@ -38,7 +38,7 @@ pub(super) async fn redirect(
     let length = name.len();
     // Look for the task's container on this node first. This also works on a worker, which cannot
     // query the managers.
-    if let Ok(id) = name.parse::<TaskId>().map(TaskId::container_id)
+    if let Ok(id) = name.parse::<TaskId>().map(TaskId::container_id_prefix)
         && client.call(ApiRequest::get("/containers/{}/json", &id)).await.is_ok()
     {
         argument.replace_range(..length, &id);

@@ -49,7 +49,9 @@ pub(crate) fn logs(
 /// the task's container.
 fn find(containers: &Containers, reference: &str) -> Result<ContainerDetails, Status> {
     let found = match (containers.get(reference), reference.parse::<TaskId>()) {
-        (Err(error @ ContainerError::NotFound { .. }), Ok(task)) => containers.get(&task.container_id()).or(Err(error)),
+        (Err(error @ ContainerError::NotFound { .. }), Ok(task)) => {
+            containers.get(&task.container_id_prefix()).or(Err(error))
+        }
         (found, _) => found,
     };
     found.map_err(|error| container_status(&error))

@@ -39,10 +39,11 @@ impl RestrictedClient {
 
     /// Translates the task id in `name` to the container id. The client knows only the task id.
     pub(crate) fn container_for(&self, containers: &Containers, name: String) -> String {
-        let id = self.task.container_id();
-        // Keep `name` if no container has the new id: earlier Skep versions used the task id as the
-        // container id.
-        if name == self.task.to_string() && containers.get(&id).is_ok() { id } else { name }
+        if name != self.task.to_string() {
+            return name;
+        }
+        let exists = |id: &String| containers.get(id).is_ok_and(|found| found.id == *id);
+        self.task.container_ids().into_iter().find(exists).unwrap_or(name)
     }
 
     /// Authorizes and logs an API call from the client.
@@ -61,7 +62,7 @@ impl RestrictedClient {
     fn may_call(&self, method: &Method, path: &str, container_of: impl Fn(&str) -> Option<String>) -> bool {
         let container = CONTAINER_CALLS.iter().find_map(|call| match_path(&format!("/containers/{{}}/{call}"), path));
         let exec = || EXEC_CALLS.iter().find_map(|call| match_path(&format!("/exec/{{}}/{call}"), path));
-        let is_own = |name: String| name == self.task.container_id() || name == self.task.to_string();
+        let is_own = |name: String| self.task.container_ids().contains(&name);
         // Reject `DELETE` explicitly. Names can contain slashes, so `DELETE /containers/ID/json`
         // would match the route that removes a container.
         method != Method::DELETE && container.or_else(|| container_of(&exec()?)).is_some_and(is_own)

@@ -16,7 +16,7 @@ use skep_runtime::{ContainerExit, ContainerId, ContainerInfo, ContainerSpec, Res
 
 use crate::container::VolumeMount;
 use crate::network::NetworkHost;
-use crate::random::RANDOM_ID_DIGITS;
+use crate::random::is_random_id;
 use crate::volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
 
 /// The host operations that the engine needs to run containers. The methods from `list` to
@@ -246,8 +246,8 @@ impl MachineAccess for LocalMachine {
     }
 
     fn remove_unneeded_logs(&self) {
-        // The engine generates the ids of the containers of users. The ids of tasks are shorter.
-        for id in self.runtime.kept_logs().iter().filter(|id| id.as_str().len() == RANDOM_ID_DIGITS) {
+        // The engine generates the ids of the containers of users.
+        for id in self.runtime.kept_logs().iter().filter(|id| is_random_id(id.as_str())) {
             if let Err(error) = self.runtime.remove_kept_log(id) {
                 tracing::warn!(container.id = %id, %error, "the log of a lost container cannot be removed");
             }

@@ -165,12 +165,26 @@ typed_id!(
 );
 
 impl TaskId {
-    /// Returns the id of the task's container: the task id in hexadecimal. The container id must be
-    /// a different string than the task id. Otherwise, `docker inspect TASK_ID` would find the
-    /// container instead of the task.
+    /// Returns the id of the task's container: the task id in hexadecimal, written twice, because
+    /// programs expect 64 digits. The container id must be a different string than the task id.
+    /// Otherwise, `docker inspect TASK_ID` would find the container instead of the task.
     #[must_use]
     pub fn container_id(self) -> String {
+        self.container_id_prefix().repeat(2)
+    }
+
+    /// Returns the first half of [`Self::container_id`]. Release d8809833 uses it as the whole id,
+    /// so a search by prefix finds the containers of both versions.
+    #[must_use]
+    pub fn container_id_prefix(self) -> String {
         format!("{:032x}", self.bits())
+    }
+
+    /// Returns every id that the task's container can have, newest format first. Containers of
+    /// earlier releases keep running after an upgrade.
+    #[must_use]
+    pub fn container_ids(self) -> [String; 3] {
+        [self.container_id(), self.container_id_prefix(), self.to_string()]
     }
 }
 

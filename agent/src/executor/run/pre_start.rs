@@ -27,15 +27,29 @@ use crate::executor::supervisor::with_output;
 use crate::executor::template::expand;
 use crate::order::{FaultKind, TaskOrder};
 use crate::sys::ExecError;
+use crate::task_container::existing_or_first;
 
-/// Returns the container id of a pre-start step.
-fn step_id(task: TaskId, number: usize) -> ContainerId {
-    ContainerId::new(format!("pre-{number}-{task}")).expect("the text is short, and has only a-z, 0-9 and '-'")
+/// Returns the ids that the container of a pre-start step can have: the current format, and that of
+/// release d8809833. The current id differs from the id of the task's container only in the first two
+/// digits, which the engine relies on after a reboot.
+fn step_ids(task: TaskId, number: usize) -> [String; 2] {
+    let bits = task.bits();
+    [format!("{:032x}{bits:032x}", bits ^ ((number as u128) << 120)), format!("pre-{number}-{task}")]
+}
+
+/// Returns the task that owns a pre-start container, and the number of the step.
+pub(super) fn step_of(id: &ContainerId) -> Option<(TaskId, usize)> {
+    let task = match id.as_str().rsplit_once('-') {
+        Some((_, task)) => task.parse().ok()?,
+        None => TaskId::new(u128::from_str_radix(id.as_str().get(32..)?, 16).ok()?),
+    };
+    let is_step = |number: &usize| step_ids(task, *number).iter().any(|text| text == id.as_str());
+    Some((task, (1..=PRE_START_STEPS_MAX).find(is_step)?))
 }
 
 /// Returns the task that owns a pre-start container.
 pub(super) fn task_of_step(id: &ContainerId) -> Option<TaskId> {
-    id.as_str().strip_prefix("pre-")?.split_once('-')?.1.parse().ok()
+    step_of(id).map(|(task, _)| task)
 }
 
 fn step_count(info: &ContainerInfo) -> usize {
@@ -94,14 +108,18 @@ fn container(
         spec.namespaces.ipc = NamespaceMode::Container(main.clone());
     }
     spec.namespaces.network = NetworkMode::Container(main);
-    let (name, id) = (spec.name.clone(), Some(step_id(order.task, number).to_string()));
-    Ok(NewContainer { name, id, config, is_transient: true })
+    let (name, [id, _]) = (spec.name.clone(), step_ids(order.task, number));
+    Ok(NewContainer { name, id: Some(id), config, is_transient: true })
 }
 
 impl RuntimeExecutor {
+    fn step_id(&self, task: TaskId, number: usize) -> ContainerId {
+        existing_or_first(&self.runtime, step_ids(task, number))
+    }
+
     /// Returns the ids of a task's existing pre-start containers, in step order.
     pub(super) fn steps(&self, task: TaskId) -> Vec<ContainerId> {
-        let ids = (1..=PRE_START_STEPS_MAX).map(|number| step_id(task, number));
+        let ids = (1..=PRE_START_STEPS_MAX).map(|number| self.step_id(task, number));
         ids.filter(|id| self.runtime.inspect(id).is_ok()).collect()
     }
 
@@ -127,7 +145,7 @@ impl RuntimeExecutor {
             Box::pin(self.supervisor.before_start(task)).await;
         }
         for number in 1..=count {
-            if let Err(why) = self.run_step(&step_id(task, number)).await {
+            if let Err(why) = self.run_step(&self.step_id(task, number)).await {
                 let source = format!("pre-start step {number} failed: {why}").into();
                 return Err(ExecError { action: "run the pre-start steps", kind: FaultKind::Task, source });
             }
@@ -235,7 +253,10 @@ mod tests {
     #[test]
     fn id_of_a_pre_start_container_contains_the_task_id() {
         let task = TaskId::new(7);
-        let own = ContainerId::new(task.container_id()).unwrap();
-        assert_eq!([step_id(task, 12), own].each_ref().map(task_of_step), [Some(task), None]);
+        let step = |id: String| step_of(&ContainerId::new(id).unwrap());
+        assert_eq!(step_ids(task, 12).map(step), [Some((task, 12)); 2]);
+        assert_eq!(task.container_ids().map(step), [None; 3]);
+        let [own, step] = [task.container_id(), step_ids(task, 1)[0].clone()];
+        assert!(own.len() == 64 && own[..2] != step[..2] && own[2..] == step[2..], "{own} {step}");
     }
 }

@@ -8,15 +8,15 @@ use skep_runtime::ContainerId;
 use skep_runtime::logs::{LogItem, LogQuery};
 use tokio::sync::mpsc::Receiver;
 
-use super::pre_start::task_of_step;
+use super::pre_start::{step_of, task_of_step};
 use super::{RuntimeExecutor, failed};
 use crate::executor::container::container_id;
 use crate::sys::ExecError;
 
 /// Returns the task that a container id is derived from.
 fn task_of(id: &ContainerId) -> Option<TaskId> {
-    let own = u128::from_str_radix(id.as_str(), 16).ok().map(TaskId::new);
-    let own = own.filter(|task| task.container_id() == id.as_str());
+    let own = id.as_str().get(..32).and_then(|digits| u128::from_str_radix(digits, 16).ok()).map(TaskId::new);
+    let own = own.filter(|task| task.container_ids().iter().any(|text| text == id.as_str()));
     own.or_else(|| task_of_step(id)).or_else(|| id.as_str().parse().ok())
 }
 
@@ -30,8 +30,7 @@ impl RuntimeExecutor {
     fn kept_logs(&self, task: TaskId) -> Vec<ContainerId> {
         let mut ids = self.runtime.kept_logs();
         ids.retain(|id| task_of(id) == Some(task));
-        // The ids of steps differ only in their numbers, so a shorter id has a lower number.
-        ids.sort_by_key(|id| (task_of_step(id).is_none(), id.as_str().len(), id.clone()));
+        ids.sort_by_key(|id| (step_of(id).map_or(usize::MAX, |(_, number)| number), id.as_str().len()));
         ids
     }
 
@@ -57,7 +56,8 @@ mod tests {
     fn kept_log_is_assigned_to_its_task_by_the_container_id() {
         let task = TaskId::new(0xabc << 100);
         let owner = |id: String| task_of(&ContainerId::new(id).unwrap());
-        assert_eq!([task.container_id(), task.to_string(), format!("pre-2-{task}")].map(owner), [Some(task); 3]);
-        assert_eq!(owner(format!("{:0>64}", task.container_id())), None, "a container of a user");
+        assert_eq!(task.container_ids().map(owner), [Some(task); 3]);
+        assert_eq!(owner(format!("pre-2-{task}")), Some(task));
+        assert_eq!(owner(format!("{:0<64}", task.container_id_prefix())), None, "a container of a user");
     }
 }
