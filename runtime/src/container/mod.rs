@@ -40,8 +40,8 @@ pub use live::{
 };
 pub use option_error::OptionError;
 pub use options::{
-    Device, LogTarget, Mount, MountAccess, MountSource, NamespaceMode, Namespaces, NetworkMode, Propagation, Relabel,
-    SeccompProfile, StdinMode, TerminalSize, Ulimit,
+    Device, JsonAttributes, LogExtras, LogTarget, Mount, MountAccess, MountSource, NamespaceMode, Namespaces,
+    NetworkMode, Propagation, Relabel, SeccompProfile, StdinMode, TerminalSize, Ulimit,
 };
 pub use skep_common::ContainerId;
 pub use skep_network::{Protocol, PublishedPort};

@@ -236,6 +236,35 @@ impl Default for LogTarget {
     }
 }
 
+/// The settings of a log beyond its [`LogTarget`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogExtras {
+    /// If set, the log files have the format of Docker's driver `json-file`.
+    pub json: Option<JsonAttributes>,
+    /// If set, the program never waits for syslog or the journal. Lines that do not fit into a
+    /// buffer of this size are not sent.
+    pub buffer_bytes: Option<u64>,
+    /// Name of the image for tags and the journal. Empty means [`super::ContainerSpec::image`].
+    pub image_name: String,
+}
+
+impl LogExtras {
+    pub(super) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The attributes that each line of a JSON log has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JsonAttributes {
+    /// Template of the attribute `tag`. If empty, there is no such attribute.
+    pub tag: String,
+    /// The other attributes, for example labels of the container.
+    pub fields: BTreeMap<String, String>,
+}
+
 /// Size of a terminal in characters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalSize {

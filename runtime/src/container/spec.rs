@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use skep_common::ContainerId;
 use skep_network::{Endpoint, EndpointSpec, PublishedPort};
 
-use super::options::{Device, LogTarget, Mount, Namespaces, Relabel, SeccompProfile, StdinMode, Ulimit};
+use super::options::{Device, LogExtras, LogTarget, Mount, Namespaces, Relabel, SeccompProfile, StdinMode, Ulimit};
 use crate::watchdog::Watchdog;
 
 /// Paths and names that the runtime uses on this machine. Two runtimes with different values are
@@ -160,6 +160,9 @@ pub struct ContainerSpec {
     pub oom_score_adj: i32,
     /// Where the output of the program is stored.
     pub log: LogTarget,
+    /// Further settings of the log.
+    #[serde(skip_serializing_if = "LogExtras::is_default")]
+    pub log_extras: LogExtras,
     /// Directory for the writable layer and the log files. The directory belongs to the caller and
     /// stays after the container is removed, so that another container can reuse the files. `None`
     /// means a temporary directory, whose content is lost if the machine crashes.

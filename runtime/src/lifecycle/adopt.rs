@@ -16,7 +16,7 @@ use super::endpoints::{self, Connections};
 use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
-use super::{RuntimeError, devices, end, host_setup, watch};
+use super::{RuntimeError, devices, end, host_setup, json_log_dir, watch};
 use crate::cgroup;
 use crate::container::{ContainerId, PublishedPort};
 use crate::disk::SHORT_RESPONSE_TIME;
@@ -46,7 +46,8 @@ pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {
     if let Err(error) = remove_spares(runtime, &groups) {
         tracing::warn!(%error, "the spare cgroups or directories of an older version cannot be removed");
     }
-    for name in names(&containers_dir(&runtime.config.data_dir)).into_iter().chain(groups) {
+    let data = containers_dir(&runtime.config.data_dir);
+    for name in names(&data).into_iter().filter(|name| !json_log_dir::is_in_use(&data.join(name))).chain(groups) {
         let known = ContainerId::new(name.as_str()).is_ok_and(|id| runtime.registry.get(&id).is_ok());
         if !known {
             remove_leftovers(runtime, &name);
@@ -186,7 +187,9 @@ fn remove_leftovers(runtime: &Arc<Runtime>, name: &str) {
         watch::kill_process(state.shim);
         watch::kill_process(state.init);
     }
-    runtime.keep_log(&id, &dirs.data);
+    if !json_log_dir::is_in_use(&dirs.data) {
+        runtime.keep_log(&id, &dirs.data);
+    }
     let groups = devices::possible_groups(runtime, name);
     let mut erased = end::erase(runtime, &id, &dirs, &groups);
     if run_dir.is_some_and(|dir| kill_unregistered_shim(&dir)) {

@@ -16,7 +16,7 @@ use super::environment::Environment;
 use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
-use super::{RuntimeError, confinement, devices, end, host_setup, limits, log_config, watch};
+use super::{RuntimeError, confinement, devices, end, host_setup, json_log_dir, limits, log_config, watch};
 use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
 use crate::container::{ContainerId, ContainerSpec, PublishedPort, command, signal};
 use crate::disk::RESPONSE_TIME_MAX;
@@ -122,8 +122,9 @@ impl ContainerBuilder<'_> {
                 target: self.dirs.run.clone(),
             },
             read_only: spec.read_only,
-            log_dir: self.dirs.logs(),
+            log_dir: self.dirs.logs(spec),
             files: environment.files,
+            files_dir: Some(self.dirs.generated_files().to_owned()),
             command,
             env: command::environment(spec, &image.config, &hostname),
             user: spec.user.clone().or_else(|| image.config.user.clone()).unwrap_or_default(),
@@ -134,7 +135,7 @@ impl ContainerBuilder<'_> {
             groups,
             terminal: spec.terminal,
             stdin: spec.stdin,
-            log: log_config::log_config(self.id, spec, image)?,
+            log: log_config::log_config(self.id, spec, image, &self.dirs.logs(spec))?,
             watchdog: spec.watchdog.map(|watchdog| self.watchdog_config(watchdog, spec, image)).transpose()?,
             options: (options != ShimOptions::PLAIN).then(|| Box::new(options)),
         })
@@ -194,6 +195,10 @@ impl ContainerBuilder<'_> {
         let text = serde_json::to_vec(shim_config).expect("a shim configuration can be written as JSON");
         connection.send_config(&text).map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })?;
         self.make_data_dirs()?;
+        if let (Some(home), Some(_)) = (&self.dirs.home, &shim_config.log.json) {
+            let (root, dir) = (&self.runtime.config.data_dir, &self.dirs.data);
+            json_log_dir::create(root, dir, home).map_err(file_error("create", dir))?;
+        }
         if let Some(labels) = &record.confinement.selinux {
             confinement::label_files(&record.spec, &shim_config.overlay, labels)?;
         }

@@ -13,7 +13,7 @@ use tokio::sync::watch::error::RecvError;
 use super::create::file_error;
 use super::registry::{Container, ContainerDirs};
 use super::runtime::Runtime;
-use super::{RuntimeError, endpoints, limits, watch};
+use super::{RuntimeError, endpoints, json_log_dir, limits, watch};
 use crate::cgroup::{self, ControlGroup};
 use crate::container::{ContainerExit, ContainerId, ContainerStatus};
 use crate::shim::protocol::{ShimReply, ShimRequest};
@@ -125,7 +125,7 @@ pub(crate) fn erase(
     let results = [
         cgroup::remove(groups).map_err(|source| RuntimeError::Cgroup { source }),
         runtime.backend.release(id),
-        discard_data(runtime, &dirs.data),
+        if json_log_dir::is_in_use(&dirs.data) { Ok(()) } else { discard_data(runtime, &dirs.data) },
         // Remove the run directory last. If the daemon crashes before that, the remaining directory
         // tells the restarted daemon to finish the cleanup.
         remove_dir(&dirs.run),

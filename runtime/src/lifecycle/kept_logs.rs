@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use super::runtime::Runtime;
 use super::{RuntimeError, adopt, end, log_stream};
 use crate::container::ContainerId;
-use crate::logs::file::file_numbers;
-use crate::logs::{LogItem, LogQuery, codec};
+use crate::logs::directory::{FilePosition, log_files};
+use crate::logs::{LogItem, LogQuery};
 
 /// Returns the directory that contains all kept logs.
 pub(super) fn kept_logs_dir(data_dir: &Path) -> PathBuf {
@@ -24,11 +24,14 @@ pub(super) fn kept_logs_dir(data_dir: &Path) -> PathBuf {
 /// Moves the log files in `home` behind the log files in `kept`. A second call completes an
 /// interrupted one.
 fn move_log(home: &Path, kept: &Path) -> io::Result<()> {
-    for number in file_numbers(home) {
+    for file in log_files(home) {
         // Only root may read logs.
         DirBuilder::new().recursive(true).mode(0o700).create(kept)?;
-        let next = file_numbers(kept).last().map_or(1, |last| last + 1);
-        fs::rename(home.join(codec::file_name(number)), kept.join(codec::file_name(next)))?;
+        let next = match log_files(kept).last().map(|last| last.position) {
+            Some(FilePosition::Numbered(last)) => last + 1,
+            _ => 1,
+        };
+        fs::rename(&file.path, kept.join(file.format.numbered_name(next)))?;
     }
     Ok(())
 }
@@ -70,6 +73,8 @@ impl Runtime {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::logs::codec;
+    use crate::logs::file::{LogReader, file_numbers};
 
     #[test]
     fn log_of_a_second_reboot_follows_the_kept_log() {
@@ -84,5 +89,19 @@ mod tests {
         }
         let read = |number| fs::read_to_string(kept.join(codec::file_name(number))).unwrap();
         assert_eq!(file_numbers(&kept).into_iter().map(read).collect::<String>(), "abc");
+    }
+
+    #[test]
+    fn kept_json_log_can_be_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let kept = dir.path().join("logs/a");
+        for (name, text) in [("a-json.log.10", "a"), ("a-json.log.9", "b"), ("a-json.log", "c")] {
+            let line = format!(r#"{{"log":"{text}","stream":"stdout","time":"2026-01-01T00:00:00Z"}}"#);
+            fs::write(dir.path().join(name), line + "\n").unwrap();
+        }
+        move_log(dir.path(), &kept).unwrap();
+        let mut reader = LogReader::open(&kept, LogQuery::default());
+        let bytes: Vec<u8> = (0..4).flat_map(|_| reader.next_lines()).flat_map(|line| line.bytes).collect();
+        assert_eq!(bytes, b"abc");
     }
 }

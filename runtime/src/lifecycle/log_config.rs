@@ -1,6 +1,8 @@
 //! Checks the logging options of a container, and finds the log server.
 
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::Path;
 
 use skep_image::Image;
 
@@ -8,39 +10,56 @@ use super::RuntimeError;
 use crate::container::{ContainerId, ContainerSpec, LogTarget};
 use crate::logs::syslog::{self, SyslogAddress};
 use crate::logs::tag::TagValues;
-use crate::logs::{FileLimits, LogConfig, LogOptionError, ReceiverConfig, SyslogConfig, SyslogServer, journal};
+use crate::logs::{
+    FileLimits, JsonFile, LogConfig, LogOptionError, ReceiverConfig, SyslogConfig, SyslogServer, journal, json,
+};
 
-/// Returns the log configuration that the shim needs.
-pub(crate) fn log_config(id: &ContainerId, spec: &ContainerSpec, image: &Image) -> Result<LogConfig, RuntimeError> {
+/// Returns the log configuration that the shim needs. `dir` is the directory of the log files.
+pub(crate) fn log_config(
+    id: &ContainerId,
+    spec: &ContainerSpec,
+    image: &Image,
+    dir: &Path,
+) -> Result<LogConfig, RuntimeError> {
+    let failed = |source| RuntimeError::Log { id: id.clone(), source };
     let hostname = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
+    let image_name = if spec.log_extras.image_name.is_empty() { &spec.image } else { &spec.log_extras.image_name };
     let values =
-        TagValues { id: id.as_str(), name: &spec.name, image_id: &image.id, image: &spec.image, hostname: &hostname };
-    let receiver = match &spec.log {
+        TagValues { id: id.as_str(), name: &spec.name, image_id: &image.id, image: image_name, hostname: &hostname };
+    let expand = |tag: &str| values.expand_with_labels(tag, &spec.labels).map_err(failed);
+    let (files, receiver) = match &spec.log {
         LogTarget::None => return Ok(LogConfig::default()),
-        LogTarget::Files { file_bytes, files } => {
-            let files = Some(FileLimits { file_bytes: *file_bytes, files: *files });
-            return Ok(LogConfig { files, receiver: None });
-        }
+        LogTarget::Files { file_bytes, files } => (FileLimits { file_bytes: *file_bytes, files: *files }, None),
         LogTarget::Syslog { address, facility, format, tag } => {
-            syslog_config([address, facility, format, tag], &values).map(ReceiverConfig::Syslog)
+            let config = syslog_config([address, facility, format], &expand(tag)?, &hostname).map_err(failed)?;
+            (FileLimits::default(), Some(ReceiverConfig::Syslog(config)))
         }
-        LogTarget::Journald { tag, fields } => values.expand(tag).map(|tag| {
-            let own = journal_fields(&values, &tag);
+        LogTarget::Journald { tag, fields } => {
+            let own = journal_fields(&values, &expand(tag)?);
             let more = fields.iter().filter_map(|(name, value)| Some((journal::field_name(name)?, value.clone())));
-            ReceiverConfig::Journald { fields: own.into_iter().chain(more).collect() }
-        }),
+            (FileLimits::default(), Some(ReceiverConfig::Journald { fields: own.into_iter().chain(more).collect() }))
+        }
     };
-    let receiver = receiver.map_err(|source| RuntimeError::Log { id: id.clone(), source })?;
-    Ok(LogConfig { files: Some(FileLimits::default()), receiver: Some(receiver) })
+    let json = spec.log_extras.json.as_ref().map(|json| json_file(id, dir, values.attributes(json, &spec.labels)));
+    let json = json.transpose().map_err(failed)?;
+    Ok(LogConfig { files: Some(files), receiver, json, buffer_bytes: spec.log_extras.buffer_bytes })
 }
 
-fn syslog_config(options: [&String; 4], values: &TagValues<'_>) -> Result<SyslogConfig, LogOptionError> {
-    let [address, facility, format, tag] = options;
+fn json_file(id: &ContainerId, dir: &Path, attributes: BTreeMap<String, String>) -> Result<JsonFile, LogOptionError> {
+    let bytes = serde_json::to_vec(&attributes).expect("the attributes have only text").len();
+    if bytes > json::ATTRIBUTES_MAX {
+        return Err(LogOptionError::Attributes { bytes, max: json::ATTRIBUTES_MAX });
+    }
+    Ok(JsonFile { path: dir.join(json::file_name(id.as_str())), attributes })
+}
+
+fn syslog_config(options: [&String; 3], tag: &str, hostname: &str) -> Result<SyslogConfig, LogOptionError> {
+    let [address, facility, format] = options;
     Ok(SyslogConfig {
         facility: syslog::parse_facility(facility)?,
         format: syslog::parse_format(format)?,
-        tag: syslog::field(&values.expand(tag)?),
-        hostname: syslog::field(values.hostname),
+        tag: syslog::field(tag),
+        hostname: syslog::field(hostname),
         server: match syslog::parse_address(address)? {
             SyslogAddress::Unix(paths) => SyslogServer::Unix(paths),
             SyslogAddress::Udp(host, port) => SyslogServer::Udp(resolve(&host, port)?),
@@ -73,14 +92,15 @@ fn journal_fields(values: &TagValues<'_>, tag: &str) -> Vec<(String, String)> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
+    use crate::container::LogExtras;
 
     fn config(log: LogTarget) -> Result<LogConfig, RuntimeError> {
         let image = Image { id: "sha256:0123456789abcdef".to_owned(), ..Image::default() };
-        let spec = ContainerSpec { name: "web".to_owned(), log, ..ContainerSpec::default() };
-        log_config(&ContainerId::new("0123456789abcdef").unwrap(), &spec, &image)
+        let log_extras = LogExtras { image_name: "busybox".to_owned(), ..LogExtras::default() };
+        let (name, image_id) = ("web".to_owned(), image.id.clone());
+        let spec = ContainerSpec { name, image: image_id, log, log_extras, ..ContainerSpec::default() };
+        log_config(&ContainerId::new("0123456789abcdef").unwrap(), &spec, &image, Path::new("/"))
     }
 
     #[test]
@@ -110,7 +130,7 @@ mod tests {
             panic!("there is a receiver")
         };
         let value = |name: &str| fields.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str());
-        assert_eq!(value("CONTAINER_ID"), Some("0123456789ab"));
+        assert_eq!((value("CONTAINER_ID"), value("IMAGE_NAME")), (Some("0123456789ab"), Some("busybox")));
         assert_eq!((value("CONTAINER_TAG"), value("COM_EXAMPLE_TIER")), (Some("0123456789ab"), Some("front")));
     }
 

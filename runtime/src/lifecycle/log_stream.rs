@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Sends the log of a container to the returned receiver. If `query.follow` is set, the stream ends
 /// when the container ends.
 pub(crate) fn logs(container: Arc<Container>, query: LogQuery) -> mpsc::Receiver<LogItem> {
-    let dir = container.dirs.logs();
+    let dir = container.dirs.logs(&container.record.spec);
     read_logs(dir, query, async move { drop(end::wait_for_exit(&container).await) })
 }
 

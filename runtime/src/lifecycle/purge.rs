@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::kept_logs::kept_logs_dir;
 use super::runtime::Runtime;
-use super::{RuntimeError, adopt, devices, end, host_setup};
+use super::{RuntimeError, adopt, devices, end, host_setup, json_log_dir};
 use crate::cgroup::device_access::own_rules_parent;
 use crate::shim::state::containers_dir;
 use crate::{cgroup, watchdog};
@@ -21,20 +21,22 @@ impl Runtime {
         for container in self.registry.all() {
             result = result.and(self.remove(&container.id).await);
         }
-        result.and(self.purge_unused().await)
+        let runtime = Arc::clone(self);
+        result.and(Self::blocking(move || runtime.purge_machine(false)).await)
     }
 
     /// If no container exists, removes the parent cgroup, the directories, the bridge and the
-    /// nftables table. The runtime creates these again for the next container.
+    /// nftables table. The runtime creates these again for the next container. The JSON logs of
+    /// home directories stay.
     ///
     /// # Errors
     /// Returns the first error, but still removes all other parts.
     pub async fn purge_unused(self: &Arc<Self>) -> Result<(), RuntimeError> {
         let runtime = Arc::clone(self);
-        Self::blocking(move || runtime.purge_machine()).await
+        Self::blocking(move || runtime.purge_machine(true)).await
     }
 
-    fn purge_machine(&self) -> Result<(), RuntimeError> {
+    fn purge_machine(&self, keeps_logs: bool) -> Result<(), RuntimeError> {
         // The lock prevents a race with `create`, which registers its container before it takes the
         // lock. So either this function sees the new container and stops, or `create` runs
         // afterwards and prepares the machine again.
@@ -48,7 +50,7 @@ impl Runtime {
         let results = [
             self.backend.remove_all(),
             self.remove_cgroup_parent(),
-            end::remove_dir(&containers_dir(&self.config.data_dir)),
+            self.remove_data_dirs(keeps_logs),
             end::remove_dir(&containers_dir(&self.config.run_dir)),
             end::remove_dir(&kept_logs_dir(&self.config.data_dir)),
             end::remove_dir(&end::trash_dir(&self.config.data_dir)),
@@ -59,6 +61,13 @@ impl Runtime {
         // must stay.
         let _ = fs::remove_dir(&self.config.run_dir);
         results.into_iter().collect()
+    }
+
+    fn remove_data_dirs(&self, keeps_logs: bool) -> Result<(), RuntimeError> {
+        let parent = containers_dir(&self.config.data_dir);
+        let dirs = adopt::names(&parent).into_iter().map(|name| parent.join(name));
+        let (kept, unused): (Vec<_>, Vec<_>) = dirs.partition(|dir| keeps_logs && json_log_dir::is_in_use(dir));
+        if kept.is_empty() { end::remove_dir(&parent) } else { unused.iter().try_for_each(|dir| end::remove_dir(dir)) }
     }
 
     /// Removes the cgroup parent, unless it has containers of another daemon. Must be called after

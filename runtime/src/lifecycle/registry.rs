@@ -53,8 +53,8 @@ pub(crate) struct ContainerRecord {
 #[derive(Clone, Debug)]
 pub(crate) struct ContainerDirs {
     pub(crate) run: PathBuf,
-    /// Directory of the writable layer. It does not exist if the caller has supplied its own
-    /// directory (`home`).
+    /// Directory of the writable layer. If the caller has supplied its own directory (`home`), it
+    /// contains at most a JSON log and the generated files.
     pub(crate) data: PathBuf,
     /// Directory of a persistent writable layer. The directory belongs to the caller, so the
     /// runtime never removes it.
@@ -73,9 +73,15 @@ impl ContainerDirs {
     }
 
     /// Returns the directory of the log files. They share the directory that holds the writable
-    /// layer, which saves one inode per container.
-    pub(crate) fn logs(&self) -> PathBuf {
-        self.files().to_owned()
+    /// layer, which saves one inode per container. But collectors expect all JSON logs in one place.
+    pub(crate) fn logs(&self, spec: &ContainerSpec) -> PathBuf {
+        if spec.log_extras.json.is_some() { &self.data } else { self.files() }.to_owned()
+    }
+
+    /// Returns the directory of the generated files, such as `hostname`. It is named after the
+    /// container, because programs find their container's id in the source of this mount.
+    pub(crate) fn generated_files(&self) -> &Path {
+        self.home.as_ref().filter(|home| home.file_name() == self.data.file_name()).unwrap_or(&self.data)
     }
 
     pub(crate) fn exit(&self) -> PathBuf {

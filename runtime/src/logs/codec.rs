@@ -122,8 +122,13 @@ impl LineSplitter {
         while self.held.len() + bytes.len() > LINE_MAX {
             let (fits, rest) = bytes.split_at(LINE_MAX - self.held.len());
             self.held.extend_from_slice(fits);
-            encode(out, at_ns, self.stream, &self.held, true);
-            self.held.clear();
+            // Keep a UTF-8 character in one record, because JSON cannot store its halves.
+            let cut = match std::str::from_utf8(&self.held) {
+                Err(error) if error.error_len().is_none() => error.valid_up_to(),
+                _ => LINE_MAX,
+            };
+            encode(out, at_ns, self.stream, &self.held[..cut], true);
+            self.held.drain(..cut);
             bytes = rest;
         }
         self.held.extend_from_slice(bytes);
@@ -225,6 +230,15 @@ mod tests {
         splitter.push(b"\n", 2, &mut out);
         let seen: Vec<(usize, bool)> = lines(&out).iter().map(|l| (l.bytes.len(), l.partial)).collect();
         assert_eq!(seen, [(LINE_MAX, true), (LINE_MAX, true), (5, false)]);
+    }
+
+    #[test]
+    fn long_line_is_split_between_characters() {
+        let (mut splitter, mut out) = (LineSplitter::new(Stream::Stdout), Vec::new());
+        let text = "€".repeat(LINE_MAX);
+        splitter.push(format!("{text}\n").as_bytes(), 1, &mut out);
+        let pieces = lines(&out).into_iter().map(|line| String::from_utf8(line.bytes).unwrap());
+        assert_eq!(pieces.collect::<String>(), text);
     }
 
     #[test]

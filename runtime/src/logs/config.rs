@@ -1,5 +1,6 @@
 //! Defines where the shim sends a container's output.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -14,6 +15,21 @@ pub struct LogConfig {
     pub files: Option<FileLimits>,
     /// A program that also receives the output.
     pub receiver: Option<ReceiverConfig>,
+    /// The JSON file that replaces the compact files.
+    #[serde(default)]
+    pub json: Option<JsonFile>,
+    /// Size of the buffer for the receiver in the non-blocking mode. `None` means the blocking mode.
+    #[serde(default)]
+    pub buffer_bytes: Option<u64>,
+}
+
+/// A log file in the format of Docker's driver `json-file`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JsonFile {
+    /// Path of the current file.
+    pub path: PathBuf,
+    /// The field `attrs` of each line.
+    pub attributes: BTreeMap<String, String>,
 }
 
 /// A program that receives the output of a container.
@@ -77,7 +93,7 @@ pub enum LogOptionError {
     /// The template of the tag is invalid.
     #[error(
         "use the log tag {tag:?}: it may contain {{{{.ID}}}}, {{{{.FullID}}}}, {{{{.Name}}}}, {{{{.ImageID}}}}, {{{{.ImageFullID}}}}, \
-             {{{{.ImageName}}}}, {{{{.Hostname}}}} and {{{{.DaemonName}}}}, but no other template"
+             {{{{.ImageName}}}}, {{{{.Hostname}}}}, {{{{.DaemonName}}}} and {{{{index .ContainerLabels \"KEY\"}}}}, but no other template"
     )]
     Tag {
         /// The template.
@@ -88,6 +104,16 @@ pub enum LogOptionError {
     Address {
         /// The address.
         address: String,
+    },
+    /// The attributes of a JSON file are too large.
+    #[error(
+        "add {bytes} bytes of attributes to each log line: at most {max} are allowed; select fewer labels and variables"
+    )]
+    Attributes {
+        /// Size of the attributes.
+        bytes: usize,
+        /// The limit.
+        max: usize,
     },
     /// The syslog facility does not exist.
     #[error(

@@ -1,12 +1,13 @@
-//! Writes and reads log files.
+//! Writes the compact log files.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::codec::{self, Decoded, FileLimits, LINE_MAX};
-use super::{LogLine, LogQuery, Stream};
+use super::codec::{self, FileLimits};
+use super::reader::CHUNK;
+pub use super::reader::LogReader;
 
 /// Appends records to the log of one container. The shim of the container uses this writer.
 #[derive(Debug)]
@@ -104,134 +105,10 @@ pub(crate) fn file_numbers(dir: &Path) -> Vec<u64> {
     numbers
 }
 
-/// Size of one read in bytes. One read can contain the longest record, or many short records.
-const CHUNK: usize = 64 * 1024;
-const _: () = assert!(CHUNK > LINE_MAX + codec::HEADER + codec::TRAILER);
-
-/// Reads the log of one container. Several readers can read at the same time.
-#[derive(Debug)]
-pub struct LogReader {
-    dir: PathBuf,
-    query: LogQuery,
-    number: u64,
-    file: Option<File>,
-    at: u64,
-    /// The file number and offset where the reader stops, so that it ends even if the log keeps
-    /// growing. `None` if the reader waits for new lines.
-    until: Option<(u64, u64)>,
-}
-
-impl LogReader {
-    /// Opens the log in `dir`. The reader begins with the first line that matches the query.
-    /// Without `follow`, the reader stops at the current end of the log.
-    #[must_use]
-    pub fn open(dir: &Path, query: LogQuery) -> Self {
-        let numbers = file_numbers(dir);
-        let first = numbers.first().copied().unwrap_or(1);
-        let end = log_end(dir, &numbers);
-        let (number, at) = tail_start(dir, &numbers, &query, end).unwrap_or((first, 0));
-        let until = (!query.follow).then_some(end);
-        Self { dir: dir.to_owned(), query, number, file: None, at, until }
-    }
-
-    /// Reads the log until it finds lines that match the query, and returns these lines. Returns an
-    /// empty list if there are no more lines at this time.
-    pub fn next_lines(&mut self) -> Vec<LogLine> {
-        while self.until.is_none_or(|until| (self.number, self.at) < until) {
-            // Look for the next file before reading the current one, to avoid a race with the
-            // writer. If the next file exists, the writer has finished the current file, so the
-            // read misses no lines.
-            let successor = file_numbers(&self.dir).into_iter().find(|n| *n > self.number);
-            let (lines, used) = self.read_chunk();
-            self.at += used as u64;
-            let wanted: Vec<LogLine> = lines.into_iter().filter(|line| self.query.wants(line)).collect();
-            match successor {
-                _ if !wanted.is_empty() => return wanted,
-                _ if used > 0 => {}
-                None => return Vec::new(),
-                Some(next) => (self.number, self.file, self.at) = (next, None, 0),
-            }
-        }
-        Vec::new()
-    }
-
-    /// Reads the next part of the log. Returns the lines in this part, and their total size in
-    /// bytes.
-    fn read_chunk(&mut self) -> (Vec<LogLine>, usize) {
-        // The file may not exist yet, because the writer creates the file only when the first line
-        // arrives.
-        if self.file.is_none() {
-            self.file = File::open(self.dir.join(codec::file_name(self.number))).ok();
-        }
-        let rest = self.until.filter(|(number, _)| *number == self.number).map(|(_, end)| end - self.at);
-        let rest = rest.and_then(|rest| usize::try_from(rest).ok()).unwrap_or(CHUNK);
-        let mut chunk = vec![0; rest.min(CHUNK)];
-        let length = self.file.as_ref().and_then(|f| f.read_at(&mut chunk, self.at).ok()).unwrap_or(0);
-        decode_all(&chunk[..length])
-    }
-}
-
-/// Decodes the complete records at the start of `bytes`. Returns the lines, and the total size of
-/// the records in bytes.
-fn decode_all(bytes: &[u8]) -> (Vec<LogLine>, usize) {
-    let (mut lines, mut used) = (Vec::new(), 0);
-    while let Decoded::Record(line, total) = codec::decode(&bytes[used..]) {
-        lines.push(line);
-        used += total;
-    }
-    (lines, used)
-}
-
-/// Returns the current end of the log: file number and offset.
-fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
-    let newest = numbers.last().copied().unwrap_or(1);
-    (newest, fs::metadata(dir.join(codec::file_name(newest))).map_or(0, |m| m.len()))
-}
-
-/// Returns the file number and the offset at which the last `query.tail` lines begin. Returns
-/// `None` if `query.tail` is `None` or the log is empty. Reads the files backwards. All pieces of a
-/// long line count as one line.
-fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
-    let (mut start, mut missing) = (None, query.tail?);
-    // Whether the loop has already seen a record of stdout (index 0) or stderr (index 1). The loop
-    // reads backwards, so it sees the last piece of a long line first and counts the line there.
-    // The partial records that it sees next belong to the same line and do not count.
-    let mut is_continued = [false; 2];
-    for number in numbers.iter().rev() {
-        let mut bytes = fs::read(dir.join(codec::file_name(*number))).unwrap_or_default();
-        if *number == newest.0 {
-            bytes.truncate(usize::try_from(newest.1).unwrap_or(usize::MAX));
-        }
-        let mut end = complete_length(&bytes);
-        while let Some(at) = codec::last_record(&bytes[..end])
-            && let Decoded::Record(line, _) = codec::decode(&bytes[at..])
-        {
-            let is_continued = &mut is_continued[usize::from(line.stream == Stream::Stderr)];
-            let (is_wanted, is_piece) = (query.wants(&line), line.partial && *is_continued);
-            if missing == 0 && !(is_wanted && is_piece) {
-                break;
-            }
-            missing -= usize::from(is_wanted && !is_piece);
-            *is_continued = true;
-            end = at;
-        }
-        start = Some((*number, end as u64));
-        if missing == 0 {
-            break;
-        }
-    }
-    start
-}
-
-/// Returns the size of all complete records in `bytes`. The last record in `bytes` can be
-/// incomplete.
-fn complete_length(bytes: &[u8]) -> usize {
-    if codec::last_record(bytes).is_some() { bytes.len() } else { decode_all(bytes).1 }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::logs::{LogQuery, Stream};
 
     fn record(text: &str, at_ms: u64, stream: Stream) -> Vec<u8> {
         let mut out = Vec::new();
@@ -354,5 +231,16 @@ mod tests {
         drop(writer);
         LogWriter::open(dir.path(), FileLimits::default()).append(&record("again", 5, Stream::Stdout)).unwrap();
         assert_eq!(texts(&mut LogReader::open(dir.path(), LogQuery::default())), ["0", "1", "again"]);
+    }
+
+    #[test]
+    fn tail_option_does_not_load_the_whole_file() {
+        let (dir, _writer) = written(0);
+        // No machine has enough memory for this sparse file.
+        let records: Vec<u8> = (0..10_000).flat_map(|n| record(&n.to_string(), 1, Stream::Stdout)).collect();
+        File::create(dir.path().join(codec::file_name(1))).unwrap().write_all_at(&records, 1 << 40).unwrap();
+        let query = LogQuery { tail: Some(9_000), ..LogQuery::default() };
+        let expected: Vec<String> = (1_000..10_000).map(|n| n.to_string()).collect();
+        assert_eq!(texts(&mut LogReader::open(dir.path(), query)), expected);
     }
 }

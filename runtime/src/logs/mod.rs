@@ -13,28 +13,34 @@
 //! continues with the next file, if it exists. The writer keeps only the newest files
 //! ([`FileLimits`]).
 //!
+//! **JSON files.** A container can have Docker's files instead ([`json`]), which log collectors can
+//! read. They are always in `DATA/containers/ID`. Readers recognize the format by the file names.
+//!
 //! **Full disk.** The shim writes to the page cache and does not sync. If a write fails because the
 //! disk is full, the lines of this write are lost, but the container continues. The program in the
 //! container waits only if its output pipe is full.
 //!
 //! **Receivers.** The shim can also send the lines to a syslog server or to the journal of systemd
 //! ([`forward`]). The shim still writes the log files, so that users can read the log in the usual
-//! way. A slow receiver blocks the program for at most one second. While a receiver is unavailable,
-//! the shim sends no lines to it.
+//! way. A slow receiver blocks the program, or loses lines in the non-blocking mode. A receiver that
+//! accepts no connection loses lines in both modes.
 //!
 //! To learn more, read [`codec`] first, then [`mod@file`].
 
 pub mod codec;
 mod config;
+pub(crate) mod directory;
 pub mod file;
 pub mod forward;
 pub mod journal;
+pub mod json;
 mod line;
+mod reader;
 pub mod syslog;
 pub mod tag;
 
 pub use codec::{FileLimits, LineSplitter};
-pub use config::{LogConfig, LogOptionError, ReceiverConfig, SyslogConfig, SyslogFormat, SyslogServer};
+pub use config::{JsonFile, LogConfig, LogOptionError, ReceiverConfig, SyslogConfig, SyslogFormat, SyslogServer};
 pub use forward as net;
 pub use line::{LogItem, LogLine, LogQuery, Stream};
 

@@ -1,7 +1,7 @@
 //! Plans the steps that set up a container's root filesystem after `pivot_root`.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -177,6 +177,11 @@ impl fmt::Display for RootStep {
 /// Files that the runtime generates for each container. Other code lists their contents and
 /// descriptors in this same order.
 pub const FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
+
+/// Returns the path in `dir` of `at`, which is one of [`FILES`].
+pub(crate) fn generated_path(dir: &Path, at: &str) -> PathBuf {
+    dir.join(at.trim_start_matches("/etc/"))
+}
 
 /// Directories of the root filesystem that are mount points or contain mount points.
 pub const MOUNT_POINTS: [&str; 4] = ["/dev", "/etc", "/proc", "/sys"];

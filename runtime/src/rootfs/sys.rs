@@ -2,10 +2,10 @@
 //! which is single-threaded, still has all privileges, and has its own mount namespace.
 
 use std::ffi::CString;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Read, Write};
+use std::fs;
+use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, XattrFlags, lsetxattr, makedev, mknodat, openat2};
@@ -21,11 +21,11 @@ use super::mounts::{FILES, MountRestrictions};
 use super::{OverlayDirs, RootStep};
 use crate::cgroup::{ControlGroup, Version};
 use crate::security::modules::LABEL_ATTRIBUTE;
-use crate::security::selinux;
 
 mod attach;
 mod attributes;
 mod devices;
+mod generated;
 mod overlay;
 mod paths;
 mod terminal;
@@ -34,6 +34,8 @@ mod view;
 pub(crate) use attach::check_sources;
 pub use attach::{MountSources, attach_tree};
 pub(crate) use attributes::make_tree_readonly;
+pub use generated::make_files;
+pub(crate) use generated::store_files;
 pub use terminal::{attach_console, open_terminal};
 pub use view::{MountedRoot, mount_root, open_root_only};
 
@@ -47,38 +49,6 @@ const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);
 /// If a system call fails.
 pub fn make_private() -> io::Result<()> {
     Ok(mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)?)
-}
-
-/// Mount options for the filesystem of the generated files. The container can write up to 4 MiB in
-/// total to these files. The files are in memory, and their size counts towards the memory limit of
-/// the container.
-const FILES_SPACE: &str = "mode=755,size=4m";
-
-/// Creates the generated files, such as `/etc/hosts`, in a new tmpfs on `dir`. Returns each file as
-/// a mount that can be attached after `pivot_root`. The kernel removes the files when the container
-/// ends.
-///
-/// # Errors
-/// If a system call fails.
-pub fn make_files(dir: &Path, contents: &[String], label: Option<&str>) -> io::Result<Vec<OwnedFd>> {
-    let space = CString::new(selinux::mount_options(FILES_SPACE, label))?;
-    mount(
-        "tmpfs",
-        dir,
-        "tmpfs",
-        flags(MountRestrictions { no_exec: true, no_dev: true, read_only: false }),
-        Some(&*space),
-    )?;
-    let make = |(at, text): (&&str, &String)| {
-        let path = dir.join(at.trim_start_matches("/etc/"));
-        let mut file = OpenOptions::new().write(true).create_new(true).open(&path)?;
-        file.write_all(text.as_bytes())?;
-        // Every user of the container may read the file, regardless of the umask.
-        file.set_permissions(fs::Permissions::from_mode(0o644))?;
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-        Ok(open_tree(CWD, &path, flags)?)
-    };
-    FILES.iter().zip(contents).map(make).collect()
 }
 
 /// Mounts that are created before `pivot_root`, and that [`run_step`] attaches afterwards.

@@ -222,7 +222,10 @@ impl Init {
 
     fn enter_root(&mut self) -> io::Result<()> {
         let label = self.config.options().root.mount_label.as_deref();
-        let files = rootfs::sys::make_files(&self.config.overlay.target, &self.config.files, label)?;
+        let ShimConfig { files, files_dir, overlay, .. } = &self.config;
+        // If the disk is full, the container starts with its files in memory.
+        let stored = files_dir.as_ref().and_then(|dir| rootfs::sys::store_files(dir, files, label).ok());
+        let files = stored.map_or_else(|| rootfs::sys::make_files(&overlay.target, files, label), Ok)?;
         let cgroups = rootfs::sys::open_cgroups(&self.config.groups, self.config.options().root.is_system_writable)?;
         self.detached = DetachedMounts { files, cgroups, ..DetachedMounts::default() };
         rootfs::sys::enter_root(&self.config.overlay, label)

@@ -7,6 +7,7 @@ use rustix::event::PollFd;
 
 use crate::logs::file::LogWriter;
 use crate::logs::forward::LogForwarder;
+use crate::logs::json::JsonWriter;
 use crate::logs::{LineSplitter, LogConfig, Stream};
 
 /// The log of a container.
@@ -14,16 +15,26 @@ use crate::logs::{LineSplitter, LogConfig, Stream};
 pub(super) struct ContainerLog {
     /// One splitter for each output stream.
     splitters: [LineSplitter; 2],
-    files: Option<LogWriter>,
+    files: Option<FileWriter>,
     receiver: Option<Box<LogForwarder>>,
+}
+
+#[derive(Debug)]
+enum FileWriter {
+    Compact(LogWriter),
+    Json(JsonWriter),
 }
 
 impl ContainerLog {
     pub(super) fn open(config: &LogConfig, dir: &Path) -> Self {
+        let forwarder = |to| LogForwarder::new(to, std::process::id()).with_buffer(config.buffer_bytes);
         Self {
             splitters: [Stream::Stdout, Stream::Stderr].map(LineSplitter::new),
-            files: config.files.map(|limits| LogWriter::open(dir, limits)),
-            receiver: config.receiver.clone().map(|to| Box::new(LogForwarder::new(to, std::process::id()))),
+            files: config.files.map(|limits| match &config.json {
+                Some(json) => FileWriter::Json(JsonWriter::open(json.clone(), limits)),
+                None => FileWriter::Compact(LogWriter::open(dir, limits)),
+            }),
+            receiver: config.receiver.clone().map(|to| Box::new(forwarder(to))),
         }
     }
 
@@ -51,7 +62,10 @@ impl ContainerLog {
     fn store(&mut self, records: &[u8]) {
         if let Some(files) = &mut self.files {
             // If the disk is full, these lines are lost, and the container continues.
-            let _ = files.append(records);
+            let _ = match files {
+                FileWriter::Compact(writer) => writer.append(records),
+                FileWriter::Json(writer) => writer.append(records),
+            };
         }
         if let Some(receiver) = &mut self.receiver {
             receiver.push(records);
@@ -64,8 +78,8 @@ impl ContainerLog {
         self.receiver.as_ref().is_some_and(|receiver| receiver.is_busy())
     }
 
-    /// Returns the socket of the log receiver if some lines could not be sent yet. The container's
-    /// program must then wait until this socket is writable again.
+    /// Returns the socket of the log receiver if some lines could not be sent yet. The shim must
+    /// call [`Self::serve_receiver`] when this socket is writable again.
     pub(super) fn waiting_for(&self) -> Option<PollFd<'_>> {
         self.receiver.as_ref()?.waiting_for()
     }

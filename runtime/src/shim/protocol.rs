@@ -53,6 +53,9 @@ pub struct ShimConfig {
     /// Contents of the files that the runtime generates for the container, in the order of
     /// [`FILES`].
     pub files: [String; FILES.len()],
+    /// Directory in which the generated files are stored. `None` keeps them in memory.
+    #[serde(default)]
+    pub files_dir: Option<PathBuf>,
     /// Program and arguments.
     pub command: Vec<String>,
     /// Environment, `NAME=value`.

@@ -2,6 +2,7 @@
 //! removed.
 
 use skep_runtime::ContainerSpec;
+use skep_runtime::container::{JsonAttributes, LogExtras};
 use skep_runtime::logs::LogQuery;
 
 use crate::Test;
@@ -14,6 +15,7 @@ pub(crate) const TESTS: &[Test] = &[
         two_containers_cannot_use_a_home_directory_at_the_same_time,
     ),
     ("restarted_daemon_reads_the_log_in_the_home_directory", restarted_daemon_reads_the_log_in_the_home_directory),
+    ("json_log_stays_as_long_as_the_home_directory", json_log_stays_as_long_as_the_home_directory),
 ];
 
 fn new_container_reuses_the_files_in_its_home_directory() {
@@ -71,5 +73,23 @@ fn restarted_daemon_reads_the_log_in_the_home_directory() {
         next.remove(&id("a")).await.unwrap();
         next.create(id("a"), ContainerSpec { home, ..shell("true") }).await.unwrap();
         assert_eq!(lines(&next, "a", LogQuery::default()).await.len(), 1);
+    });
+}
+
+fn json_log_stays_as_long_as_the_home_directory() {
+    with_env(async |env| {
+        let (home, dir) = (env.config.data_dir.join("homes/a"), env.config.data_dir.join("containers/a"));
+        let log_extras = LogExtras { json: Some(JsonAttributes::default()), ..LogExtras::default() };
+        let spec = ContainerSpec { home: Some(home.clone()), log_extras, ..shell("echo run") };
+        for expected in ["run\n", "run\nrun\n"] {
+            let runtime = env.open().await;
+            assert_eq!(run(&runtime, "a", spec.clone()).await.1, expected);
+            runtime.remove(&id("a")).await.unwrap();
+            runtime.purge_unused().await.unwrap();
+        }
+        assert_eq!(std::fs::read_to_string(dir.join("a-json.log")).unwrap().lines().count(), 2);
+        std::fs::remove_dir_all(home.parent().unwrap()).unwrap();
+        env.open().await;
+        assert!(!dir.exists());
     });
 }

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_runtime::container::{LogTarget, ProgramStreams, StdinMode, StreamSelection, TerminalSize};
+use skep_runtime::container::{LogExtras, LogTarget, ProgramStreams, StdinMode, StreamSelection, TerminalSize};
 use skep_runtime::logs::{LogItem, LogQuery, Stream};
 use skep_runtime::{ContainerExit, ContainerSpec, Runtime, RuntimeError};
 
@@ -414,12 +414,17 @@ fn program_continues_if_the_syslog_server_does_not_answer() {
             refusal,
             RuntimeError::Log { source: skep_runtime::logs::LogOptionError::Unreachable { .. }, .. }
         ));
-        let _stuck = UnixDatagram::bind(&path).unwrap();
+        let server = UnixDatagram::bind(&path).unwrap();
         // This syslog server never reads. If the shim waited for it after each line, the test would
         // time out.
-        let stuck = ContainerSpec { log: syslog(&path), ..spec(&["seq", "1", &scaled(30_000).to_string()]) };
-        let (exit, stored) = run(&runtime, "b", stuck).await;
-        assert_eq!((exit.code, stored.lines().count()), (0, scaled(30_000)));
+        let log_extras = LogExtras { buffer_bytes: Some(10_000), ..LogExtras::default() };
+        let last = scaled(30_000).to_string();
+        let stuck = ContainerSpec { log: syslog(&path), log_extras, ..shell(&format!("seq 1 {last}; sleep 1000")) };
+        runtime.create(id("b"), stuck).await.unwrap();
+        runtime.start(&id("b")).await.unwrap();
+        printed(&runtime, "b", &last).await;
+        assert_eq!(output(&runtime, "b").await.lines().count(), scaled(30_000));
+        drop(server);
 
         let log =
             LogTarget::Syslog { address: "ftp://x".into(), facility: "".into(), format: "".into(), tag: "".into() };
