@@ -61,6 +61,7 @@ fn object(info: &pb::InfoReply) -> Value {
         "ContainersStopped": info.containers_stopped,
         "Images": info.images,
         "Driver": "overlayfs",
+        "LoggingDriver": info.log_driver,
         "CgroupDriver": "cgroupfs",
         "CgroupVersion": info.cgroup_version,
         "KernelVersion": info.kernel,
@@ -130,6 +131,9 @@ fn page(info: &pb::InfoReply) -> String {
         " Cgroup Driver: cgroupfs".to_owned(),
         format!(" Cgroup Version: {}", info.cgroup_version),
     ];
+    if !info.log_driver.is_empty() {
+        lines.push(format!(" Logging Driver: {}", info.log_driver));
+    }
     swarm_lines(&mut lines, info);
     lines.extend([
         format!(" Kernel Version: {}", info.kernel),

@@ -25,6 +25,7 @@
 pub(crate) mod address;
 pub mod check;
 pub mod config;
+mod container_logs;
 pub mod data_dir;
 mod deadline;
 pub(crate) mod docker;

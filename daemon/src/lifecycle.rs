@@ -108,6 +108,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for signals")?;
     let registry_settings = options.registry_settings()?;
+    let default_log = options.container_logs.choice()?;
     let units = NodeUnits::discover(&options.node_generic_resource, &options.cdi_spec_dir)?.into();
     let groups = options.group.read()?;
     let _lock = data_dir::lock(&options.data_dir)?;
@@ -121,6 +122,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let gate = Gate::closed("this daemon is starting");
     let (publish_api, api) = guest_api(runtime.mesh().clone());
     let networks = NodeNetworks::new(Arc::clone(&runtime), options.run_dir.join("swarm-networks"));
+    engine.containers.set_default_log(default_log);
     engine.containers.set_cluster_networks(Arc::new(networks.clone()));
     let config = MembershipConfig {
         tasks: TaskSettings {

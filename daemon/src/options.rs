@@ -11,6 +11,7 @@ use skep_manager::feature::{NEWEST, OLDEST};
 use skep_proto::model::FeatureLevel;
 use skep_proto::model::text::ENGINE_LABELS_BYTES_MAX;
 
+use super::container_logs::ContainerLogOptions;
 use super::docker::DockerOptions;
 use crate::socket_group::GroupOptions;
 use crate::telemetry::LogFormat;
@@ -69,6 +70,8 @@ pub struct DaemonOptions {
     /// Serve Prometheus metrics at this address
     #[arg(long, value_name = "IP:PORT")]
     pub metrics_addr: Option<SocketAddr>,
+    #[command(flatten)]
+    pub(crate) container_logs: ContainerLogOptions,
     /// Format of the log on standard error
     #[arg(long, value_enum, default_value = "text")]
     pub(crate) log_format: LogFormat,

@@ -41,3 +41,30 @@ fn logs_survive_a_reboot_until_their_tasks_are_removed() {
     machine.skep(&["service", "rm", "web", "slow", "quiet"]).ok();
     wait_for_value("the removal of the logs", 0, || fs::read_dir(machine.data_dir().join("logs")).unwrap().count());
 }
+
+#[test]
+fn default_log_driver_of_the_daemon_applies_to_tasks() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let defaults = ["--log-driver=json-file", "--log-opt=labels=com.docker.swarm.service.name"];
+    let mut machine = network.machine_with(|machine| machine.options.extend(defaults.map(str::to_owned)));
+    machine.init();
+    machine.import_busybox("box");
+    let program = ["box", "sh", "-c", "grep -o 'containers/[0-9a-f]*/hostname' /proc/self/mountinfo; exec sleep 999"];
+    machine.skep(&[&["service", "create", "--stop-grace-period", "0s", "--name", "web"][..], &program].concat()).ok();
+    let id = machine.skep(&["ps", "-q", "--no-trunc"]).ok().trim().to_owned();
+    assert_eq!(id.len(), 64);
+    let line = format!("containers/{id}/hostname\n");
+    wait_for_value("the first line", (0, line.clone()), || logs(&machine, "web"));
+    let text = fs::read_to_string(machine.data_dir().join(format!("containers/{id}/{id}-json.log"))).unwrap();
+    assert!(text.contains(r#""attrs":{"com.docker.swarm.service.name":"web"}"#), "{text}");
+    machine.lose_power();
+    machine.start();
+    let both = || {
+        let (_, text) = logs(&machine, "web");
+        (text.starts_with(&line), text.lines().count())
+    };
+    wait_for_value("the lines of both tasks", (true, 2), both);
+}

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use skep_engine::container::{ContainerConfig, ContainerError, HealthCheck, HealthTest, VolumeMount, log_target};
+use skep_engine::container::{ContainerConfig, ContainerError, HealthCheck, HealthTest, LogChoice, VolumeMount};
 use skep_proto::model::container::{CgroupSettings, Privileges, UNCONFINED};
 use skep_proto::model::mount::{BindOptions, TmpfsOptions};
 use skep_proto::model::template::TemplateError;
@@ -49,7 +49,7 @@ pub struct NodeFacts<'a> {
 /// Adds the options of a task to the configuration of its container.
 ///
 /// # Errors
-/// If a placeholder is unknown, or if a log option is invalid.
+/// If a placeholder is unknown.
 pub fn add_options(
     config: &mut ContainerConfig,
     order: &TaskOrder,
@@ -75,7 +75,7 @@ pub fn add_options(
     }
     add_privileges(spec, &wanted.privileges);
     add_cgroup(&mut spec.resources, &wanted.cgroup);
-    spec.log = log_target(&wanted.log_driver.name, &wanted.log_driver.options, spec)?;
+    config.log = Some(LogChoice { driver: wanted.log_driver.name.clone(), options: wanted.log_driver.options.clone() });
     let files = wanted.files().zip(&node.files).map(|((kind, file), path)| Mount {
         target: file.path(kind),
         source: MountSource::Path { path: path.clone(), subpath: String::new(), recursive: false },

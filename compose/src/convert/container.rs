@@ -82,12 +82,15 @@ impl Converter<'_> {
         let driver = pb::LogDriver { name: fields.get("driver").text()?, options: options.pairs()? };
         fields.finish()?;
         let writes_files = ["", "json-file", "local"].contains(&driver.name.as_str());
+        let has_buffer = driver.options.get("mode").is_some_and(|mode| mode == "non-blocking");
         for (key, value) in &driver.options {
             let reason = match (key.as_str(), value.as_str()) {
                 _ if driver.name == "none" => "the driver none keeps no logs",
-                ("mode", "blocking") | ("max-buffer-size", _) => "logging never blocks a program",
+                ("max-buffer-size", _) if !has_buffer => "only the mode non-blocking has a buffer",
                 ("compress", "true") if writes_files => "log files are not compressed",
-                ("tag", _) if writes_files => "log files have no tags; `skep service logs` names the task of each line",
+                ("tag", _) if driver.name == "local" => {
+                    "this driver has no tags; `skep service logs` names the task of each line"
+                }
                 _ => continue,
             };
             self.remarks.notice(options.place, format!("the log option {key} has no effect: {reason}"));

@@ -113,7 +113,9 @@ fn likely_mistakes_are_reported_as_notices() {
         ("ipc: host\nshm_size: 1g\nsecrets: [a]", "\"shm_size\" has no effect"),
         ("platform: linux/arm/v7\nsecrets: [a]", "the variant v7 has no effect"),
         ("platform: linux/arm64/v8\nsecrets: [a]", ""),
-        ("logging: {options: {tag: x}}\nsecrets: [a]", "the log option tag has no effect"),
+        ("logging: {driver: local, options: {tag: x}}\nsecrets: [a]", "the log option tag has no effect"),
+        ("logging: {driver: json-file, options: {tag: x, mode: blocking}}\nsecrets: [a]", ""),
+        ("logging: {options: {max-buffer-size: 4m}}\nsecrets: [a]", "only the mode non-blocking has a buffer"),
         ("logging: {options: {compress: true}}\nsecrets: [a]", "log files are not compressed"),
         ("logging: {driver: syslog, options: {tag: x, mode: non-blocking}}\nsecrets: [a]", ""),
     ] {

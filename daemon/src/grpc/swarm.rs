@@ -213,6 +213,7 @@ pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::Info
         containers_stopped: count(containers.len() - running),
         images: count(runtime.images().list().len()),
         cgroup_version: runtime.cgroup_version().to_owned(),
+        log_driver: config.containers.default_log().shown_driver().to_owned(),
         labels: config.labels.clone(),
         warnings: runtime.warnings().into_iter().chain(swarm.warnings).collect(),
         ..swarm

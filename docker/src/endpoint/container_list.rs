@@ -78,6 +78,7 @@ async fn inspect(call: Call) -> Answer {
     let id = skep_runtime::ContainerId::new(container.id.as_str()).ok();
     let confinement = id.and_then(|id| config.containers.runtime().confinement(&id)).unwrap_or_default();
     let mut answer = ContainerInspect::new(&container, &config.settings).with_confinement(confinement);
+    answer = answer.with_paths(&container, config.containers.runtime());
     if call.query.flag("size") {
         answer = answer.with_size(config.containers.size_bytes(&container.id).await?);
     }

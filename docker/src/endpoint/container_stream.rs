@@ -20,7 +20,7 @@ use crate::call::{
     AttachEnd, AttachOptions, Call, ClientConnection, Reply, attach, now_ns, open_websocket, websocket_head,
 };
 use crate::error::HttpError;
-use crate::model::{Stats, StatsSample, StoredRequest, Waited, frame_header, log_details, log_text, stream_type};
+use crate::model::{Stats, StatsSample, Waited, frame_header, log_details, log_text, stream_type};
 use crate::request::{ApiVersion, DetachKeys, Query, parse_event_time};
 
 /// Content type of streams with one JSON object per line.
@@ -66,7 +66,7 @@ struct LogRequest {
 }
 
 impl LogRequest {
-    fn new(query: &Query, container: &ContainerDetails) -> Result<Self, HttpError> {
+    fn new(query: &Query, container: &ContainerDetails, hostname: &str) -> Result<Self, HttpError> {
         let since_ns = parse_event_time(query.text("since"))?.unwrap_or(0);
         let until_ns = parse_event_time(query.text("until"))?.unwrap_or(0);
         let has_details = query.flag("details");
@@ -82,7 +82,7 @@ impl LogRequest {
             },
             since_ns,
             timestamps: query.flag("timestamps"),
-            details: if has_details { log_details(&StoredRequest::of(container)) } else { String::new() },
+            details: if has_details { log_details(container, hostname) } else { String::new() },
             has_frames: !container.config.spec.terminal,
         })
     }
@@ -100,7 +100,7 @@ impl LogRequest {
 async fn logs(call: Call) -> Answer {
     let containers = &call.api.config.containers;
     let container = containers.get(&call.name)?;
-    let request = LogRequest::new(&call.query, &container)?;
+    let request = LogRequest::new(&call.query, &container, &call.api.config.settings.hostname)?;
     if !request.query.stdout && !request.query.stderr {
         return Err(HttpError::invalid("Bad parameters: you must choose at least one stream"));
     }
@@ -159,7 +159,7 @@ impl Attachment {
         let (containers, query) = (&call.api.config.containers, &call.query);
         let container = containers.get(&call.name)?;
         let detach_keys = DetachKeys::parse(query.text("detachKeys"))?;
-        let mut log = LogRequest::new(query, &container)?;
+        let mut log = LogRequest::new(query, &container, &call.api.config.settings.hostname)?;
         log.query.follow = false;
         let LogQuery { stdout, stderr, .. } = log.query;
         let selection = StreamSelection { stdin: query.flag("stdin"), stdout, stderr };

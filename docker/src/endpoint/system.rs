@@ -51,6 +51,7 @@ async fn info(call: Call) -> Answer {
     };
     let machine = read_machine(&config.settings.data_dir);
     let info = Info::new(call.version, &config.settings, machine, counts, config.node.swarm());
+    let info = info.with_log_driver(config.containers.default_log().shown_driver());
     let runtime = config.containers.runtime();
     let mesh = runtime.mesh().clone();
     let info = info.with_warnings(blocking(move || mesh.network().warnings()).await);

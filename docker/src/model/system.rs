@@ -145,7 +145,7 @@ pub(crate) struct Info {
     #[serde(rename = "NGoroutines")]
     goroutines: usize,
     system_time: String,
-    logging_driver: &'static str,
+    logging_driver: String,
     cgroup_driver: &'static str,
     cgroup_version: &'static str,
     #[serde(rename = "NEventsListener")]
@@ -296,7 +296,7 @@ impl Info {
             oom_kill_disable: has_cgroups && !is_v2,
             goroutines: 0,
             system_time: rfc3339_ns(machine.now_ns),
-            logging_driver: "json-file",
+            logging_driver: String::new(),
             cgroup_driver: "cgroupfs",
             cgroup_version: if is_v2 { "2" } else { "1" },
             event_listeners: counts.event_listeners,
@@ -347,6 +347,11 @@ impl Info {
     pub(crate) fn with_security(mut self, module: Option<&str>, warning: Option<String>) -> Self {
         self.security_options.extend(module.map(|name| format!("name={name}")));
         self.with_warnings(Vec::from_iter(warning))
+    }
+
+    /// Adds the log driver for containers that name none.
+    pub(crate) fn with_log_driver(self, name: &str) -> Self {
+        Self { logging_driver: name.to_owned(), ..self }
     }
 }
 

@@ -14,6 +14,8 @@ pub(crate) const TESTS: &[Test] = &[
     ("published_port_can_be_reached", published_port_can_be_reached),
     ("inspect_shows_the_options_of_the_create_command", inspect_shows_the_options_of_the_create_command),
     ("health_check_changes_the_status_of_the_container", health_check_changes_the_status_of_the_container),
+    ("explicit_json_file_driver_writes_the_file_of_docker", explicit_json_file_driver_writes_the_file_of_docker),
+    ("container_finds_its_id_in_the_mounts_of_its_files", container_finds_its_id_in_the_mounts_of_its_files),
 ];
 
 const IMAGE: &str = "busybox";
@@ -126,4 +128,47 @@ fn health_check_changes_the_status_of_the_container(env: &TestEnv) {
     env.run(&["exec", "h1", "sh", "-c", "echo > /ok"]);
     wait_for(env, &status, "healthy");
     assert!(env.run(&["ps", "--format", "{{.Status}}", "--filter", "health=healthy"]).ends_with("(healthy)"));
+}
+
+fn explicit_json_file_driver_writes_the_file_of_docker(env: &TestEnv) {
+    env.import(IMAGE);
+    let log = ["--log-driver=json-file", "--log-opt=labels=a", "--log-opt=env=E", "--log-opt=tag={{.ImageName}}"];
+    let id = env.run(&[&["create", "--env=E=1"], &log[..], &[IMAGE, "echo", "hi"]].concat());
+    for _ in 0..2 {
+        env.run(&["start", "--attach", &id]);
+    }
+    let path = env.run(&["inspect", &id, "--format", "{{.LogPath}}"]);
+    let root = env.run(&["info", "--format", "{{.DockerRootDir}}"]);
+    assert_eq!(path, format!("{root}/containers/{id}/{id}-json.log"));
+    let text = std::fs::read_to_string(&path).unwrap();
+    let start = r#"{"log":"hi\n","stream":"stdout","attrs":{"E":"1","a":"b","tag":"busybox"},"time":"2"#;
+    assert_eq!(text.lines().map(|line| line.starts_with(start)).collect::<Vec<_>>(), [true; 2], "{text}");
+    assert_eq!(env.run(&["logs", "--details", "--tail=1", &id]), "E=1,a=b,tag=busybox hi");
+    env.run(&["rm", &id]);
+    assert!(!std::path::Path::new(&path).parent().unwrap().exists());
+    let refusal = env.fail(&["create", "--log-opt=x=1", IMAGE]);
+    assert!(refusal.contains("unknown log opt 'x' for json-file log driver"), "{refusal}");
+    if env.is_skep() {
+        let id = env.run(&["run", "--detach", IMAGE, "true"]);
+        assert_eq!(env.run(&["inspect", &id, "--format", "{{.LogPath}}"]), "");
+    }
+}
+
+fn container_finds_its_id_in_the_mounts_of_its_files(env: &TestEnv) {
+    env.import(IMAGE);
+    for option in ["--rm=false", "--rm"] {
+        let id = env.run(&["run", "--detach", option, IMAGE, "sleep", "1000"]);
+        for (field, name) in [("HostnamePath", "hostname"), ("HostsPath", "hosts"), ("ResolvConfPath", "resolv.conf")] {
+            let mounts = env.run(&["exec", &id, "cat", "/proc/self/mountinfo"]);
+            assert!(mounts.contains(&format!("/containers/{id}/{name} /etc/{name} ")), "{mounts}");
+            let path = env.run(&["inspect", &id, "--format", &format!("{{{{.{field}}}}}")]);
+            std::fs::write(path, field).unwrap();
+            assert_eq!(env.run(&["exec", &id, "cat", &format!("/etc/{name}")]), field);
+        }
+        env.run(&["restart", "-t", "0", &id]);
+        assert!(
+            env.run(&["exec", &id, "cat", "/proc/self/mountinfo"]).contains(&format!("/containers/{id}/hostname "))
+        );
+        assert!(id.starts_with(&env.run(&["exec", &id, "cat", "/etc/hostname"])));
+    }
 }

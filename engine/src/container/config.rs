@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_runtime::{ContainerSpec, container::MountAccess};
 
+use super::LogChoice;
 use crate::network::NetworkRequest;
 
 /// A request to create a container.
@@ -52,6 +53,9 @@ pub struct ContainerConfig {
     pub publish_all: bool,
     /// Time between the stop signal and SIGKILL. `None` means 10 seconds.
     pub stop_timeout: Option<Duration>,
+    /// The log driver. When the engine creates the container, it adds the defaults of the daemon,
+    /// and sets the log in `spec`. `None` leaves `spec` as it is.
+    pub log: Option<LogChoice>,
     /// Opaque data that the caller stores with the container. The engine does not read it.
     pub api_data: String,
 }

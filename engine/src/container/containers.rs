@@ -300,7 +300,9 @@ impl Containers {
         } else {
             ready(()).boxed()
         };
-        Ok(read_logs(current.home.clone(), query, ended))
+        let is_json = current.record.config.spec.log_extras.json.is_some();
+        let dir = if is_json { self.engine.machine.temporary_home(&container.id) } else { current.home.clone() };
+        Ok(read_logs(dir, query, ended))
     }
 
     /// Returns the processes of a running container.

@@ -77,6 +77,14 @@ impl Engine {
         let mut config = request.config;
         self.add_volumes_from(&mut config)?;
         defaults::add(&mut config, &image.config);
+        if let Some(log) = &mut config.log {
+            log.add_defaults(&self.default_log.lock());
+            // The managers have checked the options of a task.
+            if !request.is_transient {
+                log.check()?;
+            }
+            log.apply(&mut config.spec, &image.config.env)?;
+        }
         mounts::add_image_volumes(&mut config, &image.config.volumes);
         self.check_networks(&mut config)?;
         mounts::check(&config)?;

@@ -19,7 +19,7 @@ use crate::container::execs::ExecTable;
 use crate::container::index::ContainerIndex;
 use crate::container::lifecycle::Lifecycle;
 use crate::container::record::Record;
-use crate::container::{ContainerError, RestartPolicy};
+use crate::container::{ContainerError, LogChoice, RestartPolicy};
 use crate::event::{EventKind, Events};
 use crate::network::Networks;
 
@@ -46,6 +46,7 @@ pub(super) struct Engine {
     pub(super) events: Events,
     pub(super) index: Mutex<ContainerIndex<Arc<Container>>>,
     pub(super) execs: Mutex<ExecTable<Arc<Exec>>>,
+    pub(super) default_log: Mutex<LogChoice>,
     /// All background tasks of this component.
     pub(super) tasks: TaskTracker,
     /// Cancels all background tasks that are waiting, for example for the exit of a program.
@@ -70,6 +71,7 @@ impl Engine {
             events,
             index: Mutex::default(),
             execs: Mutex::default(),
+            default_log: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
             starts: Throttle::new(STARTS_MAX, START_COUNTED_MAX),

@@ -128,7 +128,7 @@ use engine::blocking;
 pub use error::ContainerError;
 pub use files::{CommitRequest, WriteFilesOptions};
 pub use halt::halt;
-pub use log_driver::{log_fields, log_target};
+pub use log_driver::{LogChoice, log_fields, log_target};
 pub use name::generated as generated_name;
 pub use networks::dns_names;
 pub use skep_runtime::files::{ChangeKind, PathStat};

@@ -82,7 +82,7 @@ impl Record {
     pub(super) fn run_spec(&self, home: Option<PathBuf>, volume_dirs: Vec<PathBuf>) -> ContainerSpec {
         let mut spec = self.config.spec.clone();
         spec.name.clone_from(&self.name);
-        spec.image.clone_from(&self.image_id);
+        spec.log_extras.image_name = std::mem::replace(&mut spec.image, self.image_id.clone());
         spec.home = home;
         // Ports are exclusive except for swarm tasks, because several tasks of a service can
         // publish the same host port.
@@ -159,6 +159,7 @@ mod tests {
     fn parent_directories_are_mounted_before_their_subdirectories() {
         let spec = record().run_spec(None, vec!["/volumes/data".into()]);
         assert_eq!((spec.name.as_str(), spec.image.as_str()), ("web", "sha256:1"));
+        assert_eq!(spec.log_extras.image_name, "web:1");
         let targets: Vec<&str> = spec.mounts.iter().map(|mount| mount.target.as_str()).collect();
         assert_eq!(targets, ["/srv", "/srv/data", "/srv/data/inner"]);
     }

@@ -83,6 +83,10 @@ impl Engine {
             let unneeded = if with_volumes { record.anonymous_volumes.clone() } else { Vec::new() };
             self.machine.release_volumes(id, unneeded).await;
         }
+        let log_dir = self.machine.temporary_home(&container.id);
+        if record.config.spec.log_extras.json.is_some() && home != log_dir {
+            self.machine.discard(log_dir).await?;
+        }
         if record.is_transient {
             let has_parts_on_disk = !record.anonymous_volumes.is_empty() || home == self.records.transient_home(id);
             if has_parts_on_disk {

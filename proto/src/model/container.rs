@@ -336,7 +336,7 @@ pub struct CgroupSettings {
 /// Docker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogDriver {
-    /// Name of the driver. Empty for `json-file`.
+    /// Name of the driver. Empty for the default of the node's daemon.
     pub name: String,
     /// Options of the driver.
     pub options: BTreeMap<String, String>,

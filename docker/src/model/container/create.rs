@@ -72,9 +72,9 @@ pub(crate) fn container_config(
     spec.ports = port::published(body, &context.image.exposed_ports)?;
     spec.hosts =
         host.extra_hosts.iter().flatten().map(|it| host_line(it, context.gateway)).collect::<Result<_, _>>()?;
-    spec.log = log::target(body)?;
     Ok(ContainerConfig {
         spec,
+        log: Some(log::choice(body)),
         volumes: mounts.volumes,
         volumes_from: host.volumes_from.clone().unwrap_or_default(),
         networks: endpoint_config::network_requests(body)?,

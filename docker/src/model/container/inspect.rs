@@ -1,10 +1,13 @@
 //! The detailed description of a container for `docker inspect`.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerDetails, ContainerState, HealthState};
 use skep_runtime::container::Confinement;
+use skep_runtime::logs::json;
+use skep_runtime::{ContainerId, Runtime};
 
 use super::host_config::PortBinding;
 use super::networks::{EndpointSettings, endpoints, port_map};
@@ -137,12 +140,10 @@ impl ContainerInspect {
             args: container.command.iter().skip(1).cloned().collect(),
             state: state(container),
             image: container.image_id.clone(),
-            // These files exist only inside the container, so they have no path on the host.
             resolv_conf_path: String::new(),
             hostname_path: String::new(),
             hosts_path: String::new(),
-            // The log consists of several files in this directory.
-            log_path: container.home.display().to_string(),
+            log_path: String::new(),
             name: format!("/{}", container.name),
             restart_count: container.restarts,
             driver: "overlay2".to_owned(),
@@ -162,6 +163,17 @@ impl ContainerInspect {
             config,
             network_settings: network_settings(container, settings),
         }
+    }
+
+    /// Adds the paths of the container's files on this machine.
+    pub(crate) fn with_paths(mut self, container: &ContainerDetails, runtime: &Runtime) -> Self {
+        let Ok(id) = ContainerId::new(container.id.as_str()) else { return self };
+        let text = |path: Option<PathBuf>| path.unwrap_or_default().display().to_string();
+        [self.hostname_path, self.hosts_path, self.resolv_conf_path] =
+            runtime.generated_files(&id, &container.home).map(text);
+        let has_json = container.config.spec.log_extras.json.is_some();
+        self.log_path = text(has_json.then(|| runtime.temporary_home(&id).join(json::file_name(id.as_str()))));
+        self
     }
 
     /// Adds the AppArmor profile and the SELinux labels of the container's current run.

@@ -10,7 +10,7 @@ use skep_runtime::container::{NamespaceMode, NetworkMode, default_hostname};
 
 use super::body::{Empty, TextSet};
 use super::derived::{body_of, host_config_of};
-use super::{ContainerBody, HostConfig};
+use super::{ContainerBody, HostConfig, LogConfig};
 
 /// Size of `/dev/shm` in bytes if the request sets no size.
 const SHM_BYTES: i64 = 64 << 20;
@@ -60,6 +60,10 @@ impl StoredRequest {
             Ok(request) => request,
             Err(_) => Self { config: body_of(config), host_config: host_config_of(config) },
         };
+        if let Some(log) = &config.log {
+            request.host_config.log_config =
+                LogConfig { r#type: log.shown_driver().to_owned(), config: log.options.clone() };
+        }
         let body = &mut request.config;
         if body.hostname.is_empty() && config.spec.namespaces.uts == NamespaceMode::Own {
             body.hostname = default_hostname(&container.id).to_owned();

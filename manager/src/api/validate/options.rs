@@ -1,7 +1,7 @@
 //! Checks the kernel options, logging options and hooks of a container. The node checks them again,
 //! because only the node knows some facts, such as which devices exist.
 
-use skep_common::size::is_log_size;
+use skep_common::size::{self, is_log_size};
 use skep_proto::model::container::{
     CgroupSettings, Device, Hook, LogDriver, PRE_START_STEPS_MAX, Privileges, UNCONFINED, Ulimit,
 };
@@ -212,22 +212,28 @@ fn disk_limits(settings: &CgroupSettings) -> Result<(), Invalid> {
 }
 
 fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
+    const COMMON: &str = "mode max-buffer-size tag labels labels-regex env env-regex";
     let (known, rule) = match driver.name.as_str() {
-        "" | "json-file" | "local" => (
-            "max-size max-file compress mode max-buffer-size labels env tag",
-            "this driver has the options max-size, max-file, labels and env",
+        // Each node has its own default driver.
+        "" => (
+            "max-size max-file compress syslog-address syslog-facility syslog-format",
+            "no log driver has this option; common ones are max-size, max-file, labels and env",
         ),
+        "json-file" | "local" => {
+            ("max-size max-file compress", "this driver has the options max-size, max-file, tag, labels and env")
+        }
         "syslog" => (
-            "syslog-address syslog-facility syslog-format mode max-buffer-size tag labels env",
-            "this driver has the options syslog-address, syslog-facility, syslog-format, tag, labels and env",
+            "syslog-address syslog-facility syslog-format",
+            "this driver has the options syslog-address, syslog-facility, syslog-format, mode, tag, labels and env",
         ),
-        "journald" => ("mode max-buffer-size tag labels env", "this driver has the options tag, labels and env"),
+        "journald" => (COMMON, "this driver has the options mode, tag, labels and env"),
         "none" => return Ok(()),
         name => return refuse("the log driver", name, "write json-file, local, syslog, journald or none"),
     };
-    match driver.options.keys().find(|key| !known.split(' ').any(|known| known == *key)) {
+    driver.options.iter().try_for_each(|(key, value)| log_option(key, value))?;
+    match driver.options.keys().find(|key| !known.split(' ').chain(COMMON.split(' ')).any(|known| known == *key)) {
         Some(key) => refuse("a log option", key, rule),
-        None => driver.options.iter().try_for_each(|(key, value)| log_option(key, value)),
+        None => Ok(()),
     }
 }
 
@@ -236,10 +242,12 @@ fn log_option(key: &str, value: &str) -> Result<(), Invalid> {
     let (is_valid, rule) = match key {
         "max-size" => (is_log_size(value), "give a size, as in 10m"),
         "max-file" => (value.parse::<u32>().is_ok_and(|files| files > 0), "give a number above 0"),
+        "mode" => (is_one_of("blocking non-blocking"), "write blocking or non-blocking"),
+        "max-buffer-size" => (value.is_empty() || size::parse(value).is_some(), "give a size, as in 4m"),
         "syslog-format" => (is_one_of("rfc3164 rfc5424 rfc5424micro"), "write rfc3164, rfc5424 or rfc5424micro"),
         "syslog-address" => (
             value.is_empty() || ["udp://", "tcp://", "unix:///", "unixgram:///"].iter().any(|it| value.starts_with(it)),
-            "write udp://HOST:PORT, tcp://HOST:PORT or unix:///PATH",
+            "write udp://HOST:PORT, tcp://HOST:PORT or unix:///PATH; for TLS, use a relay such as rsyslog",
         ),
         _ => return Ok(()),
     };
@@ -308,7 +316,7 @@ mod tests {
 
     #[test]
     fn invalid_container_options_are_refused() {
-        let cases: [(Edit, &str); 18] = [
+        let cases: [(Edit, &str); 21] = [
             (|spec| spec.sysctls = [("vm.max_map_count".into(), "1".into())].into(), "set it on the nodes"),
             (|spec| spec.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 5 }], "soft limit"),
             (|spec| spec.ulimits = vec![Ulimit { name: "files".into(), soft: 1, hard: 1 }], "no such limit"),
@@ -326,6 +334,9 @@ mod tests {
             (|spec| spec.log_driver.options = [("max-size".into(), "0.5".into())].into(), "as in 10m"),
             (|spec| spec.log_driver.options = [("max-size".into(), "0k".into())].into(), "as in 10m"),
             (|spec| spec.log_driver.options = [("max-file".into(), "0".into())].into(), "above 0"),
+            (|spec| spec.log_driver.options = [("mode".into(), "fast".into())].into(), "non-blocking"),
+            (|spec| spec.log_driver.options = [("max-buffer-size".into(), "x".into())].into(), "as in 4m"),
+            (|spec| spec.log_driver.options = [("syslog-address".into(), "tcp+tls://a".into())].into(), "for TLS"),
             (|spec| spec.pre_stop = vec![Hook::default()], "empty command"),
         ];
         for (edit, reason) in cases {
