@@ -116,6 +116,13 @@ fn stalled_client_does_not_lock_its_container() {
     assert_eq!(finish(&machine, &["start", "-a", "own"]), Some(0));
     assert!(!upload.wait().unwrap().success());
 
+    // A stalled reader and a stalled writer both give way to other clients.
+    let reader = stalled_export();
+    let mut upload = machine.skep_command(&["cp", "-", "own:/tmp"]).stdin(Stdio::piped()).spawn().unwrap();
+    upload.stdin.as_mut().unwrap().write_all(&archive[..10_000_000]).unwrap();
+    assert_eq!(finish(&machine, &["diff", "own"]), Some(0));
+    assert!(!upload.wait().unwrap().success() && !reader.wait_with_output().unwrap().status.success());
+
     let second = stalled_export();
     assert_eq!(finish(&machine, &["rm", "-f", "own"]), Some(0));
     assert!(!second.wait_with_output().unwrap().status.success());

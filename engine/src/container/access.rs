@@ -8,12 +8,11 @@ use skep_runtime::container::{Mount, command};
 use skep_runtime::{ContainerStatus, Runtime};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedMutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
-use tokio_util::sync::CancellationToken;
 
 use super::containers::Containers;
 use super::engine::Engine;
 use super::instance::RunStage;
-use super::transfer::Transfer;
+use super::transfer::{Interruption, Transfer};
 use crate::container::{ContainerError, ContainerState};
 use crate::random::random_id;
 
@@ -90,9 +89,9 @@ impl Drop for FilesReservation {
 }
 
 impl FoundFiles {
-    /// Returns a token that is cancelled if the container cannot wait for the client any longer.
-    pub(super) fn interrupted(&self) -> CancellationToken {
-        self.reservation.locks.transfer.as_ref().map(|transfer| transfer.interrupted.clone()).unwrap_or_default()
+    /// Returns the signal that the container cannot wait for the client any longer.
+    pub(super) fn interruption(&self) -> Interruption {
+        self.reservation.locks.transfer.as_ref().map(|transfer| transfer.interruption.clone()).unwrap_or_default()
     }
 }
 
@@ -115,8 +114,10 @@ impl Containers {
         let (mut locks, layer) = (FilesLocks::default(), Arc::clone(&container.transfers.layer));
         // Wait for other clients first, so that a stalled client never delays a change.
         match access {
-            FilesAccess::ClientWrites => locks.writing = Some(layer.write_owned().await),
-            FilesAccess::Own | FilesAccess::ClientReads => locks.reading = Some(layer.read_owned().await),
+            FilesAccess::ClientWrites => locks.writing = Some(container.transfers.acquire(layer.write_owned()).await),
+            FilesAccess::Own | FilesAccess::ClientReads => {
+                locks.reading = Some(container.transfers.acquire(layer.read_owned()).await)
+            }
         }
         let change = Arc::clone(&container.change).lock_owned().await;
         self.engine.check_not_removed(&container, "use the files of")?;

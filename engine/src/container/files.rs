@@ -7,10 +7,9 @@ use std::thread;
 use skep_image::{Image, ImageConfig, ImageStore, LayerFiles, NewLayer};
 use skep_runtime::files::{ChangeKind, ContainerFiles, FilesError, PathStat, WriteOptions};
 use tokio::task::JoinError;
-use tokio_util::sync::CancellationToken;
 
 use super::access::FilesAccess;
-use super::transfer::ClientStream;
+use super::transfer::{ClientStream, Interruption};
 use super::{Containers, FoundFiles, blocking};
 use crate::container::{ContainerDetails, ContainerError, ContainerState};
 use crate::event::{EventKind, Events};
@@ -203,17 +202,18 @@ impl Containers {
         &self,
         reference: &str,
         access: FilesAccess,
-        work: impl FnOnce(&ContainerFiles, CancellationToken) -> Result<T, FilesError> + Send + 'static,
+        work: impl FnOnce(&ContainerFiles, Interruption) -> Result<T, FilesError> + Send + 'static,
     ) -> Result<T, ContainerError> {
         let found = self.find_files_for(reference, access).await?;
-        let (base, interrupted) = (self.runtime().base_layer(), found.interrupted());
-        let working = blocking(move || work(&container_files(&found, base), found.interrupted()));
+        let (base, interrupted) = (self.runtime().base_layer(), found.interruption().token);
+        let working = blocking(move || work(&container_files(&found, base), found.interruption()));
         match interrupted.run_until_cancelled(working).await {
             Some(result) if !interrupted.is_cancelled() => Ok(result?),
             _ => Err(ContainerError::Interrupted {
                 action: "copy the files of",
                 id: reference.to_owned(),
-                cause: "it was started or removed before the copy was complete; copy the files again",
+                cause: "it was started, removed or needed by another client before the copy was complete; copy the \
+                        files again",
             }),
         }
     }
