@@ -212,8 +212,8 @@ fn add_to_layer(tar: &mut TarWriter<'_>, found: &UpperFile) -> Result<(), FilesE
         return tar.add_header(&marker([parent, b".wh.", name].concat()));
     }
     if is_reference(&found.file) {
-        let reason = "overlayfs stores only a reference to it; turn off its options redirect_dir and metacopy, \
-                      and use a new container";
+        let reason = "overlayfs stores only a reference to it, because the container has run with metacopy or \
+                      redirect_dir; use export and import, or a new container";
         return Err(FilesError::NotForImages { path: shown(&found.path), reason });
     }
     tar.add(&found.path, &found.file)?;

@@ -24,6 +24,7 @@ use crate::security::modules::LABEL_ATTRIBUTE;
 
 mod attach;
 mod attributes;
+mod copy_up;
 mod devices;
 mod generated;
 mod overlay;
@@ -81,8 +82,13 @@ pub fn open_cgroups(groups: &[ControlGroup], is_writable: bool) -> io::Result<Ve
 /// # Errors
 /// If a system call fails.
 pub fn enter_root(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
-    overlay::mount_overlay(overlay, label)?;
-    chdir(&overlay.target)?;
+    overlay::mount_overlay(overlay, label, copy_up::options_for(&overlay.upper))?;
+    switch_root(&overlay.target)
+}
+
+/// Makes the mount at `target` the root filesystem, and unmounts the old root.
+fn switch_root(target: &Path) -> io::Result<()> {
+    chdir(target)?;
     pivot_root(".", ".")?;
     // The old root is now mounted over the new one. The new root becomes visible when the old root
     // is unmounted.
@@ -271,8 +277,12 @@ pub fn read_text(path: &str, bound: u64) -> io::Result<String> {
 fn open_regular_file(path: &str) -> Option<fs::File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
-    let file = fs::File::from(openat2(CWD, path, flags, Mode::empty(), resolve).ok()?);
-    file.metadata().is_ok_and(|found| found.is_file()).then_some(file)
+    let open = |flags| {
+        let file = fs::File::from(openat2(CWD, path, flags, Mode::empty(), resolve).ok()?);
+        file.metadata().is_ok_and(|found| found.is_file()).then_some(file)
+    };
+    // Check the type first, because an image can contain devices, and opening one has side effects.
+    open(OFlags::PATH | OFlags::CLOEXEC).and_then(|_| open(flags))
 }
 
 /// Opens `/dev/null` of the container for reading and writing. The machine's `/dev/null` is not

@@ -170,6 +170,7 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
     mount_overlay(
         &OverlayDirs { layers: layers.to_vec(), upper, work, is_durable: false, target: scratch.to_owned() },
         None,
+        &[],
     )?;
     let opened = open(scratch);
     unmount(scratch, UnmountFlags::DETACH)?;

@@ -14,17 +14,22 @@ use rustix::mount::{
 };
 use rustix::process::chdir;
 
+use super::copy_up::OverlayOptions;
 use crate::rootfs::OverlayDirs;
 use crate::rootfs::mounts::supports_lowerdir_append;
 use crate::security::selinux;
 
-/// Mounts the layers on `overlay.target`. `label` is the SELinux label of all files. May change the
-/// working directory.
-pub(super) fn mount_overlay(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
+/// Mounts the layers on `overlay.target`. `label` is the SELinux label of all files. `extra` has further
+/// options for a mount with a writable layer. May change the working directory.
+pub(super) fn mount_overlay(overlay: &OverlayDirs, label: Option<&str>, extra: OverlayOptions) -> io::Result<()> {
     // Check the kernel version to see whether `lowerdir+` is supported. Simply trying it would make
     // older kernels log an error each time.
     let release = skep_common::kernel::release();
-    if supports_lowerdir_append(&release) { mount_layers(overlay, label) } else { mount_in_one_call(overlay, label) }
+    if supports_lowerdir_append(&release) {
+        mount_layers(overlay, label, extra)
+    } else {
+        mount_in_one_call(overlay, label, extra)
+    }
 }
 
 /// Option for a writable layer that will not be mounted again. The kernel then does not sync the
@@ -36,7 +41,7 @@ const VOLATILE: &str = "volatile";
 /// succeeds even during that time.
 const DURABLE: (&str, &str) = ("index", "off");
 
-fn mount_layers(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
+fn mount_layers(overlay: &OverlayDirs, label: Option<&str>, extra: OverlayOptions) -> io::Result<()> {
     let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
     // Set the source name to `overlay`. `df` and `mount` show this name, and some programs search
     // for it.
@@ -47,6 +52,9 @@ fn mount_layers(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
     if !overlay.upper.as_os_str().is_empty() {
         fsconfig_set_string(context.as_fd(), "upperdir", &overlay.upper)?;
         fsconfig_set_string(context.as_fd(), "workdir", &overlay.work)?;
+        for (name, value) in extra {
+            fsconfig_set_string(context.as_fd(), *name, *value)?;
+        }
         match overlay.is_durable {
             true => fsconfig_set_string(context.as_fd(), DURABLE.0, DURABLE.1)?,
             false => fsconfig_set_flag(context.as_fd(), VOLATILE)?,
@@ -67,27 +75,28 @@ const OPTIONS_MAX: usize = 4095;
 /// Mounts the overlay on kernels without `lowerdir+`. Layer paths are relative to their common
 /// parent, so that the options fit into 4 KiB. If the options still do not fit, symbolic links give
 /// the layers shorter names.
-fn mount_in_one_call(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
+fn mount_in_one_call(overlay: &OverlayDirs, label: Option<&str>, extra: OverlayOptions) -> io::Result<()> {
     let parent = overlay.layers.last().and_then(|l| l.parent()).unwrap_or(Path::new("/"));
     chdir(parent)?;
     let short = |layer: &PathBuf| escaped(layer.strip_prefix(parent).unwrap_or(layer));
     let names: Vec<Vec<u8>> = overlay.layers.iter().rev().map(short).collect();
-    let mut options = one_call_options(overlay, &names, label);
+    let mut options = one_call_options(overlay, &names, label, extra);
     if options.len() > OPTIONS_MAX {
-        options = one_call_options(overlay, &link_layers(overlay)?, label);
+        options = one_call_options(overlay, &link_layers(overlay)?, label, extra);
     }
     let options = CString::new(options)?;
     Ok(mount("overlay", &overlay.target, "overlay", MountFlags::empty(), Some(options.as_c_str()))?)
 }
 
-fn one_call_options(overlay: &OverlayDirs, layers: &[Vec<u8>], label: Option<&str>) -> Vec<u8> {
+fn one_call_options(overlay: &OverlayDirs, layers: &[Vec<u8>], label: Option<&str>, extra: OverlayOptions) -> Vec<u8> {
     let lower = [b"lowerdir=".as_slice(), &layers.join(&b':')].concat();
     if overlay.upper.as_os_str().is_empty() {
         return lower;
     }
     let (upper, work) = (escaped(&overlay.upper), escaped(&overlay.work));
     let durability = if overlay.is_durable { format!("{}={}", DURABLE.0, DURABLE.1) } else { VOLATILE.to_owned() };
-    [selinux::mount_options(&durability, label).as_bytes(), b",", &lower, b",upperdir=", &upper, b",workdir=", &work]
+    let options = extra.iter().fold(durability, |options, (name, value)| format!("{options},{name}={value}"));
+    [selinux::mount_options(&options, label).as_bytes(), b",", &lower, b",upperdir=", &upper, b",workdir=", &work]
         .concat()
 }
 
@@ -112,4 +121,17 @@ fn link_layers(overlay: &OverlayDirs) -> io::Result<Vec<Vec<u8>>> {
 fn escaped(path: &Path) -> Vec<u8> {
     let special = |b: &u8| matches!(b, b',' | b':' | b'\\');
     path.as_os_str().as_bytes().iter().flat_map(|b| special(b).then_some(b'\\').into_iter().chain([*b])).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_kernels_get_the_extra_options() {
+        let (upper, work) = ("/u".into(), "/w".into());
+        let overlay = OverlayDirs { layers: Vec::new(), upper, work, is_durable: true, target: PathBuf::new() };
+        let options = one_call_options(&overlay, &[b"l".to_vec()], None, &[("metacopy", "off")]);
+        assert_eq!(options, b"index=off,metacopy=off,lowerdir=l,upperdir=/u,workdir=/w");
+    }
 }

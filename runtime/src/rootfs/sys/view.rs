@@ -17,7 +17,7 @@ use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mou
 
 use super::attributes::make_tree_readonly;
 use super::overlay::mount_overlay;
-use super::{check_sources, enter_root, make_private, make_root_readonly, paths};
+use super::{check_sources, copy_up, make_private, make_root_readonly, paths, switch_root};
 use crate::container::{Mount, MountAccess, MountSource};
 use crate::disk::RESPONSE_TIME_MAX;
 use crate::rootfs::OverlayDirs;
@@ -55,6 +55,8 @@ pub fn mount_root(
     is_read_only: bool,
 ) -> io::Result<MountedRoot> {
     check_sources(mounts, RESPONSE_TIME_MAX)?;
+    // A read-only view keeps the kernel's defaults, because its highest layer may have references.
+    let options = if overlay.upper.as_os_str().is_empty() { &[] } else { copy_up::options_for(&overlay.upper) };
     on_own_thread(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNS)?;
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
@@ -67,7 +69,8 @@ pub fn mount_root(
             (overlay.upper, overlay.work) = (scratch.join("upper"), scratch.join("work"));
         }
         overlay.target = scratch.join("root");
-        enter_root(&overlay, None).map_err(|error| failed("mount the layers", &error))?;
+        let entered = mount_overlay(&overlay, None, options).and_then(|()| switch_root(&overlay.target));
+        entered.map_err(|error| failed("mount the layers", &error))?;
         // A thread with its own mount namespace also has its own umask.
         rustix::process::umask(Mode::empty());
         if let Some(workdir) = workdir {
@@ -148,6 +151,7 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
     mount_overlay(
         &OverlayDirs { layers: layers.to_vec(), upper, work, is_durable: false, target: scratch.to_owned() },
         None,
+        &[],
     )?;
     let source = open_source(scratch, subpath, false);
     unmount(scratch, UnmountFlags::DETACH)?;
