@@ -27,11 +27,11 @@ pub enum ArchiveRefusal {
     /// A parent component of the path is a file instead of a directory.
     #[error("its path leads through a file")]
     ParentNotDirectory,
-    /// The member is a device that containers are not allowed to use.
-    #[error("it is a device that containers are not allowed to use; remove it from the image")]
+    /// The member is a device whose number is invalid or reserved.
+    #[error("it is a device with a number that the filesystem cannot store; remove it from the archive")]
     ForbiddenDevice,
     /// The type of the member is not supported.
-    #[error("its type ({0:?}) is not supported; create the archive without sparse files and volumes")]
+    #[error("its type ({0:?}) is not supported; create the archive with `tar --format=posix`, in one volume")]
     UnsupportedKind(char),
     /// The header is damaged.
     #[error("its header is damaged")]
@@ -45,6 +45,12 @@ pub enum ArchiveRefusal {
     /// An extended header is damaged or too large.
     #[error("its extended header is damaged or larger than 1 MiB")]
     BadExtension,
+    /// The map of a sparse file is damaged or too large.
+    #[error("its map of holes is damaged or too large; create the archive without --sparse")]
+    BadSparseMap,
+    /// The decoder would need too much memory.
+    #[error("it needs more than {0} MiB of memory to decompress; compress it with a smaller window or dictionary")]
+    WindowTooLarge(u32),
     /// The file is only a reference to a file of a lower layer.
     #[error(
         "overlayfs stores only a reference to it; turn off redirect_dir and metacopy of overlayfs, and use a new container"
@@ -103,16 +109,15 @@ impl ArchiveLimits {
     ///
     /// The byte and member limits are high enough for the largest public images (for machine
     /// learning). These images have layers of 5 to 15 GB and about 300,000 files. The compression
-    /// ratio is checked only above 1 GiB of unpacked data, because harmless data can have a high
-    /// ratio: 20 for text, and 1,000 for empty disk images. Every node can store 1 GiB. The JSON
-    /// limit is the 4 MiB that registries accept; most documents have a few KiB. The limit of 127
-    /// layers comes from Docker's builder; overlayfs accepts 500.
+    /// ratio has no limit, because real images contain gigabytes of zeros, and the byte limits
+    /// protect the disk. The JSON limit is the 4 MiB that registries accept; most documents have a
+    /// few KiB. The limit of 127 layers comes from Docker's builder; overlayfs accepts 500.
     pub const DEFAULT: Self = Self {
         layer_bytes: 20 << 30,
         image_bytes: 40 << 30,
         members: 1_000_000,
         metadata_bytes: 64 << 20,
-        ratio: 200,
+        ratio: u64::MAX,
         bomb_free_bytes: 1 << 30,
         json_bytes: 4 << 20,
         json_total_bytes: 64 << 20,

@@ -163,7 +163,7 @@ pub(crate) struct OciConfig {
 /// The layers in an image configuration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RootFs {
-    #[serde(rename = "type")]
+    #[serde(rename = "type", default, deserialize_with = "null_is_default")]
     kind: String,
     /// Digests of the uncompressed layers, lowest first.
     #[serde(default, deserialize_with = "null_is_default")]
@@ -171,9 +171,9 @@ pub(crate) struct RootFs {
 }
 
 impl RootFs {
-    /// Returns whether the rootfs type is `layers`, which is the only valid type.
+    /// Returns whether the rootfs type is `layers`, which is the only valid type, or missing.
     pub(crate) fn has_layers_type(&self) -> bool {
-        self.kind == "layers"
+        matches!(self.kind.as_str(), "layers" | "")
     }
 }
 
@@ -259,13 +259,19 @@ impl OciConfig {
     /// `None`. An image without a platform runs everywhere. The processor variant is ignored,
     /// because it is unreliable in image configurations.
     pub(crate) fn other_platform(&self, wanted: &Platform) -> Option<Platform> {
+        let platform = self.platform(wanted);
+        let comparable = Platform { variant: wanted.variant.clone(), ..platform.clone() };
+        wanted.distance(&comparable).is_none().then_some(platform)
+    }
+
+    /// Returns the image's platform without a variant. Missing fields are taken from `wanted`.
+    pub(crate) fn platform(&self, wanted: &Platform) -> Platform {
         let or_wanted = |said: &String, wanted: &String| if said.is_empty() { wanted.clone() } else { said.clone() };
-        let platform = Platform {
+        Platform {
             os: or_wanted(&self.os, &wanted.os),
             architecture: or_wanted(&self.architecture, &wanted.architecture),
-            variant: wanted.variant.clone(),
-        };
-        wanted.distance(&platform).is_none().then_some(platform)
+            variant: String::new(),
+        }
     }
 }
 

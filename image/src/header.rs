@@ -1,9 +1,11 @@
 //! Parses the metadata of one tar archive member: the 512-byte header (POSIX ustar and GNU), and
 //! the extended headers before it.
 
+use rustix::fs::FileType;
 use tar::Header;
 
 use super::archive::{ArchiveRefusal, MemberPath, check_symlink, keeps_xattr};
+use super::layer::sparse::SparseMap;
 
 /// The metadata of a tar archive member. All its paths are already validated.
 #[derive(Clone, Debug, PartialEq)]
@@ -12,7 +14,7 @@ pub struct TarMember {
     pub path: MemberPath,
     /// Type of the file.
     pub kind: MemberKind,
-    /// Size of the member's content in bytes. Only files have content.
+    /// Size of the member's content in bytes, including holes. Only files have content.
     pub(crate) size: u64,
     /// Owner, mode, time and extended attributes.
     pub attributes: MemberAttributes,
@@ -68,8 +70,7 @@ pub enum MemberKind {
 }
 
 /// Major and minor numbers of the character devices that every container may use: null, zero, full,
-/// random, urandom, tty and ptmx. An image may contain these devices in any directory. Name servers
-/// and mail servers, for example, have such devices in their chroot directories.
+/// random, urandom, tty and ptmx.
 const HARMLESS_DEVICES: [(u32, u32); 7] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2)];
 
 /// A device node.
@@ -86,6 +87,19 @@ impl DeviceHeader {
     /// Returns whether every container may use this device.
     pub fn is_harmless(self) -> bool {
         !self.is_block && HARMLESS_DEVICES.contains(&(self.major, self.minor))
+    }
+
+    /// Returns the arguments of `mknod` for this device. The node alone gives a container no access,
+    /// because its cgroup decides which devices it may open.
+    ///
+    /// # Errors
+    /// If the numbers exceed the kernel's 12 and 20 bits.
+    pub fn node(self) -> Result<(FileType, u64), ArchiveRefusal> {
+        if self.major >= 1 << 12 || self.minor >= 1 << 20 {
+            return Err(ArchiveRefusal::ForbiddenDevice);
+        }
+        let kind = if self.is_block { FileType::BlockDevice } else { FileType::CharacterDevice };
+        Ok((kind, rustix::fs::makedev(self.major, self.minor)))
     }
 }
 
@@ -106,21 +120,21 @@ pub(crate) fn classify(block: &[u8; 512]) -> Result<HeaderBlock, ArchiveRefusal>
         return Ok(HeaderBlock::End);
     }
     let header = Header::from_byte_slice(block);
-    if header.cksum().ok() != Some(checksum(block)) {
+    if !header.cksum().is_ok_and(|stated| checksums(block).contains(&i64::from(stated))) {
         return Err(ArchiveRefusal::BadHeader);
     }
     let kind = block[156];
     // Links and directories have no content, even if the header has a size.
-    let size =
-        if matches!(kind, b'1'..=b'6') { 0 } else { header.entry_size().map_err(|_| ArchiveRefusal::BadHeader)? };
+    let size = if matches!(kind, b'1'..=b'6') { 0 } else { or_blank(&header.as_old().size, header.entry_size())? };
     Ok(HeaderBlock::Entry { kind, size })
 }
 
 /// Returns the checksum of a header block: the sum of all bytes. The bytes of the checksum field
-/// itself are counted as spaces (POSIX pax, "ustar Interchange Format").
-fn checksum(block: &[u8; 512]) -> u32 {
-    let counted = |(at, byte): (usize, &u8)| if (148..156).contains(&at) { 32 } else { u32::from(*byte) };
-    block.iter().enumerate().map(counted).sum()
+/// itself are counted as spaces (POSIX pax, "ustar Interchange Format"). The second result is the
+/// sum of signed bytes, which some programs write.
+fn checksums(block: &[u8; 512]) -> [i64; 2] {
+    let bytes = block.iter().enumerate().map(|(at, byte)| if (148..156).contains(&at) { b' ' } else { *byte });
+    [bytes.clone().map(i64::from).sum(), bytes.map(|byte| i64::from(byte.cast_signed())).sum()]
 }
 
 /// Values from the extended headers that come before an archive member. These values override the
@@ -134,6 +148,7 @@ pub(crate) struct Extensions {
     gid: Option<u32>,
     mtime: Option<(i64, u32)>,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(crate) sparse: Option<SparseMap>,
 }
 
 impl Extensions {
@@ -161,14 +176,18 @@ impl Extensions {
 
     fn set(&mut self, key: &[u8], value: &[u8]) -> Result<(), ArchiveRefusal> {
         match key {
+            // An empty value leaves the field of the header in force.
+            _ if value.is_empty() => self.add_xattr(key, value)?,
             b"path" => self.path = Some(value.to_vec()),
             b"linkpath" => self.link = Some(value.to_vec()),
             b"size" => self.size = Some(parse_number(value)?),
             b"uid" => self.uid = Some(owner_id(parse_number(value)?)?),
             b"gid" => self.gid = Some(owner_id(parse_number(value)?)?),
             b"mtime" => self.mtime = Some(parse_time(value)?),
-            _ if key.starts_with(b"GNU.sparse.") => return Err(ArchiveRefusal::UnsupportedKind('S')),
-            _ => self.add_xattr(key, value)?,
+            _ => match key.strip_prefix(b"GNU.sparse.") {
+                Some(key) => self.sparse.get_or_insert_default().set(key, value)?,
+                None => self.add_xattr(key, value)?,
+            },
         }
         Ok(())
     }
@@ -190,11 +209,12 @@ impl Extensions {
 
     /// Returns the member's path, which is not validated yet.
     pub(crate) fn name(&self, block: &[u8; 512]) -> Vec<u8> {
-        self.path.clone().unwrap_or_else(|| Header::from_byte_slice(block).path_bytes().into_owned())
+        let path = self.sparse.as_ref().and_then(|map| map.path.as_ref()).or(self.path.as_ref());
+        path.cloned().unwrap_or_else(|| Header::from_byte_slice(block).path_bytes().into_owned())
     }
 
     /// Builds and validates a [`TarMember`] from its header and its extended headers.
-    pub(crate) fn member(self, block: &[u8; 512], size: u64) -> Result<TarMember, ArchiveRefusal> {
+    pub(crate) fn member(&mut self, block: &[u8; 512], size: u64) -> Result<TarMember, ArchiveRefusal> {
         let header = Header::from_byte_slice(block);
         let name = self.name(block);
         let path = MemberPath::parse(&name)?;
@@ -203,7 +223,7 @@ impl Extensions {
         Ok(TarMember { path, kind, size, attributes: self.attributes(header)? })
     }
 
-    fn attributes(self, header: &Header) -> Result<MemberAttributes, ArchiveRefusal> {
+    fn attributes(&mut self, header: &Header) -> Result<MemberAttributes, ArchiveRefusal> {
         let fields = header.as_old();
         let id = |own: Option<u32>, field: &[u8], raw: std::io::Result<u64>| match own {
             Some(id) => Ok(id),
@@ -217,7 +237,7 @@ impl Extensions {
         };
         let mode = or_blank(&fields.mode, header.mode())? & 0o7777;
         let (uid, gid) = (id(self.uid, &fields.uid, header.uid())?, id(self.gid, &fields.gid, header.gid())?);
-        Ok(MemberAttributes { uid, gid, mode, mtime: Some(mtime), xattrs: self.xattrs })
+        Ok(MemberAttributes { uid, gid, mode, mtime: Some(mtime), xattrs: std::mem::take(&mut self.xattrs) })
     }
 }
 
@@ -238,7 +258,7 @@ fn kind(header: &Header, link: Option<&[u8]>, slash: bool) -> Result<MemberKind,
     match header.as_bytes()[156] {
         // In archives older than POSIX, a directory is a file whose name ends with a slash.
         b'0' | 0 if slash => Ok(MemberKind::Directory),
-        b'0' | b'7' | 0 => Ok(MemberKind::File),
+        b'0' | b'7' | b'S' | 0 => Ok(MemberKind::File),
         b'1' => MemberPath::parse(&target().ok_or(ArchiveRefusal::BadHeader)?)
             .map(MemberKind::HardLink)
             .map_err(link_refusal),
@@ -280,7 +300,7 @@ fn split_record(content: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((record, &content[length..]))
 }
 
-fn parse_number<T: std::str::FromStr>(text: &[u8]) -> Result<T, ArchiveRefusal> {
+pub(crate) fn parse_number<T: std::str::FromStr>(text: &[u8]) -> Result<T, ArchiveRefusal> {
     let text = std::str::from_utf8(text).map_err(|_| ArchiveRefusal::OutOfRange)?;
     text.parse().map_err(|_| ArchiveRefusal::OutOfRange)
 }
@@ -329,6 +349,24 @@ mod tests {
         bytes[0] ^= 1;
         assert_eq!(classify(&bytes), Err(ArchiveRefusal::BadHeader));
         assert_eq!(classify(&[0; 512]), Ok(HeaderBlock::End));
+    }
+
+    #[test]
+    fn header_with_a_signed_checksum_and_a_blank_size_is_accepted() {
+        let mut bytes = block(b'0', "é");
+        bytes[124..136].fill(0);
+        bytes[148..156].fill(b' ');
+        let sum: i32 = bytes.iter().map(|byte| i32::from(byte.cast_signed())).sum();
+        bytes[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
+        assert_eq!(classify(&bytes), Ok(HeaderBlock::Entry { kind: b'0', size: 0 }));
+    }
+
+    #[test]
+    fn empty_pax_values_leave_the_tar_header_in_force() {
+        let mut extensions = Extensions::default();
+        extensions.add_pax(b"8 path=\n7 uid=\n").unwrap();
+        let member = extensions.member(&block(b'0', "a"), 0).unwrap();
+        assert_eq!((member.path.as_bytes(), member.attributes.uid), (&b"a"[..], 7));
     }
 
     #[test]
@@ -391,11 +429,8 @@ mod tests {
     fn unsupported_member_types_are_refused() {
         let refusal = |kind| Extensions::default().member(&block(kind, "a"), 0).unwrap_err();
         assert_eq!(refusal(b'9'), ArchiveRefusal::UnsupportedKind('9'));
-        assert_eq!(refusal(b'S'), ArchiveRefusal::UnsupportedKind('S'));
-        assert_eq!(
-            Extensions::default().add_pax(b"22 GNU.sparse.major=1\n"),
-            Err(ArchiveRefusal::UnsupportedKind('S'))
-        );
+        assert_eq!(refusal(b'M'), ArchiveRefusal::UnsupportedKind('M'));
+        assert_eq!(Extensions::default().add_pax(b"22 GNU.sparse.major=2\n"), Err(ArchiveRefusal::BadSparseMap));
     }
 
     #[test]

@@ -52,6 +52,7 @@ mod document;
 mod error;
 pub mod header;
 pub(crate) mod hello;
+mod json;
 pub mod layer;
 mod libraries;
 mod manifest;

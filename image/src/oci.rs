@@ -7,7 +7,7 @@ use std::fmt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::config::{OciConfig, machine_architecture};
+use super::config::{OciConfig, machine_architecture, null_is_default};
 use super::digest::Digest;
 use super::error::{ImageError, printable};
 
@@ -46,7 +46,7 @@ pub struct OciManifest {
     /// The image configuration.
     pub config: Option<Descriptor>,
     /// The compressed layers, lowest first.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_is_default")]
     pub layers: Vec<Descriptor>,
 }
 
@@ -93,17 +93,17 @@ pub(crate) fn new_manifest<'a>(config: &Document, layers: impl Iterator<Item = (
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
     /// Type of the content. Archives may omit it.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_is_default")]
     pub media_type: String,
     /// Digest of the content.
     pub digest: Digest,
     /// Size of the content in bytes. Some archives omit the size, but registries always send it.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_is_default")]
     pub size: u64,
     /// Platform of the image, if the descriptor is an entry of an index.
     pub platform: Option<Platform>,
     /// Further properties, such as the name of an image.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_is_default")]
     pub annotations: BTreeMap<String, String>,
 }
 
@@ -175,7 +175,7 @@ impl Document {
     /// If the JSON is invalid or lacks a required field.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, ImageError> {
         let invalid = |source| ImageError::InvalidJson { name: format!("document {}", self.digest), source };
-        serde_json::from_slice(&self.bytes).map_err(invalid)
+        crate::json::parse(&self.bytes).map_err(invalid)
     }
 
     /// Reads this document as an image configuration. Returns the image's platform if the image
@@ -193,16 +193,29 @@ impl Document {
 #[serde(default)]
 pub struct Platform {
     /// Operating system, for example `linux`.
+    #[serde(deserialize_with = "null_is_default")]
     pub os: String,
     /// Processor architecture, for example `amd64`.
+    #[serde(deserialize_with = "null_is_default")]
     pub architecture: String,
     /// Version of the architecture, for example `v7`. Often empty.
+    #[serde(deserialize_with = "null_is_default")]
     pub variant: String,
 }
 
+/// The names that may stand alone as a platform.
+const SYSTEMS: &str = "linux windows darwin freebsd";
+const ARCHITECTURES: &str = "amd64 x86_64 x86-64 386 i386 i686 arm64 aarch64 arm armhf armel ppc64 ppc64le s390x riscv64 \
+    loong64 mips mipsle mips64 mips64le wasm";
+
+/// The distance of a `386` image on `amd64`. It is larger than the distance between any variants.
+const DISTANCE_OF_386: u32 = 100;
+
 /// The error for an invalid platform string.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("read the platform {text:?}: write OS/ARCHITECTURE or OS/ARCHITECTURE/VARIANT, for example linux/arm64")]
+#[error(
+    "read the platform {text:?}: write ARCHITECTURE, OS/ARCHITECTURE or OS/ARCHITECTURE/VARIANT, for example linux/arm64"
+)]
 pub struct InvalidPlatform {
     text: String,
 }
@@ -214,13 +227,29 @@ impl Platform {
         Self { os: "linux".to_owned(), architecture: machine_architecture().to_owned(), variant: String::new() }
     }
 
-    /// Parses `linux/arm64` or `linux/arm/v7`.
+    /// Returns the platform of this machine with the newest variant that its processor supports,
+    /// for example `linux/amd64/v3`. Images are chosen for this platform unless the user names one.
+    #[must_use]
+    pub fn of_this_processor() -> Self {
+        Self { variant: processor_variant().to_owned(), ..Self::of_this_machine() }
+    }
+
+    /// Parses `linux/arm64` or `linux/arm/v7`. A single `arm64` or `linux` is completed with the
+    /// platform of this machine.
     ///
     /// # Errors
     /// If the text is not a valid platform.
     pub fn parse(text: &str) -> Result<Self, InvalidPlatform> {
         let invalid = || InvalidPlatform { text: text.chars().take(100).collect() };
-        let parts: Vec<&str> = text.split('/').collect();
+        let lowercase = text.to_ascii_lowercase();
+        let is_in = |names: &str| names.split(' ').any(|name| name == lowercase);
+        let parts: Vec<&str> = if is_in(SYSTEMS) {
+            vec![&lowercase, machine_architecture()]
+        } else if is_in(ARCHITECTURES) {
+            vec!["linux", &lowercase]
+        } else {
+            lowercase.split('/').collect()
+        };
         let is_word = |part: &&str| {
             !part.is_empty()
                 && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-'))
@@ -235,14 +264,18 @@ impl Platform {
 
     /// Returns how well an image's platform (`offered`) matches this platform. Lower is better, and
     /// 0 is best. Returns `None` if the image cannot run on this platform. An image for an older
-    /// variant of the same architecture can run, for example `arm/v6` on `arm/v7`.
+    /// variant of the same architecture can run, for example `arm/v6` on `arm/v7`. A `386` image
+    /// can run on `amd64`.
     ///
     /// *Source*: the OCI image specification, "Platform Variants".
     #[must_use]
     pub fn distance(&self, offered: &Self) -> Option<u32> {
         let ((architecture, variant), (other, offered_variant)) = (self.normal(), offered.normal());
-        if !self.os.eq_ignore_ascii_case(&offered.os) || architecture != other {
+        if !self.os.eq_ignore_ascii_case(&offered.os) {
             return None;
+        }
+        if architecture != other {
+            return ((architecture, other) == ("amd64", "386")).then_some(DISTANCE_OF_386);
         }
         match (version(variant), version(offered_variant)) {
             (Some(here), Some(there)) => here.checked_sub(there),
@@ -269,6 +302,28 @@ impl Platform {
         };
         (named, if self.variant.is_empty() { implied } else { &self.variant })
     }
+}
+
+/// Returns the microarchitecture level of the processor. *Source:* the x86-64 psABI.
+#[cfg(target_arch = "x86_64")]
+fn processor_variant() -> &'static str {
+    macro_rules! has {
+        ($($feature:tt)*) => { $(is_x86_feature_detected!($feature))&&* };
+    }
+    let v2 = has!("cmpxchg16b" "popcnt" "sse3" "ssse3" "sse4.1" "sse4.2");
+    let v3 = has!("avx" "avx2" "bmi1" "bmi2" "f16c" "fma" "lzcnt" "movbe" "xsave");
+    let v4 = has!("avx512f" "avx512bw" "avx512cd" "avx512dq" "avx512vl");
+    match (v2, v3, v4) {
+        (false, ..) => "",
+        (true, false, _) => "v2",
+        (true, true, false) => "v3",
+        (true, true, true) => "v4",
+    }
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+fn processor_variant() -> &'static str {
+    ""
 }
 
 /// Returns the number of a variant such as `v7` or `7`.
@@ -300,6 +355,8 @@ mod tests {
             ("linux/amd64", "linux/amd64", Some(0)),
             ("linux/amd64", "linux/amd64/v3", None),
             ("linux/amd64/v3", "linux/amd64", Some(2)),
+            ("linux/amd64/v3", "linux/386", Some(DISTANCE_OF_386)),
+            ("linux/386", "linux/amd64", None),
             ("linux/amd64", "linux/arm64", None),
             ("linux/amd64", "windows/amd64", None),
             ("linux/arm64", "linux/arm64/v8", Some(0)),
@@ -324,9 +381,26 @@ mod tests {
     }
 
     #[test]
+    fn single_name_is_completed_to_a_platform() {
+        assert_eq!(platform("ARM64").to_string(), "linux/arm64");
+        assert_eq!(platform("linux"), Platform::of_this_machine());
+    }
+
+    #[test]
+    #[cfg(target_arch = "x86_64")]
+    fn processor_runs_the_variants_whose_instructions_the_kernel_lists() {
+        let text = std::fs::read_to_string("/proc/cpuinfo").unwrap();
+        for (variant, flags) in [("v2", "sse4_2 popcnt"), ("v3", "avx2 bmi2 fma"), ("v4", "avx512bw avx512vl")] {
+            let is_listed = flags.split(' ').all(|flag| text.split_whitespace().any(|word| word == flag));
+            let distance = Platform::of_this_processor().distance(&platform(&format!("linux/amd64/{variant}")));
+            assert_eq!(distance.is_some(), is_listed, "{variant}");
+        }
+    }
+
+    #[test]
     fn malformed_platforms_are_refused() {
         assert_eq!(platform("linux/arm/v6").to_string(), "linux/arm/v6");
-        for text in ["", "linux", "linux/", "linux/a/b/c", "/amd64", "linux/a b"] {
+        for text in ["", "amd", "linux/", "linux/a/b/c", "/amd64", "linux/a b"] {
             assert!(Platform::parse(text).is_err(), "{text:?}");
         }
     }

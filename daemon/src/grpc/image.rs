@@ -72,7 +72,7 @@ pub(crate) async fn load(
     mut upload: Streaming<pb::ImageUpload>,
 ) -> Result<pb::ImageUploadReply, Status> {
     let platform = match header(&mut upload).await?.platform.as_str() {
-        "" => Platform::of_this_machine(),
+        "" => Platform::of_this_processor(),
         text => Platform::parse(text).map_err(|error| invalid(&error))?,
     };
     let images = images.clone();

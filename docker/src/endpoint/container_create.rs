@@ -5,6 +5,7 @@ use std::thread::available_parallelism;
 use http::StatusCode;
 use skep_engine::container::{BindSource, ContainerConfig, ContainerError, NewContainer};
 use skep_image::Image;
+use skep_image::oci::Platform;
 use skep_network::NetworkDriver;
 use skep_runtime::ContainerId;
 use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
@@ -131,7 +132,11 @@ pub(super) fn check_platform(name: &str, image: &Image, wanted: &str) -> Result<
     let mut parts = wanted.split('/');
     let (os, architecture) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let fits = |wanted: &str, found: &str| wanted.is_empty() || found.is_empty() || wanted == found;
-    if fits(os, &image.os) && fits(architecture, &image.architecture) {
+    let runs_on = |platform: Platform| {
+        let own = Platform { os: image.os.clone(), architecture: image.architecture.clone(), ..platform.clone() };
+        platform.distance(&own).is_some()
+    };
+    if (fits(os, &image.os) && fits(architecture, &image.architecture)) || Platform::parse(wanted).is_ok_and(runs_on) {
         return Ok(());
     }
     Err(HttpError::not_found(format!(
@@ -148,7 +153,7 @@ mod tests {
     fn image_must_have_the_requested_platform() {
         let (os, architecture) = ("linux".to_owned(), "amd64".to_owned());
         let image = Image { os, architecture, ..Image::default() };
-        for platform in ["", "linux", "linux/amd64", "linux/amd64/v2"] {
+        for platform in ["", "linux", "linux/amd64", "linux/amd64/v2", "amd64", "linux/x86_64"] {
             check_platform("busybox", &image, platform).unwrap();
         }
         let error = check_platform("busybox", &image, "linux/arm64").unwrap_err();

@@ -157,7 +157,7 @@ async fn save(call: Call) -> Answer {
 /// Loads the images from an archive. As in Docker, the HTTP status is 200 even on failure. The
 /// error is sent as a line in the response stream.
 async fn load(mut call: Call) -> Answer {
-    let platform = requested_platform(&call)?.unwrap_or_else(Platform::of_this_machine);
+    let platform = requested_platform(&call)?.unwrap_or_else(Platform::of_this_processor);
     let (images, mut archive) = (call.api.config.images.clone(), call.archive_body());
     call.progress(|sender| async move {
         let loaded = match blocking(move || images.load(&mut archive, &platform)).await {

@@ -7,6 +7,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("cp_copies_files_into_and_out_of_a_container", cp_copies_files_into_and_out_of_a_container),
     ("cp_finds_the_working_directory_before_the_start", cp_finds_the_working_directory_before_the_start),
     ("commit_creates_an_image_from_a_container", commit_creates_an_image_from_a_container),
+    ("committed_device_exists_but_cannot_be_opened", committed_device_exists_but_cannot_be_opened),
     ("container_prune_removes_stopped_containers", container_prune_removes_stopped_containers),
 ];
 
@@ -44,6 +45,15 @@ fn commit_creates_an_image_from_a_container(env: &TestEnv) {
     assert_eq!(env.run(&["images", "--quiet", "--no-trunc", "new:1"]), id);
     assert_eq!(env.run(&["run", "--rm", "new:1"]), "hi");
     assert_eq!(env.run(&["run", "--rm", "new:1", "sh", "-c", "echo $A"]), "b");
+}
+
+fn committed_device_exists_but_cannot_be_opened(env: &TestEnv) {
+    env.import(IMAGE);
+    env.run(&["run", "--name", "c1", IMAGE, "busybox", "mknod", "/loop0", "b", "7", "0"]);
+    env.run(&["commit", "c1", "new:1"]);
+    env.run(&["run", "--rm", "new:1", "test", "-b", "/loop0"]);
+    let denied = env.fail(&["run", "--rm", "new:1", "cat", "/loop0"]);
+    assert!(denied.contains("Operation not permitted"), "{denied}");
 }
 
 fn container_prune_removes_stopped_containers(env: &TestEnv) {

@@ -4,8 +4,8 @@
 use std::error::Error;
 use std::io::{self, BufRead, Cursor, Read};
 
-use bzip2::bufread::MultiBzDecoder;
-use flate2::bufread::MultiGzDecoder;
+use bzip2::bufread::BzDecoder;
+use flate2::bufread::GzDecoder;
 use lzma_rust2::XzReader;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
@@ -27,9 +27,10 @@ pub enum Compression {
     Bzip2,
 }
 
-/// Memory limit for xz in KiB. `xz -9` needs 65 MiB. Without a limit, a header of a few bytes could
-/// make the decoder allocate 4 GiB.
-const XZ_MEMORY_KIB_MAX: u32 = 100 << 10;
+/// Maximum size in MiB of the window of zstd and the dictionary of xz. A decoder keeps this much of
+/// its output in memory. `zstd --long` needs 128 MiB, and `xz -9` needs 64 MiB. *Source:* Docker's
+/// limit for zstd.
+const WINDOW_MIB_MAX: u32 = 512;
 
 /// A stream whose first bytes were inspected but not consumed.
 pub(crate) type Peeked<R> = io::Chain<Cursor<Vec<u8>>, R>;
@@ -65,22 +66,91 @@ impl Compression {
         }
     }
 
-    /// Returns a reader of the decompressed bytes.
+    /// Returns a reader of the decompressed bytes. It reads all joined streams, which parallel and
+    /// seekable compressors write, and skips the zeros with which `bsdtar` pads its output.
     pub fn decompress<'a>(self, input: impl BufRead + 'a) -> Box<dyn Read + 'a> {
+        self.decompress_within(input, WINDOW_MIB_MAX)
+    }
+
+    /// Like [`Self::decompress`], but with another limit for the window.
+    pub(crate) fn decompress_within<'a>(self, input: impl BufRead + 'a, window_mib: u32) -> Box<dyn Read + 'a> {
         match self {
             Self::None => Box::new(input),
-            // Parallel and seekable compressors write several gzip members, one after the other.
-            Self::Gzip => Box::new(MultiGzDecoder::new(input)),
-            Self::Zstd => Box::new(ZstdFrames { input, decoder: FrameDecoder::new(), open: false }),
-            Self::Xz => Box::new(XzReader::new_mem_limit(input, true, XZ_MEMORY_KIB_MAX)),
-            // Parallel compressors write several bzip2 streams, one after the other.
-            Self::Bzip2 => Box::new(MultiBzDecoder::new(input)),
+            Self::Gzip => Box::new(JoinedStreams::new(input, GzDecoder::new, GzDecoder::into_inner)),
+            Self::Bzip2 => Box::new(JoinedStreams::new(input, BzDecoder::new, BzDecoder::into_inner)),
+            Self::Zstd => {
+                let mut decoder = FrameDecoder::new();
+                decoder.set_max_window_size(u64::from(window_mib) << 20);
+                Box::new(ZstdFrames { input, decoder, open: false })
+            }
+            // The additional MiB is for the state of the decoder.
+            Self::Xz => {
+                let memory_kib = window_mib.saturating_add(1).saturating_mul(1024);
+                Box::new(XzStreams(XzReader::new_mem_limit(input, true, memory_kib)))
+            }
         }
     }
 }
 
-/// Reads all zstd frames of a stream and checks their checksums. The decoder refuses windows larger
-/// than 100 MiB, which limits its memory.
+fn window_too_large() -> io::Error {
+    io::Error::other(ArchiveRefusal::WindowTooLarge(WINDOW_MIB_MAX))
+}
+
+/// Skips zeros. Returns whether other bytes follow.
+fn skip_padding(input: &mut impl BufRead) -> io::Result<bool> {
+    loop {
+        let available = input.fill_buf()?;
+        let zeros = available.iter().take_while(|byte| **byte == 0).count();
+        if zeros == 0 {
+            return Ok(!available.is_empty());
+        }
+        input.consume(zeros);
+    }
+}
+
+/// Reads several compressed streams, each with a new decoder.
+struct JoinedStreams<R, D> {
+    /// `None` after the last stream.
+    decoder: Option<D>,
+    open: fn(R) -> D,
+    close: fn(D) -> R,
+}
+
+impl<R, D> JoinedStreams<R, D> {
+    fn new(input: R, open: fn(R) -> D, close: fn(D) -> R) -> Self {
+        Self { decoder: Some(open(input)), open, close }
+    }
+}
+
+impl<R: BufRead, D: Read> Read for JoinedStreams<R, D> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(decoder) = &mut self.decoder {
+            let count = decoder.read(buffer)?;
+            if count > 0 || buffer.is_empty() {
+                return Ok(count);
+            }
+            if let Some(mut input) = self.decoder.take().map(self.close)
+                && skip_padding(&mut input)?
+            {
+                self.decoder = Some((self.open)(input));
+            }
+        }
+        Ok(0)
+    }
+}
+
+/// Reads xz streams, and explains the refusal of a large dictionary.
+struct XzStreams<R: Read>(XzReader<R>);
+
+impl<R: Read> Read for XzStreams<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let explain =
+            |error: io::Error| if error.kind() == io::ErrorKind::OutOfMemory { window_too_large() } else { error };
+        self.0.read(buffer).map_err(explain)
+    }
+}
+
+/// Reads all zstd frames of a stream and checks their checksums.
 struct ZstdFrames<R> {
     input: R,
     decoder: FrameDecoder,
@@ -90,21 +160,24 @@ struct ZstdFrames<R> {
 impl<R: BufRead> ZstdFrames<R> {
     /// Starts the next frame that has content. Returns false at the end of the stream.
     fn open_frame(&mut self) -> io::Result<bool> {
-        while !self.open && !self.input.fill_buf()?.is_empty() {
+        while !self.open && skip_padding(&mut self.input)? {
             match self.decoder.reset(&mut self.input) {
                 Ok(()) => self.open = true,
                 Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
                     io::copy(&mut self.input.by_ref().take(u64::from(length)), &mut io::sink())?;
                 }
+                Err(FrameDecoderError::WindowSizeTooBig { .. }) => return Err(window_too_large()),
                 Err(error) => return Err(decode_error(&error)),
             }
         }
         Ok(self.open)
     }
 
-    fn decode(&mut self, wanted: usize) -> io::Result<()> {
-        while self.decoder.can_collect() < wanted && !self.decoder.is_finished() {
-            let strategy = BlockDecodingStrategy::UptoBytes(wanted - self.decoder.can_collect());
+    /// Decodes blocks until there is output. The decoder doubles its buffer if more than two blocks
+    /// wait beside the window.
+    fn decode(&mut self) -> io::Result<()> {
+        while self.decoder.can_collect() == 0 && !self.decoder.is_finished() {
+            let strategy = BlockDecodingStrategy::UptoBlocks(1);
             self.decoder.decode_blocks(&mut self.input, strategy).map_err(|error| decode_error(&error))?;
         }
         Ok(())
@@ -137,7 +210,7 @@ fn decode_error(error: &(dyn Error + 'static)) -> io::Error {
 impl<R: BufRead> Read for ZstdFrames<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while !buffer.is_empty() && self.open_frame()? {
-            self.decode(buffer.len())?;
+            self.decode()?;
             let count = self.decoder.read(buffer)?;
             if count > 0 {
                 return Ok(count);

@@ -3,17 +3,27 @@
 //! This module uses only the header type of the `tar` crate. The crate's reader is unsuitable: it
 //! keeps extended headers of any size in memory, and it checks neither paths nor links.
 
+use std::collections::VecDeque;
+use std::fs::File;
 use std::io::{self, BufRead, Read};
+use std::os::unix::fs::FileExt;
 
+use super::sparse::{Extent, SparseMap};
 use crate::archive::{ArchiveRefusal, Budget};
 use crate::error::ImageError;
-use crate::header::{Extensions, HeaderBlock, TarMember, classify};
+use crate::header::{Extensions, HeaderBlock, MemberKind, TarMember, classify};
 
 const BLOCK_BYTES: u64 = 512;
 /// Maximum length of an extended header in bytes. This is enough for real archives, because the
 /// header's values are small: the kernel limits an extended attribute to 64 KiB and a path to 4
 /// KiB.
 const EXTENSION_BYTES_MAX: u64 = 1 << 20;
+/// Maximum number of extended headers of one member, which are all held in memory. A member needs
+/// at most one of each of the three types.
+const EXTENSIONS_MAX: usize = 8;
+
+/// The content of a hole.
+static ZEROS: [u8; 4096] = [0; 4096];
 
 /// Reads the members of an archive. [`Self::next`] returns the next member, and [`Self::content`]
 /// reads the content of this member. If the caller does not read all the content, the following
@@ -23,13 +33,15 @@ pub struct TarReader<R> {
     pub(crate) input: R,
     content_left: u64,
     padding: u64,
-    has_end_marker: bool,
+    /// The unread extents of a sparse file. Empty for other members.
+    extents: VecDeque<Extent>,
+    is_complete: bool,
 }
 
 impl<R: BufRead> TarReader<R> {
     /// Creates a reader at the start of an archive.
     pub fn new(input: R) -> Self {
-        Self { input, content_left: 0, padding: 0, has_end_marker: false }
+        Self { input, content_left: 0, padding: 0, extents: VecDeque::new(), is_complete: false }
     }
 
     /// Returns the next member, or `None` at the end of the archive.
@@ -37,12 +49,16 @@ impl<R: BufRead> TarReader<R> {
     /// # Errors
     /// If the archive cannot be read, or if the next member is refused.
     pub fn next(&mut self, budget: &mut Budget<'_>) -> Result<Option<TarMember>, ImageError> {
-        let mut extensions = Extensions::default();
+        let (mut extensions, mut count) = (Extensions::default(), 0);
         while let Some((block, kind, size)) = self.read_header()? {
             budget.spend_member().map_err(|refusal| ImageError::Archive { refusal })?;
             let refused = |extensions: &Extensions, refusal| ImageError::member(&extensions.name(&block), refusal);
             match kind {
+                b'x' | b'L' | b'K' if count == EXTENSIONS_MAX => {
+                    return Err(refused(&extensions, ArchiveRefusal::BadExtension));
+                }
                 b'x' | b'L' | b'K' => {
+                    count += 1;
                     let content = self
                         .read_extension(size)
                         .map_err(|error| error.unwrap_or_else(|| refused(&extensions, ArchiveRefusal::BadExtension)))?;
@@ -52,16 +68,28 @@ impl<R: BufRead> TarReader<R> {
                 // Skip global headers (from git) and volume labels, because they do not describe
                 // members.
                 b'g' | b'V' => self.begin_content(size)?,
-                _ => return self.read_member(extensions, &block, size).map(Some),
+                _ => return self.read_member(extensions, &block, kind, size).map(Some),
             }
         }
+        // An archive that ends after an extended header has lost its last member.
+        self.is_complete &= count == 0;
         Ok(None)
     }
 
-    /// Returns whether the archive had an end marker. If the marker is missing, the archive was
-    /// truncated between two members.
-    pub(crate) fn has_end_marker(&self) -> bool {
-        self.has_end_marker
+    /// Returns whether the archive had an end marker, or ended exactly with the last byte of a file,
+    /// as the archives of `umoci` do. Otherwise it may have been truncated between two members.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Returns whether the current member is a sparse file. Call this before reading its content.
+    pub(crate) fn is_sparse(&self) -> bool {
+        !self.extents.is_empty()
+    }
+
+    /// Returns the number of unread bytes of the current member, without its holes.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.content_left
     }
 
     /// Returns a reader for the content of the current member.
@@ -69,11 +97,24 @@ impl<R: BufRead> TarReader<R> {
         MemberContent { reader: self }
     }
 
-    fn read_member(&mut self, extensions: Extensions, block: &[u8; 512], size: u64) -> Result<TarMember, ImageError> {
+    fn read_member(
+        &mut self,
+        mut extensions: Extensions,
+        block: &[u8; 512],
+        kind: u8,
+        size: u64,
+    ) -> Result<TarMember, ImageError> {
         let name = extensions.name(block);
-        let size = extensions.size_or(size);
-        let member = extensions.member(block, size).map_err(|refusal| ImageError::member(&name, refusal))?;
+        let refused = |refusal| ImageError::member(&name, refusal);
+        let mut member = extensions.member(block, extensions.size_or(size)).map_err(refused)?;
+        if kind == b'S' {
+            extensions.sparse = Some(SparseMap::read_gnu(block, &mut self.input).map_err(ImageError::input)?);
+        }
         self.begin_content(member.size)?;
+        if let Some(mut map) = extensions.sparse.filter(|_| member.kind == MemberKind::File) {
+            map.read_from_content(self.content()).map_err(ImageError::input)?;
+            (member.size, self.extents) = map.extents(self.content_left).map_err(refused)?;
+        }
         Ok(member)
     }
 
@@ -86,7 +127,7 @@ impl<R: BufRead> TarReader<R> {
         self.input.read_exact(&mut block).map_err(ImageError::input)?;
         match classify(&block).map_err(|refusal| ImageError::Archive { refusal })? {
             HeaderBlock::End => {
-                self.has_end_marker = true;
+                self.is_complete = true;
                 Ok(None)
             }
             HeaderBlock::Entry { kind, size } => Ok(Some((block, kind, size))),
@@ -102,11 +143,14 @@ impl<R: BufRead> TarReader<R> {
         Ok(())
     }
 
+    /// Skips the rest of the current member. The last member needs no padding.
     fn skip_content(&mut self) -> Result<(), ImageError> {
-        let rest = self.content_left.saturating_add(self.padding);
-        let skipped = io::copy(&mut self.input.by_ref().take(rest), &mut io::sink()).map_err(ImageError::input)?;
-        (self.content_left, self.padding) = (0, 0);
-        if skipped == rest { Ok(()) } else { Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }) }
+        let (content, padding) = (std::mem::take(&mut self.content_left), std::mem::take(&mut self.padding));
+        self.extents.clear();
+        let mut rest = self.input.by_ref().take(content + padding);
+        let skipped = io::copy(&mut rest, &mut io::sink()).map_err(ImageError::input)?;
+        self.is_complete |= padding > 0 && skipped == content;
+        if skipped >= content { Ok(()) } else { Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }) }
     }
 
     /// Reads the content of an extended header. Returns `Err(None)` if the header is too large.
@@ -137,20 +181,67 @@ pub struct MemberContent<'a, R> {
     reader: &'a mut TarReader<R>,
 }
 
+/// The side on which [`MemberContent::write_to`] has failed.
+#[derive(Debug)]
+pub enum ContentError {
+    /// The archive cannot be read.
+    Input(io::Error),
+    /// The file cannot be written.
+    Output(io::Error),
+}
+
+impl<R: BufRead> MemberContent<'_, R> {
+    /// Writes the content to an empty file. The holes of a sparse file stay holes.
+    ///
+    /// # Errors
+    /// If the archive cannot be read, or if the file cannot be written.
+    pub fn write_to(mut self, file: &File) -> Result<(), ContentError> {
+        let (mut position, is_sparse) = (0, self.reader.is_sparse());
+        loop {
+            while let Some(extent) = self.extent().filter(|extent| extent.hole_bytes > 0) {
+                position += std::mem::take(&mut extent.hole_bytes);
+            }
+            let available = self.fill_buf().map_err(ContentError::Input)?;
+            let count = available.len();
+            if count == 0 {
+                return if is_sparse { file.set_len(position).map_err(ContentError::Output) } else { Ok(()) };
+            }
+            file.write_all_at(available, position).map_err(ContentError::Output)?;
+            position += count as u64;
+            self.consume(count);
+        }
+    }
+
+    /// Returns the first extent that has unread bytes.
+    fn extent(&mut self) -> Option<&mut Extent> {
+        let extents = &mut self.reader.extents;
+        while extents.front() == Some(&Extent::default()) {
+            extents.pop_front();
+        }
+        extents.front_mut()
+    }
+}
+
 impl<R: BufRead> BufRead for MemberContent<'_, R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.reader.content_left == 0 {
-            return Ok(&[]);
-        }
-        let available = self.reader.input.fill_buf()?;
+        let plain = Extent { hole_bytes: 0, data_bytes: self.reader.content_left };
+        let (available, left) = match self.extent().map_or(plain, |extent| *extent) {
+            Extent { hole_bytes: 0, data_bytes: 0 } => return Ok(&[]),
+            Extent { hole_bytes: 0, data_bytes } => (self.reader.input.fill_buf()?, data_bytes),
+            Extent { hole_bytes, .. } => (&ZEROS[..], hole_bytes),
+        };
         if available.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let count = available.len().min(usize::try_from(self.reader.content_left).unwrap_or(usize::MAX));
-        Ok(&available[..count])
+        Ok(&available[..available.len().min(usize::try_from(left).unwrap_or(usize::MAX))])
     }
 
     fn consume(&mut self, count: usize) {
+        match self.extent() {
+            Some(extent) if extent.hole_bytes > 0 => return extent.hole_bytes -= count as u64,
+            Some(extent) => extent.data_bytes -= count as u64,
+            None => {}
+        }
         self.reader.input.consume(count);
         self.reader.content_left -= count as u64;
     }

@@ -31,8 +31,8 @@ pub(crate) struct UnpackedLayer {
     pub(crate) file_bytes: u64,
     /// Size of the uncompressed tar archive in bytes.
     pub(crate) tar_bytes: u64,
-    /// Whether the tar archive had an end marker.
-    pub(crate) has_end_marker: bool,
+    /// Whether the tar archive has a proper end (see [`TarReader::is_complete`]).
+    pub(crate) is_complete: bool,
 }
 
 impl UnpackedLayer {
@@ -75,7 +75,7 @@ pub(crate) fn unpack(
     // Subtract the unpacked bytes from the budget even if the layer was refused. Otherwise, an
     // archive with thousands of refused layers could cause unlimited work.
     budget.spend_bytes(unpacked.get());
-    let (file_bytes, has_end_marker, diff_id) = written?;
+    let (file_bytes, is_complete, diff_id) = written?;
     let tar_bytes = unpacked.get();
     let (_, blob) = blob.finish().map_err(ImageError::input)?;
     Ok(UnpackedLayer {
@@ -83,7 +83,7 @@ pub(crate) fn unpack(
         diff_id,
         file_bytes,
         tar_bytes,
-        has_end_marker,
+        is_complete,
     })
 }
 
@@ -95,9 +95,9 @@ fn write_and_hash(
 ) -> Result<(u64, bool, Digest), ImageError> {
     let input = BufReader::with_capacity(BUFFER_BYTES, &mut tar);
     let recorded = RecordingReader { input, skeleton, is_paused: false };
-    let (file_bytes, has_end_marker) = write_members(recorded, directory, budget)?;
+    let (file_bytes, is_complete) = write_members(recorded, directory, budget)?;
     let (_, diff_id) = tar.finish().map_err(ImageError::input)?;
-    Ok((file_bytes, has_end_marker, diff_id.expect("the tar is always hashed")))
+    Ok((file_bytes, is_complete, diff_id.expect("the tar is always hashed")))
 }
 
 fn write_members(
@@ -109,18 +109,18 @@ fn write_members(
     let mut writer = LayerWriter::new(directory, replaced)?;
     let mut reader = TarReader::new(input);
     while let Some(member) = reader.next(budget)? {
-        check_size(&member, budget)?;
+        check_size(&member, reader.stored_bytes(), budget)?;
         write_member(&mut writer, member, &mut reader, budget)?;
     }
-    let (file_bytes, has_end_marker) = (writer.finish()?, reader.has_end_marker());
+    let (file_bytes, is_complete) = (writer.finish()?, reader.is_complete());
     reader.input.finish()?;
-    Ok((file_bytes, has_end_marker))
+    Ok((file_bytes, is_complete))
 }
 
 /// Returns an error if a member is larger than the size limit. The member is checked before its
-/// content is written.
-fn check_size(member: &TarMember, budget: &Budget<'_>) -> Result<(), ImageError> {
-    if member.size > budget.layer_bytes() {
+/// content is written. Holes do not count, because they need no space.
+fn check_size(member: &TarMember, stored_bytes: u64, budget: &Budget<'_>) -> Result<(), ImageError> {
+    if stored_bytes > budget.layer_bytes() {
         return Err(ImageError::member(member.path.as_bytes(), ArchiveRefusal::TooManyBytes(budget.layer_bytes())));
     }
     Ok(())
@@ -151,7 +151,8 @@ fn add_member(
     reader: &mut TarReader<RecordingReader<impl BufRead>>,
     budget: &mut Budget<'_>,
 ) -> Result<(), ImageError> {
-    let size = member.size;
+    // The skeleton keeps the data of a sparse file, because the unpacked file differs from it.
+    let size = if reader.is_sparse() { 0 } else { member.size };
     reader.input.is_paused = size > 0;
     writer.add(member, reader.content(), budget)?;
     reader.input.is_paused = false;

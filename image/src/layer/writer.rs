@@ -11,13 +11,14 @@
 //! also inherit the directory's group or default access control list.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, Write};
+use std::io::{self, BufRead};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, XattrFlags, makedev};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
+use super::tar_reader::{ContentError, MemberContent};
 use crate::archive::{ArchiveRefusal, Budget, MemberPath};
 use crate::error::ImageError;
 use crate::header::{DeviceHeader, MemberAttributes, MemberKind, TarMember};
@@ -123,7 +124,7 @@ impl LayerWriter {
     pub(crate) fn add(
         &mut self,
         member: TarMember,
-        content: impl BufRead,
+        content: MemberContent<'_, impl BufRead>,
         budget: &mut Budget<'_>,
     ) -> Result<(), ImageError> {
         let path = member.path.clone();
@@ -186,14 +187,22 @@ impl LayerWriter {
     fn write_member(
         &mut self,
         member: TarMember,
-        content: impl BufRead,
+        content: MemberContent<'_, impl BufRead>,
         budget: &mut Budget<'_>,
     ) -> Result<(), WriteError> {
         if member.path.parent_and_name().is_none() {
             return self.set_root_attributes(member);
         }
         if let MemberKind::HardLink(target) = &member.kind {
-            return self.make_hard_link(target, &member.path, budget);
+            return match self.make_hard_link(target, &member.path, budget) {
+                // The target is a skipped device.
+                Err(WriteError::Refused(ArchiveRefusal::BadLinkTarget))
+                    if is_in_dev(target) && is_in_dev(&member.path) =>
+                {
+                    Ok(())
+                }
+                linked => linked,
+            };
         }
         let path = self.open_parent(&member.path, Some(budget))?;
         let (_, name) = path.parent_and_name().ok_or(ArchiveRefusal::BadPath)?;
@@ -218,8 +227,8 @@ impl LayerWriter {
         }
     }
 
-    /// Creates a device node. Accepts only devices that every container may use. Skips archive
-    /// members below `/dev`, because each container gets a new `/dev`.
+    /// Creates a device node. Skips archive members below `/dev`, because each container gets a new
+    /// `/dev`.
     fn make_device(
         &mut self,
         path: &MemberPath,
@@ -227,14 +236,12 @@ impl LayerWriter {
         attributes: &MemberAttributes,
     ) -> Result<(), WriteError> {
         let (_, name) = path.parent_and_name().ok_or(ArchiveRefusal::BadPath)?;
-        if path.components().next() == Some(b"dev") {
+        if is_in_dev(path) {
             return Ok(());
         }
-        if !device.is_harmless() {
-            return Err(ArchiveRefusal::ForbiddenDevice.into());
-        }
+        let (kind, number) = device.node()?;
         self.remove_existing(path)?;
-        self.make_node(name, FileType::CharacterDevice, makedev(device.major, device.minor))?;
+        self.make_node(name, kind, number)?;
         set_node_attributes(self.current_dir(), name, attributes)
     }
 
@@ -251,7 +258,7 @@ impl LayerWriter {
         path: &MemberPath,
         size: u64,
         attributes: &MemberAttributes,
-        content: impl BufRead,
+        content: MemberContent<'_, impl BufRead>,
     ) -> Result<(), WriteError> {
         let (_, name) = path.parent_and_name().ok_or(ArchiveRefusal::BadPath)?;
         let fd = match rustix::fs::openat(self.current_dir(), name, CREATE_FILE, Mode::from_raw_mode(0o600)) {
@@ -261,8 +268,11 @@ impl LayerWriter {
             }
             created => created?,
         };
-        let mut file = std::fs::File::from(fd);
-        copy(content, &mut file)?;
+        let file = std::fs::File::from(fd);
+        content.write_to(&file).map_err(|error| match error {
+            ContentError::Input(error) => WriteError::Input(error),
+            ContentError::Output(error) => WriteError::Output(error),
+        })?;
         self.file_bytes += size;
         self.last_file = path.clone();
         set_attributes(file.as_fd(), attributes)
@@ -346,14 +356,6 @@ impl LayerWriter {
     }
 }
 
-fn copy(mut content: impl BufRead, file: &mut std::fs::File) -> Result<(), WriteError> {
-    loop {
-        let available = content.fill_buf().map_err(WriteError::Input)?;
-        if available.is_empty() {
-            return Ok(());
-        }
-        file.write_all(available).map_err(WriteError::Output)?;
-        let count = available.len();
-        content.consume(count);
-    }
+fn is_in_dev(path: &MemberPath) -> bool {
+    path.components().next() == Some(b"dev")
 }

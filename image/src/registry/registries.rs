@@ -159,7 +159,7 @@ impl Registries {
     }
 
     fn begin_pull(&self, request: PullRequest, logins: Option<CredentialStore>) -> RunningPull {
-        let platform = request.platform.clone().unwrap_or_else(Platform::of_this_machine);
+        let platform = request.platform.clone().unwrap_or_else(Platform::of_this_processor);
         let fingerprint = request.credentials.as_ref().map(Credentials::fingerprint);
         let image = request.name.to_string();
         let key = (image.clone(), platform.clone(), fingerprint, logins.is_some());

@@ -35,7 +35,8 @@ impl ImageStore {
             let path = dir.blob(packed.ok_or_else(|| ImageError::NoArchive { layer: layer.to_string() })?);
             let read = |error| ImageError::disk("read", &path, error);
             let (start, file) = peek(File::open(&path).map_err(read)?, Compression::MAGIC_BYTES).map_err(read)?;
-            Compression::detect(&start).decompress(BufReader::with_capacity(BUFFER_BYTES, file))
+            // An older version may have stored a layer whose window exceeds the limit.
+            Compression::detect(&start).decompress_within(BufReader::with_capacity(BUFFER_BYTES, file), u32::MAX)
         };
         Ok(CountingReader::new(archive, true))
     }

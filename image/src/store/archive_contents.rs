@@ -30,6 +30,8 @@ pub(super) struct ArchiveContents<'a> {
     store: &'a ImageStore,
     items: BTreeMap<MemberPath, ArchiveItem>,
     json_bytes_left: u64,
+    /// False if the archive may be truncated. That is harmless if no needed member is missing.
+    pub(super) is_complete: bool,
 }
 
 /// An archive member that a manifest may refer to.
@@ -73,7 +75,7 @@ impl<'a> ArchiveContents<'a> {
         let bytes_max = budget.limits.image_bytes;
         let guard = LimitedReader { input: decoded, bytes_max, compressed, limits: budget.limits.clone(), count: 0 };
         let json_bytes_left = budget.limits.json_total_bytes;
-        let mut contents = Self { store, items: BTreeMap::new(), json_bytes_left };
+        let mut contents = Self { store, items: BTreeMap::new(), json_bytes_left, is_complete: false };
         let mut input = BufReader::with_capacity(BUFFER_BYTES, guard);
         contents.read_members(&mut input, budget)?;
         // Read to the end, because the checksum of a compressed stream comes last.
@@ -127,7 +129,8 @@ impl<'a> ArchiveContents<'a> {
                 self.insert(path, item, budget)?;
             }
         }
-        if reader.has_end_marker() { Ok(()) } else { Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }) }
+        self.is_complete = reader.is_complete();
+        Ok(())
     }
 
     /// Stores an item. If two archive members have the same name, the later member replaces the
@@ -209,7 +212,7 @@ pub(super) fn missing_member(path: &MemberPath) -> ImageError {
 fn is_layer(start: &[u8]) -> bool {
     let plain = <&[u8; 512]>::try_from(start)
         .is_ok_and(|block| matches!(classify(block), Ok(HeaderBlock::End | HeaderBlock::Entry { .. })));
-    plain || Compression::detect(start) != Compression::None
+    plain || start.is_empty() || Compression::detect(start) != Compression::None
 }
 
 fn is_json(start: &[u8]) -> bool {

@@ -114,15 +114,11 @@ impl ImageStore {
         Ok(Parent { id, document, _leases: leases })
     }
 
-    /// Unpacks a layer into a temporary directory. Refuses an archive that has no end marker,
-    /// because such an archive is truncated.
+    /// Unpacks a layer into a temporary directory. Refuses an archive that may be truncated,
+    /// because no digest vouches for it.
     pub(super) fn stage_whole(&self, archive: impl Read, budget: &mut Budget<'_>) -> Result<StagedLayer, ImageError> {
         let (staged, unpacked) = self.stage(archive, budget)?;
-        if unpacked.has_end_marker {
-            Ok(staged)
-        } else {
-            Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated })
-        }
+        if unpacked.is_complete { Ok(staged) } else { Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }) }
     }
 
     /// Copies the files of a directory into a new layer. The files are packed into a tar archive

@@ -99,7 +99,7 @@ impl ImageStore {
         }
         let documents = verified_documents(&digest, index, manifest)?;
         let config = Document::verified(None, config)?;
-        if config.other_platform(&Platform::of_this_machine())?.is_some() {
+        if config.other_platform(&Platform::of_this_processor())?.is_some() {
             return Err(inconsistent(&name.to_string(), "it is for another platform"));
         }
         // `receive` checks the configuration against the manifest. `write_layer` checks the layers.
@@ -129,7 +129,7 @@ fn verified_documents(digest: &Digest, index: Vec<u8>, manifest: Vec<u8>) -> Res
     if !has_index {
         return Ok(vec![first]);
     }
-    let (machine, entries) = (Platform::of_this_machine(), first.json::<OciIndex>()?.manifests);
+    let (machine, entries) = (Platform::of_this_processor(), first.json::<OciIndex>()?.manifests);
     let fits = |entry: &&Descriptor| entry.platform.as_ref().is_none_or(|other| machine.distance(other).is_some());
     let entry = entries.iter().filter(fits).find(|entry| entry.digest.same_kind_of(&rest) == entry.digest);
     let entry = entry.ok_or_else(|| refused("it does not list the received manifest for this platform"))?;

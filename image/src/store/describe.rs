@@ -17,7 +17,7 @@ use crate::oci::Document;
 pub struct StoredImage {
     /// The image.
     pub image: Image,
-    /// The unchanged image configuration.
+    /// The whole image configuration, with the standard spelling of its fields.
     pub config: Value,
     /// The steps in which the image was created, oldest first.
     pub history: Vec<HistoryEntry>,

@@ -46,7 +46,7 @@ impl ImageStore {
     /// Returns the same errors as [`Self::import`]. Also fails if a digest does not match its
     /// content, or if no image matches this machine's platform.
     pub fn load(&self, archive: &mut dyn Read) -> Result<LoadedImages, ImageError> {
-        self.load_for(archive, &Platform::of_this_machine())
+        self.load_for(archive, &Platform::of_this_processor())
     }
 
     /// Like [`Self::load`], but loads the images for the given platform.
@@ -55,7 +55,17 @@ impl ImageStore {
     /// Returns the same errors as [`Self::load`].
     pub fn load_for(&self, archive: &mut dyn Read, wanted: &Platform) -> Result<LoadedImages, ImageError> {
         let mut budget = Budget::new(&self.inner.limits);
-        let mut contents = ArchiveContents::read(self, archive, &mut budget)?;
+        let contents = ArchiveContents::read(self, archive, &mut budget)?;
+        let is_complete = contents.is_complete;
+        self.load_contents(contents, wanted).map_err(|error| match error {
+            ImageError::NotAnImage | ImageError::MissingMember { .. } if !is_complete => {
+                ImageError::Archive { refusal: ArchiveRefusal::Truncated }
+            }
+            error => error,
+        })
+    }
+
+    fn load_contents(&self, mut contents: ArchiveContents<'_>, wanted: &Platform) -> Result<LoadedImages, ImageError> {
         let mut layer_set = LayerSet::default();
         let mut new_images = Vec::new();
         let ManifestEntries { entries, mut left_out } = read_manifests(&contents, wanted)?;
@@ -138,9 +148,7 @@ fn top_level(name: &str) -> MemberPath {
 
 fn json<T: DeserializeOwned>(contents: &ArchiveContents<'_>, path: &MemberPath) -> Result<Option<T>, ImageError> {
     let Some(bytes) = contents.json(path)? else { return Ok(None) };
-    serde_json::from_slice(bytes)
-        .map(Some)
-        .map_err(|source| ImageError::InvalidJson { name: printable_path(path), source })
+    crate::json::parse(bytes).map(Some).map_err(|source| ImageError::InvalidJson { name: printable_path(path), source })
 }
 
 fn printable_path(path: &MemberPath) -> String {
@@ -168,7 +176,7 @@ fn wrong_digest(what: String, expected: &Digest, found: &Digest) -> ImageError {
 
 fn verified_json<T: DeserializeOwned>(contents: &ArchiveContents<'_>, blob: &Blob) -> Result<T, ImageError> {
     let bytes = verified_bytes(contents, blob)?;
-    serde_json::from_slice(bytes).map_err(|source| ImageError::InvalidJson { name: printable_path(&blob.path), source })
+    crate::json::parse(bytes).map_err(|source| ImageError::InvalidJson { name: printable_path(&blob.path), source })
 }
 
 /// Searches an OCI layout for the images of one platform.
@@ -182,12 +190,23 @@ struct PlatformSearch<'a, 'b> {
     artifacts: usize,
 }
 
-/// An image for the wanted platform: the digest of its manifest, the manifest, and the configuration.
-type MatchingManifest = (Digest, OciManifest, Blob);
+/// An image for the wanted platform.
+struct MatchingManifest {
+    digest: Digest,
+    manifest: OciManifest,
+    config: Blob,
+    /// See [`Platform::distance`].
+    distance: u32,
+}
+
+/// Returns the image that matches better, or the earlier one if both match equally well.
+fn better(earlier: Option<MatchingManifest>, later: MatchingManifest) -> MatchingManifest {
+    earlier.filter(|earlier| earlier.distance <= later.distance).unwrap_or(later)
+}
 
 impl PlatformSearch<'_, '_> {
     /// Returns the images of an OCI layout. If several index entries have the same name, they are
-    /// builds of one image for different platforms. The first matching build is used.
+    /// builds of one image for different platforms. The best matching build is used.
     fn images(mut self, index: OciIndex) -> Result<ManifestEntries, ImageError> {
         let mut matching = BTreeMap::new();
         let mut others = BTreeMap::new();
@@ -200,7 +219,11 @@ impl PlatformSearch<'_, '_> {
             let name = if is_artifact { name.unwrap_or_default() } else { name? };
             let key = name.is_none().then(|| descriptor.digest.clone());
             match found {
-                Some(found) => drop(matching.entry((name, key)).or_insert(found)),
+                Some(found) => {
+                    let image = (name, key);
+                    let best = better(matching.remove(&image), found);
+                    matching.insert(image, best);
+                }
                 None => drop(others.entry((name, key)).or_insert(is_artifact)),
             }
         }
@@ -217,12 +240,12 @@ impl PlatformSearch<'_, '_> {
         });
         let left_out = left_out.collect();
         let entries = matching.into_iter();
-        let entries = entries.map(|((name, _), (digest, manifest, config))| manifest.into_entry(config, digest, name));
+        let entries = entries.map(|((name, _), found)| found.manifest.into_entry(found.config, found.digest, name));
         Ok(ManifestEntries { entries: entries.collect(), left_out })
     }
 
     /// Returns the descriptor's manifest, or `None` if it is for another platform. If the
-    /// descriptor refers to an index, returns the first manifest in it that matches the wanted
+    /// descriptor refers to an index, returns the manifest in it that best matches the wanted
     /// platform.
     fn matching(&mut self, descriptor: &Descriptor, depth: usize) -> Result<Option<MatchingManifest>, ImageError> {
         let left = self.left.checked_sub(1);
@@ -248,7 +271,9 @@ impl PlatformSearch<'_, '_> {
             self.count_mismatch(Some(platform));
             return Ok(None);
         }
-        Ok(Some((descriptor.digest.clone(), manifest, config)))
+        let platform = descriptor.platform.clone().unwrap_or_else(|| oci_config.platform(self.wanted));
+        let distance = self.wanted.distance(&platform).unwrap_or(u32::MAX);
+        Ok(Some(MatchingManifest { digest: descriptor.digest.clone(), manifest, config, distance }))
     }
 
     /// Records a manifest that was skipped because it is for another platform. The platform
@@ -261,13 +286,22 @@ impl PlatformSearch<'_, '_> {
         }
     }
 
-    fn find_in_index(&mut self, index: OciIndex, depth: usize) -> Result<Option<MatchingManifest>, ImageError> {
-        for descriptor in &index.manifests {
-            if let Some(found) = self.matching(descriptor, depth)? {
-                return Ok(Some(found));
+    fn find_in_index(&mut self, mut index: OciIndex, depth: usize) -> Result<Option<MatchingManifest>, ImageError> {
+        // An archive often has the whole index, but only the images for some of its platforms.
+        let (contents, wanted) = (self.contents, self.wanted);
+        let is_absent = |entry: &Descriptor| contents.layer(&Blob::with_digest(&entry.digest).path).is_none();
+        let distance = |entry: &Descriptor| entry.platform.as_ref().and_then(|platform| wanted.distance(platform));
+        index.manifests.sort_by_cached_key(|entry| (is_absent(entry), distance(entry)));
+        let mut best: Option<MatchingManifest> = None;
+        for entry in &index.manifests {
+            let can_improve = |best: &MatchingManifest| distance(entry).unwrap_or(0) < best.distance;
+            if best.as_ref().is_none_or(|best| !is_absent(entry) && can_improve(best))
+                && let Some(found) = self.matching(entry, depth)?
+            {
+                best = Some(better(best, found));
             }
         }
-        Ok(None)
+        Ok(best)
     }
 
     fn no_platform(&self) -> ImageError {
@@ -370,7 +404,6 @@ pub(super) fn check_layer_count(
         _ if !oci_config.rootfs.has_layers_type() => {
             Err(inconsistent(name, "the type of its root filesystem is not layers"))
         }
-        0 => Err(inconsistent(name, "it has no layers")),
         count if count > layers_max => {
             Err(ImageError::member(name.as_bytes(), ArchiveRefusal::TooManyLayers(layers_max)))
         }

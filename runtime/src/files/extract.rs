@@ -14,15 +14,14 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, linkat, makedev, mkdirat, mknodat, openat, symlinkat};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, linkat, mkdirat, mknodat, openat, symlinkat};
 use rustix::io::Errno;
 use skep_common::disk::remove_tree_at;
 use skep_image::ImageError;
 use skep_image::archive::{ArchiveLimits, ArchiveRefusal, Budget, MemberPath, components};
 use skep_image::header::{MemberAttributes, MemberKind, TarMember};
 use skep_image::layer::compression::{Compression, peek};
-use skep_image::layer::stream::{CountingReader, LimitedReader};
-use skep_image::layer::tar_reader::TarReader;
+use skep_image::layer::tar_reader::{ContentError, MemberContent, TarReader};
 
 use super::file::FileHandle;
 use super::resolve::open_in;
@@ -33,7 +32,7 @@ use crate::files::{FilesError, WriteOptions};
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// Limits for archives that users upload. The size is unlimited, because users copy whole
-/// databases. The compression ratio has the same limit as for images.
+/// databases.
 const LIMITS: ArchiveLimits = ArchiveLimits {
     layer_bytes: u64::MAX,
     image_bytes: u64::MAX,
@@ -65,11 +64,8 @@ pub(crate) fn extract(
     let mut budget = Budget::new(&LIMITS);
     let (start, input) = peek(archive, Compression::MAGIC_BYTES).map_err(ImageError::input)?;
     let compression = Compression::detect(&start);
-    let mut packed = CountingReader::new(input, false);
-    let compressed = (compression != Compression::None).then(|| packed.counter());
-    let input = compression.decompress(BufReader::with_capacity(BUFFER_BYTES, &mut packed));
-    let guard = LimitedReader::new(input, u64::MAX, compressed, LIMITS);
-    let mut input = BufReader::with_capacity(BUFFER_BYTES, guard);
+    let input = compression.decompress(BufReader::with_capacity(BUFFER_BYTES, input));
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
     let mut reader = TarReader::new(&mut input);
     let mut extractor = Extractor {
         target: target.fd.as_fd(),
@@ -106,7 +102,12 @@ struct Extractor<'a> {
 }
 
 impl Extractor<'_> {
-    fn add(&mut self, mut member: TarMember, content: impl BufRead, budget: &mut Budget<'_>) -> Result<(), FilesError> {
+    fn add(
+        &mut self,
+        mut member: TarMember,
+        content: MemberContent<'_, impl BufRead>,
+        budget: &mut Budget<'_>,
+    ) -> Result<(), FilesError> {
         let path = member.path.clone();
         let Some((parents, name)) = path.parent_and_name() else {
             // This archive entry stands for the target directory itself. Leave the directory's
@@ -132,7 +133,7 @@ impl Extractor<'_> {
         &mut self,
         place: FileLocation<'_>,
         member: TarMember,
-        content: impl BufRead,
+        content: MemberContent<'_, impl BufRead>,
         budget: &mut Budget<'_>,
     ) -> Result<(), FilesError> {
         let TarMember { path, kind, attributes, .. } = member;
@@ -160,12 +161,8 @@ impl Extractor<'_> {
                 (FileType::Symlink, 0)
             }
             MemberKind::Fifo => (FileType::Fifo, 0),
-            MemberKind::Device(device) if device.is_harmless() => {
-                (FileType::CharacterDevice, makedev(device.major, device.minor))
-            }
-            MemberKind::Device(_) | MemberKind::OverlayWhiteout => {
-                return Err(refused(&path, ArchiveRefusal::ForbiddenDevice));
-            }
+            MemberKind::Device(device) => device.node().map_err(|refusal| refused(&path, refusal))?,
+            MemberKind::OverlayWhiteout => return Err(refused(&path, ArchiveRefusal::ForbiddenDevice)),
         };
         if file_type != FileType::Symlink {
             mknodat(place.dir, place.name, file_type, Mode::RUSR | Mode::WUSR, device).map_err(failed)?;
@@ -289,23 +286,14 @@ fn write_file(
     place: FileLocation<'_>,
     path: &MemberPath,
     attributes: &MemberAttributes,
-    mut content: impl BufRead,
+    content: MemberContent<'_, impl BufRead>,
 ) -> Result<(), FilesError> {
     let created = openat(place.dir, place.name, CREATE_FILE, Mode::RUSR | Mode::WUSR);
-    let mut file = File::from(created.map_err(|error| file_error(path, error))?);
-    loop {
-        let available = content.fill_buf().map_err(|error| FilesError::Archive(ImageError::input(error)))?;
-        if available.is_empty() {
-            break;
-        }
-        io::Write::write_all(&mut file, available).map_err(|source| FilesError::File {
-            action: "write",
-            path: shown(path.as_bytes()),
-            source,
-        })?;
-        let count = available.len();
-        content.consume(count);
-    }
+    let file = File::from(created.map_err(|error| file_error(path, error))?);
+    content.write_to(&file).map_err(|error| match error {
+        ContentError::Input(error) => FilesError::Archive(ImageError::input(error)),
+        ContentError::Output(source) => FilesError::File { action: "write", path: shown(path.as_bytes()), source },
+    })?;
     let file = FileHandle::new(file.into());
     file.and_then(|file| file.set_attributes(attributes)).map_err(|error| file_error(path, error))
 }

@@ -220,6 +220,9 @@ fn check_writable(root: BorrowedFd<'_>, path: &str, target: &FileHandle) -> Resu
 /// If `target` is not empty, or if a file cannot be read or written. Some files may then exist in
 /// `target`.
 pub fn copy_from_image(layers: &[PathBuf], path: &str, target: &Path) -> Result<bool, FilesError> {
+    if layers.is_empty() {
+        return Ok(false);
+    }
     let view = RootView::of_layers(layers.to_vec(), &[])?;
     let source = match find_target(view.root(), path) {
         Err(FilesError::NotFound { .. }) => return Ok(false),

@@ -13,6 +13,7 @@ use crate::ArchiveRefusal;
 mod archives;
 mod committing;
 mod copying;
+mod formats;
 mod hostile;
 mod loading;
 mod mutations;

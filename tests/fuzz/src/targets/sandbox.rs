@@ -1,7 +1,7 @@
 //! A temporary directory for the targets that write files, and property checks for the image store.
 
 use std::fs;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use skep_image::oci::Platform;
@@ -52,8 +52,8 @@ impl Sandbox {
     /// the input.
     ///
     /// If the input was rejected, the store must be empty and the error must be safe to print in a
-    /// terminal. If it was accepted, the image must contain no dangerous device. It must also be
-    /// possible to save the image and load it into another store.
+    /// terminal. If it was accepted, only the daemon's user may reach the layers, because they can
+    /// contain devices. It must also be possible to save the image and load it into another store.
     pub(super) fn check_store(&self, store: &ImageStore, outcome: Result<Vec<Image>, ImageError>) -> bool {
         self.assert_outside_is_unchanged();
         assert_eq!(names(&self.path("data")), ["images"]);
@@ -65,8 +65,8 @@ impl Sandbox {
                 return false;
             }
         };
+        assert_eq!(fs::metadata(self.path("data/images/layers")).unwrap().mode() & 0o077, 0);
         for image in &images {
-            image.layers.iter().for_each(|layer| assert_no_device(layer, 0));
             store.describe(&image.id).unwrap();
             let mut saved = Vec::new();
             store.save(std::slice::from_ref(&image.id), &mut saved).unwrap();
@@ -86,19 +86,4 @@ fn names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = fs::read_dir(dir).unwrap().map(name).collect();
     names.sort();
     names
-}
-
-/// Checks a layer for dangerous devices. Only whiteouts (device number 0) and the standard
-/// container devices are allowed. Skips deeply nested directories, because their paths can exceed
-/// the kernel's length limit.
-fn assert_no_device(dir: &Path, depth: usize) {
-    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
-        let file = entry.metadata().unwrap();
-        let is_allowed = [0, 0x103, 0x105, 0x107, 0x108, 0x109, 0x500, 0x502].contains(&file.rdev());
-        let is_device = file.file_type().is_block_device() || (file.file_type().is_char_device() && !is_allowed);
-        assert!(!is_device, "{} is a device", entry.path().display());
-        if file.is_dir() && depth < 10 {
-            assert_no_device(&entry.path(), depth + 1);
-        }
-    }
 }

@@ -59,15 +59,15 @@ fn archive_with_a_forbidden_member_is_refused() {
             ArchiveRefusal::BadXattr,
         ),
         ("highest owner id", Tar::new().owned("a", b"", 0o644, (u64::from(u32::MAX), 0)), ArchiveRefusal::OutOfRange),
-        ("character device", Tar::new().node("mem", b'3', 1, 1), ArchiveRefusal::ForbiddenDevice),
-        ("block device", Tar::new().node("sda", b'4', 8, 0), ArchiveRefusal::ForbiddenDevice),
+        ("major number with 13 bits", Tar::new().node("a", b'3', 1 << 12, 1), ArchiveRefusal::ForbiddenDevice),
+        ("minor number with 21 bits", Tar::new().node("a", b'4', 8, 1 << 20), ArchiveRefusal::ForbiddenDevice),
         ("hard link to nothing", Tar::new().hard_link("a", "b"), ArchiveRefusal::BadLinkTarget),
         (
             "hard link to a directory",
             Tar::new().directory("b/", 0o755).hard_link("a", "b"),
             ArchiveRefusal::BadLinkTarget,
         ),
-        ("sparse file", Tar::new().member(b"a", b'S', b"", |_| ()), ArchiveRefusal::UnsupportedKind('S')),
+        ("sparse file without a map", Tar::new().member(b"a", b'S', b"", |_| ()), ArchiveRefusal::BadSparseMap),
         ("whiteout of the parent", Tar::new().file("a/.wh...", b""), ArchiveRefusal::BadPath),
         ("file in place of the root", Tar::new().file(".", b""), ArchiveRefusal::BadPath),
         (
@@ -134,6 +134,22 @@ fn damaged_archives_are_refused() {
     assert_eq!(refusal(&[b'x'; 2_000]), ArchiveRefusal::BadHeader);
     let record = Tar::new().member(b"pax", b'x', b"99 path=a\n", |_| ()).file("a", b"").finish();
     assert_eq!(refusal(&record), ArchiveRefusal::BadExtension);
+    let endless = (0..9).fold(Tar::new(), |tar, _| tar.pax("path", b"a")).file("a", b"").finish();
+    assert_eq!(refusal(&endless), ArchiveRefusal::BadExtension);
+}
+
+#[test]
+fn sparse_file_with_a_wrong_map_is_refused() {
+    let sparse = |size: &str, map: &str| {
+        let tar = Tar::new().pax("GNU.sparse.size", size.as_bytes()).pax("GNU.sparse.map", map.as_bytes());
+        refusal(&tar.file("a", b"data").finish())
+    };
+    for map in ["0,3", "0,5", "8,4", "4,2,5,2", "4,2,0,2", "0,4,5", "18446744073709551615,4"] {
+        assert_eq!(sparse("10", map), ArchiveRefusal::BadSparseMap, "{map}");
+    }
+    assert_eq!(sparse("9223372036854775807", "0,4"), ArchiveRefusal::OutOfRange);
+    let endless = Tar::new().pax("GNU.sparse.major", b"1").file("a", b"18446744073709551615\n0\n").finish();
+    assert_eq!(refusal(&endless), ArchiveRefusal::BadSparseMap);
 }
 
 #[test]

@@ -219,6 +219,44 @@ fn image_for_this_platform_is_found_in_a_nested_index() {
 }
 
 #[test]
+fn best_platform_is_loaded_whatever_the_order() {
+    let wanted = crate::oci::Platform::parse("linux/amd64/v3").unwrap();
+    let table: [(&[&str], &str); 4] = [
+        (&["386"], "386"),
+        (&["386", "amd64"], "amd64"),
+        (&["amd64", "amd64/v2", "amd64/v4", "386"], "amd64/v2"),
+        (&["386", "amd64/v3", "amd64"], "amd64/v3"),
+    ];
+    for ((offered, best), is_nested) in table.into_iter().flat_map(|row| [(row, false), (row, true)]) {
+        let (fixture, mut layout) = (Fixture::new(), Layout::default());
+        let entry = |platform: &&str| {
+            let (architecture, variant) = platform.split_once('/').unwrap_or((platform, ""));
+            let files = layer(platform);
+            let mut entry = layout.manifest(&config_for(&[&files], architecture), std::slice::from_ref(&files));
+            entry["platform"] = json!({"os": "linux", "architecture": architecture, "variant": variant});
+            named(entry, "web")
+        };
+        let entries: Vec<Value> = offered.iter().map(entry).collect();
+        let top = if is_nested { vec![named(layout.index(&entries), "web")] } else { entries };
+        let images = fixture.store.load_for(&mut &layout.finish(&top)[..], &wanted).unwrap().images;
+        assert!(images.len() == 1 && images[0].layers[0].join(best).is_file(), "{offered:?}");
+    }
+}
+
+#[test]
+fn layers_without_padding_or_content_are_loaded_and_saved() {
+    let a = layer("a");
+    for layers in [&[&a[..513]][..], &[&a[..600]], &[&a[..1024]], &[&a[..0]], &[]] {
+        let (fixture, mut saved) = (Fixture::new(), Vec::new());
+        let loaded = load(&fixture, &old_layout(json!(["web"]), &config(layers), layers).cut()).unwrap();
+        fixture.store.save(&["web".to_owned()], &mut saved).unwrap();
+        assert_eq!(load(&Fixture::new(), &saved).unwrap()[0].id, loaded[0].id);
+    }
+    let cut = load(&Fixture::new(), &old_layout(json!(["web"]), &config(&[&a]), &[]).cut()[..1024]);
+    assert!(matches!(cut, Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated })), "{cut:?}");
+}
+
+#[test]
 fn image_for_another_platform_is_loaded_on_request() {
     let fixture = Fixture::new();
     let (a, b) = (layer("a"), layer("b"));

@@ -160,7 +160,7 @@ fn archive_cannot_write_outside_the_target_directory() {
         ArchiveBuilder::default().file("../evil", ""),
         ArchiveBuilder::default().add(EntryType::Link, "d", "../../etc/passwd", ""),
         ArchiveBuilder::default().add(EntryType::Link, "e", &format!("{target}/../layer1/etc/passwd"), ""),
-        ArchiveBuilder::default().add(EntryType::Block, "sda", "", ""),
+        ArchiveBuilder::default().add(EntryType::Block, "../sda", "", ""),
     ];
     for (number, archive) in archives.into_iter().enumerate() {
         // Ignore the result. Some archives are refused, and the others write below the target
@@ -168,9 +168,20 @@ fn archive_cannot_write_outside_the_target_directory() {
         let _ = container.write("/srv", &archive.end());
         assert_eq!(container.text("/etc/passwd"), "root", "archive {number}");
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "archive {number}");
-        assert!(!container.path("home/upper/evil").exists() && !container.path("home/upper/srv/sda").exists());
+        assert!(!container.path("home/upper/evil").exists() && !container.path("home/upper/sda").exists());
     }
     assert_eq!(fs::metadata(container.path("layer1/etc/passwd")).unwrap().nlink(), 1);
+}
+
+#[test]
+fn devices_and_sparse_files_are_copied_into_a_container() {
+    needs_root!();
+    let container = Container::new();
+    let records = "21 GNU.sparse.size=6\n22 GNU.sparse.map=3,2\n";
+    let archive = ArchiveBuilder::default().add(EntryType::XHeader, "pax", "", records).file("f", "ab");
+    container.write("/", &archive.add(EntryType::Block, "sda", "", "").end()).unwrap();
+    assert_eq!(container.text("/f"), "\0\0\0ab\0");
+    assert_eq!(container.read("/sda").unwrap(), ["4 4711 1234:1235 sda"]);
 }
 
 #[test]
