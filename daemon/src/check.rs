@@ -16,7 +16,7 @@ use skep_runtime::{features, kernel};
 
 use crate::address::PORT_DEFAULT;
 use crate::options::DaemonOptions;
-use crate::{config, data_dir};
+use crate::{config, data_dir, machine_network};
 
 /// Filesystems that cannot hold the writable layers of containers.
 const NO_LAYERS: [(FsType, &str); 4] = [
@@ -68,7 +68,7 @@ pub fn examine(file: Option<&Path>) -> anyhow::Result<Vec<MachineCheck>> {
         Ok(options) => all.extend([
             ("configuration", Vec::new()),
             ("data directory", disk_problems(&options.data_dir).context("examine the data directory")?),
-            ("addresses", address_problems(&options)),
+            ("addresses", address_problems(&options).context("examine the addresses")?),
         ]),
         Err(cause) => all.push(("configuration", vec![error(format!("failed to {cause:#}"))])),
     }
@@ -186,7 +186,7 @@ fn disk_problems(data_dir: &Path) -> anyhow::Result<Vec<MachineProblem>> {
     ]))
 }
 
-fn address_problems(options: &DaemonOptions) -> Vec<MachineProblem> {
+fn address_problems(options: &DaemonOptions) -> anyhow::Result<Vec<MachineProblem>> {
     let is_member = data_dir::read_swarm(&options.data_dir).is_ok_and(|swarm| swarm.is_some());
     let is_taken =
         || TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT_DEFAULT)).is_err_and(|e| e.kind() == ErrorKind::AddrInUse);
@@ -194,7 +194,8 @@ fn address_problems(options: &DaemonOptions) -> Vec<MachineProblem> {
         "another program, such as a manager of Docker Swarm, uses the port {PORT_DEFAULT}/tcp; add \
          --listen-addr 0.0.0.0:2378 to `swarm init` and `swarm join`"
     );
-    unmet([(is_member || !is_taken(), warning(taken))])
+    let overlaps = machine_network::overlaps(&options.data_dir)?.into_iter().map(warning);
+    Ok(overlaps.chain(unmet([(is_member || !is_taken(), warning(taken))])).collect())
 }
 
 #[cfg(test)]

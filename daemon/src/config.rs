@@ -357,6 +357,15 @@ mod tests {
     }
 
     #[test]
+    fn example_of_the_manual_is_valid() {
+        let manual = include_str!("../../docs/daemon.md");
+        let example = manual.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+        let found = options(example, &[]).unwrap();
+        found.check().unwrap();
+        assert!(format!("{found:?}").contains("10.200.0.0/16"), "{found:?}");
+    }
+
+    #[test]
     fn named_file_must_exist() {
         assert!(matches!(load(Some(Path::new("/no/such/file"))), Err(ConfigError::Read { .. })));
     }

@@ -33,7 +33,7 @@ mod docker_link;
 pub(crate) mod gate;
 pub(crate) mod grpc;
 pub mod lifecycle;
-pub mod machine_network;
+mod machine_network;
 pub(crate) mod membership;
 pub(crate) mod metrics;
 pub mod options;

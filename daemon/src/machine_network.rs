@@ -202,7 +202,7 @@ fn store(data_dir: &Path, [bip, gateway_bip]: Both<Ipv4Net>) -> anyhow::Result<(
 ///
 /// # Errors
 /// If the machine's network or the data directory cannot be read.
-pub fn overlaps(data_dir: &Path) -> anyhow::Result<Vec<String>> {
+pub(crate) fn overlaps(data_dir: &Path) -> anyhow::Result<Vec<String>> {
     let machine = MachineNetwork::read(BRIDGE_NAME, &[])?;
     let chosen = NetworkOptions::default().choose(&machine, read_stored(data_dir)?);
     let others = machine.own_subnets().filter(|(name, _)| !BRIDGES.contains(name));

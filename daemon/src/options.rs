@@ -93,6 +93,8 @@ impl DaemonOptions {
         self.node_name()?;
         self.newest_level()?;
         self.registry_settings()?;
+        self.container_logs.choice()?;
+        self.group.read()?;
         self.checked_cgroup_parent().map(drop)
     }
 

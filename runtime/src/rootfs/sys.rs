@@ -82,7 +82,8 @@ pub fn open_cgroups(groups: &[ControlGroup], is_writable: bool) -> io::Result<Ve
 /// # Errors
 /// If a system call fails.
 pub fn enter_root(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
-    overlay::mount_overlay(overlay, label, copy_up::options_for(&overlay.upper))?;
+    let mounted = overlay::mount_overlay(overlay, label, copy_up::options_for(&overlay.upper));
+    mounted.map_err(|error| crate::kernel::explain(error, &[libc::ENODEV]))?;
     switch_root(&overlay.target)
 }
 
