@@ -33,3 +33,4 @@ mod yaml;
 pub use convert::{ServiceCheck, Stack};
 pub use load::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, load};
 pub use remark::{ComposeError, Place, Remark, Remarks};
+pub use yaml::compose_text;

@@ -17,4 +17,5 @@ mod write;
 pub(crate) use parse::parse;
 pub(crate) use scalar::{TEXT_MAPS, TypedScalar};
 pub(crate) use tree::{ENTRY_BYTES, MAP_BYTES, Map, MemoryBudget, MergeTag, Value, YamlNode};
+pub use write::compose_text;
 pub(crate) use write::write;

@@ -16,8 +16,19 @@ const BOOLEAN_KEYS: &str = "read_only nocopy create_host_path external internal 
 /// Formats a document as YAML. If `escapes_dollars` is set, each `$` in a value is written as `$$`,
 /// so that interpolating the output again does not change the values.
 pub(crate) fn write(document: &YamlNode, escapes_dollars: bool) -> String {
+    print(escapes_dollars, |writer| writer.node(document, &mut Vec::new()))
+}
+
+/// Returns the text of a Compose file in which each string of `document` keeps its value, also after
+/// interpolation.
+#[must_use]
+pub fn compose_text(document: &Output) -> String {
+    print(true, |writer| writer.value(document))
+}
+
+fn print(escapes_dollars: bool, convert: impl Fn(&Writer<'_>) -> Output) -> String {
     let written = |mark: &str| {
-        let output = Writer { escapes_dollars, mark }.node(document, &mut Vec::new());
+        let output = convert(&Writer { escapes_dollars, mark });
         serde_yaml::to_string(&output).expect("the keys are texts, and memory takes every write")
     };
     let (unmarked, mut mark) = (written(""), "@verbatim".to_owned());
@@ -56,6 +67,19 @@ impl Writer<'_> {
         }
     }
 
+    /// Converts a value whose scalars already have their types.
+    fn value(&self, value: &Output) -> Output {
+        let key = |key: &Output| key.as_str().map_or_else(|| key.clone(), |text| self.text(text));
+        match value {
+            Output::String(text) => self.text(&text.replace('$', "$$")),
+            Output::Sequence(items) => items.iter().map(|item| self.value(item)).collect(),
+            Output::Mapping(map) => {
+                Output::Mapping(map.iter().map(|(it, value)| (key(it), self.value(value))).collect())
+            }
+            other => other.clone(),
+        }
+    }
+
     /// Converts a text. Adds quotes if YAML 1.1 may read it as a boolean, a number or a time.
     fn text(&self, text: &str) -> Output {
         let is_word = ["y", "n", "yes", "no", "on", "off", "<<", "="].iter().any(|it| it.eq_ignore_ascii_case(text));
@@ -65,7 +89,7 @@ impl Writer<'_> {
     }
 
     /// Returns a value that is printed exactly as `yaml`. serde_yaml knows only YAML 1.2, so it can
-    /// write neither `"no"` nor `0440`. It quotes the marked text, and [`write()`] removes these
+    /// write neither `"no"` nor `0440`. It quotes the marked text, and [`print()`] removes these
     /// quotes with the marks.
     fn verbatim(&self, yaml: &str) -> Output {
         format!("{0}{yaml}{0}", self.mark).into()

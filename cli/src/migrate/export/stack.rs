@@ -10,7 +10,7 @@ use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 
 use super::fields::{Form, Rule, each, take, take_text, transfer};
 use super::swarm::{DockerStacks, Export};
-use super::text::{SafeNames, compose_text, set, yaml};
+use super::text::{SafeNames, set, yaml};
 use crate::migrate::model::{DockerService, Labels, text};
 
 const FILE_RULES: [Rule; 3] = [
@@ -61,7 +61,7 @@ impl<'a> StackWriter<'a> {
         for section in ["services", "networks", "volumes", "secrets", "configs"] {
             set(&mut document, section, sections.remove(section).unwrap_or_default());
         }
-        self.add_file("compose.yaml", compose_text(document).into_bytes());
+        self.add_file("compose.yaml", skep_compose::compose_text(&document.into()).into_bytes());
     }
 
     pub(super) fn chore(&mut self, finding: impl Into<String>) {

@@ -1,4 +1,4 @@
-//! Makes text from Docker safe for YAML, for a shell, and for the name of a file.
+//! Builds YAML values, and makes text from Docker safe for a shell and for the name of a file.
 
 use std::collections::BTreeSet;
 
@@ -27,34 +27,6 @@ pub(super) fn set(map: &mut Mapping, path: &str, value: impl Into<Value>) {
 /// Converts JSON or labels to YAML.
 pub(super) fn yaml(value: &impl serde::Serialize) -> Value {
     serde_yaml::to_value(value).expect("YAML can express all values of JSON")
-}
-
-/// Returns the text of a Compose file, in which each string keeps its value for every reader.
-pub(super) fn compose_text(document: Mapping) -> String {
-    // serde_yaml quotes only the strings that YAML 1.2 would misread. A control character makes it quote
-    // the others, too. The random number keeps the removal of this mark away from real text.
-    let number = uuid::Uuid::new_v4().simple();
-    let marked = protect(document.into(), &format!("\u{1}{number}"), false);
-    serde_yaml::to_string(&marked).expect("all keys are strings").replace(&format!("\\x01{number}"), "")
-}
-
-fn protect(value: Value, mark: &str, is_key: bool) -> Value {
-    match value {
-        Value::String(text) if is_ambiguous(&text) => format!("{mark}{text}").into(),
-        Value::String(text) if !is_key => text.replace('$', "$$").into(),
-        Value::Sequence(items) => items.into_iter().map(|item| protect(item, mark, false)).collect(),
-        Value::Mapping(entries) => Value::Mapping(
-            entries.into_iter().map(|(key, value)| (protect(key, mark, true), protect(value, mark, false))).collect(),
-        ),
-        other => other,
-    }
-}
-
-/// Returns whether YAML 1.1 could read the text as a truth value, a number, a time or a merge key.
-fn is_ambiguous(text: &str) -> bool {
-    let is_numeric = text.trim_start_matches(['+', '-', '.']).starts_with(|first: char| first.is_ascii_digit())
-        && text.chars().all(|letter| letter.is_ascii_hexdigit() || "xXoO_:.+- TtZ".contains(letter));
-    is_numeric || ["y", "n", "yes", "no", "on", "off", "=", "<<"].contains(&text.to_ascii_lowercase().as_str())
 }
 
 /// Returns a line of a shell script that has exactly these words.
