@@ -180,6 +180,14 @@ pub fn is_token_for(digest: RootDigest, identity: &Identity) -> bool {
 async fn fetch_root(address: &str) -> Result<String, IdentityError> {
     let channel = reach(address, connect_with(address, tls::unverified_config()?).await)?;
     let reply = CaClient::new(channel).get_root(pb::GetRootRequest {}).await;
+    if reply.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
+        let reason = "this is no manager of Skep, but perhaps one of Docker; use the address from `swarm join-token`";
+        return Err(IdentityError::NotAdmitted {
+            address: address.to_owned(),
+            reason: reason.to_owned(),
+            is_final: true,
+        });
+    }
     Ok(reply.map_err(|status| refused(address, &status))?.into_inner().certificate)
 }
 
