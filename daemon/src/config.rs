@@ -103,7 +103,10 @@ pub fn load(file: Option<&Path>) -> Result<DaemonOptions, ConfigError> {
 fn complete(file: Option<&Path>, given: impl Fn(&Arg) -> Option<Vec<OsString>>) -> Result<DaemonOptions, ConfigError> {
     let path = file.unwrap_or(Path::new(DEFAULT_FILE));
     let text = match fs::read(path) {
-        Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => {
+            check_no_misspelt_file(path)?;
+            Vec::new()
+        }
         read => read.map_err(|source| ConfigError::Read { path: path.to_owned(), source })?,
     };
     let entries = parse(&text).map_err(|error| content_error(path, &error))?;
@@ -113,6 +116,14 @@ fn complete(file: Option<&Path>, given: impl Fn(&Arg) -> Option<Vec<OsString>>) 
         command.get_arguments().filter_map(|flag| given(flag).or_else(|| stored(flag))).flatten().collect();
     let options = command.try_get_matches_from(words).and_then(|matches| DaemonOptions::from_arg_matches(&matches));
     options.map_err(|error| ConfigError::Combination(reason(&error)))
+}
+
+/// Refuses a file that was meant as the missing file `path`. Its settings would be ignored.
+fn check_no_misspelt_file(path: &Path) -> Result<(), ConfigError> {
+    let Some(found) = ["yml", "json"].map(|it| path.with_extension(it)).into_iter().find(|it| it.exists()) else {
+        return Ok(());
+    };
+    Err(ConfigError::Content { path: found, line: None, reason: format!("rename this file to {}", path.display()) })
 }
 
 fn command() -> Command {
@@ -363,6 +374,15 @@ mod tests {
         let found = options(example, &[]).unwrap();
         found.check().unwrap();
         assert!(format!("{found:?}").contains("10.200.0.0/16"), "{found:?}");
+    }
+
+    #[test]
+    fn file_with_a_similar_name_is_not_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        check_no_misspelt_file(&dir.path().join("daemon.yaml")).unwrap();
+        fs::write(dir.path().join("daemon.yml"), "").unwrap();
+        let error = check_no_misspelt_file(&dir.path().join("daemon.yaml")).unwrap_err().to_string();
+        assert!(error.contains("daemon.yml: rename this file to"), "{error}");
     }
 
     #[test]

@@ -28,7 +28,9 @@ impl ContainerLogOptions {
         let options = self.log_opt.iter().map(pair).collect::<anyhow::Result<_>>()?;
         let choice = LogChoice { driver: self.log_driver.clone().unwrap_or_default(), options };
         match choice.check() {
-            Err(ContainerError::Invalid { reason }) => bail!("use --log-driver and --log-opt: {reason}"),
+            Err(ContainerError::Invalid { reason }) => {
+                bail!("use the options log-driver and log-opt of the daemon: {reason}")
+            }
             checked => Ok(checked.map(|()| choice)?),
         }
     }
