@@ -224,6 +224,7 @@ fn volume_error(error: &VolumeError) -> HttpError {
         VolumeError::Exists { .. }
         | VolumeError::Old { .. }
         | VolumeError::Leaving { .. }
+        | VolumeError::Placeholder { .. }
         | VolumeError::Immovable { .. }
         | VolumeError::Arriving { .. } => other(StatusCode::CONFLICT, error),
         VolumeError::InUse { name, users } => {

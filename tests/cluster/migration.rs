@@ -11,7 +11,7 @@ use recorded_docker::{RecordedDocker, answers};
 use serde_json::{Value, json};
 
 use crate::support::swarm::Swarm;
-use crate::support::{Machine, can_run};
+use crate::support::{Machine, SOON, can_run, wait_for, wait_for_value};
 
 const SECRET_ID: &str = "po8cac9gcqlbzojyiy6st28v8";
 const PASSWORD: &str = "known-only-to-the-worker";
@@ -79,8 +79,22 @@ fn worker_imports_its_secret_image_and_stopped_volume_and_overwrites_nothing() {
     has(import().ok(), lines);
     assert_eq!(manager.column(&["config", "ls"], "{{.Name}}"), [""; 0], "the permit is used up");
 
+    // A service that comes too early waits for the data, and does not start with an empty volume.
+    let early = ["service", "create", "-d", "--name=early", "--mount=src=shop_data,dst=/data", "db:1", "sh", "-c"];
+    wait_for("the report on the placeholder", SOON, || {
+        manager.skep(&["volume", "ls", "--cluster"]).ok().contains("shop_data").then_some(())
+    });
+    manager.skep(&[&early[..], &["busybox cat /data/rows; busybox echo; busybox sleep 999"]].concat()).ok();
+    wait_for("the refusal of the task", SOON, || {
+        let errors = manager.skep(&["service", "ps", "--no-trunc", "--format", "{{.Error}}", "early"]).ok();
+        errors.contains("its data is still in Docker").then_some(())
+    });
+    has(import().ok(), "volume shop_data: not imported");
+
     set_database(&second, "exited");
     has(import().ok(), "volume shop_data: imported");
+    wait_for_value("the output of the task", "1000\n", || manager.skep(&["service", "logs", "--raw", "early"]).out);
+    manager.skep(&["service", "rm", "early"]).ok();
     let copy = worker.data_dir().join("volumes/shop_data/_data");
     let (rows, holes) = (copy.join("rows").metadata().unwrap(), copy.join("holes").metadata().unwrap());
     assert_eq!((rows.uid(), rows.gid(), rows.nlink(), holes.size(), holes.blocks()), (999, 998, 2, 64 << 20, 0));

@@ -113,6 +113,7 @@ fn stack_moves_from_docker_with_its_data_and_has_a_way_back() {
     manager.run(deploy);
     wait_for_rows(2);
 
+    assert!(manager.run("! stacks/shop/docker-start.sh 2>&1").contains("Skep still runs this stack"));
     manager.run("skep stack rm shop; stacks/shop/docker-start.sh");
     wait_for_rows(2);
     let refusal = worker.run("skep migrate import --from $DOCKER_HOST 2>&1 || true");

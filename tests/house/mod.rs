@@ -22,7 +22,7 @@ const CRATES: [(&str, &[&str]); 13] = [
     ("agent", &["proto", "image", "network", "runtime", "engine"]),
     ("docker", &["proto", "image", "network", "runtime", "engine"]),
     ("daemon", &["proto", "image", "network", "runtime", "engine", "manager", "agent", "docker"]),
-    ("cli", &["proto", "image", "network", "runtime", "compose", "manager", "agent", "docker", "daemon"]),
+    ("cli", &["proto", "image", "network", "runtime", "engine", "compose", "manager", "agent", "docker", "daemon"]),
 ];
 
 /// The crates whose decisions the simulator runs.

@@ -79,7 +79,7 @@ fn describe_data(machine: &DockerMachine, report: &mut MigrationReport) {
         } else if !volume.options.is_empty() {
             report.moves(&subject, "with its mount options; the files stay where they are");
         } else if writers.is_empty() {
-            report.moves(&subject, "the next import copies it");
+            report.moves(&subject, "an import copies it, unless Skep already has a volume of this name");
         } else {
             report.moves(&subject, format!("an import copies it after the stop of {}", writers.join(", ")));
         }

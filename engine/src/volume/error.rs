@@ -86,6 +86,15 @@ pub enum VolumeError {
         /// Name of the volume.
         name: String,
     },
+    /// The volume stands for data that an import will bring.
+    #[error(
+        "use volume {name}: its data is still in Docker; stop its writers there, and run `skep migrate import` on this \
+         node, or remove the volume to start without that data"
+    )]
+    Placeholder {
+        /// Name of the volume.
+        name: String,
+    },
     /// A volume of this name is being copied to this machine.
     #[error("use volume {name}: it is being moved to {} on this node; wait until the move has ended", path.display())]
     Arriving {

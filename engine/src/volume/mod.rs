@@ -51,5 +51,5 @@ mod volumes;
 pub use error::VolumeError;
 pub use model::{MoveMark, NewVolume, Volume};
 pub use mount_table::filesystems;
-pub use record::ANONYMOUS;
+pub use record::{ANONYMOUS, PLACEHOLDER};
 pub use volumes::Volumes;

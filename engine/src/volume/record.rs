@@ -13,6 +13,10 @@ pub(super) const LOCAL: &str = "local";
 /// Label of volumes that were created without a name. *Source:* Docker.
 pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
 
+/// Label of an empty volume that stands for data which an import will bring. No container can mount
+/// it, so no program starts without that data. The managers send the tasks to its node.
+pub const PLACEHOLDER: &str = "skep.migrate.placeholder";
+
 /// Format version of the stored records. The daemon does not use a volume whose record has a newer
 /// version.
 const VERSION: u32 = 1;
@@ -82,6 +86,10 @@ impl VolumeRecord {
 
     pub(super) fn is_anonymous(&self) -> bool {
         self.labels.contains_key(ANONYMOUS)
+    }
+
+    pub(super) fn is_placeholder(&self) -> bool {
+        self.labels.contains_key(PLACEHOLDER)
     }
 
     /// Returns whether a create request matches this existing volume. Labels are ignored, as in

@@ -24,8 +24,8 @@ pub enum ApiError {
     },
     /// A service of a stack mounts an external volume that does not exist.
     #[error(
-        "use the external volume {volume}: no node has it; correct its name, or create it with `skep volume create \
-         {volume}` on the node that should hold it"
+        "use the external volume {volume}: no node has it; correct its name, bring its data with `skep migrate import` \
+         if Docker has it, or create an empty one with `skep volume create {volume}` on the node that should hold it"
     )]
     NoExternalVolume {
         /// Name of the volume.

@@ -74,7 +74,7 @@ impl Export {
             let names: Vec<&str> = services.iter().map(|service| service.name()).collect();
             export.report.moves(&format!("stack {name}"), format!("services {}", names.join(", ")));
             StackWriter::new(&stacks, name, &mut export).write(services);
-            for (file, script) in switch::scripts(swarm, services, address) {
+            for (file, script) in switch::scripts(swarm, name, services, address) {
                 export.files.insert(format!("{name}/{file}"), script.into_bytes());
             }
             export.check(name);

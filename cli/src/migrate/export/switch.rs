@@ -15,6 +15,11 @@ const STOP: &str =
 const START: &str =
     "# Undoes docker-stop.sh. Tasks with local data get a constraint, so that they return to this data.";
 
+/// Keeps Docker from starting a second copy of the stack `$1`.
+const GUARD: &str = r#"if [ -n "$(skep stack services -q "$1" 2>/dev/null)" ]; then
+  echo "Skep still runs this stack; first remove it there: skep stack rm $1" >&2; exit 1
+fi"#;
+
 /// Waits until no task of the services in `$@` runs.
 const WAIT: &str = r#"waited=0
 while states=$(docker service ps --format '{{.CurrentState}}' "$@") || exit 1
@@ -24,10 +29,16 @@ while states=$(docker service ps --format '{{.CurrentState}}' "$@") || exit 1
 done"#;
 
 /// Returns the name and the text of both scripts. They leave jobs alone, because an update runs a job.
-pub(super) fn scripts(swarm: &DockerSwarm, services: &[&DockerService], address: &str) -> [(&'static str, String); 2] {
+pub(super) fn scripts(
+    swarm: &DockerSwarm,
+    stack: &str,
+    services: &[&DockerService],
+    address: &str,
+) -> [(&'static str, String); 2] {
     let is_job =
         |service: &DockerService| ["ReplicatedJob", "GlobalJob"].iter().any(|it| service.spec["Mode"][it].is_object());
-    let (mut stop, mut start, mut names) = (Vec::new(), Vec::new(), vec!["set", "--"]);
+    let guard = format!("{}\n{GUARD}", shell_line(&["set", "--", stack]));
+    let (mut stop, mut start, mut names) = (Vec::new(), vec![guard], vec!["set", "--"]);
     for service in services.iter().filter(|service| !is_job(service)) {
         let (stopping, starting) = flags(swarm, service);
         for (lines, flags) in [(&mut stop, stopping), (&mut start, starting)] {

@@ -2,7 +2,8 @@
 //!
 //! A fingerprint of the files' change times shows whether anything has written to the original. The
 //! import is cancelled if the fingerprint changes during the copy. The copy keeps the fingerprint in a
-//! label, so a later import finds out whether Docker has newer data.
+//! label, so a later import finds out whether Docker has newer data. A volume that is still in use gets
+//! a placeholder, so that an early deploy does not start with an empty volume.
 
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -14,6 +15,7 @@ use anyhow::{Context, bail};
 use hyper::StatusCode;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
+use skep_engine::volume::{ANONYMOUS, PLACEHOLDER};
 use skep_runtime::files::{TransferMeter, measure_tree, send_tree};
 
 use super::SOURCE_LABEL;
@@ -23,9 +25,6 @@ use crate::docker::transfer::archive_body;
 use crate::docker::{ApiRequest, DockerClient};
 use crate::migrate::model::{DockerContainer, DockerVolume};
 use crate::migrate::source::DockerSource;
-
-/// The label with which `volume prune` would delete the copy.
-const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
 pub(super) async fn import(
     docker: &DockerSource,
@@ -38,7 +37,7 @@ pub(super) async fn import(
     }
     let existing = match skep.json::<Value>(ApiRequest::get("/volumes/{}", name)).await {
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => None,
-        answer => Some(answer?),
+        answer => Some(answer?).filter(|existing| existing["Labels"][PLACEHOLDER].is_null()),
     };
     if !volume.options.is_empty() {
         let body = json!({"Name": name, "DriverOpts": volume.options, "Labels": volume.labels});
@@ -53,11 +52,18 @@ pub(super) async fn import(
         // An earlier copy may have taken hours, so ask for the containers again.
         let containers: Vec<DockerContainer> = docker.json("/containers/json").await?;
         if let Some(writer) = containers.iter().find(|container| container.writes(volume)) {
+            if !volume.is_anonymous() {
+                let body = json!({"Name": name, "Labels": {PLACEHOLDER: ""}});
+                skep.call(ApiRequest::post("/volumes/create", "").json(&body)).await?;
+            }
             return Ok(Imported::Not(format!("{} writes to it; stop it, and import again", writer.slot_name())));
         }
     }
     let state = fingerprint(&root, &root).with_context(|| format!("read {}", volume.mountpoint.display()))?;
-    let cure = format!("to replace it with Docker's data, run `skep volume rm {name}` and import again");
+    let cure = format!(
+        "only if Docker has the data that you need, run `skep volume rm {name}`, which deletes all that was written \
+         in Skep, and import again"
+    );
     match existing.as_ref().map(|existing| existing["Labels"][SOURCE_LABEL].as_str()) {
         None => copy(skep, volume, &root, state).await.map(|()| Imported::Now),
         Some(Some(imported)) if imported == format!("{state:032x}") => Ok(Imported::Earlier),
@@ -68,7 +74,8 @@ pub(super) async fn import(
 
 async fn copy(skep: &DockerClient, volume: &DockerVolume, root: &Path, state: u128) -> anyhow::Result<()> {
     let mut labels = volume.labels.clone();
-    labels.remove(ANONYMOUS_LABEL);
+    // With this label, `volume prune` would delete the copy.
+    labels.remove(ANONYMOUS);
     labels.insert(SOURCE_LABEL.to_owned(), format!("{state:032x}"));
     let meter = Arc::new(TransferMeter::default());
     let size = measure_tree(root, &meter)?;

@@ -45,6 +45,7 @@ impl Volumes {
         }
         let _lock = self.lock(name);
         self.check_unmarked(name)?;
+        self.check_no_placeholder(name)?;
         if let Some(source) = self.source(name, &self.existing(name)?)? {
             mount_once(name, &source, &data)?;
             self.adopt(name, container);

@@ -41,6 +41,7 @@ impl Volumes {
         if matches!(volume.record.mark, Some(MoveMark::Old { .. })) {
             return Err(immovable(name, "this node has only an old copy"));
         }
+        self.check_no_placeholder(name)?;
         if !volume.is_plain() {
             return Err(immovable(name, "its options mount a device or a path, which must be copied by hand"));
         }
@@ -178,7 +179,8 @@ impl Volumes {
 
     /// Creates a volume from the output of [`skep_runtime::files::send_tree`], which has about
     /// `size_bytes`. The volume appears when the copy is verified and synced, and `stream` has ended
-    /// without an error. So the sender can still cancel the import after its last byte.
+    /// without an error. So the sender can still cancel the import after its last byte. The volume
+    /// replaces an empty placeholder.
     ///
     /// # Errors
     /// If the name is invalid or taken, or if the copy fails. No volume is created then.
@@ -193,7 +195,10 @@ impl Volumes {
         check(&request)?;
         let record = VolumeRecord::new(request, now_s()).to_bytes();
         let lock = self.lock(name);
-        self.check_arrival(name, &record, "")?;
+        let is_empty = || fs::read_dir(self.inner.dir.data(name)).is_ok_and(|mut files| files.next().is_none());
+        if !self.stored(name).is_some_and(|there| there.record.is_placeholder() && there.is_plain() && is_empty()) {
+            self.check_arrival(name, &record, "")?;
+        }
         self.check_not_arriving(name)?;
         if size_bytes > self.room_bytes()? {
             return Err(immovable(name, "the disk of the daemon's data directory has too little free space"));
@@ -260,6 +265,11 @@ impl Volumes {
             Some(MoveMark::Old { moved_to }) => Err(VolumeError::Old { name: name.to_owned(), moved_to }),
             _ => self.check_not_leaving(name),
         }
+    }
+
+    pub(super) fn check_no_placeholder(&self, name: &str) -> Result<(), VolumeError> {
+        let is_placeholder = self.existing(name)?.record.is_placeholder();
+        if is_placeholder { Err(VolumeError::Placeholder { name: name.to_owned() }) } else { Ok(()) }
     }
 
     pub(super) fn check_not_leaving(&self, name: &str) -> Result<(), VolumeError> {
