@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// The folder of each crate, with the folders of the crates that it may use besides `common` and
 /// `image/reference`.
-const CRATES: [(&str, &[&str]); 13] = [
+const CRATES: [(&str, &[&str]); 15] = [
     ("common", &[]),
     ("image/reference", &[]),
     ("proto", &[]),
@@ -17,12 +17,45 @@ const CRATES: [(&str, &[&str]); 13] = [
     ("network", &[]),
     ("runtime", &["image", "network"]),
     ("engine", &["image", "network", "runtime"]),
+    ("builder", &["image", "network", "runtime", "engine"]),
     ("compose", &["proto"]),
+    ("dashboard", &["proto"]),
     ("manager", &["proto"]),
     ("agent", &["proto", "image", "network", "runtime", "engine"]),
-    ("docker", &["proto", "image", "network", "runtime", "engine"]),
-    ("daemon", &["proto", "image", "network", "runtime", "engine", "manager", "agent", "docker"]),
-    ("cli", &["proto", "image", "network", "runtime", "engine", "compose", "manager", "agent", "docker", "daemon"]),
+    ("docker", &["proto", "image", "network", "runtime", "engine", "builder"]),
+    (
+        "daemon",
+        &[
+            "proto",
+            "image",
+            "network",
+            "runtime",
+            "engine",
+            "builder",
+            "compose",
+            "manager",
+            "agent",
+            "docker",
+            "dashboard",
+        ],
+    ),
+    (
+        "cli",
+        &[
+            "proto",
+            "image",
+            "network",
+            "runtime",
+            "engine",
+            "builder",
+            "compose",
+            "manager",
+            "agent",
+            "docker",
+            "dashboard",
+            "daemon",
+        ],
+    ),
 ];
 
 /// The crates whose decisions the simulator runs.
