@@ -198,6 +198,18 @@ impl Keeper {
         Ok(())
     }
 
+    /// Returns the API sockets of tasks that stay open without a daemon, each with its task.
+    #[must_use]
+    pub fn held_task_sockets(&self) -> Vec<(String, UnixListener)> {
+        let sockets = self.0.lock().state.task_sockets.clone().into_iter();
+        sockets.filter_map(|(task, socket)| Some((task, socket.first()?.try_clone().ok()?.into()))).collect()
+    }
+
+    /// Sets or closes the listening API socket of a task. The socket must be non-blocking.
+    pub fn hold_task_socket(&self, task: String, socket: Option<OwnedFd>) {
+        self.0.lock().send_with(KeeperMessage::TaskSocket(task), socket.into_iter().collect());
+    }
+
     /// Sets the value that the function in [`main`](super::main) gets while the daemon is away. With
     /// `None`, this function does not run.
     pub fn set_instructions(&self, instructions: Option<Value>) {

@@ -2,10 +2,10 @@
 //! that running containers cannot wait for.
 //!
 //! - **Owns** no decisions. It has a copy of the DNS records, the DNS sockets of all containers, the
-//!   listening API socket, and the daemon's instructions for an absence (`state.rs`).
+//!   listening API sockets, and the daemon's instructions for an absence (`state.rs`).
 //! - **Input and output.** The daemon sends every change on one stream ([`Keeper`]). The keeper
 //!   answers all DNS queries, also while the daemon runs. Without a daemon, it refuses the clients of
-//!   the API socket. If the daemon's pulses stop, it carries out the instructions ([`main`]).
+//!   the API sockets. If the daemon's pulses stop, it carries out the instructions ([`main`]).
 //! - **Invariant.** The keeper reads all waiting changes before it answers a query. So the next query
 //!   sees a change, although the daemon waits for no acknowledgement.
 //! - **Start and end.** The keeper starts with the first container. It exits when there is neither a

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::future::pending;
 use std::io::{self, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream as BlockingStream;
 use std::path::Path;
 use std::process::ExitCode;
@@ -20,6 +20,7 @@ use skep_network::dns::{DnsListener, ServerParts};
 use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::state::{KeeperMessage, KeeperState, Pulse};
@@ -140,7 +141,10 @@ impl KeeperProcess {
                 KeeperMessage::Pulse(pulse) => self.presence.send_modify(|it| it.pulse = Some(*pulse)),
                 KeeperMessage::Instructions(_) => self.presence.send_modify(|_| {}),
                 KeeperMessage::End => self.presence.send_modify(|it| it.is_loaded = true),
-                KeeperMessage::Records { .. } | KeeperMessage::RemoveNetwork(_) | KeeperMessage::ApiSocket(_) => {}
+                KeeperMessage::Records { .. }
+                | KeeperMessage::RemoveNetwork(_)
+                | KeeperMessage::ApiSocket(_)
+                | KeeperMessage::TaskSocket(_) => {}
             }
             received.state.apply(message, descriptors);
         }
@@ -240,18 +244,20 @@ impl KeeperProcess {
         };
         loop {
             drop(presence.wait_for(DaemonPresence::is_alone).await);
-            let socket = self.received.lock().state.api_socket.clone().map(|(_, socket)| socket);
-            let refuse = async {
-                let socket: &OwnedFd = socket.as_ref()?.first()?;
-                api_socket::refuse_clients(socket).await.ok()
-            };
+            let _refusing = self.refuse_clients();
             tokio::select! {
                 biased;
                 _ = presence.wait_for(|it| !it.is_alone()) => {}
                 () = containers_ended() => return,
-                Some(()) = refuse => {}
             }
         }
+    }
+
+    /// Refuses the clients of all API sockets until the result is dropped.
+    fn refuse_clients(&self) -> JoinSet<Option<()>> {
+        let state = &self.received.lock().state;
+        let sockets = state.api_socket.iter().map(|(_, socket)| socket).chain(state.task_sockets.values());
+        sockets.cloned().map(|socket| async move { api_socket::refuse_clients(socket.first()?).await.ok() }).collect()
     }
 
     /// Waits until the queries that this keeper has read are answered.

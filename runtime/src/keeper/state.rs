@@ -45,6 +45,9 @@ pub(super) enum KeeperMessage {
     Close(ContainerId),
     /// Replaces the API socket with the descriptor of this message, or removes it.
     ApiSocket(Option<SocketFileId>),
+    /// Sets the API socket of this task to the descriptor of this message, or removes it if the
+    /// message has none.
+    TaskSocket(String),
     Instructions(Option<Value>),
     Pulse(Pulse),
     /// The last message of a copy of the whole state.
@@ -68,6 +71,7 @@ pub(super) struct KeeperState {
     pub(super) is_complete: bool,
     pub(super) listeners: BTreeMap<ContainerId, KeptListener>,
     pub(super) api_socket: Option<(SocketFileId, Descriptors)>,
+    pub(super) task_sockets: BTreeMap<String, Descriptors>,
     pub(super) instructions: Option<Value>,
     pub(super) pulse: Option<Pulse>,
 }
@@ -84,6 +88,8 @@ impl KeeperState {
             }
             KeeperMessage::Close(container) => drop(self.listeners.remove(&container)),
             KeeperMessage::ApiSocket(file) => self.api_socket = file.map(|file| (file, descriptors)),
+            KeeperMessage::TaskSocket(task) if descriptors.is_empty() => drop(self.task_sockets.remove(&task)),
+            KeeperMessage::TaskSocket(task) => drop(self.task_sockets.insert(task, descriptors)),
             KeeperMessage::Instructions(instructions) => self.instructions = instructions,
             KeeperMessage::Pulse(pulse) => self.pulse = Some(pulse),
             KeeperMessage::End => {}
@@ -111,6 +117,9 @@ impl KeeperState {
             all.push((message, Arc::clone(descriptors)));
         }
         all.extend(self.api_socket.clone().map(|(file, socket)| (KeeperMessage::ApiSocket(Some(file)), socket)));
+        all.extend(
+            self.task_sockets.clone().into_iter().map(|(task, socket)| (KeeperMessage::TaskSocket(task), socket)),
+        );
         all.push((KeeperMessage::End, Descriptors::default()));
         all
     }
