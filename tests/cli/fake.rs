@@ -271,6 +271,10 @@ impl Control for FakeService {
         not_implemented()
     }
 
+    async fn get_service_usage(&self, _: Request<pb::RefRequest>) -> Result<Response<pb::ServiceUsageReply>, Status> {
+        not_implemented()
+    }
+
     async fn remove_service(&self, request: Request<pb::RefRequest>) -> Result<Response<pb::Empty>, Status> {
         let found = self.find(&request.into_inner().r#ref)?;
         self.state().services.remove(&name(&found));

@@ -17,6 +17,7 @@
 //! - If the registry of an image is unavailable, the executor asks other nodes (`image_copy.rs`).
 //! - Each pre-start step of a task has a container of its own (`run/pre_start.rs`).
 //! - The description of the machine lists its volumes and host paths (`inventory.rs`).
+//! - The executor tells the leader what the services use on this node (`load.rs`).
 //! - The logs of a task survive a reboot, and are removed with the task (`run/task_logs.rs`).
 //! - The executor sends and receives the volumes that move between nodes (`volume_moves`).
 //! - A task can share namespaces with another container of its node (`run/namespaces.rs`).
@@ -34,6 +35,7 @@ pub mod container;
 pub mod describe;
 mod image_copy;
 mod inventory;
+mod load;
 mod manager;
 pub mod options;
 pub mod run;
@@ -46,5 +48,6 @@ pub mod units;
 mod usage;
 mod volume_moves;
 
+pub use load::disk_space;
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};

@@ -288,6 +288,7 @@ impl Executor for RuntimeExecutor {
         let (api, images) = (&self.supervisor.settings.api, self.runtime.images());
         tokio::select! {
             never = self.networks.serve_attachments(channel.clone()) => match never {},
+            never = super::load::report(&self.runtime, channel.clone()) => match never {},
             never = self.mover.serve(channel.clone()) => match never {},
             never = self.supervisor.manager.serve(channel, api, images) => match never {},
         }

@@ -17,6 +17,7 @@ use skep_proto::model::autoscale::parse_millis;
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 use skep_runtime::Runtime;
+use skep_runtime::container::ResourceUsage;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::oneshot;
 
@@ -37,13 +38,11 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
     // This call also guards against PID reuse. The call succeeds only if the task is still running,
     // which proves that the namespace opened above belongs to the task.
     let usage = runtime.usage(&id).await.ok()?;
-    let counter = |name: &str| usage.memory_stats.iter().find(|(key, _)| key == name).map(|(_, bytes)| *bytes);
-    let cached = counter("total_inactive_file").or(counter("inactive_file")).unwrap_or(0);
     let mut measured = pb::TaskUsage {
         task: probe.task.clone(),
         uptime_ms: millis(uptime()),
         cpu_ns: usage.cpu_ns,
-        memory_bytes: usage.memory_bytes.saturating_sub(cached),
+        memory_bytes: working_set(&usage),
         ..pb::TaskUsage::default()
     };
     if let Ok(port @ 1..) = u16::try_from(probe.metric_port) {
@@ -55,6 +54,13 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
         }
     }
     Some(measured)
+}
+
+/// Returns the memory of a container in bytes, without the page cache that the kernel can reclaim.
+pub(super) fn working_set(usage: &ResourceUsage) -> u64 {
+    let counter = |name: &str| usage.memory_stats.iter().find(|(key, _)| key == name).map(|(_, bytes)| *bytes);
+    let cached = counter("total_inactive_file").or(counter("inactive_file")).unwrap_or(0);
+    usage.memory_bytes.saturating_sub(cached)
 }
 
 /// Sends an HTTP request and returns the response. Uses HTTP/1.0, so that the server avoids chunked

@@ -132,7 +132,14 @@ mod tests {
             manager: manager.then(|| pb::ManagerStatus { raft_id: 1, address: "10.0.0.1:2377".into() }),
             ..Default::default()
         };
-        pb::NodeEntry { node: Some(node), leader: manager, reachable: true, self_: manager, clock_ahead_ms: Some(-40) }
+        pb::NodeEntry {
+            node: Some(node),
+            leader: manager,
+            reachable: true,
+            self_: manager,
+            clock_ahead_ms: Some(-40),
+            ..Default::default()
+        }
     }
 
     fn entries() -> Vec<pb::NodeEntry> {

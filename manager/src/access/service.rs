@@ -305,6 +305,11 @@ impl TaskAccess for AccessService {
         Ok(Response::new(pb::AttachmentReply { endpoint }))
     }
 
+    async fn report_load(&self, request: Request<pb::LoadReport>) -> Result<Response<pb::Empty>, Status> {
+        self.store.record_load(self.calling_node(&request)?, request.get_ref(), sys::now());
+        Ok(Response::new(pb::Empty {}))
+    }
+
     async fn listen_for_tunnels(
         &self,
         request: Request<pb::Empty>,

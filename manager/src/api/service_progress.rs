@@ -4,6 +4,7 @@
 mod data;
 mod job;
 mod paused;
+mod tally;
 mod warnings;
 
 use skep_proto::model::stack::stack_of;
@@ -14,6 +15,7 @@ use skep_proto::pb;
 
 pub(super) use data::{check_external_volumes, data_warnings};
 pub use job::JobCount;
+pub use tally::{ServiceTally, tally_services};
 pub use warnings::warnings;
 pub(super) use warnings::{can_have_warnings, spec_warnings};
 

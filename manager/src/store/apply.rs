@@ -38,6 +38,8 @@ pub(super) struct Effects {
     /// Tasks that were removed or moved to a later state. The leader's in-memory status of these
     /// tasks may now be stale.
     pub(super) advanced: Vec<TaskId>,
+    /// The service and the time of each restart of a task.
+    pub(super) restarts: Vec<(ServiceId, Moment)>,
 }
 
 /// The context in which one transaction is applied.
@@ -90,6 +92,7 @@ impl State {
             let done = ApplyContext::new(self, transaction.at).run(transaction.changes)?;
             effects.changed.merge(done.changed);
             effects.advanced.extend(done.advanced);
+            effects.restarts.extend(done.restarts);
             Ok(index)
         };
         let results: Vec<_> = transactions.into_iter().map(apply).collect();

@@ -14,6 +14,7 @@ use super::index::{Footprint, NodeEntry, ServiceEntry, count_down};
 use super::network_index::TaskTraffic;
 use super::port::{fixed_host_ports, ingress_ports};
 use super::state::State;
+use super::task_counts::CountedState;
 use super::task_table::Handle;
 
 impl State {
@@ -141,6 +142,7 @@ impl State {
         *entry.tasks_by_version.entry(version).or_default() += 1;
         entry.link(&mut self.tasks, handle);
         self.update_indexes(handle, Footprint::NONE, after);
+        self.update_counts(handle, None, Some(CountedState::of(self.tasks.get(handle))));
         self.update_job_index(job_slot(self.tasks.get(handle)));
         handle
     }
@@ -150,6 +152,7 @@ impl State {
         self.preserve(handle);
         let before = Footprint::of(self.tasks.get(handle));
         self.update_indexes(handle, before, Footprint::NONE);
+        self.update_counts(handle, Some(CountedState::of(self.tasks.get(handle))), None);
         let task = self.tasks.get(handle);
         self.networks.update_task(TaskTraffic::of(task).as_ref(), None);
         let (service, version) = (task.service, task.spec_version);
@@ -169,10 +172,12 @@ impl State {
         let task = self.tasks.get_mut(handle);
         let before = Footprint::of(task);
         let traffic = TaskTraffic::of(task);
+        let counted = CountedState::of(task);
         edit(task);
         self.networks.update_task(traffic.as_ref(), TaskTraffic::of(task).as_ref());
         let (after, slot) = (Footprint::of(task), job_slot(task));
         self.update_indexes(handle, before, after);
+        self.update_counts(handle, Some(counted), Some(CountedState::of(self.tasks.get(handle))));
         self.update_job_index(slot);
         (before, after)
     }

@@ -27,6 +27,8 @@ pub struct LeaderState {
     pub(crate) upgraded_agents: BTreeSet<NodeId>,
     /// The measurements for the autoscaler.
     pub usage: super::usage::UsageRound,
+    /// The CPU and memory use of all services, and the disks of the nodes.
+    pub load: super::load::ClusterLoad,
 }
 
 impl LeaderState {

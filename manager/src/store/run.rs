@@ -4,6 +4,7 @@
 mod epochs;
 mod publish;
 mod recent_changes;
+mod restarts;
 mod snapshot;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -79,6 +80,7 @@ struct Inner {
     newest_level: FeatureLevel,
     state: RwLock<State>,
     leader_state: RwLock<LeaderState>,
+    restarts: Mutex<restarts::RestartCounts>,
     proposals: mpsc::Sender<Proposal>,
     /// Whether this manager is the leader of a single-manager cluster. If so, no other manager can
     /// acknowledge a write.
@@ -115,6 +117,7 @@ impl Store {
             newest_level,
             state: RwLock::default(),
             leader_state: RwLock::default(),
+            restarts: Mutex::default(),
             proposals,
             is_sole: AtomicBool::default(),
             trust_mismatch: Mutex::default(),
@@ -342,6 +345,9 @@ impl Store {
         let state = parking_lot::RwLockWriteGuard::downgrade(state);
         if !effects.advanced.is_empty() {
             self.inner.leader_state.write().drop_outdated(&state, &effects.advanced);
+        }
+        if !effects.restarts.is_empty() {
+            self.inner.restarts.lock().add(&state, &effects.restarts);
         }
         drop(state);
         changed.merge(effects.changed);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use skep_proto::model::{
     Cluster, FeatureLevel, Node, NodeId, Object, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, Service,
-    ServiceId, Slot, Task, TaskId,
+    ServiceId, Slot, Task, TaskId, TaskState,
 };
 
 use super::data::DataIndex;
@@ -62,6 +62,10 @@ pub struct State {
     pub(super) files: BTreeSet<(ObjectId, ServiceId)>,
     /// Tasks that wait for the scheduler, by service and spec version.
     pub(super) waiting: BTreeMap<(ServiceId, u64), BTreeMap<TaskId, Handle>>,
+    /// Number of tasks by stored state.
+    pub(super) tasks_by_state: BTreeMap<TaskState, u32>,
+    /// Number of slots with a task that runs and should run, by service.
+    pub(super) running_slots: BTreeMap<ServiceId, u32>,
     /// Point-in-time views for unfinished snapshots and backups, the oldest first.
     pub(super) frozen: Vec<FrozenState>,
 }

@@ -86,6 +86,7 @@ impl TryFrom<pb::JobStatus> for JobStatus {
             next_run_at: moment(part.next_run_at),
             skipped: part.skipped,
             last_skip: moment(part.last_skip_at).map(|at| (at, part.last_skip_reason)),
+            succeeded_at: moment(part.succeeded_at),
         })
     }
 }
@@ -101,6 +102,7 @@ impl From<&JobStatus> for pb::JobStatus {
             skipped: part.skipped,
             last_skip_at: last_skip_at.0,
             last_skip_reason,
+            succeeded_at: moment_ms(part.succeeded_at),
         }
     }
 }
@@ -196,7 +198,13 @@ mod tests {
             message: "why".into(),
         };
         let last_skip = Some((Moment(9), "late".into()));
-        let status = JobStatus { runs: vec![run], next_run_at: Some(Moment(10)), skipped: 11, last_skip };
+        let status = JobStatus {
+            runs: vec![run],
+            next_run_at: Some(Moment(10)),
+            skipped: 11,
+            last_skip,
+            succeeded_at: Some(Moment(13)),
+        };
         assert_eq!(JobStatus::try_from(pb::JobStatus::from(&status)), Ok(status));
     }
 }

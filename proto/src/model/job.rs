@@ -62,6 +62,8 @@ pub struct JobStatus {
     pub skipped: u64,
     /// The last run that was skipped: its scheduled time, and why it was skipped.
     pub last_skip: Option<(Moment, String)>,
+    /// End of the last successful run, which outlasts the history. Recorded from feature level 4.
+    pub succeeded_at: Option<Moment>,
 }
 
 /// One execution of a job.
@@ -212,6 +214,13 @@ impl JobStatus {
     #[must_use]
     pub fn run(&self, iteration: u64) -> Option<&JobRun> {
         self.runs.binary_search_by_key(&iteration, |run| run.iteration).ok().map(|index| &self.runs[index])
+    }
+
+    /// Returns the end of the last successful run.
+    #[must_use]
+    pub fn last_success(&self) -> Option<Moment> {
+        let successes = self.runs.iter().filter(|run| run.state == RunState::Complete);
+        successes.filter_map(|run| run.ended_at).chain(self.succeeded_at).max()
     }
 
     /// Returns the reason why a new run cannot start now, or `None` if it can start.

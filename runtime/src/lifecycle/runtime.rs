@@ -188,6 +188,12 @@ impl Runtime {
         }
     }
 
+    /// Returns the directory with the images, the layers and the logs.
+    #[must_use]
+    pub fn data_dir(&self) -> &Path {
+        &self.config.data_dir
+    }
+
     /// Returns the directory of the base layer, which is the lowest layer of every container.
     /// Callers need this directory for [`crate::files::ContainerFiles`].
     #[must_use]

@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn job_times_use_the_time_zone_of_the_schedule() {
         let last_skip = Some((Moment(0), "run 1 has not ended".to_owned()));
-        let status = JobStatus { runs: Vec::new(), next_run_at: Some(Moment(60_000)), skipped: 2, last_skip };
+        let status = JobStatus { next_run_at: Some(Moment(60_000)), skipped: 2, last_skip, ..Default::default() };
         assert_eq!(
             footer(&status, &Zone::new("Asia/Tokyo", "JST-9").unwrap()),
             "next run: 1970-01-01 09:01:00 JST\n\

@@ -180,6 +180,10 @@ impl Control for ControlService {
         Ok(Response::new(service::history(&self.store, &self.authorize(request)?.r#ref)?))
     }
 
+    async fn get_service_usage(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::ServiceUsageReply> {
+        Ok(Response::new(service::usage(&self.store, &self.authorize(request)?.r#ref)?))
+    }
+
     async fn remove_service(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::Empty> {
         service::remove(&self.store, &self.authorize(request)?.r#ref).await?;
         Ok(Response::new(pb::Empty {}))

@@ -116,6 +116,7 @@ fn node_entry(peers: &PeerStatus, node: &Node, leader_state: &LeaderState, conne
         reachable: raft_id.is_some_and(|id| peers.reachable.borrow().contains(&id)),
         self_: node.id == connected,
         clock_ahead_ms: leader_state.clock_ahead_ms(node.id),
+        disk: leader_state.load.disk(node.id),
     }
 }
 

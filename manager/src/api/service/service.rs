@@ -184,6 +184,11 @@ pub(super) fn history(store: &Store, word: &str) -> Result<pb::ServiceHistoryRep
     Ok(pb::ServiceHistoryReply { specs: rollout::history(lookup::service(&state, word)?) })
 }
 
+pub(super) fn usage(store: &Store, word: &str) -> Result<pb::ServiceUsageReply, ApiError> {
+    let id = lookup::service(&store.read(), word)?.id;
+    Ok(store.leader_state().load.history(id))
+}
+
 /// Proposes a change that is computed from the newest version of a service.
 async fn change_rollout(
     store: &Store,

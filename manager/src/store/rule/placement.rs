@@ -19,9 +19,13 @@ impl ApplyContext<'_> {
         &mut self,
         id: ServiceId,
         was: u64,
-        status: JobStatus,
+        mut status: JobStatus,
     ) -> Result<(), Refusal> {
         let before = self.service(id, was)?;
+        if self.state.feature_level() >= feature::LOCAL_DATA {
+            status.succeeded_at =
+                status.last_success().max(before.job_status.as_ref().and_then(JobStatus::last_success));
+        }
         let meta = self.new_meta(Some(&before.meta));
         self.write_service(id, Some(Service { meta, job_status: Some(status), ..Service::clone(&before) }));
         Ok(())

@@ -12,6 +12,9 @@ use super::check_version;
 impl ApplyContext<'_> {
     pub(in super::super) fn create_task(&mut self, given: Task) -> Result<(), Refusal> {
         self.check_new_task(&given)?;
+        if self.state.is_restart(&given) {
+            self.effects.restarts.push((given.service, self.at));
+        }
         let handle = self.write_task(Task { meta: self.new_meta(None), ..given });
         self.notify_node(handle);
         Ok(())

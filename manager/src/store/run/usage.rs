@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::model::{NodeId, ServiceId};
+use skep_proto::model::{Moment, NodeId, ServiceId};
 use skep_proto::pb;
 
 use super::super::usage::UsageAnswers;
@@ -29,6 +29,12 @@ impl Store {
     pub fn record_usage(&self, node: NodeId, report: pb::UsageReport) {
         let state = self.read();
         self.inner.leader_state.write().usage.record(&state, node, report);
+    }
+
+    /// Stores the periodic report of a node about its services and its disk.
+    pub fn record_load(&self, node: NodeId, report: &pb::LoadReport, now: Moment) {
+        let state = self.read();
+        self.inner.leader_state.write().load.record(&state, node, report, now);
     }
 
     /// Returns the measurements that have arrived since the last call.

@@ -20,6 +20,7 @@ use super::super::chunk::{HeadChunks, StateBuilder, tasks};
 use super::super::fixture::{node, node_id, port, service, service_id, spec, status, task, task_id, transaction};
 use super::super::freeze::FrozenState;
 use super::super::{Change, ChangedObjects, NodeUsage, ObservedStatus, State, TaskPlacement, Transaction, codec};
+use crate::api::service_progress::count_tasks;
 
 /// The contents of a state in a form that can be compared: all objects and the results of all
 /// queries.
@@ -31,6 +32,8 @@ struct StateContents {
     stopping: BTreeSet<TaskId>,
     waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,
     usage: BTreeMap<NodeId, NodeUsage>,
+    by_state: [usize; TaskState::ALL.len()],
+    running: BTreeMap<ServiceId, u32>,
     names: BTreeMap<String, ServiceId>,
     ports: BTreeSet<(Protocol, u16, ServiceId)>,
     host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
@@ -59,6 +62,8 @@ fn contents(state: &State) -> StateContents {
         stopping: nodes().flat_map(|id| state.stopping_on(id)).map(|task| task.id).collect(),
         waiting: state.unassigned().map(|(group, tasks)| (group, tasks.map(|task| task.id).collect())).collect(),
         usage: nodes().map(|id| (id, state.usage(id).clone())).collect(),
+        by_state: TaskState::ALL.map(|wanted| state.tasks_in(wanted) as usize),
+        running: state.running_replicas(),
         names: state.names.clone().into_iter().collect(),
         ports: state.ports.clone(),
         host_ports: state.host_ports.clone(),
@@ -106,6 +111,8 @@ fn recounted(state: &State) -> StateContents {
         stopping: state.nodes().flat_map(|node| on(node.id)).filter(is_stopping).map(|task| task.id).collect(),
         waiting,
         usage: state.nodes().map(|node| (node.id, used(state, on(node.id)))).collect(),
+        by_state: TaskState::ALL.map(|wanted| state.tasks().filter(|task| task.status.state == wanted).count()),
+        running: state.services().map(|it| (it.id, count_tasks(state, it).running)).filter(|it| it.1 > 0).collect(),
         names: listed().map(|service| (service.spec.name.folded(), service.id)).collect(),
         ports: listed().flat_map(|service| published(service)).collect(),
         host_ports: listed().flat_map(|service| on_nodes(service)).collect(),

@@ -1,0 +1,82 @@
+//! Reports to the leader how much CPU and memory each service uses on this node, and how full the
+//! disk is. The node adds up its tasks, so the leader's work does not grow with their number.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_proto::model::{ServiceId, TaskId};
+use skep_proto::pb;
+use skep_proto::pb::task_access_client::TaskAccessClient;
+use skep_runtime::{ContainerStatus, Runtime};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+
+use super::usage::working_set;
+use crate::task_container::{service_id, task_id};
+
+/// Time between two reports.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Time until the first report of a session. It is short, because a new leader has no values.
+const FIRST_PERIOD: Duration = Duration::from_secs(2);
+
+/// The counters of a running task.
+struct TaskCounters {
+    service: ServiceId,
+    cpu_ns: u64,
+    memory_bytes: u64,
+}
+
+type NodeCounters = BTreeMap<TaskId, TaskCounters>;
+
+/// Sends reports on the connection of a session, until the caller drops the future.
+pub(super) async fn report(runtime: &Arc<Runtime>, channel: Channel) -> Infallible {
+    let mut client = TaskAccessClient::new(channel);
+    let (mut since, mut before) = (Instant::now(), read_counters(runtime).await);
+    sleep(FIRST_PERIOD).await;
+    loop {
+        let (now, after) = (Instant::now(), read_counters(runtime).await);
+        let report = pb::LoadReport { services: loads(&before, &after, now - since), disk: disk_space(runtime).await };
+        // Ignore errors: older managers do not know the call, and the next report replaces this one.
+        drop(timeout(PERIOD, client.report_load(report)).await);
+        (since, before) = (now, after);
+        sleep(PERIOD).await;
+    }
+}
+
+async fn read_counters(runtime: &Arc<Runtime>) -> NodeCounters {
+    let mut counters = NodeCounters::new();
+    for info in runtime.list() {
+        if info.status == ContainerStatus::Running
+            && let Some((task, service)) = task_id(&info).zip(service_id(&info))
+            && let Ok(usage) = runtime.usage(&info.id).await
+        {
+            counters.insert(task, TaskCounters { service, cpu_ns: usage.cpu_ns, memory_bytes: working_set(&usage) });
+        }
+    }
+    counters
+}
+
+/// Returns the use of each service between two readings. A new task counts with its whole CPU time.
+fn loads(before: &NodeCounters, after: &NodeCounters, elapsed: Duration) -> Vec<pb::ServiceLoad> {
+    let mut loads = BTreeMap::<ServiceId, pb::ServiceLoad>::new();
+    for (task, counters) in after {
+        let used_ns = counters.cpu_ns.saturating_sub(before.get(task).map_or(0, |earlier| earlier.cpu_ns));
+        let load = loads.entry(counters.service).or_default();
+        load.nano_cpus += used_ns.saturating_mul(1000) / skep_proto::model::moment::millis(elapsed).max(1);
+        load.memory_bytes += counters.memory_bytes;
+    }
+    loads.into_iter().map(|(service, load)| pb::ServiceLoad { service: service.to_bytes(), ..load }).collect()
+}
+
+/// Measures the filesystem of the data directory. As in df(1), the reserve for root counts neither
+/// as used nor as available.
+pub async fn disk_space(runtime: &Runtime) -> Option<pb::DiskSpace> {
+    let dir = runtime.data_dir().to_owned();
+    let disk = tokio::task::spawn_blocking(|| rustix::fs::statvfs(dir)).await.ok()?.ok()?;
+    let [used, available_bytes] =
+        [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+    Some(pb::DiskSpace { total_bytes: used.saturating_add(available_bytes), available_bytes })
+}

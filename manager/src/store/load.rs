@@ -1,0 +1,233 @@
+//! The CPU and memory use of each service in the last hour, and the disk of each node. The nodes
+//! report them periodically, and the leader keeps them in memory.
+//!
+//! Each report changes the totals of its services at once. The reports also drive the sampling of
+//! these totals, so the leader needs no loop for it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use skep_proto::model::{Moment, NodeId, ServiceId};
+use skep_proto::pb;
+
+use super::state::State;
+
+/// Time between two points of a history.
+const STEP_MS: u64 = 30_000;
+
+/// Number of steps in a history, which makes one hour. Older points are dropped.
+const STEPS_MAX: u32 = 120;
+
+/// Minimum time between two samples of the totals.
+const SAMPLE_INTERVAL_MS: u64 = 5_000;
+
+/// A report counts for this time, which covers two lost reports.
+const REPORT_LIFE_MS: u64 = 35_000;
+
+/// A report is ignored if it follows the node's previous report within this time.
+const REPORT_INTERVAL_MIN_MS: u64 = 500;
+
+/// Units of a stored point. They let a point fit into 12 bytes.
+const NANO_CPUS_UNIT: u64 = 100_000;
+const MEMORY_UNIT: u64 = 64 << 10;
+
+/// Larger reported values are reduced to this one, so that sums cannot overflow.
+const REPORTED_MAX: u64 = 1 << 45;
+
+/// The resources that tasks really use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MeasuredLoad {
+    /// CPU use. One busy core is 1,000,000,000.
+    pub nano_cpus: u64,
+    /// Memory without the reclaimable page cache.
+    pub memory_bytes: u64,
+}
+
+/// The newest reports of the nodes, and the history of each service.
+#[derive(Debug, Default)]
+pub struct ClusterLoad {
+    reports: BTreeMap<NodeId, KeptReport>,
+    services: BTreeMap<ServiceId, LoadHistory>,
+    sampled_at: Option<Moment>,
+}
+
+#[derive(Debug)]
+struct KeptReport {
+    at: Moment,
+    disk: Option<pb::DiskSpace>,
+    services: Box<[(ServiceId, MeasuredLoad)]>,
+}
+
+#[derive(Debug, Default)]
+struct LoadHistory {
+    total: MeasuredLoad,
+    /// Number of reports in `total`.
+    reports: u32,
+    /// Number of samples in the newest point.
+    samples: u64,
+    points: VecDeque<LoadPoint>,
+}
+
+#[derive(Debug)]
+struct LoadPoint {
+    /// Number of the step since the Unix epoch.
+    step: u32,
+    cpu: u32,
+    memory: u32,
+}
+
+impl ClusterLoad {
+    /// Returns the current use of all tasks of a service, or `None` if no node reports any.
+    #[must_use]
+    pub fn current(&self, service: ServiceId) -> Option<MeasuredLoad> {
+        self.services.get(&service).filter(|history| history.reports > 0).map(|history| history.total)
+    }
+
+    /// Returns the use of a service in the last hour.
+    #[must_use]
+    pub fn history(&self, service: ServiceId) -> pb::ServiceUsageReply {
+        let points = self.services.get(&service).into_iter().flat_map(|history| &history.points);
+        let points = points.map(|point| pb::UsagePoint {
+            at: u64::from(point.step) * STEP_MS,
+            nano_cpus: u64::from(point.cpu) * NANO_CPUS_UNIT,
+            memory_bytes: u64::from(point.memory) * MEMORY_UNIT,
+        });
+        pb::ServiceUsageReply { points: points.collect(), step_ms: STEP_MS }
+    }
+
+    /// Returns the disk of a node, if the node has reported it recently.
+    #[must_use]
+    pub fn disk(&self, node: NodeId) -> Option<pb::DiskSpace> {
+        self.reports.get(&node)?.disk
+    }
+
+    /// Replaces the report of a node. Ignores services that have no task there.
+    pub(super) fn record(&mut self, state: &State, node: NodeId, report: &pb::LoadReport, now: Moment) {
+        // The distance counts in both directions, because the clock can be set back.
+        let age_ms = |at: Moment| at.0.abs_diff(now.0);
+        if self.reports.get(&node).is_some_and(|last| age_ms(last.at) < REPORT_INTERVAL_MIN_MS) {
+            return;
+        }
+        self.withdraw(node);
+        let services = own_loads(state, node, report);
+        for (service, load) in &services {
+            let history = self.services.entry(*service).or_default();
+            history.total.nano_cpus += load.nano_cpus;
+            history.total.memory_bytes += load.memory_bytes;
+            history.reports += 1;
+        }
+        self.reports.insert(node, KeptReport { at: now, disk: report.disk, services: services.into_iter().collect() });
+        // A new leader waits for one interval, so that its first sample includes all nodes.
+        if age_ms(*self.sampled_at.get_or_insert(now)) >= SAMPLE_INTERVAL_MS {
+            let expired = self.reports.iter().filter(|(_, report)| age_ms(report.at) > REPORT_LIFE_MS);
+            let expired: Vec<NodeId> = expired.map(|(node, _)| *node).collect();
+            expired.into_iter().for_each(|node| self.withdraw(node));
+            self.services.retain(|id, history| history.reports > 0 || state.service(*id).is_some());
+            self.services.values_mut().for_each(|history| history.sample(saturated(now.0 / STEP_MS)));
+            self.sampled_at = Some(now);
+        }
+    }
+
+    /// Takes the report of a node out of the totals.
+    fn withdraw(&mut self, node: NodeId) {
+        for (service, load) in self.reports.remove(&node).into_iter().flat_map(|report| report.services) {
+            let history = self.services.get_mut(&service).expect("a history stays while a report is part of it");
+            history.total.nano_cpus -= load.nano_cpus;
+            history.total.memory_bytes -= load.memory_bytes;
+            history.reports -= 1;
+        }
+    }
+}
+
+/// Returns the reported loads of the services that have tasks on the node.
+fn own_loads(state: &State, node: NodeId, report: &pb::LoadReport) -> BTreeMap<ServiceId, MeasuredLoad> {
+    let own = &state.usage(node).by_service;
+    let read = |load: &pb::ServiceLoad| {
+        let service = ServiceId::from_bytes(&load.service).ok().filter(|id| own.contains_key(id))?;
+        let [nano_cpus, memory_bytes] = [load.nano_cpus, load.memory_bytes].map(|value| value.min(REPORTED_MAX));
+        Some((service, MeasuredLoad { nano_cpus, memory_bytes }))
+    };
+    report.services.iter().filter_map(read).collect()
+}
+
+impl LoadHistory {
+    /// Adds the current total to the point of this step, and drops the points outside the hour.
+    fn sample(&mut self, step: u32) {
+        self.points.retain(|point| step.checked_sub(point.step).is_some_and(|age| age < STEPS_MAX));
+        if self.reports == 0 {
+            return;
+        }
+        let cpu = self.total.nano_cpus / NANO_CPUS_UNIT;
+        let memory = saturated(self.total.memory_bytes.div_ceil(MEMORY_UNIT));
+        if let Some(point) = self.points.back_mut().filter(|point| point.step == step) {
+            point.cpu = saturated((u64::from(point.cpu) * self.samples + cpu) / (self.samples + 1));
+            point.memory = point.memory.max(memory);
+            self.samples += 1;
+        } else {
+            self.points.push_back(LoadPoint { step, cpu: saturated(cpu), memory });
+            self.samples = 1;
+        }
+    }
+}
+
+fn saturated(number: u64) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::Slot;
+
+    use super::*;
+    use crate::fixture::{World, node_id, replicated};
+
+    const CORE: u64 = 1_000_000_000;
+
+    /// A service with tasks on the first two of three nodes.
+    struct LoadBed {
+        world: World,
+        service: ServiceId,
+        load: ClusterLoad,
+    }
+
+    impl LoadBed {
+        fn new() -> Self {
+            let mut world = World::new(3);
+            let service = world.create(replicated(2));
+            for slot in [1, 2] {
+                world.task(service, Slot::Replica(slot));
+                world.place();
+            }
+            Self { world, service, load: ClusterLoad::default() }
+        }
+
+        /// Reports `amount` cores and as many mebibytes. Returns the total cores.
+        fn report(&mut self, second: u64, node: u32, amount: u64) -> u64 {
+            let service = self.service.to_bytes();
+            let services = vec![pb::ServiceLoad { service, nano_cpus: amount * CORE, memory_bytes: amount << 20 }];
+            let report = pb::LoadReport { services, disk: Some(pb::DiskSpace::default()) };
+            self.load.record(&self.world.state, node_id(node), &report, Moment(second * 1000));
+            self.load.current(self.service).unwrap().nano_cpus / CORE
+        }
+    }
+
+    #[test]
+    fn total_includes_the_recent_reports_of_nodes_with_tasks() {
+        let mut bed = LoadBed::new();
+        assert_eq!([bed.report(0, 1, 1), bed.report(1, 2, 2), bed.report(2, 3, 50)], [1, 3, 3]);
+        assert_eq!((bed.report(10, 1, 4), bed.load.disk(node_id(2)).is_some()), (6, true));
+        assert_eq!((bed.report(40, 1, 4), bed.load.disk(node_id(2)).is_some()), (4, false));
+    }
+
+    #[test]
+    fn history_keeps_the_average_cpu_and_the_peak_memory_for_one_hour() {
+        let mut bed = LoadBed::new();
+        for (second, amount) in (0..7200).step_by(10).zip([1, 6, 2].into_iter().cycle()) {
+            bed.report(second, 1, amount);
+        }
+        let point = |at| pb::UsagePoint { at, nano_cpus: 3 * CORE, memory_bytes: 6 << 20 };
+        let expected: Vec<_> = (3_600_000..7_200_000).step_by(30_000).map(point).collect();
+        assert_eq!(bed.load.history(bed.service).points, expected);
+        bed.report(3630, 1, 3);
+        assert_eq!(bed.load.history(bed.service).points.len(), 2, "the clock was set back");
+    }
+}
