@@ -19,6 +19,7 @@ pub(crate) fn with_deadline(
     request: http::Request<Body>,
     start: impl FnOnce(http::Request<Body>) -> ResponseFuture,
 ) -> ResponseFuture {
+    let start = |request| crate::metrics::timed(request, start);
     let Some(header) = request.headers().get("grpc-timeout") else { return start(request) };
     let Some(limit) = header.to_str().ok().and_then(parse) else {
         return refuse(Status::invalid_argument(

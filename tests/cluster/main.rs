@@ -22,6 +22,7 @@ mod locking;
 mod machine;
 mod machine_network;
 mod managers;
+mod metrics;
 mod migration;
 mod migration_dockerd;
 mod networks;

@@ -244,6 +244,14 @@ impl Membership {
         self.shared.state.lock().await.manager().map(read)
     }
 
+    /// Returns the state of this node's agent, or `None` if no agent runs.
+    pub(crate) async fn agent_view(&self) -> Option<skep_agent::AgentView> {
+        match &*self.shared.state.lock().await {
+            MembershipState::Active(active) => Some(active.agent.view().borrow().clone()),
+            _ => None,
+        }
+    }
+
     /// See [`Machine::description`].
     pub(crate) async fn description(&self) -> anyhow::Result<NodeDescription> {
         self.machine.description().await

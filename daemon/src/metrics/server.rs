@@ -1,0 +1,79 @@
+//! Serves metrics for Prometheus at the address of `--metrics-addr`. All metrics are on one page.
+//! The page is sent over HTTP without TLS, because it contains no secrets.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use http_body_util::Full;
+use hyper::Response;
+use hyper::body::Bytes;
+use hyper::header::CONTENT_TYPE;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use skep_proto::sys::essential;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::{calls, node};
+use crate::membership::Membership;
+use crate::socket::delay_after_error;
+
+/// Maximum number of connections that are served at the same time. Further connections wait in the
+/// kernel's queue.
+const CONNECTIONS_MAX: usize = 8;
+
+/// Time after which a connection without a request is closed.
+const IDLE: Duration = Duration::from_secs(10);
+
+/// Serves the page until `stop` is cancelled.
+///
+/// # Errors
+/// If the daemon cannot listen on the address.
+pub(crate) async fn serve(
+    address: SocketAddr,
+    membership: Arc<Membership>,
+    stop: CancellationToken,
+) -> anyhow::Result<JoinHandle<()>> {
+    let listener = TcpListener::bind(address).await.with_context(|| format!("serve metrics at {address}"))?;
+    calls::enable();
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    Ok(tokio::spawn(essential("the metrics page", async move {
+        loop {
+            let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = stop.cancelled() => return,
+            };
+            let Ok((stream, _)) = delay_after_error(accepted).await else { continue };
+            let membership = Arc::clone(&membership);
+            tokio::spawn(async move {
+                answer(stream, membership).await;
+                drop(permit);
+            });
+        }
+    })))
+}
+
+async fn answer(stream: TcpStream, membership: Arc<Membership>) {
+    let service = service_fn(move |_| {
+        let membership = Arc::clone(&membership);
+        async move {
+            let mut response = Response::new(Full::new(Bytes::from(node::page(&membership).await)));
+            let kind = "text/plain; version=0.0.4".parse().expect("a constant header value");
+            response.headers_mut().insert(CONTENT_TYPE, kind);
+            Ok::<_, Infallible>(response)
+        }
+    });
+    // Ignore errors: a scraper that disconnects will try again.
+    let _ = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(IDLE)
+        .serve_connection(TokioIo::new(stream), service)
+        .await;
+}
