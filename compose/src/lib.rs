@@ -31,6 +31,6 @@ mod text;
 mod yaml;
 
 pub use convert::{ServiceCheck, Stack};
-pub use load::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, load};
+pub use load::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, absolute as absolute_path, load};
 pub use remark::{ComposeError, Place, Remark, Remarks};
 pub use yaml::compose_text;

@@ -3,7 +3,7 @@
 use skep_proto::pb;
 
 use super::container::unless_default;
-use super::stack::Converter;
+use super::stack::{Converter, memory_of};
 use crate::field::{Field, Fields};
 use crate::remark::Result;
 
@@ -64,6 +64,7 @@ impl Converter<'_> {
             _ => self.volume(&settings, item, &mut mount)?,
         }
         settings.finish()?;
+        self.budget.spend(memory_of(&mount), item.place)?;
         Ok(mount)
     }
 

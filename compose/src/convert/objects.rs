@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message;
 use skep_proto::model::object::{CONFIG_BYTES_MAX, SECRET_BYTES_MAX};
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
@@ -45,6 +46,7 @@ impl Converter<'_> {
             for (key, field) in root.get(section).entries()? {
                 let outer = std::mem::take(&mut self.remarks);
                 let spec = self.object(section, field)?;
+                self.budget.spend(spec.encoded_len(), field.place)?;
                 let remarks = std::mem::replace(&mut self.remarks, outer);
                 let declaration = Declaration { spec, place: field.place.clone(), remarks, is_used: false };
                 self.declared.objects.insert((section.to_owned(), key.to_owned()), declaration);
@@ -68,6 +70,7 @@ impl Converter<'_> {
         let declaration = declaration
             .ok_or_else(|| user.place.error(format!("{key:?} is not declared; add it to the top-level {section:?}")))?;
         declaration.is_used = true;
+        self.budget.spend(declaration.spec.name.len(), user.place)?;
         Ok(declaration.spec.name.clone())
     }
 

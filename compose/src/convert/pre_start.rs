@@ -11,7 +11,7 @@ use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
 use super::container::{escape_braces, hook};
-use super::stack::Converter;
+use super::stack::{Converter, memory_of};
 use crate::field::Field;
 use crate::remark::Result;
 
@@ -47,6 +47,8 @@ impl Converter<'_> {
                 self.remarks.notice(item.place, message);
             }
             let job = self.job(spec, (&PreStartStep::from(step), jobs.len() + 1), item)?;
+            let inherited: usize = service.dependencies.iter().map(memory_of).sum();
+            self.budget.spend(memory_of(&job) + inherited, item.place)?;
             let condition = pb::DependencyCondition::Completed.into();
             let dependency = pb::Dependency { service: job.name.clone(), condition, optional: false };
             jobs.push(pb::StackService { spec: Some(job), dependencies: service.dependencies.clone() });

@@ -13,6 +13,7 @@ use crate::field::{Field, Fields};
 use crate::load::{Project, ProjectFiles};
 use crate::remark::{ComposeError, Place, Remarks, Result};
 use crate::text;
+use crate::yaml::MemoryBudget;
 
 /// A project, converted to the messages that the managers accept.
 #[derive(Clone, Debug)]
@@ -51,12 +52,19 @@ impl Project {
     }
 }
 
+/// Estimates the memory of a message in bytes. Short texts need much more memory than their encoding.
+pub(super) fn memory_of(message: &impl prost::Message) -> usize {
+    size_of_val(message) + 8 * message.encoded_len()
+}
+
 /// The state of a conversion.
 pub(super) struct Converter<'a> {
     pub(super) project: &'a Project,
     pub(super) machine: &'a dyn ProjectFiles,
     pub(super) remarks: Remarks,
     pub(super) declared: Declarations,
+    /// Counts the values that the conversion multiplies, such as port ranges and shared mounts.
+    pub(super) budget: MemoryBudget,
     pub(super) service_keys: BTreeSet<&'a str>,
     pub(super) places: BTreeMap<String, Place>,
     port_places: BTreeMap<String, PortPlaces>,
@@ -69,6 +77,7 @@ impl<'a> Converter<'a> {
             machine,
             remarks: project.remarks.clone(),
             declared: Declarations::default(),
+            budget: MemoryBudget::default(),
             service_keys: BTreeSet::new(),
             places: BTreeMap::new(),
             port_places: BTreeMap::new(),
@@ -167,6 +176,8 @@ impl<'a> Converter<'a> {
         let mut labels = self.labels(deploy.get("labels"))?;
         labels.extend(task.container.iter().map(|container| (IMAGE_LABEL.to_owned(), container.image.clone())));
         let (mut ports, port_places) = ports::ports(service.get("ports"), &mut self.remarks)?;
+        let bytes = size_of::<pb::StackService>() + ports.len() * size_of::<(pb::PortConfig, Place)>();
+        self.budget.spend(bytes, service.own.place)?;
         self.port_places.insert(name.clone(), port_places);
         if task.networks.iter().any(|attachment| attachment.network == "host") && !ports.is_empty() {
             self.no_effect(service.get("ports"), "the tasks use the network of their node");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use skep_proto::pb;
 
-use super::stack::Converter;
+use super::stack::{Converter, memory_of};
 use crate::field::{Field, Fields};
 use crate::remark::Result;
 
@@ -49,6 +49,7 @@ impl Converter<'_> {
         }) {
             for source in std::mem::take(&mut open[next]) {
                 let theirs = mounts(&mut services[positions[&source.service]]).clone();
+                self.budget.spend(theirs.iter().map(memory_of).sum(), source.field.place)?;
                 copy(&source, theirs, mounts(&mut services[next]))?;
                 let message = format!(
                     "a task shares files with {} only on the same node, and not the volumes that only its image declares",

@@ -25,4 +25,5 @@ mod print;
 mod project;
 mod values;
 
+pub use path::absolute;
 pub use project::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, load};

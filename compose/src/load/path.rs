@@ -2,7 +2,8 @@
 
 /// Converts `path` to an absolute path that contains no `.` or `..`. A relative path is relative to
 /// `folder`.
-pub(super) fn absolute(folder: &str, path: &str) -> String {
+#[must_use]
+pub fn absolute(folder: &str, path: &str) -> String {
     let start = if path.starts_with('/') { "" } else { folder };
     let mut parts = Vec::new();
     for part in start.split('/').chain(path.split('/')) {
