@@ -4,6 +4,11 @@ use std::error::Error;
 use std::path::Path;
 
 use protox::prost::Message;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
+use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
+
+/// The field with this number plus N is derived from the field N. See `src/derived.rs`.
+const DERIVED_OFFSET: u32 = 1000;
 
 const FILES: &[&str] = &[
     "types",
@@ -15,7 +20,9 @@ const FILES: &[&str] = &[
     "dispatcher",
     "logs",
     "ca",
+    "changes",
     "control",
+    "automation",
     "local",
     "raft",
     "access",
@@ -28,8 +35,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     for path in &paths {
         println!("cargo::rerun-if-changed={path}");
     }
-    let descriptors = protox::compile(&paths, [Path::new(".")])?;
-    std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("descriptors.binpb"), descriptors.encode_to_vec())?;
+    let mut descriptors = protox::compile(&paths, [Path::new(".")])?;
+    keep_only_comments(&mut descriptors);
+    let out = std::env::var("OUT_DIR")?;
+    std::fs::write(Path::new(&out).join("descriptors.binpb"), descriptors.encode_to_vec())?;
+    let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
+    std::fs::write(Path::new(&out).join("derived.rs"), derived_table(&pool))?;
+    for message in descriptors.file.iter_mut().flat_map(|file| &mut file.message_type) {
+        message.field.retain(|field| field.number().unsigned_abs() < DERIVED_OFFSET);
+    }
     tonic_prost_build::configure()
         .bytes(".skep.v1.ImageUpload.data")
         .bytes(".skep.v1.LogLine.data")
@@ -55,4 +69,48 @@ fn main() -> Result<(), Box<dyn Error>> {
         .btree_map(".")
         .compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Makes the descriptors small. Also moves each comment in front of its field, because grpcurl
+/// shows no other comments.
+fn keep_only_comments(descriptors: &mut FileDescriptorSet) {
+    for info in descriptors.file.iter_mut().flat_map(|file| &mut file.source_code_info) {
+        info.location.retain_mut(|location| {
+            if let Some(comment) = location.trailing_comments.take() {
+                location.leading_comments.get_or_insert_default().push_str(&comment);
+            }
+            // Whole definitions have paths of even length. Clients sort them by their positions.
+            location.path.len() % 2 == 0
+        });
+    }
+}
+
+/// Returns the body of `DerivedFields::of_call`.
+fn derived_table(pool: &DescriptorPool) -> String {
+    let mut arms = String::new();
+    for service in pool.services() {
+        for call in service.methods() {
+            if let Some(fields) = derived_fields(&call.output()) {
+                arms += &format!("\"/{}/{}\" => Some({fields}),\n", service.full_name(), call.name());
+            }
+        }
+    }
+    format!("match path {{ {arms} _ => None }}")
+}
+
+fn derived_fields(message: &MessageDescriptor) -> Option<String> {
+    let mut list = String::new();
+    for field in message.fields() {
+        let derivation = match (field.kind(), message.get_field(DERIVED_OFFSET + field.number())) {
+            (Kind::Bytes, Some(_)) => Some("IdText".to_owned()),
+            (Kind::String, Some(_)) => Some("Repeat".to_owned()),
+            // The chunks of a backup must keep their stored form.
+            (Kind::Message(inner), _) if inner.name() != "SnapshotChunk" => {
+                derived_fields(&inner).map(|fields| format!("Inside({fields})"))
+            }
+            _ => None,
+        };
+        list.extend(derivation.map(|derivation| format!("({}, {derivation}),", field.number())));
+    }
+    (!list.is_empty()).then(|| format!("DerivedFields(&[{list}])"))
 }

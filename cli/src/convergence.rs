@@ -109,13 +109,7 @@ pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget
 /// Returns whether the service can no longer converge. This is the case if at least one task has
 /// failed, and no more tasks will be started or restarted.
 pub(crate) fn cannot_converge(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
-    let (current, ended) = (progress.spec_version >= target.spec_version, progress.ended);
-    let is_rolling_back = progress.update() == pb::UpdateState::RollbackStarted;
-    !progress.converged
-        && !is_rolling_back
-        && current
-        && ended > progress.done
-        && progress.running + ended == progress.desired
+    progress.spec_version >= target.spec_version && skep_proto::verdict::service::is_stuck(progress)
 }
 
 /// Returns why the service cannot converge. The text is printed after the words "failed to".

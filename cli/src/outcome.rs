@@ -4,31 +4,13 @@
 use anyhow::anyhow;
 use skep_proto::model::ServiceSpec;
 use skep_proto::pb;
+use skep_proto::verdict::Verdict;
+use skep_proto::verdict::service::ending;
+pub(crate) use skep_proto::verdict::service::{failed_task, is_undone, rollback_reason};
 
 use super::error::CommandError;
 use super::service::conflict::overwritten_field;
-use super::service::{self};
 use crate::exit::Exit;
-
-/// Returns whether a rollback has undone this spec version.
-pub(crate) fn is_undone(progress: &pb::ServiceProgress, spec_version: u64) -> bool {
-    progress.rollback.as_ref().is_some_and(|rollback| rollback.to < spec_version && spec_version <= rollback.from)
-}
-
-/// Extracts the reason for a rollback from a progress message.
-pub(crate) fn rollback_reason(progress: &pb::ServiceProgress, name: &str) -> String {
-    progress
-        .rollback_cause
-        .as_ref()
-        .map_or_else(|| "a user has asked for it".to_owned(), |cause| failed_task(name, cause))
-}
-
-/// Describes a task that has failed.
-pub(crate) fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
-    let task = if failure.slot == 0 { name.to_owned() } else { format!("{name}.{}", failure.slot) };
-    let at = if failure.node_name.is_empty() { "" } else { " on node " };
-    format!("task {task}{at}{} did not keep running: {}", failure.node_name, failure.error)
-}
 
 /// If a task failed because it could not be scheduled, appends the scheduler's explanation to the
 /// task's error. The user cannot find this explanation in `service ps`, because the managers delete
@@ -48,48 +30,15 @@ pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &
     }
 }
 
-/// Returns an error if the requested service version can no longer converge. This happens if the
-/// service was removed, or if the update was rolled back, was paused, or ended with failures.
+/// Returns an error if the requested service version can no longer converge.
 pub(crate) fn error(progress: &pb::ServiceProgress, asked: &pb::Service) -> Option<anyhow::Error> {
-    let name = service::name(asked);
-    if progress.removed || progress.removing {
-        return Some(anyhow!("bring service {name} to its desired state: the service was removed meanwhile"));
-    }
-    if progress.spec_version < asked.spec_version {
-        return None;
-    }
-    let see = format!("see `skep service logs {name}` and `skep service ps {name}`");
-    let undone = progress.rollback.as_ref().filter(|_| is_undone(progress, asked.spec_version));
-    if let Some(rollback) = undone.filter(|_| progress.converged) {
-        let why = rollback_reason(progress, name);
-        let message = format!(
-            "failed to update service {name}: it was rolled back to version {}, because {why}; {see}",
-            rollback.to
-        );
-        return Some(CommandError { exit: Exit::RolledBack, message }.into());
-    }
-    let verb = if progress.rollback.is_some() { "roll back" } else { "update" };
-    let resume = format!("continue with `skep service update --resume {name}`");
-    let failure = progress.failure.as_ref().map(|failure| failed_task(name, failure));
-    let why = match (progress.update(), failure) {
-        (pb::UpdateState::Paused | pb::UpdateState::RollbackPaused, None) => format!("a user has paused it; {resume}"),
-        (pb::UpdateState::RollbackPaused, Some(what)) => {
-            format!("{what}; the rollback is paused: {see}, then {resume}")
+    match ending(progress, asked)? {
+        Verdict::Failed(why) => Some(anyhow!(why)),
+        Verdict::RolledBack(why) => {
+            Some(CommandError { exit: Exit::RolledBack, message: format!("failed to {why}") }.into())
         }
-        (pb::UpdateState::Paused, Some(what)) if rolls_back(asked) => {
-            format!("{what}; {}; {see}", progress.update_message)
-        }
-        (pb::UpdateState::Completed | pb::UpdateState::RollbackCompleted, Some(what)) => {
-            format!("{what}; {}: {see}", progress.update_message)
-        }
-        _ => return None,
-    };
-    Some(anyhow!("{verb} service {name}: {why}"))
-}
-
-fn rolls_back(service: &pb::Service) -> bool {
-    let config = service.spec.as_ref().and_then(|spec| spec.update.as_ref());
-    config.is_some_and(|config| config.failure_action() == pb::FailureAction::Rollback)
+        Verdict::Waiting | Verdict::Done => None,
+    }
 }
 
 /// Checks that a newer service version still contains this command's change. The parameter `asked`

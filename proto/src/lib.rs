@@ -3,6 +3,8 @@
 //! - [`pb`]: the messages on the wire.
 //! - [`model`]: validated values.
 //! - [`convert`]: converts messages to validated values and back.
+//! - [`derived`]: adds the text forms of ids to replies.
+//! - [`verdict`]: decides whether a change has converged or failed.
 //! - [`chain`]: prints an error with its causes.
 //! - [`seal`]: encryption of secrets on disk.
 //! - [`disk`]: file operations.
@@ -19,6 +21,7 @@
 pub mod certificate;
 pub mod chain;
 pub mod convert;
+pub mod derived;
 pub mod disk;
 pub mod merge;
 pub mod model;
@@ -29,3 +32,4 @@ pub mod seal;
 pub mod sys;
 pub mod tls;
 pub mod trust_mismatch;
+pub mod verdict;

@@ -13,3 +13,13 @@ tonic::include_proto!("skep.v1");
 
 /// All proto files as an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.binpb"));
+
+/// The services that programs of users may call. The others connect the nodes, and can change.
+pub const PUBLIC_SERVICES: &[&str] = &[
+    authority_server::SERVICE_NAME,
+    automation_server::SERVICE_NAME,
+    control_server::SERVICE_NAME,
+    local_server::SERVICE_NAME,
+    tunnels_server::SERVICE_NAME,
+    volumes_server::SERVICE_NAME,
+];

@@ -15,15 +15,24 @@ pub enum Reason {
     NotAManager,
     /// The call is only allowed outside a swarm, but the receiving node is an active swarm member.
     AlreadyAMember,
+    /// The change for which the call has waited cannot converge.
+    Failed,
+    /// The change for which the call has waited was rolled back.
+    RolledBack,
+    /// A later change has converged instead of the change for which the call has waited.
+    Replaced,
 }
 
 impl Reason {
-    const ALL: [Self; 2] = [Self::NotAManager, Self::AlreadyAMember];
+    const ALL: [Self; 5] = [Self::NotAManager, Self::AlreadyAMember, Self::Failed, Self::RolledBack, Self::Replaced];
 
     fn name(self) -> &'static str {
         match self {
             Self::NotAManager => "not-a-manager",
             Self::AlreadyAMember => "already-a-member",
+            Self::Failed => "failed",
+            Self::RolledBack => "rolled-back",
+            Self::Replaced => "replaced",
         }
     }
 

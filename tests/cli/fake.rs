@@ -218,6 +218,7 @@ impl Control for FakeService {
     type ListServicesStream = BoxedStream<pb::ServiceEntry>;
     type WatchServiceStream = BoxedStream<pb::ServiceProgress>;
     type ServiceLogsStream = BoxedStream<pb::ServiceLogsReply>;
+    type WatchChangesStream = BoxedStream<pb::ChangeBatch>;
     type ListTasksStream = BoxedStream<pb::TaskEntry>;
     type ListNodesStream = BoxedStream<pb::NodeEntry>;
     type WatchNodeStream = BoxedStream<pb::NodeProgress>;
@@ -234,6 +235,21 @@ impl Control for FakeService {
         let made = service(&spec.name.clone(), Some(spec));
         self.state().services.insert(name(&made), made.clone());
         Ok(Response::new(pb::CreateServiceReply { meta: made.meta, warnings: Vec::new() }))
+    }
+
+    async fn scale_service(&self, _: Request<pb::ScaleServiceRequest>) -> Result<Response<pb::ServiceReply>, Status> {
+        Err(Status::unimplemented("the fake daemon does not have this call"))
+    }
+
+    async fn restart_service(&self, _: Request<pb::RefRequest>) -> Result<Response<pb::ServiceReply>, Status> {
+        Err(Status::unimplemented("the fake daemon does not have this call"))
+    }
+
+    async fn watch_changes(
+        &self,
+        _: Request<pb::WatchChangesRequest>,
+    ) -> Result<Response<Self::WatchChangesStream>, Status> {
+        Err(Status::unimplemented("the fake daemon does not have this call"))
     }
 
     async fn update_service(

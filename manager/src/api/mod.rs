@@ -20,6 +20,7 @@
 //! logins and for new versions of secrets and configs. [`volumes`] moves volumes between nodes.
 
 pub mod changes;
+mod defaults;
 pub mod error;
 pub mod lookup;
 pub mod network;

@@ -14,6 +14,7 @@ use skep_proto::model::{
 };
 
 use super::change::{Change, Transaction};
+use super::change_log::describe;
 use super::changed_objects::{ChangedObjects, unite};
 use super::error::Refusal;
 use super::index::Footprint;
@@ -40,6 +41,8 @@ pub(super) struct Effects {
     pub(super) advanced: Vec<TaskId>,
     /// The service and the time of each restart of a task.
     pub(super) restarts: Vec<(ServiceId, Moment)>,
+    /// The changes that users can watch.
+    pub(super) watched: Vec<skep_proto::pb::ClusterChange>,
 }
 
 /// The context in which one transaction is applied.
@@ -93,6 +96,7 @@ impl State {
             effects.changed.merge(done.changed);
             effects.advanced.extend(done.advanced);
             effects.restarts.extend(done.restarts);
+            effects.watched.extend(done.watched);
             Ok(index)
         };
         let results: Vec<_> = transactions.into_iter().map(apply).collect();
@@ -210,6 +214,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes the cluster object.
     pub(super) fn write_cluster(&mut self, cluster: Cluster) {
+        self.effects.watched.extend(describe(self.state.cluster().map(Arc::as_ref), Some(&cluster), self.at));
         let before = self.state.set_cluster(Some(Arc::new(cluster)));
         self.push_undo(UndoEntry::Cluster(before));
         self.effects.changed.cluster = true;
@@ -217,6 +222,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes a node, or removes it if `node` is `None`.
     pub(super) fn write_node(&mut self, id: NodeId, node: Option<Node>) {
+        self.effects.watched.extend(describe(self.state.node(id).map(Arc::as_ref), node.as_ref(), self.at));
         let before = self.state.set_node(id, node.map(Arc::new));
         self.push_undo(UndoEntry::Node(id, before));
         self.effects.changed.nodes.insert(id);
@@ -224,6 +230,8 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes a service, or removes it if `service` is `None`.
     pub(super) fn write_service(&mut self, id: ServiceId, service: Option<Service>) {
+        let old = self.state.service(id).map(Arc::as_ref).filter(|it| !it.removing);
+        self.effects.watched.extend(describe(old, service.as_ref().filter(|it| !it.removing), self.at));
         let paths = Arc::clone(self.state.watched_paths());
         let before = self.state.set_service(id, service.map(Arc::new));
         if !Arc::ptr_eq(&paths, self.state.watched_paths()) {
@@ -239,6 +247,8 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes a named object, or removes it if `object` is `None`.
     pub(super) fn write_object(&mut self, key: (ObjectKind, ObjectId), object: Option<Object>) {
+        let old = self.state.object(key.0, key.1).map(Arc::as_ref);
+        self.effects.watched.extend(describe(old, object.as_ref(), self.at));
         let ingress = self.state.objects.ingress;
         let before = self.state.objects.set(key, object.map(Arc::new));
         if ingress != self.state.objects.ingress {

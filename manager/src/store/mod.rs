@@ -57,6 +57,7 @@
 mod apply;
 pub mod backup;
 pub mod change;
+mod change_log;
 pub mod changed_objects;
 mod chunk;
 pub mod codec;
@@ -93,6 +94,7 @@ mod volume_users;
 
 pub use backup::{BackupError, BackupReader};
 pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
+pub use change_log::ChangeLog;
 pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
 pub use data::{DataNeed, DataNeeds, DataView, KeptVolumeIndex, VolumeBinding, is_tied_to_data, prefers_last_node};

@@ -22,6 +22,7 @@ use skep_proto::model::{ClusterEpoch, FeatureLevel, NodeId, ServiceId, TaskId, T
 
 use super::apply::Effects;
 use super::change::Transaction;
+use super::change_log::ChangeLog;
 use super::changed_objects::{ChangedObjects, Topics};
 use super::error::{ProposeError, Refusal};
 use super::leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGroup};
@@ -89,6 +90,7 @@ struct Inner {
     /// root certificate. The key is the Raft id.
     trust_mismatch: Mutex<BTreeMap<u64, OutdatedRoot>>,
     subscribers: Arc<Subscribers>,
+    change_log: watch::Sender<ChangeLog>,
     services: Arc<WatchRegistry<ServiceId>>,
     nodes: Arc<WatchRegistry<NodeId>>,
     /// Wakes its receivers when the credentials of a node change.
@@ -122,6 +124,7 @@ impl Store {
             is_sole: AtomicBool::default(),
             trust_mismatch: Mutex::default(),
             subscribers: Arc::default(),
+            change_log: watch::Sender::default(),
             services: Arc::default(),
             nodes: Arc::default(),
             credentials: watch::Sender::default(),
@@ -243,6 +246,12 @@ impl Store {
         Subscribers::subscribe(&self.inner.subscribers, topics)
     }
 
+    /// Returns the recent changes that users can watch. If you also need the state, lock it first.
+    #[must_use]
+    pub fn change_log(&self) -> watch::Receiver<ChangeLog> {
+        self.inner.change_log.subscribe()
+    }
+
     /// Watches one service and its tasks. Also reports task state changes that exist only in the
     /// leader's memory.
     #[must_use]
@@ -349,6 +358,7 @@ impl Store {
         if !effects.restarts.is_empty() {
             self.inner.restarts.lock().add(&state, &effects.restarts);
         }
+        self.inner.change_log.send_if_modified(|log| log.add(index, effects.watched, &effects.changed.services));
         drop(state);
         changed.merge(effects.changed);
         results
@@ -356,6 +366,7 @@ impl Store {
 
     /// Replaces the whole state with the state from a snapshot. Called by `raft`.
     pub fn install(&self, state: State) {
+        self.inner.change_log.send_replace(ChangeLog::begin(state.index()));
         let before = std::mem::replace(&mut *self.inner.state.write(), state);
         drop(before);
         self.clear_leader_state();

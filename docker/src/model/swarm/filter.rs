@@ -112,6 +112,7 @@ pub(crate) fn task_request(filters: &Filters) -> pb::ListTasksRequest {
         with_spec: true,
         service_labels: values("label"),
         only_current: filters.has("_up-to-date"),
+        ..Default::default()
     }
 }
 

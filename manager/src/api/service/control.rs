@@ -10,7 +10,7 @@ use skep_proto::pb::control_server::Control;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
-use super::{cluster, node, object, service, stack, task};
+use super::{changes, cluster, node, object, scale, service, stack, task};
 use crate::api::ApiError;
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};
@@ -152,6 +152,7 @@ impl Control for ControlService {
     type ListServicesStream = ReplyStream<pb::ServiceEntry>;
     type WatchServiceStream = ReplyStream<pb::ServiceProgress>;
     type ServiceLogsStream = ReplyStream<pb::ServiceLogsReply>;
+    type WatchChangesStream = ReplyStream<pb::ChangeBatch>;
     type ListTasksStream = ReplyStream<pb::TaskEntry>;
     type ListNodesStream = ReplyStream<pb::NodeEntry>;
     type WatchNodeStream = ReplyStream<pb::NodeProgress>;
@@ -166,6 +167,18 @@ impl Control for ControlService {
 
     async fn update_service(&self, request: Request<pb::UpdateServiceRequest>) -> RpcResult<pb::ServiceReply> {
         Ok(Response::new(service::update(&self.store, self.authorize(request)?).await?))
+    }
+
+    async fn scale_service(&self, request: Request<pb::ScaleServiceRequest>) -> RpcResult<pb::ServiceReply> {
+        Ok(Response::new(scale::scale(&self.store, &self.authorize(request)?).await?))
+    }
+
+    async fn restart_service(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::ServiceReply> {
+        Ok(Response::new(scale::restart(&self.store, &self.authorize(request)?.r#ref).await?))
+    }
+
+    async fn watch_changes(&self, request: Request<pb::WatchChangesRequest>) -> RpcResult<Self::WatchChangesStream> {
+        Ok(Response::new(changes::watch(&self.store, self.authorize(request)?)))
     }
 
     async fn rollback_service(&self, request: Request<pb::RollbackServiceRequest>) -> RpcResult<pb::ServiceReply> {

@@ -5,10 +5,12 @@
 //! [`control`] has the service and the list of its RPCs. Each RPC calls a plain function in the
 //! file for its kind of object.
 
+mod changes;
 mod cluster;
 pub mod control;
 mod node;
 mod object;
+mod scale;
 #[expect(clippy::module_inception, reason = "the folder of the RPCs and the object have the same name")]
 mod service;
 mod stack;

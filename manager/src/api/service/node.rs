@@ -32,13 +32,13 @@ pub(super) fn list(
     };
     let peers = peers.clone();
     Ok(stream_entries(store.clone(), &ids, PAGE_MAX, move |state, leader_state, id| {
-        state.node(id).map(|node| node_entry(&peers, node, leader_state, connected))
+        state.node(id).map(|node| node_entry(&peers, node, state, leader_state, connected))
     }))
 }
 
 pub(super) fn get(store: &Store, peers: &PeerStatus, word: &str, connected: NodeId) -> Result<pb::NodeEntry, ApiError> {
     let (state, leader_state) = (store.read(), store.leader_state());
-    Ok(node_entry(peers, lookup::node(&state, word)?, &leader_state, connected))
+    Ok(node_entry(peers, lookup::node(&state, word)?, &state, &leader_state, connected))
 }
 
 pub(super) fn watch(store: &Store, word: &str) -> Result<ReplyStream<pb::NodeProgress>, ApiError> {
@@ -104,7 +104,13 @@ fn check_majority_without(peers: &PeerStatus, node: &Node) -> Result<(), ApiErro
     group.can_lose(manager.raft_id).map_err(|source| ApiError::RemoveVoter { node: node.id, source })
 }
 
-fn node_entry(peers: &PeerStatus, node: &Node, leader_state: &LeaderState, connected: NodeId) -> pb::NodeEntry {
+fn node_entry(
+    peers: &PeerStatus,
+    node: &Node,
+    state: &State,
+    leader_state: &LeaderState,
+    connected: NodeId,
+) -> pb::NodeEntry {
     let leader = *peers.leader.borrow();
     let raft_id = node.manager.as_ref().map(|manager| manager.raft_id);
     let mut described = pb::Node::from(node);
@@ -112,6 +118,7 @@ fn node_entry(peers: &PeerStatus, node: &Node, leader_state: &LeaderState, conne
     described.status.iter_mut().for_each(|status| status.kept_volumes.clear());
     pb::NodeEntry {
         node: Some(described),
+        tasks: state.usage(node.id).active,
         leader: raft_id.is_some() && raft_id == leader,
         reachable: raft_id.is_some_and(|id| peers.reachable.borrow().contains(&id)),
         self_: node.id == connected,

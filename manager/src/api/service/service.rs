@@ -17,7 +17,7 @@ use crate::api::rollout::{self, RolloutError};
 use crate::api::service_progress::{
     JobCount, can_have_warnings, check_external_volumes, count_tasks, service_progress, warnings,
 };
-use crate::api::{ApiError, lookup, network, validate};
+use crate::api::{ApiError, defaults, lookup, network, validate};
 use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
 use crate::sys;
@@ -34,14 +34,16 @@ const PAUSE_FACTOR: u32 = 10;
 
 pub(super) async fn create(
     store: &Store,
-    request: pb::CreateServiceRequest,
+    mut request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceReply, ApiError> {
+    let forgotten = request.spec.as_deref_mut().and_then(defaults::complete_new);
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
     let needs_state = can_have_warnings(&spec);
     if needs_state {
         check_external_volumes(&store.read(), &spec)?;
     }
-    let idle = spec.ineffective_warnings();
+    let mut idle = spec.ineffective_warnings();
+    idle.extend(forgotten);
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();
     let login = login_change(service, &spec, request.registry_login)?;
@@ -131,7 +133,7 @@ fn service_to_watch(store: &Store, word: &str) -> Result<ServiceId, ApiError> {
 }
 
 fn check_spec(store: &Store, spec: Option<pb::ServiceSpec>, message: &'static str) -> Result<ServiceSpec, ApiError> {
-    let mut spec = ServiceSpec::try_from(required(spec, message, "spec")?)?;
+    let mut spec = ServiceSpec::try_from(defaults::with_choices(required(spec, message, "spec")?))?;
     validate::service(&spec)?;
     // Most specs can be checked without the state. For such specs, avoid the state lock,
     // because Raft may hold it.
@@ -337,6 +339,6 @@ fn plan_rebalance(
     Ok((reply, balance::begin(state, service, &moves[..begun], sys::now(), sys::seed())))
 }
 
-fn not_possible(action: &'static str, service: &Service, reason: &str) -> ApiError {
+pub(super) fn not_possible(action: &'static str, service: &Service, reason: &str) -> ApiError {
     ApiError::NotPossible { action, name: service.spec.name.to_string(), reason: reason.to_owned() }
 }

@@ -1,5 +1,6 @@
 //! RPCs for tasks and logs.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use skep_common::label::has_label;
@@ -13,7 +14,10 @@ use crate::api::{ApiError, lookup, rollout};
 use crate::store::{LeaderState, State, Store};
 
 pub(super) fn list(store: &Store, request: &pb::ListTasksRequest) -> Result<ReplyStream<pb::TaskEntry>, ApiError> {
-    let ids = requested_tasks(&store.read(), request)?;
+    let ids = {
+        let state = store.read();
+        page(&state, requested_tasks(&state, request)?, request)
+    };
     let convert = if request.with_spec { listed_entry_with_spec } else { entry };
     Ok(stream_entries(store.clone(), &ids, PAGE_MAX, convert))
 }
@@ -70,6 +74,34 @@ fn requested_tasks(state: &State, request: &pb::ListTasksRequest) -> Result<Vec<
         ids.extend(tasks.filter(|task| !request.only_current || is_current(task)).map(|task| task.id));
     }
     Ok(ids)
+}
+
+/// Applies the conditions on the state of the tasks, and then the limit.
+fn page(state: &State, ids: Vec<TaskId>, request: &pb::ListTasksRequest) -> Vec<TaskId> {
+    if !request.only_live && !request.only_failed && request.limit == 0 {
+        return ids;
+    }
+    let has_failed = |task: &Task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
+    let tasks = ids.into_iter().filter_map(|id| state.task(id));
+    let tasks =
+        tasks.filter(|task| (!request.only_live || task.is_live()) && (!request.only_failed || has_failed(task)));
+    if request.limit == 0 {
+        return tasks.map(|task| task.id).collect();
+    }
+    let rank = |task: &Task| {
+        let has_contact = task.node.and_then(|node| state.node(node)).is_some_and(|node| node.has_contact());
+        let ended = (!task.is_live()).then_some(Reverse(task.meta.created_at));
+        let service = state.service(task.service).map(|service| service.spec.name.as_str());
+        (ended, has_contact && task.status.state == TaskState::Running, service, task.slot, task.id)
+    };
+    let mut ranks: Vec<_> = tasks.map(rank).collect();
+    let end = request.offset.saturating_add(request.limit) as usize;
+    if end < ranks.len() {
+        ranks.select_nth_unstable(end);
+        ranks.truncate(end);
+    }
+    ranks.sort_unstable();
+    ranks.into_iter().skip(request.offset as usize).map(|(.., id)| id).collect()
 }
 
 /// Returns whether the service has all these labels. A label without `=` matches any value.

@@ -69,7 +69,7 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         ("Control" | "Authority", _) | ("Membership", "Join") => Some(CallerKind::Manager),
         // The manager in this test has no Raft service. The access rights of that service are
         // checked in its own tests.
-        ("Local" | "Raft", _) => None,
+        ("Automation" | "Local" | "Raft", _) => None,
         _ => return None,
     })
 }
