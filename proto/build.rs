@@ -16,6 +16,7 @@ const FILES: &[&str] = &[
     "stack",
     "objects",
     "network",
+    "rights",
     "store",
     "dispatcher",
     "logs",
@@ -47,6 +48,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .bytes(".skep.v1.ImageUpload.data")
         .bytes(".skep.v1.LogLine.data")
+        .bytes(".skep.v1.SnapshotChunk.audit")
         .bytes(".skep.v1.StackRevision.snapshot")
         // Box this large field, because only one chunk of a snapshot uses it. The box keeps the
         // other chunks small.

@@ -4,8 +4,10 @@
 
 use std::net::SocketAddr;
 
-use http::Extensions;
+use http::header::AUTHORIZATION;
+use http::{Extensions, HeaderMap};
 pub use skep_proto::certificate::{CertifiedNode, MANAGER_OU, key_of, validity};
+use skep_proto::model::rights::TASK_HEADER;
 use skep_proto::model::{ClusterId, Moment, NodeId, NodeRole};
 
 use crate::store::State;
@@ -48,6 +50,18 @@ impl ForwardedBy {
     }
 }
 
+/// The user who opens a tunnel, as the guard has identified it.
+#[derive(Clone, Debug)]
+pub(crate) struct ApiUser {
+    pub(crate) name: String,
+    pub(crate) is_admin: bool,
+}
+
+/// Returns whether a call has only the rights of a token or of a task.
+pub(crate) fn has_limited_rights(headers: &HeaderMap) -> bool {
+    headers.contains_key(AUTHORIZATION) || headers.contains_key(TASK_HEADER)
+}
+
 /// The reason why a call is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallerError {
@@ -72,6 +86,9 @@ pub enum CallerError {
         /// The calling node.
         node: NodeId,
     },
+    /// The leader may be too old to limit a call to the rights of a token or of a task.
+    #[error("accept the call: tokens and API sockets need feature level 4; upgrade all managers")]
+    NoLimits,
     /// This manager has no cluster state yet.
     #[error("accept the call: this manager has no cluster state yet; try again in a moment")]
     NoState,

@@ -38,6 +38,9 @@ pub const WORKLOADS: FeatureLevel = FeatureLevel(3);
 /// absence of their daemon.
 pub const LOCAL_DATA: FeatureLevel = FeatureLevel(4);
 
+/// The level that adds API tokens and the audit log.
+pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

@@ -63,5 +63,6 @@ pub mod status;
 pub mod store;
 pub mod sys;
 
+pub use api::guard::ApiTokens;
 pub use ca::NodeIdentity;
 pub use run::{ClusterSummary, LocalApi, Manager, ManagerConfig, ManagerError, NewCluster};

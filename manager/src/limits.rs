@@ -20,6 +20,15 @@ use std::time::Duration;
 
 // Limits on connections to the managers' port.
 
+/// Maximum number of API tokens. A further token is refused.
+pub const API_TOKENS_MAX: usize = 10_000;
+
+/// Maximum size of a user's request in bytes, as in tonic. A larger request is refused.
+pub const API_REQUEST_BYTES_MAX: usize = 4 << 20;
+
+/// Maximum number of records in one audit report of a node. Further records are ignored.
+pub const AUDIT_REPORT_RECORDS_MAX: usize = 4_096;
+
 /// Maximum number of TLS handshakes in progress. At the limit, the address with the most handshakes
 /// loses its oldest one to a new connection. The limit is high because thousands of agents
 /// reconnect at once when a manager fails. Each handshake takes a millisecond, and needs

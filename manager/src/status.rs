@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 
 use crate::access::AccessError;
 use crate::api::ApiError;
+use crate::api::guard::GuardError;
 use crate::api::lookup::LookupError;
 use crate::api::volumes::MoveError;
 use crate::ca::CaError;
@@ -31,6 +32,7 @@ impl From<CallerError> for Status {
     fn from(error: CallerError) -> Self {
         let code = match error {
             CallerError::Anonymous => Code::Unauthenticated,
+            CallerError::NoLimits => Code::FailedPrecondition,
             CallerError::NoState => Code::Unavailable,
             CallerError::NotANode
             | CallerError::OtherCluster { .. }
@@ -52,12 +54,14 @@ fn refusal_code(refusal: &Refusal) -> Code {
     match refusal {
         Refusal::Stale { .. } => Code::Aborted,
         Refusal::NoNode(_) | Refusal::NoService(_) | Refusal::NoTask(_) | Refusal::NoObject(_) => Code::NotFound,
-        Refusal::Exists(_) | Refusal::NameTaken { .. } | Refusal::PortTaken { .. } | Refusal::ObjectExists { .. } => {
-            Code::AlreadyExists
-        }
+        Refusal::Exists(_)
+        | Refusal::NameTaken { .. }
+        | Refusal::PortTaken { .. }
+        | Refusal::ObjectExists { .. }
+        | Refusal::ApiTokenExists(_) => Code::AlreadyExists,
         Refusal::File(FileError::InUse { .. } | FileError::VersionsFull { .. }) => Code::FailedPrecondition,
         Refusal::File(_) => Code::InvalidArgument,
-        Refusal::ObjectsFull { .. } => Code::ResourceExhausted,
+        Refusal::ObjectsFull { .. } | Refusal::ApiTokensFull => Code::ResourceExhausted,
         Refusal::Token(_) | Refusal::NoToken => Code::PermissionDenied,
         Refusal::Immutable { .. } => Code::InvalidArgument,
         _ => Code::FailedPrecondition,
@@ -68,6 +72,7 @@ fn propose_code(error: &ProposeError) -> Code {
     match error {
         ProposeError::Refused(refusal) => refusal_code(refusal),
         ProposeError::NotLeader | ProposeError::ReadOnly(_) => Code::Unavailable,
+        ProposeError::Forbidden(_) => Code::PermissionDenied,
         ProposeError::Busy => Code::ResourceExhausted,
         ProposeError::TooLarge { .. } => Code::InvalidArgument,
     }
@@ -139,6 +144,18 @@ impl From<ApiError> for Status {
             | ApiError::Replaced { .. }
             | ApiError::Demote { .. } => Code::FailedPrecondition,
             ApiError::Write(error) => propose_code(error),
+        };
+        status(code, &error)
+    }
+}
+
+impl From<GuardError> for Status {
+    fn from(error: GuardError) -> Self {
+        let code = match &error {
+            GuardError::Shape(_) | GuardError::UnknownToken | GuardError::Expired(_) => Code::Unauthenticated,
+            GuardError::Malformed => Code::InvalidArgument,
+            GuardError::TooLarge(_) => Code::ResourceExhausted,
+            _ => Code::PermissionDenied,
         };
         status(code, &error)
     }

@@ -252,6 +252,14 @@ pub(crate) struct CommandResult {
 }
 
 impl CommandResult {
+    pub(crate) fn of(output: Output) -> Self {
+        Self {
+            code: output.status.code().unwrap_or(-1),
+            out: String::from_utf8_lossy(&output.stdout).into_owned(),
+            err: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
+    }
+
     fn failed_for(&self, causes: &[&str]) -> bool {
         self.code != 0 && causes.iter().any(|cause| self.err.contains(cause))
     }
@@ -439,12 +447,7 @@ impl Machine {
     pub(crate) fn skep_with(&self, arguments: &[&str], input: &[u8]) -> CommandResult {
         let mut file = tempfile::tempfile().expect("make a file for the input");
         file.write_all(input).and_then(|()| file.rewind()).expect("write the input");
-        let output = self.skep_command(arguments).stdin(file).output().expect("run skep");
-        CommandResult {
-            code: output.status.code().unwrap_or(-1),
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            err: String::from_utf8_lossy(&output.stderr).into_owned(),
-        }
+        CommandResult::of(self.skep_command(arguments).stdin(file).output().expect("run skep"))
     }
 
     /// Runs a command on this machine.

@@ -63,6 +63,7 @@ async fn default_token(daemon: &Daemon, role: RoleArg) -> anyhow::Result<JoinTok
     let reply = daemon.control().get_cluster(pb::Empty {}).await?.into_inner();
     let cluster = reply.cluster.context(NO_CLUSTER)?;
     let token = if role == RoleArg::Manager { &cluster.manager_token } else { &cluster.worker_token };
+    anyhow::ensure!(!token.is_empty(), "show the join token: this needs the role admin; use another token");
     let grant = cluster.grants.iter().find(|grant| grant.token == *token);
     let limits = grant.map_or(Ok(String::new()), |grant| limits(grant, now())).map_err(|why| {
         let word = role_word(role.to_proto());

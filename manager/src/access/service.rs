@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::AccessError;
 use super::images::CopyLimits;
 use super::rules::{OwnTask, denies_privileges, file_changes, target};
-use crate::caller::{Caller, ForwardedBy};
+use crate::caller::{ApiUser, Caller, ForwardedBy};
 use crate::limits::{
     ATTACHMENT_PRICE, NETWORK_REPORT_BYTES_MAX, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX,
 };
@@ -154,7 +154,10 @@ impl AccessService {
             state.task(task).and_then(|task| Some((task.node?, state.service(task.service)?.spec.name.to_string())))
         };
         let (node, service) = found.ok_or_else(|| AccessError::NoTask { word: task.to_string() })?;
-        let user = format!("{}@{}", shorten(&start.user, NAME_BYTES_MAX), self.hostname(manager));
+        // Unlike a token, a user belongs to one machine.
+        let place =
+            if start.user.starts_with("token:") { String::new() } else { format!("@{}", self.hostname(manager)) };
+        let user = format!("{}{place}", shorten(&start.user, NAME_BYTES_MAX));
         let purpose = shorten(&start.purpose, NAME_BYTES_MAX);
         tracing::info!(?user, ?purpose, manager.id = %manager, service, task.id = %task, node.id = %node, "a user connects to a task");
         let denies_privileges = denies_privileges(&self.store.read());
@@ -383,9 +386,14 @@ impl Tunnels for AccessService {
             (_, via) => via.map_or(self.own, |via| via.0),
         };
         let permit = self.take_permit()?;
+        let user = request.extensions().get::<ApiUser>().cloned();
         let mut from_user = request.into_inner();
-        let start = from_user.message().await?.and_then(|part| part.start).ok_or(AccessError::NoStart)?;
-        let (node, offer) = self.admit(&start, manager)?;
+        let mut start = from_user.message().await?.and_then(|part| part.start).ok_or(AccessError::NoStart)?;
+        if let Some(user) = &user {
+            start.user.clone_from(&user.name);
+        }
+        let (node, mut offer) = self.admit(&start, manager)?;
+        offer.denies_privileges |= user.is_some_and(|user| !user.is_admin);
         let from_node = self.connect(node, offer, from_user.boxed()).await?;
         // Move the permit into the stream, so that it is held until the user's call ends.
         let parts = relayed(from_node, &self.stop).inspect(move |_| {

@@ -2,7 +2,7 @@
 //! as a name, and then as an id prefix.
 
 use skep_proto::model::id::{prefix_range, to_text};
-use skep_proto::model::{Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task, TaskId};
+use skep_proto::model::{ApiToken, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task, TaskId};
 
 use crate::store::State;
 
@@ -81,6 +81,15 @@ pub fn object<'a>(state: &'a State, kind: ObjectKind, word: &str) -> Result<&'a 
         return Ok(found);
     }
     only_match(kind.word(), word, with_id_prefix(word, state.objects(kind).map(|object| (object.id.bits(), &**object))))
+}
+
+/// Finds an API token.
+pub(super) fn api_token<'a>(state: &'a State, word: &str) -> Result<&'a ApiToken, LookupError> {
+    let exact = word.parse().ok().and_then(|id| state.api_token(id));
+    if let Some(found) = exact.or_else(|| state.api_tokens().find(|token| token.name.eq_ignore_ascii_case(word))) {
+        return Ok(found);
+    }
+    only_match("token", word, with_id_prefix(word, state.api_tokens().map(|token| (token.id.bits(), &**token))))
 }
 
 /// Returns the task with this id or id prefix.

@@ -18,10 +18,12 @@
 //! two running tasks in one slot. [`service`] implements the RPCs.
 //! [`stack`] changes groups of services together. [`changes`] builds the changes for registry
 //! logins and for new versions of secrets and configs. [`volumes`] moves volumes between nodes.
+//! [`guard`] checks the rights of users, and keeps the audit log.
 
 pub mod changes;
 mod defaults;
 pub mod error;
+pub mod guard;
 pub mod lookup;
 pub mod network;
 pub mod node_progress;

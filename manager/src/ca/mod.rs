@@ -24,6 +24,7 @@
 //! Read next: [`certificate`] (the contents of certificates), [`token`] (who may join), [`service`]
 //! (the RPCs), [`rotation`] (how the root is replaced), [`root`] (which roots are accepted).
 
+pub mod api_certificate;
 pub mod certificate;
 pub mod error;
 pub mod root;

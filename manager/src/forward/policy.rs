@@ -2,7 +2,10 @@
 //! forwards or refuses it.
 
 use skep_proto::model::{NodeId, NodeRole};
-use skep_proto::pb::{authority_server, ca_server, control_server, membership_server, tunnels_server, volumes_server};
+use skep_proto::pb::{
+    audit_intake_server, authority_server, ca_server, control_server, membership_server, rights_server, tunnels_server,
+    volumes_server,
+};
 
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::store::State;
@@ -44,6 +47,8 @@ pub enum CallRoute {
 pub fn needs_leader(path: &str) -> bool {
     let (service, method) = parts(path);
     let leaders = [
+        audit_intake_server::SERVICE_NAME,
+        rights_server::SERVICE_NAME,
         authority_server::SERVICE_NAME,
         ca_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
@@ -76,7 +81,13 @@ pub fn allows_stale_read(path: &str) -> bool {
 /// checked against the caller's current rights.
 #[must_use]
 pub fn needs_linearizable_read(path: &str) -> bool {
-    [control_server::SERVICE_NAME, tunnels_server::SERVICE_NAME, volumes_server::SERVICE_NAME].contains(&parts(path).0)
+    [
+        control_server::SERVICE_NAME,
+        rights_server::SERVICE_NAME,
+        tunnels_server::SERVICE_NAME,
+        volumes_server::SERVICE_NAME,
+    ]
+    .contains(&parts(path).0)
         || is_read_only(path)
 }
 
@@ -99,6 +110,7 @@ pub fn check_caller(caller: Caller, path: &str) -> Result<(), CallerError> {
     let is_open = service == ca_server::SERVICE_NAME && ["GetRoot", "Join", "Withdraw"].contains(&method);
     let renews = (service, method) == (ca_server::SERVICE_NAME, "Renew");
     let is_managers = [
+        rights_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
         authority_server::SERVICE_NAME,
         tunnels_server::SERVICE_NAME,

@@ -13,6 +13,7 @@ use http::request::Parts;
 use http::{Request, Response, Uri, Version};
 use http_body_util::{BodyExt, Collected, Full, LengthLimitError, Limited};
 use skep_proto::model::NodeRole;
+use skep_proto::model::rights::TASK_HEADER;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -29,7 +30,8 @@ use super::policy::{
     needs_linearizable_read, route,
 };
 use super::quorum::QuorumStatus;
-use crate::caller::{Caller, CertifiedNode, PeerAddress};
+use crate::caller::{Caller, CallerError, CertifiedNode, PeerAddress, has_limited_rights};
+use crate::feature;
 use crate::group::Reachability;
 use crate::limits::{JOIN_BYTES_MAX, JOIN_TIME_MAX};
 use crate::net::{Dialer, RequestHandler};
@@ -84,6 +86,12 @@ struct Forwarder {
 /// socket.
 #[derive(Clone, Debug)]
 pub struct LocalCalls<S>(Forward<S>);
+
+impl<S> LocalCalls<S> {
+    pub(crate) fn store(&self) -> &Store {
+        &self.0.forwarder.context.store
+    }
+}
 
 /// The future that returns the response of a call.
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
@@ -154,7 +162,13 @@ impl Forwarder {
         mut request: Request<Body>,
     ) -> Result<Response<Body>, ForwardError> {
         let (caller, peer) = (Caller::of(request.extensions()), PeerAddress::of(request.extensions()));
-        check_caller(caller, request.uri().path())?;
+        // The guard decides on the calls that a node makes for the API socket of a task.
+        if !(matches!(caller, Caller::Node(_)) && request.headers().contains_key(TASK_HEADER)) {
+            check_caller(caller, request.uri().path())?;
+        }
+        if has_limited_rights(request.headers()) && self.context.store.read().feature_level() < feature::API_RIGHTS {
+            return Err(CallerError::NoLimits.into());
+        }
         let origin = RequestOrigin::of(caller, peer, request.headers_mut())?;
         // Store the original caller of a forwarded request. A direct request already has the right
         // caller in its extensions.

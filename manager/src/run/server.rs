@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use skep_proto::pb::audit_intake_server::AuditIntakeServer;
 use skep_proto::pb::authority_server::AuthorityServer;
 use skep_proto::pb::ca_server::CaServer;
 use skep_proto::pb::control_server::ControlServer;
@@ -11,6 +12,7 @@ use skep_proto::pb::dispatcher_server::DispatcherServer;
 use skep_proto::pb::keeper_server::KeeperServer;
 use skep_proto::pb::log_broker_server::LogBrokerServer;
 use skep_proto::pb::membership_server::MembershipServer;
+use skep_proto::pb::rights_server::RightsServer;
 use skep_proto::pb::secret_import_server::SecretImportServer;
 use skep_proto::pb::task_access_server::TaskAccessServer;
 use skep_proto::pb::tunnels_server::TunnelsServer;
@@ -23,6 +25,7 @@ use tokio_util::task::TaskTracker;
 
 use super::services::{LocalApi, ServiceSet, Services};
 use crate::access::AccessService;
+use crate::api::guard::Guard;
 use crate::api::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
 use crate::ca::{CaService, NodeIdentity};
 use crate::dispatcher::Dispatcher;
@@ -81,6 +84,7 @@ impl ManagerServer {
         let peer_status = PeerStatus { leader: leader.clone(), reachable: reachable.clone(), group: consensus.group() };
         let control = ControlService::new(store.clone(), log_reader(&logs), *node, peer_status);
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
+        let guard = Guard::new(store.clone(), *node);
         let ca = CaService::new(store.clone());
         let access = AccessService::new(store.clone(), *node, stop.clone());
         let volumes = crate::api::volumes::VolumeService::new(store.clone(), stop.clone());
@@ -91,6 +95,9 @@ impl ManagerServer {
             secret_import: SecretImportServer::new(access.clone()),
             tunnels: TunnelsServer::new(access).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             authority: AuthorityServer::new(ca.clone()),
+            guard: guard.clone(),
+            rights: RightsServer::new(guard.clone()),
+            audit: AuditIntakeServer::new(guard.clone()),
             ca: CaServer::new(ca),
             control: ControlServer::new(control),
             dispatcher: DispatcherServer::new(dispatcher.clone()),
@@ -108,6 +115,7 @@ impl ManagerServer {
         let address = listener.address();
         tasks.spawn(essential("the listener of the manager's port", listener.run(stop.clone())));
         tasks.spawn(essential("the supervisor of the leader's loops", lead(leader_context, leadership, stop.clone())));
+        tasks.spawn(essential("the writer of the audit log", guard.run(stop.clone())));
         Ok(Self { calls, address, tls, dialer, stop, tasks })
     }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use http::{Request, Response};
+use skep_proto::pb::audit_intake_server::{self, AuditIntakeServer};
 use skep_proto::pb::authority_server::{self, AuthorityServer};
 use skep_proto::pb::ca_server::{self, CaServer};
 use skep_proto::pb::control_server::{self, ControlServer};
@@ -18,6 +19,7 @@ use skep_proto::pb::keeper_server::{self, KeeperServer};
 use skep_proto::pb::log_broker_server::{self, LogBrokerServer};
 use skep_proto::pb::membership_server::{self, MembershipServer};
 use skep_proto::pb::raft_server::{self, RaftServer};
+use skep_proto::pb::rights_server::{self, RightsServer};
 use skep_proto::pb::secret_import_server::{self, SecretImportServer};
 use skep_proto::pb::task_access_server::{self, TaskAccessServer};
 use skep_proto::pb::tunnels_server::{self, TunnelsServer};
@@ -29,6 +31,7 @@ use tower::Service;
 
 use crate::access::AccessService;
 use crate::api::ControlService;
+use crate::api::guard::{ApiTokens, Guard};
 use crate::api::volumes::VolumeService;
 use crate::ca::CaService;
 use crate::dispatcher::Dispatcher;
@@ -44,9 +47,20 @@ pub struct Services(pub(super) Arc<ServiceSet>);
 /// The cluster's API for the daemon's local socket. Calls are forwarded to the leader if necessary.
 pub type LocalApi = LocalCalls<Services>;
 
+impl LocalApi {
+    /// Returns the API tokens that this manager knows.
+    #[must_use]
+    pub fn tokens(&self) -> ApiTokens {
+        ApiTokens(self.store().clone())
+    }
+}
+
 /// One server for each gRPC service.
 #[derive(Debug)]
 pub(super) struct ServiceSet {
+    pub(super) guard: Guard,
+    pub(super) rights: RightsServer<Guard>,
+    pub(super) audit: AuditIntakeServer<Guard>,
     pub(super) access: TaskAccessServer<AccessService>,
     pub(super) secret_import: SecretImportServer<AccessService>,
     pub(super) tunnels: TunnelsServer<AccessService>,
@@ -75,6 +89,12 @@ impl Service<Request<Body>> for Services {
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+        self.0.guard.call(request, |request| self.route(request))
+    }
+}
+
+impl Services {
+    fn route(&self, request: Request<Body>) -> ResponseFuture {
         let ServiceSet { access, tunnels, authority, ca, control, dispatcher, keepers, logs, membership, raft, .. } =
             &*self.0;
         match (service_of(request.uri().path()), raft) {
@@ -86,6 +106,8 @@ impl Service<Request<Body>> for Services {
             (task_access_server::SERVICE_NAME, _) => access.clone().call(request),
             (tunnels_server::SERVICE_NAME, _) => tunnels.clone().call(request),
             (membership_server::SERVICE_NAME, _) => membership.clone().call(request),
+            (rights_server::SERVICE_NAME, _) => self.0.rights.clone().call(request),
+            (audit_intake_server::SERVICE_NAME, _) => self.0.audit.clone().call(request),
             (ca_server::SERVICE_NAME, _) => ca.clone().call(request),
             (authority_server::SERVICE_NAME, _) => authority.clone().call(request),
             (volumes_server::SERVICE_NAME, _) => self.0.volumes.clone().call(request),

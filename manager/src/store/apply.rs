@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::model::{
-    Cluster, Moment, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task, TaskId,
+    ApiToken, ApiTokenId, Cluster, Moment, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task, TaskId,
 };
 
 use super::change::{Change, Transaction};
@@ -24,6 +24,7 @@ use super::task_table::Handle;
 /// An object as it was before a write, or `None` if the object did not exist.
 #[derive(Debug)]
 enum UndoEntry {
+    ApiToken(ApiTokenId, Option<Arc<ApiToken>>),
     Cluster(Option<Arc<Cluster>>),
     Node(NodeId, Option<Arc<Node>>),
     Service(ServiceId, Option<Arc<Service>>),
@@ -148,6 +149,15 @@ impl<'a> ApplyContext<'a> {
             Change::AddObjectVersion { id, if_version, content } => self.add_object_version(id, if_version, content),
             Change::SetAttachment(node, container) => self.set_attachment(node, *container),
             Change::SetVolumeMove(next) => self.set_volume_move(*next),
+            Change::CreateApiToken(token) => self.create_api_token(*token),
+            Change::RemoveApiToken(id) => {
+                self.write_api_token(id, None);
+                Ok(())
+            }
+            Change::Audit(batch) => {
+                self.audit(&batch);
+                Ok(())
+            }
             Change::PutNode(node) => self.put_node(*node),
             Change::SetNodeSpec { node, if_version, spec } => self.set_node_spec(node, if_version, spec),
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),
@@ -194,6 +204,8 @@ impl<'a> ApplyContext<'a> {
     fn undo(&mut self) {
         while let Some(before) = self.undo_log.pop() {
             match before {
+                UndoEntry::ApiToken(id, Some(token)) => drop(self.state.api_tokens.insert(id, token)),
+                UndoEntry::ApiToken(id, None) => drop(self.state.api_tokens.remove(&id)),
                 UndoEntry::Cluster(cluster) => drop(self.state.set_cluster(cluster)),
                 UndoEntry::Node(id, node) => drop(self.state.set_node(id, node)),
                 UndoEntry::Service(id, service) => drop(self.state.set_service(id, service)),
@@ -218,6 +230,12 @@ impl<'a> ApplyContext<'a> {
         let before = self.state.set_cluster(Some(Arc::new(cluster)));
         self.push_undo(UndoEntry::Cluster(before));
         self.effects.changed.cluster = true;
+    }
+
+    pub(super) fn write_api_token(&mut self, id: ApiTokenId, token: Option<ApiToken>) {
+        let before = self.state.api_tokens.remove(&id);
+        self.state.api_tokens.extend(token.map(|token| (id, Arc::new(token))));
+        self.push_undo(UndoEntry::ApiToken(id, before));
     }
 
     /// Writes a node, or removes it if `node` is `None`.
@@ -329,7 +347,11 @@ impl<'a> ApplyContext<'a> {
 /// If these changes deploy or roll back a stack, returns the services that are updated. Otherwise
 /// returns an empty set.
 fn updated_by_stack(changes: &[Change]) -> BTreeSet<ServiceId> {
-    let Some((Change::ChangeStack { .. }, others)) = changes.split_last() else { return BTreeSet::new() };
+    let ([others @ .., Change::ChangeStack { .. }] | [others @ .., Change::ChangeStack { .. }, Change::Audit(_)]) =
+        changes
+    else {
+        return BTreeSet::new();
+    };
     let updated = |change: &Change| match change {
         Change::UpdateService { service, .. } | Change::RollbackService { service, cause: None, .. } => Some(*service),
         _ => None,

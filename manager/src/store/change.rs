@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use skep_proto::model::{
-    Cluster, DesiredState, FeatureLevel, JobStatus, Mode, Moment, MoveStatus, Node, NodeDescription, NodeId, NodeSpec,
-    NodeStatus, ObjectId, ObjectSpec, PortConfig, ServiceId, ServiceSpec, Task, TaskId, TaskStatus, TokenText,
-    UpdateStatus, VolumeMove,
+    ApiToken, ApiTokenId, Cluster, DesiredState, FeatureLevel, JobStatus, Mode, Moment, MoveStatus, Node,
+    NodeDescription, NodeId, NodeSpec, NodeStatus, ObjectId, ObjectSpec, PortConfig, ServiceId, ServiceSpec, Task,
+    TaskId, TaskStatus, TokenText, UpdateStatus, VolumeMove,
 };
 
 use super::State;
@@ -29,7 +29,8 @@ impl Transaction {
     /// state.
     #[must_use]
     pub fn may_use_reserve(&self, state: &State) -> bool {
-        self.changes.iter().all(|change| change.may_use_reserve(state))
+        !matches!(self.changes[..], [Change::Audit(_)])
+            && self.changes.iter().all(|change| change.may_use_reserve(state))
     }
 }
 
@@ -38,6 +39,7 @@ impl Change {
         match self {
             Self::PutCluster(_)
             | Self::UseToken(_)
+            | Self::CreateApiToken(_)
             | Self::SetRegistryLogin { .. }
             | Self::AddObjectVersion { .. }
             | Self::PutNode(_)
@@ -58,6 +60,7 @@ impl Change {
             // until an operator frees disk space.
             Self::RollbackService { cause, .. } => cause.is_some(),
             Self::SetAttachment(_, container) => container.names.is_empty(),
+            Self::RemoveApiToken(_) | Self::Audit(_) => true,
             Self::CreateTask(_) => !self.adds_task(),
             // A placement is always allowed, because a task that leaves its node needs a
             // replacement on another node.
@@ -109,6 +112,12 @@ pub enum Change {
     /// Checks a join token, and counts this use if the token has a use limit. Refused if the token
     /// is not valid. Another change in the same transaction creates the new node.
     UseToken(TokenText),
+    /// Creates an API token.
+    CreateApiToken(Box<ApiToken>),
+    /// Removes an API token, if it exists.
+    RemoveApiToken(ApiTokenId),
+    /// Adds records to the audit log. It must be the last change of its transaction.
+    Audit(Box<skep_proto::pb::AuditBatch>),
     /// Creates a node if `meta.version` is 0. Replaces it otherwise.
     PutNode(Box<Node>),
     /// Sets the spec of a node.
@@ -324,6 +333,7 @@ impl Change {
     pub fn first_level(&self) -> FeatureLevel {
         match self {
             Self::SetVolumeMove(_) => feature::LOCAL_DATA,
+            Self::CreateApiToken(_) | Self::RemoveApiToken(_) | Self::Audit(_) => feature::API_RIGHTS,
             Self::SetAttachment(..) => feature::WORKLOADS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,

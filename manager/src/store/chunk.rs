@@ -4,10 +4,11 @@
 use std::sync::Arc;
 use std::vec::IntoIter;
 
+use bytes::Bytes;
 use prost::Message;
 
 use skep_proto::convert::ConvertError;
-use skep_proto::model::{Cluster, Node, Object, Service, Task};
+use skep_proto::model::{ApiToken, Cluster, Node, Object, Service, Task};
 use skep_proto::pb::{self, SnapshotChunk};
 
 use super::freeze::FrozenState;
@@ -27,6 +28,9 @@ pub enum StateBuildError {
     /// An object cannot be read.
     #[error("read an object of the snapshot")]
     Convert(#[from] ConvertError),
+    /// A record of the audit log is damaged.
+    #[error("read an audit record of the snapshot")]
+    Audit(#[from] prost::DecodeError),
     /// A task refers to a service or revision that is not in the earlier chunks.
     #[error("restore task {task}: its service or spec version is not in the snapshot")]
     UnknownRevision {
@@ -49,14 +53,23 @@ pub(super) struct HeadChunks {
     nodes: IntoIter<Arc<Node>>,
     services: IntoIter<Arc<Service>>,
     objects: IntoIter<Arc<Object>>,
+    api_tokens: IntoIter<Arc<ApiToken>>,
+    audit: IntoIter<Bytes>,
 }
 
 impl HeadChunks {
     /// Takes the objects from a point-in-time view of the state. The iterator converts them later,
     /// one chunk at a time.
     pub(super) fn new(frozen: FrozenState) -> Self {
-        let FrozenState { cluster, nodes, services, objects, .. } = frozen;
-        Self { cluster, nodes: nodes.into_iter(), services: services.into_iter(), objects: objects.into_iter() }
+        let FrozenState { cluster, nodes, services, objects, api_tokens, audit, .. } = frozen;
+        Self {
+            cluster,
+            nodes: nodes.into_iter(),
+            services: services.into_iter(),
+            objects: objects.into_iter(),
+            api_tokens: api_tokens.into_iter(),
+            audit: audit.into_iter(),
+        }
     }
 }
 
@@ -95,6 +108,19 @@ impl Iterator for HeadChunks {
             let object = pb::Object::from(&*object);
             bytes += object.encoded_len();
             chunk.objects.push(object);
+        }
+        while bytes < CHUNK_BYTES
+            && let Some(token) = self.api_tokens.next()
+        {
+            let token = pb::StoredApiToken::from(&*token);
+            bytes += token.encoded_len();
+            chunk.api_tokens.push(token);
+        }
+        while bytes < CHUNK_BYTES
+            && let Some(record) = self.audit.next()
+        {
+            bytes += record.len();
+            chunk.audit.push(record);
         }
         (chunk != SnapshotChunk::default()).then_some(chunk)
     }
@@ -139,6 +165,13 @@ impl StateBuilder {
                 object.versions.older.insert(older.version, older.data.into());
             }
             self.object(object)?;
+        }
+        for token in chunk.api_tokens {
+            let token = ApiToken::try_from(token)?;
+            self.state.api_tokens.insert(token.id, Arc::new(token));
+        }
+        for record in chunk.audit {
+            self.state.audit.add(&pb::AuditRecord::decode(record)?);
         }
         chunk.tasks.into_iter().try_for_each(|task| self.task(task.try_into()?))
     }

@@ -13,7 +13,7 @@
 use prost::Message;
 
 use skep_proto::convert::{ConvertError, required};
-use skep_proto::model::{FeatureLevel, NodeId, ObjectId, ServiceId, ServiceSpec, TaskId, TokenText};
+use skep_proto::model::{ApiTokenId, FeatureLevel, NodeId, ObjectId, ServiceId, ServiceSpec, TaskId, TokenText};
 use skep_proto::pb::{self, change::Change as Wire};
 
 use super::change::{Change, ObservedStatus, TaskPlacement, Transaction};
@@ -87,6 +87,9 @@ impl From<&Change> for Wire {
         match change {
             Change::PutCluster(cluster) => Self::PutCluster(Box::new((&**cluster).into())),
             Change::UseToken(token) => Self::UseToken(pb::TokenUse { token: token.0.clone() }),
+            Change::CreateApiToken(token) => Self::CreateApiToken((&**token).into()),
+            Change::RemoveApiToken(id) => Self::RemoveApiToken(id.to_bytes()),
+            Change::Audit(batch) => Self::Audit(pb::AuditBatch::clone(batch)),
             Change::PutNode(node) => Self::PutNode(Box::new((&**node).into())),
             Change::SetNodeSpec { node, if_version, spec } => Self::SetNodeSpec(pb::NodeSpecChange {
                 r#ref: some_ref(node.to_bytes(), *if_version),
@@ -184,6 +187,9 @@ impl TryFrom<Wire> for Change {
                 login: Box::new(stored.into()),
             },
             Wire::AddObjectVersion(change) => add_object_version(change)?,
+            Wire::CreateApiToken(token) => Self::CreateApiToken(Box::new(token.try_into()?)),
+            Wire::RemoveApiToken(id) => Self::RemoveApiToken(ApiTokenId::from_bytes(&id)?),
+            Wire::Audit(batch) => Self::Audit(Box::new(batch)),
             Wire::PutNode(node) => Self::PutNode(Box::new((*node).try_into()?)),
             Wire::SetNodeSpec(change) => set_node_spec(change)?,
             Wire::SetNodeStatus(change) => set_node_status(change)?,

@@ -58,6 +58,12 @@ pub enum Refusal {
     /// Another object already has the id of the new object.
     #[error("create {0}: the id is taken")]
     Exists(String),
+    /// An API token has this name.
+    #[error("create token {0}: a token has this name; choose another one, or run `skep token rm {0}`")]
+    ApiTokenExists(String),
+    /// The swarm has too many API tokens.
+    #[error("create the token: the swarm has {} tokens; remove unused ones", crate::limits::API_TOKENS_MAX)]
+    ApiTokensFull,
     /// Another service already has the name of the new service.
     #[error("create service {name}: the name is taken by service {by}; use another name, or remove that service first")]
     NameTaken {
@@ -182,6 +188,9 @@ pub enum ProposeError {
         /// Maximum size in bytes.
         max: usize,
     },
+    /// The user lacks a right. Nothing was changed.
+    #[error("{0}")]
+    Forbidden(String),
     /// Too many proposals are waiting.
     #[error("write the change: too many changes are already waiting; try again in a moment")]
     Busy,

@@ -9,7 +9,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_proto::model::{Cluster, Node, Object, Service, Task};
+use bytes::Bytes;
+use skep_proto::model::{ApiToken, Cluster, Node, Object, Service, Task};
 
 use super::state::State;
 use super::task_table::Handle;
@@ -40,6 +41,8 @@ pub(super) struct FrozenState {
     pub(super) services: Vec<Arc<Service>>,
     /// All configs, secrets and other named objects.
     pub(super) objects: Vec<Arc<Object>>,
+    pub(super) api_tokens: Vec<Arc<ApiToken>>,
+    pub(super) audit: Vec<Bytes>,
     /// Length of the task table when the state was frozen. Records at later positions were added
     /// afterwards.
     positions: usize,
@@ -59,6 +62,8 @@ impl State {
             nodes: self.nodes().cloned().collect(),
             services: self.services().cloned().collect(),
             objects: self.objects.iter().cloned().collect(),
+            api_tokens: self.api_tokens().cloned().collect(),
+            audit: self.audit_records(),
             positions: self.tasks.positions(),
             preserved: BTreeMap::new(),
         };
@@ -69,6 +74,8 @@ impl State {
             nodes: Vec::new(),
             services: Vec::new(),
             objects: Vec::new(),
+            api_tokens: Vec::new(),
+            audit: Vec::new(),
             preserved: BTreeMap::new(),
             ..frozen
         };

@@ -55,6 +55,7 @@
 //! store without Raft.
 
 mod apply;
+mod audit;
 pub mod backup;
 pub mod change;
 mod change_log;

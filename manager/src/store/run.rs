@@ -5,6 +5,7 @@ mod epochs;
 mod publish;
 mod recent_changes;
 mod restarts;
+pub(crate) mod review;
 mod snapshot;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -169,7 +170,11 @@ impl Store {
     /// # Errors
     /// If the proposal as a whole failed. A refused transaction is not an error: the refusal is
     /// returned as that transaction's result.
-    pub async fn propose_all(&self, transactions: Vec<Transaction>) -> Result<Vec<TransactionResult>, ProposeError> {
+    pub async fn propose_all(
+        &self,
+        mut transactions: Vec<Transaction>,
+    ) -> Result<Vec<TransactionResult>, ProposeError> {
+        transactions.iter_mut().try_for_each(|transaction| self.review(transaction))?;
         self.submit(transactions, false).await
     }
 

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::model::{
-    Cluster, FeatureLevel, Node, NodeId, Object, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, Service,
-    ServiceId, Slot, Task, TaskId, TaskState,
+    ApiToken, ApiTokenId, Cluster, FeatureLevel, Node, NodeId, Object, ObjectId, ObjectKind, PortConfig, Protocol,
+    PublishMode, Service, ServiceId, Slot, Task, TaskId, TaskState,
 };
 
+use super::audit::AuditLog;
 use super::data::DataIndex;
 use super::freeze::FrozenState;
 use super::index::{self, IDLE, NodeCapacity, NodeEntry, NodeUsage, ServiceEntry};
@@ -33,6 +34,8 @@ pub struct State {
     pub(super) services: BTreeMap<ServiceId, ServiceEntry>,
     pub(super) tasks: TaskTable,
     pub(super) objects: ObjectTable,
+    pub(super) api_tokens: BTreeMap<ApiTokenId, Arc<ApiToken>>,
+    pub(super) audit: AuditLog,
     pub(super) networks: NetworkIndex,
     pub(super) data: DataIndex,
     /// Lower-case names of services that are not being removed.

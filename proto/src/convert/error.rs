@@ -6,6 +6,9 @@ use crate::model::{NameError, ObjectError, ParseIdError, ScheduleError};
 /// The reason why a message is refused. The text tells the user what to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
+    /// An API token is invalid.
+    #[error(transparent)]
+    Rights(#[from] crate::model::rights::RightsError),
     /// A required field is missing.
     #[error("read {message}: {field} is missing")]
     Missing {

@@ -9,7 +9,7 @@ use super::network::{has_host_network, network_container};
 use super::spec::TaskSpec;
 
 /// A group of options that a cluster can deny.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DangerousOption {
     /// A privileged container or hook, or a change of the default seccomp profile, AppArmor profile
     /// or SELinux labels.
@@ -76,7 +76,8 @@ impl DangerousOption {
 /// Returns whether a mount gives access to the node's files. A volume with driver options can give
 /// such access, because the `local` driver can mount any path or disk. Such a volume counts as
 /// harmless only if it is a network filesystem or a tmpfs.
-fn reaches_the_node(mount: &Mount) -> bool {
+#[must_use]
+pub fn reaches_the_node(mount: &Mount) -> bool {
     match &mount.kind {
         MountKind::Bind(_) => true,
         MountKind::Volume(volume) if !volume.driver_options.is_empty() => {

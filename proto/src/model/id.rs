@@ -163,6 +163,10 @@ typed_id!(
     /// Id of a move of volumes.
     VolumeMoveId
 );
+typed_id!(
+    /// The id of an API token.
+    ApiTokenId
+);
 
 impl TaskId {
     /// Returns the id of the task's container: the task id in hexadecimal, written twice, because

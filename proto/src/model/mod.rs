@@ -23,8 +23,10 @@
 //! - [`text`]: length limits for the strings that agents send.
 //! - [`token`]: join tokens. [`grant`]: limits of join tokens. [`attempt`]: identifies a join that
 //!   is still in progress.
+//! - [`api_token`]: tokens for users of the API. [`rights`]: their roles.
 //! - [`lock`]: the keys that unlock managers after a restart.
 
+pub mod api_token;
 pub mod attempt;
 pub mod autoscale;
 pub mod cluster;
@@ -48,6 +50,7 @@ pub mod network;
 pub mod node;
 pub mod object;
 pub mod placement;
+pub mod rights;
 pub mod rollout;
 pub mod schedule;
 pub mod service;
@@ -61,6 +64,7 @@ pub mod time;
 pub mod token;
 pub mod volume_move;
 
+pub use api_token::{ApiToken, BearerToken};
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
 pub use autoscale::{Autoscale, MetricTarget, ScaleEvent};
 pub use cluster::{
@@ -72,7 +76,7 @@ pub use data::{DataKind, DataMount, NodeData};
 pub use disconnect::OnDisconnect;
 pub use file::{FileReference, OnChange};
 pub use grant::{Grant, GrantError};
-pub use id::{ClusterId, NodeId, ObjectId, ParseIdError, ServiceId, SessionId, TaskId, VolumeMoveId};
+pub use id::{ApiTokenId, ClusterId, NodeId, ObjectId, ParseIdError, ServiceId, SessionId, TaskId, VolumeMoveId};
 pub use job::{ConcurrencyPolicy, JOB_HISTORY_MAX, JobRun, JobSettings, JobStatus, RunCause, RunState};
 pub use lock::{Autolock, KeyId, KeyIdError, UnlockKey, UnlockKeyError};
 pub use login::{RegistryLogin, RegistryLogins};
@@ -86,6 +90,7 @@ pub use node::{
 };
 pub use object::{FileContent, Object, ObjectContent, ObjectError, ObjectKind, ObjectSpec};
 pub use placement::{Affinity, GenericResource, MoveStatus, Placement, PlacementStatus, Strategy, VolumeNode};
+pub use rights::{API_SOCKET_LABEL, Allowance, ApiRights, ApiRole};
 pub use rollout::{FailureAction, FailureRatio, Rollback, SlotFailures, SpecHistory, SpecOutcome, SpecRecord};
 pub use schedule::{Cron, MissedRuns, Schedule, ScheduleError, Zone};
 pub use service::{Freshness, Revision, Service, TaskFailure, UpdateState, UpdateStatus};

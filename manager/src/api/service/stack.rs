@@ -25,7 +25,11 @@ const TRIES_MAX: u32 = 16;
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
-    Ok(deploy::deploy(&store.read(), request, sys::now(), sys::seed())?.plan)
+    let StackTransaction { changes, plan } = deploy::deploy(&store.read(), request, sys::now(), sys::seed())?;
+    if plan.problems.is_empty() {
+        store.check_rights(&changes)?;
+    }
+    Ok(plan)
 }
 
 pub(super) async fn apply(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {

@@ -63,10 +63,10 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         // These calls concern only the calling node. They accept the worker role, so that a manager
         // that was just demoted can still ask about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership" | "GetSeat") => Some(CallerKind::Worker),
-        ("Keeper", "ReportAbsence") => Some(CallerKind::Worker),
+        ("Keeper", "ReportAbsence") | ("AuditIntake", "ReportAudit") => Some(CallerKind::Worker),
         ("TaskAccess" | "SecretImport" | "VolumeAgent", _) => Some(CallerKind::Worker),
         ("Tunnels" | "Volumes", _) => Some(CallerKind::Manager),
-        ("Control" | "Authority", _) | ("Membership", "Join") => Some(CallerKind::Manager),
+        ("Control" | "Authority" | "Rights", _) | ("Membership", "Join") => Some(CallerKind::Manager),
         // The manager in this test has no Raft service. The access rights of that service are
         // checked in its own tests.
         ("Automation" | "Local" | "Raft", _) => None,

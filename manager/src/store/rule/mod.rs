@@ -1,6 +1,7 @@
 //! Validates and applies each kind of change. Each function checks all conditions before it writes,
 //! so a refused change has written nothing.
 
+mod api_token;
 mod attachment;
 mod container;
 mod network;

@@ -1,0 +1,147 @@
+//! The `token` commands, which manage the tokens of the API.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+use skep_proto::model::moment::millis;
+use skep_proto::model::{Allowance, ApiRights, ApiRole, Moment};
+use skep_proto::pb;
+
+use crate::connect::Daemon;
+use crate::error::{all, split_results};
+use crate::exit::Exit;
+use crate::format::table::{Column, Listing};
+use crate::format::template::Row;
+use crate::format::units::{ago, human_duration, parse_duration};
+use crate::list::{ListFlags, collect};
+use crate::output::{now, print, print_to_stderr};
+
+/// The subcommands of `token`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// Create a token, and show it once
+    Create(NewTokenFlags),
+    /// List tokens
+    #[command(visible_alias = "list")]
+    Ls(ListFlags),
+    /// Remove tokens, and end their open calls
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Names or ids
+        #[arg(required = true, value_name = "TOKEN")]
+        tokens: Vec<String>,
+    },
+}
+
+/// Flags of `token create`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct NewTokenFlags {
+    /// Name of the token in lists and in the audit log
+    name: String,
+    /// Role: viewer, operator, deployer or admin
+    #[arg(long)]
+    role: ApiRole,
+    /// Limit the token to this stack; can be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    stack: Vec<String>,
+    /// Allow exec, attach and cp in tasks
+    #[arg(long)]
+    allow_exec: bool,
+    /// Let services use something outside of their stack, such as network=NAME, secret=NAME,
+    /// volume=NAME, bind=/PATH or capabilities; can be repeated
+    #[arg(long, value_name = "EXCEPTION", value_delimiter = ',')]
+    allow: Vec<Allowance>,
+    /// Let the token expire after this time, such as 90d [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = parse_life)]
+    expires: Option<Duration>,
+    /// Only display the token
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+const COLUMNS: [Column; 7] = [
+    Column { header: "ID", field: "ID" },
+    Column { header: "NAME", field: "Name" },
+    Column { header: "ROLE", field: "Role" },
+    Column { header: "STACKS", field: "Stacks" },
+    Column { header: "ALLOWED", field: "Allowed" },
+    Column { header: "EXPIRES", field: "Expires" },
+    Column { header: "LAST USED", field: "LastUsed" },
+];
+
+fn parse_life(text: &str) -> anyhow::Result<Duration> {
+    let life = parse_duration(text)?;
+    anyhow::ensure!(millis(life) > 0, "the token would never be valid; write a time such as 90d");
+    Ok(life)
+}
+
+/// Runs a `token` command.
+pub(crate) async fn run(daemon: &Daemon, command: TokenCommand) -> anyhow::Result<Exit> {
+    match command {
+        TokenCommand::Create(flags) => create(daemon, flags).await?,
+        TokenCommand::Ls(flags) => list(daemon, &flags).await?,
+        TokenCommand::Rm { tokens } => {
+            let mut results = Vec::new();
+            for word in tokens {
+                results.push(remove(daemon, word).await);
+            }
+            all(split_results(results).1)?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+async fn create(daemon: &Daemon, flags: NewTokenFlags) -> anyhow::Result<()> {
+    let NewTokenFlags { name, role, stack: stacks, allow_exec: exec, allow, expires, quiet } = flags;
+    let rights = Some((&ApiRights { role, stacks, exec, allowed: allow.into_iter().collect() }).into());
+    let request = pb::CreateApiTokenRequest { name, rights, valid_for_ms: expires.map_or(0, millis) };
+    print(&(daemon.rights().create_api_token(request).await?.into_inner().text + "\n"))?;
+    if !quiet {
+        print_to_stderr(
+            "\nStore this token now; it cannot be shown again. To use it with a manager that has --api-addr:\n\n    \
+             SKEP_TOKEN=... skep -H tcp://HOST:PORT service ls",
+        )?;
+    }
+    Ok(())
+}
+
+async fn remove(daemon: &Daemon, word: String) -> anyhow::Result<()> {
+    daemon.rights().remove_api_token(pb::RemoveApiTokenRequest { r#ref: word.clone() }).await?;
+    print(&format!("{word}\n"))
+}
+
+async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
+    let mut filters = flags.filters(&["id", "name", "role"])?;
+    filters.expect_words("role", &["viewer", "operator", "deployer", "admin"])?;
+    let mut rows = Vec::new();
+    for token in collect(daemon.rights().list_api_tokens(pb::ListApiTokensRequest {}).await?.into_inner()).await? {
+        let rights = ApiRights::try_from(token.rights.clone().unwrap_or_default())?;
+        if filters.is_prefix("id", &token.id)
+            && filters.is_prefix("name", &token.name)
+            && filters.is_exact("role", &rights.role.to_string())
+        {
+            rows.push(row(&token, &rights, now()));
+        }
+    }
+    flags.show(&Listing { columns: &COLUMNS, rows, id_field: "ID" })
+}
+
+fn row(token: &pb::ApiToken, rights: &ApiRights, now: Moment) -> Row {
+    let allowed =
+        rights.exec.then(|| "exec".to_owned()).into_iter().chain(rights.allowed.iter().map(ToString::to_string));
+    Row::new(json!({
+        "ID": token.id,
+        "Name": token.name,
+        "Role": rights.role.to_string(),
+        "Stacks": if rights.stacks.is_empty() { "*".to_owned() } else { rights.stacks.join(",") },
+        "Allowed": if rights.role == ApiRole::Admin { "*".to_owned() } else { allowed.collect::<Vec<_>>().join(",") },
+        "CreatedAt": ago(now.since(Moment(token.created_at))),
+        "Expires": match Moment(token.expires_at) {
+            Moment(0) => "never".to_owned(),
+            end if end <= now => "expired".to_owned(),
+            end => format!("in {}", human_duration(end.since(now)).to_lowercase()),
+        },
+        "LastUsed": if token.last_used_at == 0 { "never".to_owned() } else { ago(now.since(Moment(token.last_used_at))) },
+    }))
+}

@@ -1,0 +1,141 @@
+//! Decides whether a caller may propose a transaction.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{ApiRole, Object, ObjectId, ObjectKind, ObjectSpec, Service, ServiceSpec};
+use skep_proto::pb;
+
+use super::GuardError;
+use super::scope::Scope;
+use crate::store::{Change, State};
+
+/// Checks all changes. `restores` says that the call can only return to stored specs.
+pub(super) fn check(scope: &Scope<'_>, changes: &[Change], restores: bool) -> Result<(), GuardError> {
+    if scope.rights.role == ApiRole::Admin {
+        return Ok(());
+    }
+    scope.require_role(ApiRole::Operator, "change the swarm")?;
+    let check = ChangeCheck { scope, changes, restores };
+    changes.iter().try_for_each(|change| check.change(change))
+}
+
+/// Returns `spec` with the number of replicas and the restart counter of `other`.
+pub(super) fn with_scale_of(spec: &ServiceSpec, other: &ServiceSpec) -> ServiceSpec {
+    let mut spec = ServiceSpec { mode: other.mode, ..spec.clone() };
+    spec.task.force_update = other.task.force_update;
+    spec
+}
+
+pub(super) fn any_object(state: &State, id: ObjectId) -> Option<&Object> {
+    ObjectKind::ALL.into_iter().find_map(|kind| state.object(kind, id)).map(AsRef::as_ref)
+}
+
+struct ChangeCheck<'a> {
+    scope: &'a Scope<'a>,
+    changes: &'a [Change],
+    restores: bool,
+}
+
+impl ChangeCheck<'_> {
+    /// A change of a missing object passes, because the store refuses it.
+    fn change(&self, change: &Change) -> Result<(), GuardError> {
+        let (scope, state) = (self.scope, self.scope.state);
+        let own = |id| state.service(id).map_or(Ok(()), |service| scope.require_service(&service.spec));
+        match change {
+            Change::CreateService { spec, .. } => {
+                self.spec(spec, None).and_then(|()| self.new_name("service", spec.name.as_str()))
+            }
+            Change::UpdateService { service, if_version, spec } => {
+                state.service(*service).map_or(Ok(()), |live| self.update(live, *if_version, spec))
+            }
+            Change::RollbackService { service, if_version, to, .. } => state
+                .service(*service)
+                .map_or(Ok(()), |live| self.update(live, *if_version, live.past_spec(*to).unwrap_or(&live.spec))),
+            Change::ScaleService { service, .. }
+            | Change::SetUpdateStatus { service, .. }
+            | Change::SetJobStatus { service, .. }
+            | Change::SetMoveStatus { service, .. } => own(*service),
+            Change::CreateTask(task) => own(task.service),
+            Change::SetDesired { task, .. } => state.task(*task).map_or(Ok(()), |task| own(task.service)),
+            Change::RemoveService { service, .. } => own(*service).and_then(|()| self.deployer("remove a service")),
+            Change::SetRegistryLogin { service, .. } => own(*service).and_then(|()| self.deployer("store a login")),
+            Change::CreateObject { spec, .. } => {
+                self.object(spec).and_then(|()| self.new_name(spec.content.kind().word(), &spec.name))
+            }
+            Change::SetObjectLabels { id, labels, .. } => {
+                any_object(state, *id).map_or(Ok(()), |it| self.labels(it, labels))
+            }
+            Change::RemoveObject { id, .. } => {
+                any_object(state, *id).map_or(Ok(()), |object| self.object(&object.spec))
+            }
+            Change::AddObjectVersion { id, .. } => any_object(state, *id).map_or(Ok(()), |object| self.content(object)),
+            Change::ChangeStack { change, .. } => self.stack(change),
+            _ => scope.require_role(ApiRole::Admin, "change the swarm or its nodes"),
+        }
+    }
+
+    fn deployer(&self, action: impl std::fmt::Display) -> Result<(), GuardError> {
+        if self.restores { Ok(()) } else { self.scope.require_role(ApiRole::Deployer, action) }
+    }
+
+    /// Keeps a caller from taking a name that another stack will need.
+    fn new_name(&self, kind: &str, name: &str) -> Result<(), GuardError> {
+        self.scope.stack_of_name(name).map_or(Ok(()), |stack| self.scope.require_stack(Some(stack), kind, name))
+    }
+
+    fn update(&self, live: &Service, version: u64, spec: &ServiceSpec) -> Result<(), GuardError> {
+        self.scope.require_service(&live.spec)?;
+        // The store refuses an older version. A guessed later version could apply to another spec.
+        if version < live.meta.version {
+            return Ok(());
+        }
+        self.spec(spec, (version == live.meta.version).then_some(&live.spec))
+    }
+
+    /// Decides on a spec that results from a call. `live` is the spec that it replaces.
+    fn spec(&self, spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Result<(), GuardError> {
+        self.scope.require_service(spec)?;
+        if live.is_some_and(|live| with_scale_of(live, spec) == *spec) {
+            return Ok(());
+        }
+        self.deployer(format_args!("change the spec of service {}", spec.name))?;
+        // A rollback may keep what the service has, but must not bring back what an admin has removed.
+        self.scope.require_needs(spec, live.filter(|_| self.restores), self.changes)
+    }
+
+    fn object(&self, spec: &ObjectSpec) -> Result<(), GuardError> {
+        let is_ingress = spec.content.network().is_some_and(|network| network.is_ingress);
+        let needed = if is_ingress { ApiRole::Admin } else { ApiRole::Deployer };
+        self.scope.require_role(needed, format_args!("change {} {}", spec.content.kind(), spec.name))?;
+        self.scope.require_object(spec)
+    }
+
+    /// A label proves ownership only because a caller must own the object before and after.
+    fn labels(&self, object: &Object, labels: &BTreeMap<String, String>) -> Result<(), GuardError> {
+        self.object(&object.spec)?;
+        self.scope.require_stack(stack_of(labels), object.kind().word(), &object.spec.name)
+    }
+
+    /// New content can be a program, so it changes each service that uses it.
+    fn content(&self, object: &Object) -> Result<(), GuardError> {
+        self.object(&object.spec)?;
+        self.scope.state.file_users(object.id).into_iter().try_for_each(|(user, _)| self.spec(&user.spec, None))
+    }
+
+    /// The leader applies a spec of the new revision later if a pre-start job must run first.
+    fn stack(&self, change: &pb::StackChange) -> Result<(), GuardError> {
+        self.scope.require_stack(Some(&change.name), "stack", &change.name)?;
+        self.deployer(format_args!("change stack {}", change.name))?;
+        let Some(newest) = change.added.last() else { return Ok(()) };
+        let deferred = change.rollout.as_ref().map_or(&[][..], |rollout| &rollout.deferred);
+        for spec in pb::StackSnapshot::decode(newest.snapshot.clone()).map_err(|_| GuardError::Malformed)?.services {
+            let live = self.scope.state.service_by_name(&spec.name);
+            if live.is_some_and(|live| deferred.iter().any(|it| it.id == live.id.to_bytes())) {
+                self.spec(&spec.try_into().map_err(|_| GuardError::Malformed)?, None)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! Describes a transaction for the audit log. The text has names, but no confidential values.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{ApiToken, Mode, NodeId, NodeSpec, ObjectSpec, ServiceSpec};
+use skep_proto::pb::AuditRecord;
+
+use super::changes::any_object;
+use crate::store::{Change, State};
+
+/// Returns a record with the fields `object`, `stack` and `detail`.
+pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
+    let mut parts = changes.iter().filter_map(|change| part(state, change));
+    let mut record = match changes.last() {
+        Some(Change::ChangeStack { change, .. }) => {
+            let revision = change.added.last().map_or("removed".to_owned(), |it| format!("revision {}", it.number));
+            about(format!("stack {}", change.name), Some(&change.name), revision)
+        }
+        _ => parts.next().unwrap_or_default(),
+    };
+    for part in parts {
+        record.detail += &format!("; {}: {}", part.object, part.detail);
+    }
+    record
+}
+
+pub(super) fn hostname(state: &State, id: NodeId) -> String {
+    let name = state.node(id).map(|node| &node.description.hostname).filter(|name| !name.is_empty());
+    name.cloned().unwrap_or_else(|| id.to_string())
+}
+
+fn about(object: String, stack: Option<&str>, detail: impl Into<String>) -> AuditRecord {
+    AuditRecord { object, stack: stack.unwrap_or_default().to_owned(), detail: detail.into(), ..Default::default() }
+}
+
+fn part(state: &State, change: &Change) -> Option<AuditRecord> {
+    let of_spec = |it: &ServiceSpec, detail: &str| about(format!("service {}", it.name), stack_of(&it.labels), detail);
+    let service = |id, detail: &str| Some(of_spec(&state.service(id)?.spec, detail));
+    let of_object =
+        |it: &ObjectSpec, detail| about(format!("{} {}", it.content.kind(), it.name), stack_of(&it.labels), detail);
+    let object = |id, detail| Some(of_object(&any_object(state, id)?.spec, detail));
+    let node = |id, detail: &str| Some(about(format!("node {}", hostname(state, id)), None, detail));
+    match change {
+        Change::CreateService { spec, .. } => {
+            Some(of_spec(spec, &format!("created with {}", spec.task.container.image)))
+        }
+        Change::UpdateService { service: id, spec, .. } => service(*id, &differences(&state.service(*id)?.spec, spec)),
+        Change::RollbackService { service: id, to, .. } => service(*id, &format!("back to version {to}")),
+        Change::ScaleService { service: id, replicas, .. } => service(*id, &format!("replicas {replicas}")),
+        Change::RemoveService { service: id, .. } => service(*id, "removed"),
+        Change::SetUpdateStatus { service: id, status, .. } => {
+            service(*id, status.as_ref().map_or("", |it| &it.message))
+        }
+        Change::SetJobStatus { service: id, .. } => service(*id, "new run"),
+        Change::SetRegistryLogin { service: id, .. } => service(*id, "registry login"),
+        Change::CreateTask(task) => service(task.service, "task moved"),
+        Change::CreateObject { spec, .. } => Some(of_object(spec, "created")),
+        Change::SetObjectLabels { id, .. } => object(*id, "labels"),
+        Change::AddObjectVersion { id, .. } => object(*id, "new version"),
+        Change::RemoveObject { id, .. } => object(*id, "removed"),
+        Change::PutNode(it) => node(it.id, &node_settings(&it.spec)),
+        Change::SetNodeSpec { node: id, spec, .. } => node(*id, &node_settings(spec)),
+        Change::RemoveNode { node: id, .. } => node(*id, "removed"),
+        Change::PutCluster(_) => Some(about("swarm".to_owned(), None, "")),
+        Change::SetVolumeMove(it) => {
+            let way = format!("from {} to {}", hostname(state, it.source), hostname(state, it.target));
+            Some(about(format!("volume {}", it.volumes.join(",")), None, way))
+        }
+        Change::CreateApiToken(token) => Some(about(format!("token {}", token.name), None, token_flags(token))),
+        Change::RemoveApiToken(id) => Some(about(format!("token {}", state.api_token(*id)?.name), None, "removed")),
+        _ => None,
+    }
+}
+
+fn node_settings(spec: &NodeSpec) -> String {
+    let labels = spec.labels.keys().map(|key| format!(", label {key}")).collect::<String>();
+    format!("{:?}, {:?}", spec.role, spec.availability).to_lowercase() + &labels
+}
+
+fn token_flags(ApiToken { rights, .. }: &ApiToken) -> String {
+    let stacks = rights.stacks.iter().map(|stack| format!(" --stack {stack}"));
+    let flags: String = stacks.chain(rights.allowed.iter().map(|it| format!(" --allow {it}"))).collect();
+    format!("created with --role {}{flags}{}", rights.role, if rights.exec { " --allow-exec" } else { "" })
+}
+
+/// Names the parts in which two specs differ.
+fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
+    // Each named part is copied, so the remaining difference is the other settings.
+    let (mut rest, mut words) = (old.clone(), Vec::new());
+    macro_rules! compare {
+        ($($($field:ident).+ => $text:expr;)*) => {$(
+            if rest.$($field).+ != new.$($field).+ {
+                rest.$($field).+.clone_from(&new.$($field).+);
+                words.push(String::from($text));
+            }
+        )*};
+    }
+    compare! {
+        task.container.image => format!("image {} -> {}", old.task.container.image, new.task.container.image);
+        task.container.image_digest => "image content";
+        mode => match (old.mode, new.mode) {
+            (Mode::Replicated { replicas: from }, Mode::Replicated { replicas }) => format!("replicas {from} -> {replicas}"),
+            _ => "replicas".to_owned(),
+        };
+        task.force_update => "restart";
+        task.container.env => format!("variables {}", changed_names(&old.task.container.env, &new.task.container.env));
+        task.container.command => "entrypoint";
+        task.container.args => "command";
+        task.container.mounts => "mounts";
+        task.container.secrets => "secrets";
+        task.container.configs => "configs";
+        task.container.privileges => "privileges";
+        task.container.cap_add => "capabilities";
+        task.networks => "networks";
+        task.placement => "placement";
+        ports => "ports";
+        labels => "labels";
+    }
+    if rest != *new {
+        words.push("other settings".to_owned());
+    }
+    if words.is_empty() { "the same spec".to_owned() } else { words.join(", ") }
+}
+
+fn changed_names(old: &[String], new: &[String]) -> String {
+    let [old, new] = [old, new].map(BTreeSet::from_iter);
+    let names: BTreeSet<&str> = old.symmetric_difference(&new).filter_map(|it| Some(it.split_once('=')?.0)).collect();
+    Vec::from_iter(names).join(" ")
+}

@@ -1,0 +1,35 @@
+//! The reasons why the guard refuses a call.
+
+use skep_proto::model::api_token::BearerTokenError;
+use skep_proto::model::{Allowance, ApiRole};
+
+/// A refusal. Each text names the missing right.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum GuardError {
+    #[error(transparent)]
+    Shape(#[from] BearerTokenError),
+    #[error("accept the token: it is wrong, was removed, or belongs to another swarm; ask an admin for a new one")]
+    UnknownToken,
+    #[error("accept the token {0}: it has expired; ask an admin for a new one")]
+    Expired(String),
+    #[error("accept the call of a task: it does not run on this node with an API socket")]
+    NoSocket,
+    #[error("call {0}: an API socket only shows the state of the swarm; use a token")]
+    ReadOnlySocket(String),
+    #[error("{0}: no token has this right; use the local socket of a manager")]
+    NoRule(String),
+    #[error("{action}: this needs the role {needed}, and the token has the role {role}; use another token")]
+    Role { action: String, needed: ApiRole, role: ApiRole },
+    #[error("use {object}: the token is limited to the stack {own}; this needs a token {}",
+        stack.as_ref().map_or("without `--stack`".to_owned(), |stack| format!("with `--stack {stack}`")))]
+    Stack { object: String, stack: Option<String>, own: String },
+    #[error("connect to a task: this needs a token with `--allow-exec`")]
+    Exec,
+    #[error("use service {service}: it reaches beyond its stack; this needs a token with `{}`",
+        needed.iter().map(|it| format!("--allow {it}")).collect::<Vec<_>>().join(" "))]
+    Beyond { service: String, needed: Vec<Allowance> },
+    #[error("read the request: it is no valid, uncompressed message of this call")]
+    Malformed,
+    #[error("read the request: it has more than {0} bytes; send less at once")]
+    TooLarge(usize),
+}

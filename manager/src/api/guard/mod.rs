@@ -1,0 +1,30 @@
+//! Decides what each user may do, and records what users have done.
+//!
+//! - **Owns** the API tokens and the audit log. Both are part of the state.
+//! - **Input and output.** The guard sees each call after `forward` has brought it to the leader. A
+//!   call with a token, or for the API socket of a task, passes three checks: the role for its RPC
+//!   (`rules`), the objects that its messages name or show (`scope`), and each transaction that it
+//!   proposes (`changes`). The default is no.
+//! - **Why check transactions, and not requests?** Many requests lead to a new spec: updates,
+//!   rollbacks, deploys, new versions of secrets. All of them end as the same few changes.
+//! - **Invariant.** A change and its audit record are one transaction.
+//! - **Leader change.** Other records and the uses of tokens wait in memory for a common write
+//!   (`backlog`). A leader that fails loses them.
+//!
+//! `identity` finds the caller. `needs` lists what a spec uses outside of its stack. `hide` removes
+//! confidential values. `describe` writes the record of a transaction. `service` connects them.
+
+mod backlog;
+mod changes;
+mod describe;
+mod error;
+mod hide;
+mod identity;
+mod needs;
+mod rules;
+mod scope;
+mod service;
+
+pub(crate) use error::GuardError;
+pub use service::ApiTokens;
+pub(crate) use service::Guard;

@@ -1,0 +1,106 @@
+//! The table of all RPCs that a token can call.
+
+use skep_proto::model::ApiRole;
+
+use super::GuardError;
+use super::identity::Actor;
+use super::scope::{self, Filter, Scope, edited};
+
+/// The right that a call needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Right {
+    View,
+    /// Like `View`, but not for the API socket of a task.
+    Logs,
+    Exec,
+    Operate,
+    /// Like `Operate`, for a call that can only return to stored specs.
+    Restore,
+    Deploy,
+    Admin,
+    /// Like `Admin`, for a call that reveals keys. The audit log records it.
+    Export,
+}
+
+/// The rule of one RPC. The filters do not apply to admins.
+#[derive(Clone, Copy)]
+pub(super) struct CallRule {
+    pub(super) right: Right,
+    pub(super) request: Option<Filter>,
+    pub(super) reply: Option<Filter>,
+}
+
+/// Returns the rule of an RPC, or `None` if no token may call it.
+pub(super) fn rule(path: &str) -> Option<CallRule> {
+    macro_rules! filter {
+        (_) => {
+            None
+        };
+        ($name:ident) => {
+            Some(|scope, bytes| edited(scope, bytes, scope::$name))
+        };
+    }
+    macro_rules! table {
+        ($($path:pat => $right:ident, $request:tt, $reply:tt;)*) => {
+            match path.strip_prefix("/skep.v1.")? {
+                $($path => Some(CallRule { right: Right::$right, request: filter!($request), reply: filter!($reply) }),)*
+                _ => None,
+            }
+        };
+    }
+    table! {
+        "Rights/GetCaller" => View, _, _;
+        "Control/GetCluster" => View, _, cluster;
+        "Control/ListNodes" | "Control/GetNode" => View, _, node;
+        "Control/WatchNode" => View, _, node_progress;
+        "Control/GetService" => View, _, service;
+        "Control/ListServices" => View, _, listed_service;
+        "Control/GetServiceHistory" => View, service_ref, history;
+        "Control/WatchService" => View, service_ref, _;
+        "Control/GetTask" => View, _, task;
+        "Control/ListTasks" => View, _, listed_task;
+        "Control/GetObject" => View, _, object;
+        "Control/ListObjects" => View, _, listed_object;
+        "Control/WatchObjects" => View, _, object_change;
+        "Control/WatchStack" => View, stack_ref, _;
+        "Volumes/ListClusterVolumes" => View, _, volumes;
+        "Volumes/ListVolumeMoves" => View, _, volume_moves;
+        "Control/ServiceLogs" => Logs, logs, _;
+        "Tunnels/GetTunnelTarget" => Exec, _, tunnel_target;
+        "Tunnels/OpenTunnel" => Exec, tunnel, _;
+        "Control/UpdateService" => Operate, update, service;
+        "Control/RunJob" | "Control/RebalanceService" => Operate, service_ref, _;
+        "Control/RollbackService" | "Control/ControlUpdate" => Restore, service_ref, service;
+        "Control/RollbackStack" => Restore, stack_ref, _;
+        "Control/CreateService" | "Control/RemoveService" | "Control/CreateObject" => Deploy, _, _;
+        "Control/UpdateObject" | "Control/AddObjectVersion" | "Control/RemoveObject" => Deploy, object_ref, _;
+        "Control/GetStackPlan" | "Control/DeployStack" => Deploy, deploy, _;
+        "Control/RemoveStack" => Deploy, stack_ref, _;
+        "Control/UpdateNode" | "Control/RemoveNode" | "Control/UpdateCluster" => Admin, _, _;
+        "Control/RotateToken" | "Control/CreateToken" | "Control/RotateUnlockKey" => Admin, _, _;
+        "Authority/RotateRoot" | "Authority/WatchRotation" | "Authority/Abandon" => Admin, _, _;
+        "Volumes/MoveVolumes" | "Volumes/CancelVolumeMoves" | "Tunnels/GetNetworkReport" => Admin, _, _;
+        "Rights/CreateApiToken" | "Rights/ListApiTokens" | "Rights/RemoveApiToken" | "Rights/ListAudit" => Admin, _, _;
+        "Control/GetUnlockKey" | "Control/GetBackup" => Export, _, _;
+    }
+}
+
+/// Returns whether the audit log records this call of a node.
+pub(super) fn is_audited_for_nodes(path: &str) -> bool {
+    matches!(path, "/skep.v1.Ca/Join" | "/skep.v1.Membership/Leave" | "/skep.v1.SecretImport/ImportSecret")
+}
+
+/// Checks that `actor` may call an RPC that needs `right`.
+pub(super) fn admit(scope: &Scope<'_>, actor: &Actor, method: &str, right: Option<Right>) -> Result<(), GuardError> {
+    let needed = match (actor, right) {
+        (Actor::Machine(_), _) | (_, Some(Right::View)) => return Ok(()),
+        (Actor::Task(..), _) => return Err(GuardError::ReadOnlySocket(method.to_owned())),
+        (_, None) => return Err(GuardError::NoRule(format!("call {method}"))),
+        (_, Some(Right::Exec)) if !scope.rights.exec => return Err(GuardError::Exec),
+        (_, Some(Right::Logs | Right::Exec)) => ApiRole::Viewer,
+        (_, Some(Right::Operate | Right::Restore)) => ApiRole::Operator,
+        (_, Some(Right::Deploy)) => ApiRole::Deployer,
+        (_, Some(Right::Admin | Right::Export)) => ApiRole::Admin,
+    };
+    scope.require_role(needed, format_args!("call {method}"))
+}

@@ -1,0 +1,264 @@
+//! Limits requests and replies to the stacks and the values that a caller may see.
+//!
+//! A list leaves out the objects of other stacks. A call that names such an object is refused.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use prost::Message;
+use skep_proto::convert::object_kind;
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{Allowance, ApiRights, ApiRole, ObjectKind, ObjectSpec, ServiceId, ServiceSpec, TaskId};
+use skep_proto::pb;
+use skep_proto::pb::object_spec::Content;
+
+use super::GuardError;
+use super::changes::with_scale_of;
+use super::hide::{hide_service, hide_task};
+use crate::api::lookup;
+use crate::store::State;
+
+/// The rights of a caller, and the state in which they are checked.
+pub(super) struct Scope<'a> {
+    pub(super) state: &'a State,
+    pub(super) rights: &'a ApiRights,
+}
+
+/// Returns the message that is passed on instead of an encoded message, if any.
+pub(super) type Filter = fn(&Scope<'_>, Bytes) -> Result<Option<Bytes>, GuardError>;
+
+/// The decision on a message.
+pub(super) enum Passage {
+    /// The original bytes pass. So a filter may decode only the first fields of a message.
+    Unchanged,
+    Edited,
+    Omitted,
+}
+
+type Decision = Result<Passage, GuardError>;
+
+pub(super) fn edited<M: Message + Default>(
+    scope: &Scope<'_>,
+    bytes: Bytes,
+    decide: fn(&Scope<'_>, &mut M) -> Decision,
+) -> Result<Option<Bytes>, GuardError> {
+    let mut message = M::decode(bytes.clone()).map_err(|_| GuardError::Malformed)?;
+    Ok(match decide(scope, &mut message)? {
+        Passage::Unchanged => Some(bytes),
+        Passage::Edited => Some(message.encode_to_vec().into()),
+        Passage::Omitted => None,
+    })
+}
+
+impl Scope<'_> {
+    pub(super) fn require_role(&self, needed: ApiRole, action: impl Display) -> Result<(), GuardError> {
+        let role = self.rights.role;
+        if role >= needed { Ok(()) } else { Err(GuardError::Role { action: action.to_string(), needed, role }) }
+    }
+
+    pub(super) fn require_stack(&self, stack: Option<&str>, kind: &str, name: &str) -> Result<(), GuardError> {
+        if self.rights.covers(stack) {
+            return Ok(());
+        }
+        let own = self.rights.stacks.join(", ");
+        Err(GuardError::Stack { object: format!("{kind} {name}"), stack: stack.map(str::to_owned), own })
+    }
+
+    pub(super) fn require_service(&self, spec: &ServiceSpec) -> Result<(), GuardError> {
+        self.require_stack(stack_of(&spec.labels), "service", spec.name.as_str())
+    }
+
+    pub(super) fn require_service_id(&self, id: ServiceId) -> Result<(), GuardError> {
+        match self.state.service(id) {
+            Some(service) => self.require_service(&service.spec),
+            None => self.require_stack(None, "service", &id.to_string()),
+        }
+    }
+
+    pub(super) fn require_object(&self, spec: &ObjectSpec) -> Result<(), GuardError> {
+        let kind = spec.content.kind();
+        let stack = if kind == ObjectKind::Stack { Some(spec.name.as_str()) } else { stack_of(&spec.labels) };
+        self.require_stack(stack, kind.word(), &spec.name)
+    }
+
+    /// Checks the caller's rights for a task that it enters. The caller gains all that the task has.
+    fn require_task(&self, id: &[u8]) -> Decision {
+        let task = TaskId::from_bytes(id).ok().and_then(|id| self.state.task(id));
+        if let Some((task, service)) = task.and_then(|task| Some((task, self.state.service(task.service)?))) {
+            self.require_service(&service.spec)?;
+            let spec = service.revision_of(task).map_or(&service.spec.task, |revision| &revision.task);
+            let spec = ServiceSpec { task: spec.clone(), ports: Vec::new(), ..service.spec.clone() };
+            self.require_needs(&spec, None, &[])?;
+        }
+        Ok(Passage::Unchanged)
+    }
+
+    fn hides_values(&self) -> bool {
+        self.rights.role < ApiRole::Deployer
+    }
+
+    fn sees_service(&self, name: &str) -> bool {
+        self.rights.covers(self.state.service_by_name(name).and_then(|service| stack_of(&service.spec.labels)))
+    }
+
+    /// Hides the values of a spec. An earlier spec may have belonged to another stack.
+    fn show_spec(&self, spec: &mut pb::ServiceSpec) {
+        if self.hides_values() || !self.rights.covers(stack_of(&spec.labels)) {
+            hide_service(spec);
+        }
+    }
+
+    fn show_service(&self, service: Option<&mut pb::Service>) -> Decision {
+        let Some(pb::Service { spec: Some(spec), previous_spec, .. }) = service else { return Ok(Passage::Unchanged) };
+        self.require_stack(stack_of(&spec.labels), "service", &spec.name)?;
+        previous_spec.iter_mut().chain([spec]).for_each(|spec| self.show_spec(spec));
+        Ok(Passage::Edited)
+    }
+}
+
+/// Checks a request whose first field names a service.
+pub(super) fn service_ref(scope: &Scope<'_>, request: &mut pb::RefRequest) -> Decision {
+    // The lookup skips a service that is being removed, but a watch finds it by its id.
+    let by_id = request.r#ref.parse().ok().and_then(|id| scope.state.service(id)).map(AsRef::as_ref);
+    for service in by_id.into_iter().chain(lookup::service(scope.state, &request.r#ref).ok()) {
+        scope.require_service(&service.spec)?;
+    }
+    Ok(Passage::Unchanged)
+}
+
+/// Checks a request whose first field names a stack.
+pub(super) fn stack_ref(scope: &Scope<'_>, request: &mut pb::RefRequest) -> Decision {
+    scope.require_stack(Some(&request.r#ref), "stack", &request.r#ref).map(|()| Passage::Unchanged)
+}
+
+/// Checks a request whose first two fields name an object.
+pub(super) fn object_ref(scope: &Scope<'_>, request: &mut pb::ObjectRequest) -> Decision {
+    let object = object_kind(request.kind).ok().and_then(|kind| lookup::object(scope.state, kind, &request.r#ref).ok());
+    object.map_or(Ok(()), |object| scope.require_object(&object.spec)).map(|()| Passage::Unchanged)
+}
+
+pub(super) fn deploy(scope: &Scope<'_>, request: &mut pb::DeployStackRequest) -> Decision {
+    let Some(spec) = request.spec.take() else { return Ok(Passage::Unchanged) };
+    stack_ref(scope, &mut pb::RefRequest { r#ref: spec.name })
+}
+
+pub(super) fn logs(scope: &Scope<'_>, request: &mut pb::ServiceLogsRequest) -> Decision {
+    for word in &request.refs {
+        let service = lookup::service(scope.state, word).map(|service| service.id);
+        if let Ok(id) = service.or_else(|_| lookup::task(scope.state, word).map(|task| task.service)) {
+            scope.require_service_id(id)?;
+        }
+    }
+    Ok(Passage::Unchanged)
+}
+
+pub(super) fn tunnel_target(scope: &Scope<'_>, target: &mut pb::TunnelTarget) -> Decision {
+    scope.require_task(&target.task)
+}
+
+pub(super) fn tunnel(scope: &Scope<'_>, part: &mut pb::TunnelPart) -> Decision {
+    part.start.as_ref().map_or(Ok(Passage::Unchanged), |start| scope.require_task(&start.task))
+}
+
+/// Restores the hidden values in the update of an operator. Clients scale and restart a service by
+/// sending back the spec that they have read.
+pub(super) fn update(scope: &Scope<'_>, request: &mut pb::UpdateServiceRequest) -> Decision {
+    let Ok(service) = lookup::service(scope.state, &request.r#ref) else { return Ok(Passage::Unchanged) };
+    scope.require_service(&service.spec)?;
+    let wanted = request.spec.take().filter(|_| scope.hides_values()).map(ServiceSpec::try_from);
+    let Some(Ok(wanted)) = wanted else { return Ok(Passage::Unchanged) };
+    let restored = pb::ServiceSpec::from(&with_scale_of(&service.spec, &wanted));
+    let mut shown = restored.clone();
+    hide_service(&mut shown);
+    // The store refuses an older version, and the client then reads the service again.
+    if request.version >= service.meta.version && !ServiceSpec::try_from(shown).is_ok_and(|shown| shown == wanted) {
+        scope.require_role(ApiRole::Deployer, format_args!("change the spec of service {}", service.spec.name))?;
+    }
+    request.spec = Some(restored);
+    Ok(Passage::Edited)
+}
+
+pub(super) fn cluster(_: &Scope<'_>, reply: &mut pb::ClusterReply) -> Decision {
+    reply.cluster = reply.cluster.take().map(|cluster| {
+        let pb::Cluster { meta, spec, root_certificate, rotation, epoch, feature_level, .. } = cluster;
+        pb::Cluster { meta, spec, root_certificate, rotation, epoch, feature_level, ..Default::default() }
+    });
+    Ok(Passage::Edited)
+}
+
+pub(super) fn node(scope: &Scope<'_>, entry: &mut pb::NodeEntry) -> Decision {
+    let Some(node) = entry.node.as_mut().filter(|_| !scope.rights.covers(None)) else { return Ok(Passage::Unchanged) };
+    node.description.iter_mut().for_each(|description| description.data = None);
+    if let Some(status) = &mut node.status {
+        (status.containers, status.volume_moves, status.moved_volumes) = Default::default();
+    }
+    Ok(Passage::Edited)
+}
+
+pub(super) fn node_progress(scope: &Scope<'_>, progress: &mut pb::NodeProgress) -> Decision {
+    progress.moves.retain(|it| scope.sees_service(&it.service_name));
+    Ok(Passage::Edited)
+}
+
+pub(super) fn service(scope: &Scope<'_>, reply: &mut pb::ServiceReply) -> Decision {
+    scope.show_service(reply.service.as_mut())
+}
+
+pub(super) fn listed_service(scope: &Scope<'_>, entry: &mut pb::ServiceEntry) -> Decision {
+    scope.show_service(entry.service.as_mut()).or(Ok(Passage::Omitted))
+}
+
+pub(super) fn history(scope: &Scope<'_>, reply: &mut pb::ServiceHistoryReply) -> Decision {
+    reply.specs.iter_mut().filter_map(|record| record.spec.as_mut()).for_each(|spec| scope.show_spec(spec));
+    Ok(Passage::Edited)
+}
+
+pub(super) fn task(scope: &Scope<'_>, entry: &mut pb::TaskEntry) -> Decision {
+    let service = entry.task.as_ref().and_then(|task| ServiceId::from_bytes(&task.service_id).ok());
+    scope.require_service_id(service.ok_or(GuardError::Malformed)?)?;
+    let Some(spec) = entry.spec.as_mut().filter(|_| scope.hides_values()) else { return Ok(Passage::Unchanged) };
+    hide_task(spec);
+    Ok(Passage::Edited)
+}
+
+pub(super) fn listed_task(scope: &Scope<'_>, entry: &mut pb::TaskEntry) -> Decision {
+    task(scope, entry).or(Ok(Passage::Omitted))
+}
+
+pub(super) fn object(scope: &Scope<'_>, reply: &mut pb::ObjectReply) -> Decision {
+    let spec = reply.object.as_mut().and_then(|object| object.spec.as_mut()).ok_or(GuardError::Malformed)?;
+    let (kind, stack) = match spec.content.as_mut().ok_or(GuardError::Malformed)? {
+        Content::Network(network) if network.ingress => return Ok(Passage::Unchanged),
+        Content::Network(_) => (ObjectKind::Network, stack_of(&spec.labels)),
+        Content::Secret(_) => (ObjectKind::Secret, stack_of(&spec.labels)),
+        Content::Stack(_) => (ObjectKind::Stack, Some(spec.name.as_str())),
+        Content::Config(file) => {
+            if scope.hides_values() {
+                file.data.clear();
+            }
+            (ObjectKind::Config, stack_of(&spec.labels))
+        }
+    };
+    if !scope.rights.allows(&Allowance::Object(kind, spec.name.to_ascii_lowercase())) {
+        scope.require_stack(stack, kind.word(), &spec.name)?;
+    }
+    Ok(Passage::Edited)
+}
+
+pub(super) fn listed_object(scope: &Scope<'_>, reply: &mut pb::ObjectReply) -> Decision {
+    object(scope, reply).or(Ok(Passage::Omitted))
+}
+
+pub(super) fn object_change(scope: &Scope<'_>, change: &mut pb::ObjectChange) -> Decision {
+    change.changed.as_mut().map_or(Ok(Passage::Unchanged), |reply| listed_object(scope, reply))
+}
+
+pub(super) fn volumes(scope: &Scope<'_>, reply: &mut pb::ClusterVolumes) -> Decision {
+    reply.volumes.retain(|it| scope.owns_name(&it.name) || it.users.iter().any(|user| scope.sees_service(user)));
+    Ok(Passage::Edited)
+}
+
+pub(super) fn volume_moves(scope: &Scope<'_>, reply: &mut pb::VolumeMoves) -> Decision {
+    reply.moves.retain(|it| scope.rights.covers(None) || it.services.iter().any(|name| scope.sees_service(name)));
+    Ok(Passage::Edited)
+}

@@ -1,0 +1,197 @@
+//! Applies the rules to each call, and writes the backlog of the audit log.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{Request, Response};
+use parking_lot::Mutex;
+use skep_proto::model::rights::PEER_HEADER;
+use skep_proto::model::{ApiRole, NodeId};
+use skep_proto::pb::{self, AuditKind, AuditRecord};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::body::{BodySide, GuardedBody};
+use crate::api::guard::backlog::{AuditBacklog, bounded};
+use crate::api::guard::describe::{describe, hostname};
+use crate::api::guard::identity::{ANONYMOUS, Actor};
+use crate::api::guard::rules::{self, Right};
+use crate::api::guard::scope::{Filter, Scope};
+use crate::api::guard::{GuardError, changes};
+use crate::caller::{ApiUser, Caller, ForwardedBy, PeerAddress, has_limited_rights};
+use crate::store::run::review::{Reviewer, reviewed};
+use crate::store::{Change, ProposeError, State, Store, Transaction};
+use crate::{feature, sys};
+
+/// Minimum time between two writes of the backlog.
+const WRITE_PERIOD: Duration = Duration::from_secs(1);
+
+type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+/// Stands in front of the services of a manager.
+#[derive(Clone, Debug)]
+pub(crate) struct Guard {
+    pub(super) store: Store,
+    own: NodeId,
+    /// Lock it after the state.
+    pub(super) backlog: Arc<Mutex<AuditBacklog>>,
+}
+
+/// One call of a user.
+pub(super) struct UserCall {
+    guard: Guard,
+    pub(super) actor: Actor,
+    right: Option<Right>,
+    action: String,
+    node: String,
+    peer: String,
+}
+
+impl Guard {
+    pub(crate) fn new(store: Store, own: NodeId) -> Self {
+        Self { store, own, backlog: Arc::default() }
+    }
+
+    /// Refuses a call, or passes it to `serve` with the rights of its user.
+    pub(crate) fn call(
+        &self,
+        mut request: Request<Body>,
+        serve: impl FnOnce(Request<Body>) -> ResponseFuture,
+    ) -> ResponseFuture {
+        let (rule, is_limited) = (rules::rule(request.uri().path()), has_limited_rights(request.headers()));
+        if rule.is_none() && !is_limited && !rules::is_audited_for_nodes(request.uri().path()) {
+            return serve(request);
+        }
+        let call = match self.admit(&request, rule.map(|rule| rule.right)) {
+            Ok(call) => Arc::new(call),
+            Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
+        };
+        let is_admin = call.actor.rights().role == ApiRole::Admin;
+        let extensions = request.extensions_mut();
+        extensions.insert(Arc::clone(&call));
+        if call.right == Some(Right::Exec) {
+            extensions.insert(ApiUser { name: call.actor.name(), is_admin });
+        }
+        if let Actor::Task(..) = call.actor {
+            // The services would refuse the certificate of a worker.
+            extensions.insert(Caller::Local);
+        }
+        if !is_limited {
+            return Box::pin(reviewed(call, serve(request)));
+        }
+        let (on_request, on_reply) = rule.filter(|_| !is_admin).map_or((None, None), |rule| (rule.request, rule.reply));
+        let answer = serve(request.map(|body| GuardedBody::wrap(body, BodySide::Request, &call, on_request)));
+        Box::pin(reviewed(call.clone(), async move {
+            Ok(answer.await?.map(|body| GuardedBody::wrap(body, BodySide::Reply, &call, on_reply)))
+        }))
+    }
+
+    fn admit(&self, request: &Request<Body>, right: Option<Right>) -> Result<UserCall, Status> {
+        let (state, now, caller) = (self.store.read(), sys::now(), Caller::of(request.extensions()));
+        let peer = match PeerAddress::of(request.extensions()) {
+            Some(peer) => peer.0.ip().to_canonical().to_string(),
+            None => request.headers().get(PEER_HEADER).and_then(|it| it.to_str().ok()).unwrap_or_default().to_owned(),
+        };
+        let actor = Actor::of(&state, caller, request.headers(), now);
+        let call = UserCall {
+            guard: self.clone(),
+            actor: actor.clone().unwrap_or_else(|_| Actor::Machine(ANONYMOUS.to_owned())),
+            right,
+            action: request.uri().path().rsplit('/').next().unwrap_or_default().to_owned(),
+            node: hostname(&state, ForwardedBy::of(request.extensions()).map_or(self.own, |via| via.0)),
+            peer,
+        };
+        if let Actor::Token(token) = &call.actor {
+            self.backlog.lock().note_use(token, now);
+        }
+        let admitted = actor.and_then(|actor| rules::admit(&call.scope(&state), &actor, &call.action, right));
+        admitted.map_err(|error| call.refuse(error))?;
+        if right == Some(Right::Export) {
+            call.note(AuditKind::Export, AuditRecord::default());
+        }
+        Ok(call)
+    }
+
+    /// Writes the backlog whenever it is due, until `stop` is cancelled.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let writing = async {
+            loop {
+                tokio::time::sleep(WRITE_PERIOD).await;
+                let batch = {
+                    let state = self.store.read();
+                    self.backlog.lock().begin_write(&state, sys::now())
+                };
+                let Some(batch) = batch else { continue };
+                let changes = vec![Change::Audit(Box::new(batch))];
+                let result = self.store.propose(Transaction { changes, at: sys::now() }).await;
+                self.backlog.lock().end_write(result.is_ok(), sys::now());
+            }
+        };
+        stop.run_until_cancelled(writing).await;
+    }
+}
+
+impl UserCall {
+    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
+        Scope { state, rights: self.actor.rights() }
+    }
+
+    pub(super) fn filter(&self, filter: Filter, message: Bytes) -> Result<Option<Bytes>, GuardError> {
+        filter(&self.scope(&self.guard.store.read()), message)
+    }
+
+    pub(super) fn confirm(&self) -> Result<(), GuardError> {
+        self.actor.confirm(&self.guard.store.read(), sys::now())
+    }
+
+    /// Records a refusal, and returns its status.
+    pub(super) fn refuse(&self, error: GuardError) -> Status {
+        let mut record = AuditRecord { detail: format!("failed to {error}"), ..Default::default() };
+        if let GuardError::Stack { object, stack, .. } = &error {
+            (record.object, record.stack) = (object.clone(), stack.clone().unwrap_or_default());
+        }
+        self.note(AuditKind::Refusal, record);
+        error.into()
+    }
+
+    fn note(&self, kind: AuditKind, record: AuditRecord) {
+        self.guard.backlog.lock().add(self.completed(kind, record), sys::now());
+    }
+
+    fn completed(&self, kind: AuditKind, record: AuditRecord) -> AuditRecord {
+        let (action, node, peer) = (self.action.clone(), self.node.clone(), self.peer.clone());
+        AuditRecord { at: sys::now().0, kind: kind.into(), actor: self.actor.name(), action, node, peer, ..record }
+    }
+}
+
+impl Reviewer for UserCall {
+    fn check(&self, state: &State, changes: &[Change]) -> Result<(), ProposeError> {
+        let restores = self.right == Some(Right::Restore);
+        let confirmed = self.actor.confirm(state, sys::now());
+        confirmed.and_then(|()| changes::check(&self.scope(state), changes, restores)).map_err(|error| {
+            self.note(
+                AuditKind::Refusal,
+                AuditRecord { detail: format!("failed to {error}"), ..describe(state, changes) },
+            );
+            ProposeError::Forbidden(error.to_string())
+        })
+    }
+
+    fn record(&self, state: &State, transaction: &Transaction) -> Option<Change> {
+        if state.feature_level() < feature::API_RIGHTS {
+            return None;
+        }
+        let record = bounded(self.completed(AuditKind::Change, describe(state, &transaction.changes)));
+        let mut batch = pb::AuditBatch { records: vec![record], ..Default::default() };
+        if let Actor::Token(token) = &self.actor
+            && token.last_used_at.is_none_or(|stored| transaction.at.since(stored) > WRITE_PERIOD)
+        {
+            batch.last_uses.insert(token.id.to_string(), transaction.at.0);
+        }
+        Some(Change::Audit(Box::new(batch)))
+    }
+}

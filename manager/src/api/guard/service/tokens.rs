@@ -1,0 +1,49 @@
+//! Checks tokens against the state of this manager, without the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_proto::model::{ApiToken, ApiTokenId, BearerToken};
+use tonic::Status;
+
+use crate::api::guard::GuardError;
+use crate::api::guard::identity::{authenticate, valid_token};
+use crate::store::Store;
+use crate::sys;
+
+/// How often an open call checks its token. One timer covers removal, expiry and jumps of the clock.
+const RECHECK_PERIOD: Duration = Duration::from_millis(200);
+
+/// The API tokens that this manager knows. The leader checks each call again.
+#[derive(Clone, Debug)]
+pub struct ApiTokens(pub(crate) Store);
+
+impl ApiTokens {
+    /// Returns the stored form of a valid token.
+    ///
+    /// # Errors
+    /// If the token is wrong, removed or expired.
+    pub fn authenticate(&self, token: &BearerToken) -> Result<Arc<ApiToken>, Status> {
+        Ok(authenticate(&self.0.read(), token, sys::now())?)
+    }
+
+    /// Returns a token, also if it has expired.
+    #[must_use]
+    pub fn find(&self, id: ApiTokenId) -> Option<Arc<ApiToken>> {
+        self.0.read().api_token(id).cloned()
+    }
+
+    /// Waits until a token is removed or expires, and returns the refusal.
+    pub async fn until_invalid(&self, id: ApiTokenId) -> Status {
+        until_refused(|| valid_token(&self.0.read(), id, sys::now()).map(drop)).await
+    }
+}
+
+pub(super) async fn until_refused(check: impl Fn() -> Result<(), GuardError>) -> Status {
+    loop {
+        tokio::time::sleep(RECHECK_PERIOD).await;
+        if let Err(error) = check() {
+            return error.into();
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! Shows each transaction of a user's call to a reviewer before it is proposed.
+//!
+//! The reviewer belongs to the tokio task of the call, and is no argument. So the author of an RPC
+//! cannot forget it, but must not propose from a spawned task.
+
+use std::sync::Arc;
+
+use super::Store;
+use crate::store::{Change, ProposeError, State, Transaction};
+
+/// Decides on the changes of one caller, and describes them for the audit log.
+pub(crate) trait Reviewer: Send + Sync {
+    /// Fails if the caller lacks a right.
+    fn check(&self, state: &State, changes: &[Change]) -> Result<(), ProposeError>;
+
+    /// Returns the change that records the transaction.
+    fn record(&self, state: &State, transaction: &Transaction) -> Option<Change>;
+}
+
+tokio::task_local! {
+    static REVIEWER: Arc<dyn Reviewer>;
+}
+
+/// Runs a call whose proposals must pass `reviewer`.
+pub(crate) fn reviewed<F: Future>(reviewer: Arc<dyn Reviewer>, call: F) -> impl Future<Output = F::Output> {
+    REVIEWER.scope(reviewer, call)
+}
+
+impl Store {
+    /// Checks that the current caller could propose these changes.
+    pub(crate) fn check_rights(&self, changes: &[Change]) -> Result<(), ProposeError> {
+        REVIEWER.try_with(|reviewer| reviewer.check(&self.read(), changes)).unwrap_or(Ok(()))
+    }
+
+    pub(super) fn review(&self, transaction: &mut Transaction) -> Result<(), ProposeError> {
+        let review = |reviewer: &Arc<dyn Reviewer>| {
+            let state = self.read();
+            reviewer.check(&state, &transaction.changes)?;
+            let record = reviewer.record(&state, transaction);
+            transaction.changes.extend(record);
+            Ok(())
+        };
+        REVIEWER.try_with(review).unwrap_or(Ok(()))
+    }
+}
