@@ -1,7 +1,7 @@
 //! Measures committed writes per second over gRPC, to Skep or to etcd. `benches/raft` starts both
 //! servers and runs this program.
 //!
-//! Usage: `writes skep SOCKET CLIENTS SECONDS` or `writes etcd HOST:PORT CLIENTS SECONDS`. Prints
+//! Usage: `writes skep SOCKET CLIENTS SECONDS` or `writes token|etcd IP:PORT CLIENTS SECONDS`. Prints
 //! the rate, and the median and 99th percentile of the latency in microseconds.
 //!
 //! Each client waits for the response before its next write. Each write creates a new object. In
@@ -53,14 +53,17 @@ fn main() -> ExitCode {
 }
 
 async fn run(words: &[String]) -> anyhow::Result<()> {
-    let [side, address, clients, seconds] = words else { bail!("measure: give skep|etcd ADDRESS CLIENTS SECONDS") };
+    let [side, address, clients, seconds] = words else {
+        bail!("measure: give skep|token|etcd ADDRESS CLIENTS SECONDS")
+    };
     let (clients, seconds): (usize, u64) = (clients.parse()?, seconds.parse()?);
     let mut servers = Vec::new();
     for _ in 0..clients.min(CONNECTIONS_MAX) {
         servers.push(match side.as_str() {
             "skep" => Server::Skep(Box::new(skep::Writer::new(address).await?)),
+            "token" => Server::Skep(Box::new(skep::Writer::remote(address.parse()?).await?)),
             "etcd" => Server::Etcd(etcd::Writer::new(address).await?),
-            other => bail!("measure {other}: give skep or etcd"),
+            other => bail!("measure {other}: give skep, token or etcd"),
         });
     }
     let took = measure(&servers, clients, Duration::from_secs(seconds)).await?;

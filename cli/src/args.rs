@@ -11,6 +11,7 @@ use super::backup::{self, BackupFlags, RestoreFlags};
 use super::completion::{self, CompleteFlags, CompletionFlags};
 use super::connect::{Daemon, HOST_DEFAULT, docker_client};
 use super::container::{self, ContainerAction, ContainerCommand, ContainersFlags};
+use super::context::{self, ContextCommand, HostChoice};
 use super::deferred::Deferred;
 use super::docker::DockerClient;
 use super::error::usage;
@@ -40,13 +41,17 @@ use crate::up::steps::{DownOptions, UpOptions};
 #[derive(Debug, Parser)]
 #[command(name = "skep", version, disable_help_subcommand = true)]
 pub(crate) struct Arguments {
-    /// Address of the daemon: unix://PATH, or ssh://[USER@]HOST[:PORT][/SOCKET]
-    #[arg(short = 'H', global = true, env = "SKEP_HOST", default_value = HOST_DEFAULT, value_name = "unix://PATH")]
-    socket: String,
+    /// Address of the daemon: unix://PATH, ssh://[USER@]HOST[:PORT][/SOCKET], or tcp://HOST:PORT with
+    /// a token in SKEP_TOKEN (default: SKEP_HOST, the current context, or unix:///run/skep/skep.sock)
+    #[arg(short = 'H', global = true, value_name = "unix://PATH")]
+    socket: Option<String>,
     /// Same as -H, but allowed only before the command, because `service create` has its own
     /// `--host`
     #[arg(long, value_name = "unix://PATH")]
     host: Option<String>,
+    /// Use the address and the token of this context (default: SKEP_CONTEXT, or the current context)
+    #[arg(short, long, value_name = "NAME")]
+    context: Option<String>,
     #[command(subcommand)]
     command: Command,
 }
@@ -72,6 +77,9 @@ enum Command {
     /// Print the possible words at the cursor, for the completion script
     #[command(name = "__complete", hide = true)]
     Complete(CompleteFlags),
+    /// Manage contexts: the addresses and tokens of several swarms
+    #[command(subcommand)]
+    Context(Deferred<ContextCommand>),
     /// Log out from a registry
     Logout(LogoutFlags),
     /// Show the versions of the client and the daemon
@@ -156,6 +164,11 @@ enum ClientCommand {
     /// Manage secrets
     #[command(subcommand, mut_subcommands(object::help_for(ObjectKind::Secret)))]
     Secret(ObjectCommand),
+    /// Manage tokens for remote access
+    #[command(subcommand)]
+    Token(Deferred<crate::token::TokenCommand>),
+    /// Show who changed what, refusals and execs
+    Audit(crate::audit::AuditFlags),
     /// Save the state of the swarm in an encrypted file
     Backup(BackupFlags),
     /// Restore a swarm from a backup, with this machine as its only manager
@@ -188,26 +201,20 @@ enum ClientCommand {
 /// # Errors
 /// Returns the error of the command.
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
-    let host = arguments.host.unwrap_or(arguments.socket);
-    // Treat an empty `SKEP_HOST` as unset.
-    let host = if host.is_empty() { HOST_DEFAULT.to_owned() } else { host };
+    let choice = HostChoice { host: arguments.host.or(arguments.socket), context: arguments.context };
+    let host = choose_host(&arguments.command, &choice)?;
     match arguments.command {
         Command::Daemon(flags) => {
             let wrong_usage = |cause| usage(format!("failed to {}", skep_proto::chain::chain(&cause)));
             skep_daemon::lifecycle::main(&flags.load().map_err(wrong_usage)?).map(|()| Exit::Done)
         }
-        Command::Up(_) | Command::Down(_) if host.starts_with("ssh://") => {
-            Err(usage("failed to use an ssh:// host: up and down change only this machine; run them on the node"))
-        }
         Command::Up(options) => block_on(crate::up::steps::up(&options)),
         Command::Down(options) => block_on(crate::up::steps::down(&options)),
-        Command::Halt(_) if host.starts_with("ssh://") => {
-            Err(usage("failed to use an ssh:// host: halt changes only this machine; run it on the node"))
-        }
         Command::Halt(flags) => halt::run(&flags),
         Command::Completion(flags) => completion::run(&flags),
         Command::Help { words } => Ok(crate::show_help(&words)),
         Command::Complete(flags) => block_on(completion::complete(&flags)),
+        Command::Context(command) => block_on(context::run(&choice, command.into_inner())),
         Command::Logout(flags) => login::logout(&flags),
         Command::Version(flags) => block_on(version::run(&host, &flags)),
         Command::Network(group) => match group.into_inner() {
@@ -215,9 +222,6 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
             NetworkGroup::Doctor(flags) => block_on(network::doctor(&host, &flags)),
         },
         Command::System(group) => match group.into_inner() {
-            SystemGroup::Check(_) if host.starts_with("ssh://") => {
-                Err(usage("failed to use an ssh:// host: system check examines only this machine; run it on the node"))
-            }
             SystemGroup::Check(flags) => system::check(&flags),
             SystemGroup::Client(command) => {
                 block_on(async { system::run(&Daemon::connect(&host).await?, command).await })
@@ -228,6 +232,32 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Migrate(command) => block_on(migrate::run(&host, command.into_inner())),
         Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, &host, command)),
         Command::Client(command) => block_on(call(&host, command)),
+    }
+}
+
+/// Returns the address of the daemon, and activates the token if the command calls this daemon.
+fn choose_host(command: &Command, choice: &HostChoice) -> anyhow::Result<String> {
+    let without_context = || Ok(choice.address().unwrap_or_else(|| HOST_DEFAULT.to_owned()));
+    let why = match command {
+        Command::Daemon(_) | Command::Context(_) | Command::Help { .. } | Command::Logout(_) => {
+            return without_context();
+        }
+        Command::Completion(_) | Command::Complete(_) => return without_context(),
+        Command::System(group) if matches!(**group, SystemGroup::DialStdio(_)) => return without_context(),
+        Command::Up(_) | Command::Down(_) => "up and down change only this machine; run them on the node",
+        // The shutdown of the machine must not depend on the current context of root.
+        Command::Halt(_) if choice.address().is_none() && choice.context.is_none() => return without_context(),
+        Command::Halt(_) => "halt changes only this machine; run it on the node",
+        Command::System(group) if matches!(**group, SystemGroup::Check(_)) => {
+            "system check examines only this machine; run it on the node"
+        }
+        _ => return choice.activate(),
+    };
+    let (host, _) = choice.resolve()?;
+    match host.split_once("://") {
+        Some(("ssh", _)) => Err(usage(format!("failed to use an ssh:// host: {why}"))),
+        Some(("tcp" | "https", _)) => Err(usage(format!("failed to use a tcp:// host: {why}, with --context default"))),
+        _ => Ok(host),
     }
 }
 
@@ -263,6 +293,8 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
         ClientCommand::Swarm(command) => swarm::run(daemon, command.into_inner()).await,
         ClientCommand::Config(command) => object::run(daemon, ObjectKind::Config, command).await,
         ClientCommand::Secret(command) => object::run(daemon, ObjectKind::Secret, command).await,
+        ClientCommand::Token(command) => crate::token::run(daemon, command.into_inner()).await,
+        ClientCommand::Audit(flags) => crate::audit::run(daemon, &flags).await,
         ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
         ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await,
         ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await,
@@ -297,7 +329,7 @@ mod tests {
             ["skep", "info", "-H", "/a.sock"],
         ] {
             let read = Arguments::try_parse_from(line).unwrap();
-            assert_eq!(read.host.unwrap_or(read.socket), "/a.sock", "{line:?}");
+            assert_eq!(read.host.or(read.socket).unwrap(), "/a.sock", "{line:?}");
         }
     }
 

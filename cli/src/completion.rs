@@ -7,8 +7,8 @@
 
 mod cursor;
 
+use std::io;
 use std::time::Duration;
-use std::{env, io};
 
 use clap::{Args, CommandFactory, ValueEnum};
 use clap_complete::Shell;
@@ -18,7 +18,8 @@ use tokio::time::timeout;
 
 use self::cursor::{LookupKind, completions};
 use super::args::Arguments;
-use super::connect::{Daemon, HOST_DEFAULT};
+use super::connect::Daemon;
+use super::context::HostChoice;
 use super::docker::ApiRequest;
 use super::list::collect;
 use super::output::print;
@@ -86,10 +87,11 @@ pub(crate) async fn complete(flags: &CompleteFlags) -> anyhow::Result<Exit> {
     tree.build();
     let (words, shown_from) = joined(&flags.words);
     let completions = completions(&tree, &words);
-    let host = completions.host.clone().or_else(|| env::var("SKEP_HOST").ok()).filter(|host| !host.is_empty());
+    let context = words.iter().skip_while(|word| *word != "--context").nth(1).cloned();
+    let host = HostChoice { host: completions.host.clone(), context }.activate();
     let mut found = completions.words;
-    if let Some(kind) = completions.names {
-        let names = timeout(NAMES_TIMEOUT, names(host.as_deref().unwrap_or(HOST_DEFAULT), kind)).await;
+    if let (Some(kind), Ok(host)) = (completions.names, host) {
+        let names = timeout(NAMES_TIMEOUT, names(&host, kind)).await;
         found.extend(names.ok().and_then(Result::ok).unwrap_or_default());
     }
     let last = words.last().map_or("", String::as_str);

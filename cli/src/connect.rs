@@ -6,23 +6,26 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow};
 use hyper_util::rt::TokioIo;
+use skep_docker::{CallMetadata, DaemonChannel};
 use skep_proto::pb;
 use skep_proto::pb::authority_client::AuthorityClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
+use skep_proto::pb::rights_client::RightsClient;
 use skep_proto::pb::secret_import_client::SecretImportClient;
 use skep_proto::pb::tunnels_client::TunnelsClient;
 use skep_proto::pb::volumes_client::VolumesClient;
 use tokio::net::UnixStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tower::service_fn;
 
+use super::context::token;
 use super::docker::DockerClient;
 use super::error::usage;
 use super::host::DaemonHost;
 use super::json::id_text;
 use super::remote::dial_stdio::DaemonApi;
-use super::remote::ssh;
+use super::remote::{ssh, tcp};
 
 /// Default socket of the daemon.
 pub(crate) const HOST_DEFAULT: &str = "unix:///run/skep/skep.sock";
@@ -34,7 +37,7 @@ pub(crate) const TRIES_MAX: u32 = 100;
 /// A connection to the daemon.
 #[derive(Clone, Debug)]
 pub(crate) struct Daemon {
-    channel: Channel,
+    channel: DaemonChannel,
     docker: DockerClient,
 }
 
@@ -66,7 +69,8 @@ impl Daemon {
         // tonic requires a well-formed address, but the connector ignores it.
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
         let channel = channel.map_err(|error| innermost(&error)).context("greet the skep daemon")?;
-        Ok(Self { channel, docker: DockerClient::new(host) })
+        let metadata = token().map(|token| CallMetadata::default().with_token(token)).unwrap_or_default();
+        Ok(Self { channel: metadata.on(channel), docker: DockerClient::new(host) })
     }
 
     /// Returns the client of the Docker API of this daemon.
@@ -75,32 +79,42 @@ impl Daemon {
     }
 
     /// Returns a client for calls about the cluster.
-    pub(crate) fn control(&self) -> ControlClient<Channel> {
+    pub(crate) fn control(&self) -> ControlClient<DaemonChannel> {
         ControlClient::new(self.channel.clone())
     }
 
     /// Returns a client for calls about the cluster's root certificate.
-    pub(crate) fn authority(&self) -> AuthorityClient<Channel> {
+    pub(crate) fn authority(&self) -> AuthorityClient<DaemonChannel> {
         AuthorityClient::new(self.channel.clone())
     }
 
+    /// Returns the gRPC channel, which adds the token to each call.
+    pub(crate) fn channel(&self) -> DaemonChannel {
+        self.channel.clone()
+    }
+
+    /// Returns a client for tokens and the audit log.
+    pub(crate) fn rights(&self) -> RightsClient<DaemonChannel> {
+        RightsClient::new(self.channel())
+    }
+
     /// Returns a client that opens tunnels to tasks.
-    pub(crate) fn tunnels(&self) -> TunnelsClient<Channel> {
+    pub(crate) fn tunnels(&self) -> TunnelsClient<DaemonChannel> {
         TunnelsClient::new(self.channel.clone())
     }
 
     /// Returns a client for calls about the volumes of all nodes.
-    pub(crate) fn volumes(&self) -> VolumesClient<Channel> {
+    pub(crate) fn volumes(&self) -> VolumesClient<DaemonChannel> {
         VolumesClient::new(self.channel.clone())
     }
 
     /// Returns a client that creates secrets in the name of this node.
-    pub(crate) fn secret_import(&self) -> SecretImportClient<Channel> {
+    pub(crate) fn secret_import(&self) -> SecretImportClient<DaemonChannel> {
         SecretImportClient::new(self.channel.clone())
     }
 
     /// Returns a client for calls about this machine.
-    pub(crate) fn local(&self) -> LocalClient<Channel> {
+    pub(crate) fn local(&self) -> LocalClient<DaemonChannel> {
         LocalClient::new(self.channel.clone())
     }
 }
@@ -129,6 +143,7 @@ pub(crate) async fn connect_main(host: &DaemonHost) -> anyhow::Result<UnixStream
     match host {
         DaemonHost::Local(path) => connect_unix(path, "the skep daemon", "is it running?").await,
         DaemonHost::Ssh(host) => ssh::connect(host, DaemonApi::Grpc).await,
+        DaemonHost::Tcp(host) => tcp::connect(host).await,
     }
 }
 

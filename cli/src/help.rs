@@ -6,14 +6,14 @@ use clap::Command;
 /// The headings, each with its commands in the order of the page. `tests/upgrade/list-commands`
 /// finds a heading by its last word.
 const GROUPS: [(&str, &str); 4] = [
-    ("Swarm Commands", "swarm service stack node network config secret backup restore migrate"),
+    ("Swarm Commands", "swarm service stack node network config secret token audit backup restore migrate"),
     (
         "Container Commands",
         "container run ps logs exec attach commit cp create diff export kill pause port rename restart rm start \
          stats stop top unpause update wait",
     ),
     ("Image Commands", "image images pull push login logout history import load rmi save tag"),
-    ("Machine Commands", "up down daemon halt system volume info inspect events version completion help"),
+    ("Machine Commands", "up down daemon halt context system volume info inspect events version completion help"),
 ];
 
 /// Replaces the list of commands in the help page of `skep` with the groups.

@@ -13,6 +13,32 @@ pub(crate) enum DaemonHost {
     Local(PathBuf),
     /// A daemon on another machine.
     Ssh(SshHost),
+    /// The address of a manager's API.
+    Tcp(TcpHost),
+}
+
+/// The parts of `tcp://HOST:PORT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TcpHost {
+    pub name: String,
+    pub port: u16,
+}
+
+impl TcpHost {
+    fn parse(text: &str) -> Option<Self> {
+        let (name, port) = text.trim_end_matches('/').rsplit_once(':')?;
+        let in_brackets = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        let (name, signs) = in_brackets.map_or((name, "._-"), |address| (address, ".:"));
+        let port = port.parse().ok().filter(|port| *port != 0)?;
+        is_plain(name, signs).then(|| Self { name: name.to_owned(), port })
+    }
+}
+
+impl fmt::Display for TcpHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, port } = self;
+        if name.contains(':') { write!(f, "tcp://[{name}]:{port}") } else { write!(f, "tcp://{name}:{port}") }
+    }
 }
 
 /// The parts of `ssh://[USER@]HOST[:PORT][/SOCKET]`.
@@ -26,16 +52,22 @@ pub(crate) struct SshHost {
 
 impl DaemonHost {
     /// # Errors
-    /// If the text is neither the path of a unix socket nor a valid `ssh://` address.
+    /// If the text is neither the path of a unix socket nor a valid `ssh://` or `tcp://` address.
     pub(crate) fn parse(host: &str) -> anyhow::Result<Self> {
         if let Some(rest) = host.strip_prefix("ssh://") {
             // The message omits the address, because it may contain a password.
             let invalid = |why| anyhow!("use the ssh address: {why}; write it as ssh://[USER@]HOST[:PORT][/SOCKET]");
             return SshHost::parse(rest).map(Self::Ssh).map_err(invalid);
         }
+        if let Some(rest) = host.strip_prefix("tcp://").or_else(|| host.strip_prefix("https://")) {
+            let invalid = || anyhow!("use the tcp address: write it as tcp://HOST:PORT, and the token in SKEP_TOKEN");
+            return TcpHost::parse(rest).map(Self::Tcp).ok_or_else(invalid);
+        }
         let path = host.strip_prefix("unix://").unwrap_or(host);
         if !path.starts_with('/') {
-            bail!("use {host:?} as the host: write it as unix:///PATH/TO/skep.sock or ssh://USER@HOST");
+            bail!(
+                "use {host:?} as the host: write it as unix:///PATH/TO/skep.sock, tcp://HOST:PORT or ssh://USER@HOST"
+            );
         }
         Ok(Self::Local(PathBuf::from(path)))
     }
@@ -104,7 +136,7 @@ mod tests {
     fn host_option_must_be_an_absolute_path() {
         assert_eq!(DaemonHost::parse(HOST_DEFAULT).unwrap(), DaemonHost::Local("/run/skep/skep.sock".into()));
         assert_eq!(DaemonHost::parse("/x/y.sock").unwrap(), DaemonHost::Local("/x/y.sock".into()));
-        for bad in ["", "skep.sock", "tcp://1.2.3.4:1"] {
+        for bad in ["", "skep.sock", "tcp://1.2.3.4", "tcp://::1", "tcp://token@node:1", "tcp://node:0"] {
             assert!(DaemonHost::parse(bad).is_err(), "{bad}");
         }
     }

@@ -37,7 +37,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &InfoFlags) -> anyhow::Result<Ex
         print_exact(&render(&[object(&info)], &format)?)?;
         return Ok(Exit::Done);
     }
-    print(&page(&info))?;
+    print(&if crate::context::token().is_some() { swarm_page(&info) } else { page(&info) })?;
     if let Some(host) = daemon.docker().docker_host() {
         print(&format!(" Docker Command: export DOCKER_HOST={host}\n"))?;
     }
@@ -116,6 +116,13 @@ fn warnings(info: &pb::InfoReply) -> Vec<String> {
         all.push(TWO_MANAGERS.to_owned());
     }
     all
+}
+
+/// Returns the page for a user with a token, who learns nothing about the machine.
+fn swarm_page(info: &pb::InfoReply) -> String {
+    let mut lines = vec![format!("Server:\n Name: {}\n Server Version: {}", info.hostname, info.version)];
+    swarm_lines(&mut lines, info);
+    lines.join("\n") + "\n"
 }
 
 fn page(info: &pb::InfoReply) -> String {

@@ -73,7 +73,9 @@ async fn find(daemon: &Daemon, name: &str, flags: &InspectArguments) -> anyhow::
         return get(daemon, name, kind, flags.size).await;
     }
     let mut unavailable = None;
-    for kind in InspectType::value_variants() {
+    let of_machine = [InspectType::Container, InspectType::Image, InspectType::Volume];
+    let may_ask = |kind: &&InspectType| crate::context::token().is_none() || !of_machine.contains(kind);
+    for kind in InspectType::value_variants().iter().filter(may_ask) {
         match get(daemon, name, *kind, flags.size).await.map_err(miss) {
             Ok(found) => return Ok(found),
             Err(Ok(Miss::NotFound)) => {}

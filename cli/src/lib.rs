@@ -1,5 +1,5 @@
 //! The command line of `skep`. It has the commands of Docker, and calls the daemon through a local
-//! socket or through SSH ([`host`], [`remote`]).
+//! socket, SSH or TLS ([`host`], [`context`], [`remote`]).
 //!
 //! Each of these files and folders contains a group of commands: [`service`], [`node`], [`swarm`],
 //! [`object`] (for configs and secrets), [`image`], [`container`], [`volume`], [`system`],
@@ -23,10 +23,12 @@
 //! *Where to read next*: [`args`] for the command tree, [`help`] for its groups, then [`service`].
 
 pub(crate) mod args;
+mod audit;
 pub(crate) mod backup;
 pub(crate) mod completion;
 pub(crate) mod connect;
 pub(crate) mod container;
+mod context;
 pub(crate) mod convergence;
 mod deferred;
 pub(crate) mod docker;
@@ -58,6 +60,7 @@ pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;
+mod token;
 mod up;
 pub(crate) mod usage_error;
 pub(crate) mod version;

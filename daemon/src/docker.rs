@@ -17,7 +17,8 @@ use rustls::{RootCertStore, ServerConfig};
 use skep_agent::executor::tunnel::GuestApi;
 use skep_docker::{DockerApi, NodeInfo, RestrictedClient, SwarmStatus};
 use skep_network::mesh::Mesh;
-use skep_proto::model::TaskId;
+use skep_proto::model::rights::USER_HEADER;
+use skep_proto::model::{ApiToken, BearerToken, TaskId};
 use skep_proto::pb;
 use skep_runtime::keeper::Keeper;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
@@ -27,8 +28,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::membership::Membership;
 use super::socket::{delay_after_error, listen, remove_socket};
+use crate::audit::AuditQueue;
 use crate::docker_link;
+use crate::gate::Gate;
 use crate::grpc::network::send_report;
+use crate::origin::Origin;
 use crate::socket_group::admit_to_socket;
 
 /// Maximum time for the TLS handshake of a client.
@@ -251,7 +255,10 @@ async fn serve_unix(listener: UnixListener, api: DockerApi) {
     loop {
         if let Ok((stream, _)) = delay_after_error(listener.accept().await).await {
             let api = api.clone();
-            tokio::spawn(async move { api.serve(stream).await });
+            tokio::spawn(async move {
+                let user = Origin::of_socket(&stream).metadata();
+                api.serve_user(stream, user).await;
+            });
         }
     }
 }
@@ -260,9 +267,10 @@ async fn serve_tcp(listener: TcpListener, acceptor: TlsAcceptor, api: DockerApi)
     loop {
         let Ok((stream, client)) = delay_after_error(listener.accept().await).await else { continue };
         let (api, acceptor) = (api.clone(), acceptor.clone());
+        let user = Origin::of_address(client.ip()).metadata().with(USER_HEADER, "docker-host");
         tokio::spawn(async move {
             match tokio::time::timeout(HANDSHAKE_TIME_MAX, acceptor.accept(stream)).await {
-                Ok(Ok(stream)) => api.serve(stream).await,
+                Ok(Ok(stream)) => api.serve_user(stream, user).await,
                 Ok(Err(error)) => tracing::info!(%client, %error, "refused a client of the Docker API"),
                 Err(_) => {}
             }
@@ -274,6 +282,8 @@ async fn serve_tcp(listener: TcpListener, acceptor: TlsAcceptor, api: DockerApi)
 #[derive(Debug)]
 pub(crate) struct SwarmInfo {
     membership: Arc<Membership>,
+    gate: Gate,
+    audit: AuditQueue,
     /// The last known swarm state. It is reported to the Docker API while an operation such as a
     /// join is in progress.
     last: parking_lot::Mutex<SwarmStatus>,
@@ -281,8 +291,8 @@ pub(crate) struct SwarmInfo {
 
 impl SwarmInfo {
     /// Creates an instance that reads the swarm state from `membership`.
-    pub(crate) fn new(membership: Arc<Membership>) -> Self {
-        Self { membership, last: parking_lot::Mutex::default() }
+    pub(crate) fn new(membership: Arc<Membership>, gate: Gate, audit: AuditQueue) -> Self {
+        Self { membership, gate, audit, last: parking_lot::Mutex::default() }
     }
 }
 
@@ -301,6 +311,14 @@ impl NodeInfo for SwarmInfo {
 
     fn used_networks(&self) -> Vec<pb::Object> {
         self.membership.config().tasks.networks.objects()
+    }
+
+    fn authenticate(&self, token: &BearerToken) -> Result<Arc<ApiToken>, tonic::Status> {
+        self.gate.authenticate(token)
+    }
+
+    fn audit(&self, record: pb::AuditRecord) {
+        self.audit.add(record);
     }
 }
 

@@ -6,15 +6,18 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use skep_manager::LocalApi;
-use skep_proto::pb::{authority_server, control_server, tunnels_server, volumes_server};
+use skep_manager::store::Store;
+use skep_manager::{ApiTokens, LocalApi, Manager};
+use skep_proto::model::{ApiToken, BearerToken, Cluster};
+use skep_proto::pb::{authority_server, control_server, rights_server, tunnels_server, volumes_server};
 use skep_proto::reason::Reason;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 
 /// The gRPC services of a manager that are available on the local socket.
-const SERVICES: [&str; 4] = [
+const SERVICES: [&str; 5] = [
+    rights_server::SERVICE_NAME,
     control_server::SERVICE_NAME,
     authority_server::SERVICE_NAME,
     tunnels_server::SERVICE_NAME,
@@ -33,7 +36,7 @@ pub(crate) struct Gate {
 
 #[derive(Debug)]
 enum GateState {
-    Open(LocalApi),
+    Open(LocalApi, Store),
     Closed(Status),
 }
 
@@ -45,8 +48,8 @@ impl Gate {
     }
 
     /// Forwards all further calls to the manager.
-    pub(crate) fn open(&self, manager: LocalApi) {
-        self.set(GateState::Open(manager));
+    pub(crate) fn open(&self, manager: &Manager) {
+        self.set(GateState::Open(manager.control(), manager.store().clone()));
     }
 
     /// Refuses all further calls. Calls in progress continue.
@@ -65,14 +68,32 @@ impl Gate {
 
     fn manager(&self) -> Result<LocalApi, Status> {
         match &*self.state.read().unwrap_or_else(PoisonError::into_inner) {
-            GateState::Open(manager) => Ok(manager.clone()),
+            GateState::Open(manager, _) => Ok(manager.clone()),
             GateState::Closed(refusal) => Err(refusal.clone()),
         }
     }
 
+    /// Returns the cluster object, while this node is a manager.
+    pub(crate) fn cluster(&self) -> Option<Arc<Cluster>> {
+        let store = match &*self.state.read().unwrap_or_else(PoisonError::into_inner) {
+            GateState::Open(_, store) => store.clone(),
+            GateState::Closed(_) => return None,
+        };
+        store.read().cluster().cloned()
+    }
+
+    pub(crate) fn tokens(&self) -> Result<ApiTokens, Status> {
+        Ok(self.manager()?.tokens())
+    }
+
+    /// Checks a token with the state of this manager.
+    pub(crate) fn authenticate(&self, token: &BearerToken) -> Result<Arc<ApiToken>, Status> {
+        self.tokens()?.authenticate(token)
+    }
+
     /// Passes a call to the manager, or refuses it.
     pub(crate) fn call(&self, request: http::Request<Body>) -> ResponseFuture {
-        if !SERVICES.iter().any(|service| is_call_of(service, request.uri().path())) {
+        if !is_cluster_call(request.uri().path()) {
             return refuse(Status::unimplemented("the local socket has no such service"));
         }
         match self.manager() {
@@ -80,6 +101,18 @@ impl Gate {
             Err(refusal) => refuse(refusal),
         }
     }
+}
+
+/// Reads the token of a request.
+pub(crate) fn bearer_token(headers: &http::HeaderMap) -> Result<BearerToken, Status> {
+    let missing = "failed to authenticate: the call has no token; send the header `authorization: Bearer TOKEN`";
+    let value = headers.get(http::header::AUTHORIZATION).ok_or_else(|| Status::unauthenticated(missing))?;
+    BearerToken::from_header(value.as_bytes()).map_err(|error| Status::unauthenticated(format!("failed to {error}")))
+}
+
+/// Returns whether the manager answers the call with this path.
+pub(crate) fn is_cluster_call(path: &str) -> bool {
+    SERVICES.iter().any(|service| is_call_of(service, path))
 }
 
 /// Returns whether a request path refers to a method of this gRPC service.

@@ -21,8 +21,10 @@
 //! [`docker`] serves the Docker API. [`membership`] implements `swarm init`, `join` and `leave`.
 //! [`data_dir`] stores the settings of the swarm. [`lifecycle`] starts and stops everything.
 //! [`config`] completes the flags from a file. [`check`] examines the machine.
+//! [`remote`] serves clients with a token over TLS.
 
 pub(crate) mod address;
+mod audit;
 pub mod check;
 pub mod config;
 mod container_logs;
@@ -37,6 +39,8 @@ mod machine_network;
 pub(crate) mod membership;
 pub(crate) mod metrics;
 pub mod options;
+mod origin;
+pub mod remote;
 mod socket;
 mod socket_group;
 pub(crate) mod swarm_events;

@@ -6,10 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use hyper::body::Incoming;
-use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use skep_agent::executor::units::NodeUnits;
 use skep_agent::executor::{TaskSettings, remove_task_files};
 use skep_agent::network::NodeNetworks;
@@ -19,28 +15,27 @@ use skep_engine::event::Events;
 use skep_engine::image::{DiskWatermarks, Images};
 use skep_engine::volume::Volumes;
 use skep_image::registry::Registries;
-use skep_proto::pb::local_server::{self, LocalServer};
-use skep_proto::pb::secret_import_server::{self, SecretImportServer};
 use skep_proto::sys::essential;
 use skep_runtime::keeper::Keeper;
 use skep_runtime::{Runtime, RuntimeConfig};
-use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::body::Body;
 
 use super::address::{self, BRIDGE_NAME, candidates};
-use super::deadline::with_deadline;
 use super::docker::{SwarmInfo, guest_api};
-use super::gate::{Gate, is_call_of};
+use super::gate::Gate;
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
 use super::options::DaemonOptions;
-use super::socket::{delay_after_error, listen, remove_socket, speaks_http2};
+use super::socket::{listen, remove_socket};
 use super::socket_group::{SocketGroups, admit_to_dir, admit_to_socket};
 use super::swarm_events::SwarmEvents;
 use super::{metrics, threads};
+use crate::audit::AuditQueue;
+use crate::grpc::connection::serve;
 use crate::grpc::local::LocalService;
+use crate::grpc::router::Router;
+use crate::remote::{ApiListener, Routes};
 use crate::{KEEPER_WORD, SHIM_WORD, data_dir, docker_link, systemd, telemetry};
 
 /// Subdirectory of the run directory that holds the secrets and executor state of each task.
@@ -48,10 +43,6 @@ const TASKS_DIR: &str = "tasks";
 
 /// The running program. After an upgrade, its normal path may refer to another version.
 const OWN_PROGRAM: &str = "/proc/self/exe";
-
-/// Maximum size of a message on the local socket in bytes. A backup sends each object in one
-/// message, and an object can be large.
-const MESSAGE_LEN_MAX: usize = 72 << 20;
 
 /// The nftables table that the runtime owns.
 const NFT_TABLE: &str = "skep";
@@ -113,6 +104,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let groups = options.group.read()?;
     let _lock = data_dir::lock(&options.data_dir)?;
     let _run_lock = open_run_dir(&options.run_dir, groups)?;
+    let remote = ApiListener::bind(&options.api)?;
     let keeper = Keeper::take_over(&options.run_dir, vec![OWN_PROGRAM.into(), KEEPER_WORD.into()]);
     let runtime = open_runtime(options, keeper.clone()).await?;
     let registries = Registries::new(runtime.images().clone(), registry_settings);
@@ -152,12 +144,17 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
         Some(address) => Some(metrics::serve(address, Arc::clone(&membership), stop.clone()).await?),
         None => None,
     };
-    let api = engine.api(options, &runtime, &membership)?;
+    let audit = AuditQueue::default();
+    let node = Arc::new(SwarmInfo::new(Arc::clone(&membership), gate.clone(), audit.clone()));
+    let reporter = audit.start(networks.clone(), node.clone());
+    let api = engine.api(options, &runtime, node.clone())?;
     let docker = docker.serve(&api);
     publish_api.send_replace(Some(api.clone()));
     let (runtime, containers) = (Arc::clone(&runtime), engine.containers.clone());
-    let local = LocalService { runtime, containers, registries, membership: Arc::clone(&membership), networks };
-    let mut serving = tokio::spawn(essential("the local socket", serve(socket, local, gate, api, stop.clone())));
+    let local = LocalService { runtime, containers, registries, membership: Arc::clone(&membership), networks, audit };
+    let router = Router { local: Arc::new(local), gate };
+    let _remote = remote.map(|port| port.serve(Routes { grpc: router.clone(), docker: api.clone() }, node));
+    let mut serving = tokio::spawn(essential("the local socket", serve(socket, router, api, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
     systemd::notify_ready();
     tokio::select! {
@@ -168,6 +165,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     tracing::info!("the node is stopping; its containers continue to run");
     docker.close().await;
     engine.containers.close().await;
+    reporter.finish().await;
     stop_all(&membership, &stop).await;
     serving.abort();
     if let Some(metrics) = metrics {
@@ -222,12 +220,7 @@ impl LocalResources {
         Ok(Self { containers, images, volumes, events, _garbage_collection })
     }
 
-    fn api(
-        &self,
-        options: &DaemonOptions,
-        runtime: &Runtime,
-        membership: &Arc<Membership>,
-    ) -> anyhow::Result<DockerApi> {
+    fn api(&self, options: &DaemonOptions, runtime: &Runtime, node: Arc<SwarmInfo>) -> anyhow::Result<DockerApi> {
         let label = |(key, value): (String, String)| if value.is_empty() { key } else { format!("{key}={value}") };
         let settings = DaemonSettings {
             id: data_dir::daemon_id(&options.data_dir)?,
@@ -245,7 +238,7 @@ impl LocalResources {
             images: self.images.clone(),
             volumes: self.volumes.clone(),
             events: self.events.clone(),
-            node: Arc::new(SwarmInfo::new(Arc::clone(membership))),
+            node,
             settings,
         }))
     }
@@ -327,57 +320,6 @@ pub fn halt_node(data_dir: &Path, run_dir: &Path) -> anyhow::Result<usize> {
     // Each container needs two file descriptors.
     skep_runtime::raise_open_files();
     Ok(skep_engine::container::halt(data_dir, run_dir)?)
-}
-
-/// Serves the local socket until the token `stop` is cancelled. Does not use tonic's server,
-/// because its router and middleware are slow: they take longer than validating a typical call.
-///
-/// Clients that speak HTTP/1 get the Docker API, so that `skep` also works without a Docker socket.
-async fn serve(socket: UnixListener, local: LocalService, gate: Gate, api: DockerApi, stop: CancellationToken) {
-    let local = Arc::new(local);
-    while let Some(accepted) = stop.run_until_cancelled(socket.accept()).await {
-        if let Ok((stream, _)) = delay_after_error(accepted).await {
-            let (local, gate, api, stop) = (local.clone(), gate.clone(), api.clone(), stop.clone());
-            tokio::spawn(async move {
-                if speaks_http2(&stream).await {
-                    serve_connection(stream, local, gate, stop).await;
-                } else {
-                    api.serve(stream).await;
-                }
-            });
-        }
-    }
-}
-
-/// Serves one client connection. After `stop` is cancelled, only in-flight calls continue.
-async fn serve_connection(stream: UnixStream, local: Arc<LocalService>, gate: Gate, stop: CancellationToken) {
-    let service = service_fn(move |request: hyper::Request<Incoming>| {
-        with_deadline(request.map(Body::new), |request| {
-            if is_call_of(local_server::SERVICE_NAME, request.uri().path()) {
-                let mut server = LocalServer::from_arc(Arc::clone(&local)).max_decoding_message_size(MESSAGE_LEN_MAX);
-                tower::Service::call(&mut server, request)
-            } else if is_call_of(secret_import_server::SERVICE_NAME, request.uri().path()) {
-                tower::Service::call(&mut SecretImportServer::from_arc(Arc::clone(&local)), request)
-            } else {
-                gate.call(request)
-            }
-        })
-    });
-    let mut builder = http2::Builder::new(TokioExecutor::new());
-    // Do not limit the number of HTTP/2 streams. Only administrators can connect, and the Docker API shares
-    // one connection among all its clients.
-    builder.max_concurrent_streams(None).max_local_error_reset_streams(None).auto_date_header(false);
-    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-    let result = tokio::select! {
-        result = connection.as_mut() => result,
-        () = stop.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
-    };
-    if let Err(error) = result {
-        tracing::debug!(%error, "a connection to the local socket has failed");
-    }
 }
 
 /// Returns the address of this machine, if it has exactly one that other machines can use.

@@ -67,6 +67,8 @@ pub struct DaemonOptions {
     pub(crate) docker: DockerOptions,
     #[command(flatten)]
     pub(crate) group: GroupOptions,
+    #[command(flatten)]
+    pub(crate) api: crate::remote::ApiOptions,
     /// Serve Prometheus metrics at this address
     #[arg(long, value_name = "IP:PORT")]
     pub metrics_addr: Option<SocketAddr>,

@@ -15,6 +15,7 @@ use skep_engine::event::{EventKind, Events};
 use skep_manager::store::{ChangedObjects, State, Store, Subscription, Topics};
 use skep_proto::convert::object_kind;
 use skep_proto::model::id::to_text;
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::model::{Mode, Node, NodeId, Object, ObjectId, Service, ServiceId};
 use skep_proto::pb;
 use tokio_util::task::AbortOnDropHandle;
@@ -54,12 +55,21 @@ impl SeenObject {
             Self::Other(summary) => &summary.name,
         }
     }
+
+    fn stack(&self) -> Option<&str> {
+        match self {
+            Self::Service(service) => stack_of(&service.spec.labels),
+            Self::Other(summary) => summary.stack.as_deref(),
+        }
+    }
 }
 
 /// The properties of an object that appear in its events.
 #[derive(Debug, PartialEq)]
 struct ObjectSummary {
     name: String,
+    /// The stack of a named object.
+    stack: Option<String>,
     /// Version of the object. A new version causes an event, even if no value has changed.
     version: u64,
     /// The object's properties as (name, value) pairs. If a value changes, the event contains the
@@ -158,7 +168,7 @@ fn service_summary(service: &Service) -> ObjectSummary {
         ("replicas", replicas),
         ("updatestate", update.unwrap_or_default().to_owned()),
     ];
-    ObjectSummary { name: service.spec.name.to_string(), version: service.spec_version, values }
+    ObjectSummary { name: service.spec.name.to_string(), version: service.spec_version, values, stack: None }
 }
 
 fn node_summary(node: &Node) -> ObjectSummary {
@@ -168,11 +178,12 @@ fn node_summary(node: &Node) -> ObjectSummary {
         ("role", role_word(spec.role).to_owned()),
         ("state", state_word(status.state).to_owned()),
     ];
-    ObjectSummary { name: node.description.hostname.clone(), version: node.meta.version, values }
+    ObjectSummary { name: node.description.hostname.clone(), version: node.meta.version, values, stack: None }
 }
 
 fn object_summary(object: &Object) -> ObjectSummary {
-    ObjectSummary { name: object.spec.name.to_string(), version: object.meta.version, values: Vec::new() }
+    let stack = stack_of(&object.spec.labels).map(str::to_owned);
+    ObjectSummary { name: object.spec.name.to_string(), stack, version: object.meta.version, values: Vec::new() }
 }
 
 /// Compares the old and the new state of an object. Returns the action and the attributes of the
@@ -188,6 +199,8 @@ fn event(old: Option<&SeenObject>, new: Option<&SeenObject>) -> Option<(&'static
         (_, None) => ("remove", BTreeMap::new()),
     };
     attributes.insert("name".to_owned(), new.or(old)?.name().to_owned());
+    // The stack decides which tokens see the event.
+    attributes.extend(new.or(old)?.stack().map(|stack| (NAMESPACE_LABEL.to_owned(), stack.to_owned())));
     Some((action, attributes))
 }
 
@@ -207,7 +220,7 @@ mod tests {
 
     fn web(version: u64, replicas: &str) -> SeenObject {
         let values = vec![("image", "web".to_owned()), ("replicas", replicas.to_owned())];
-        SeenObject::Other(Box::new(ObjectSummary { name: "web".to_owned(), version, values }))
+        SeenObject::Other(Box::new(ObjectSummary { name: "web".to_owned(), version, values, stack: None }))
     }
 
     #[test]

@@ -7,7 +7,8 @@
 //!
 //! **Input**: a connection that the caller has accepted, on a unix socket or over TLS with client
 //! certificates ([`DockerApi::serve`]). A client can control the whole machine, so the caller must
-//! protect the socket. **Output**: calls of the engine, and answers to the client.
+//! protect the socket. A [`LimitedClient`] gets only the swarm part (`endpoint/rights.rs`).
+//! **Output**: calls of the engine, and answers to the client.
 //!
 //! **Folders**
 //! - `request` parses the parts of a request, without I/O: version, path, query, filters and JSON.
@@ -28,6 +29,7 @@
 mod call;
 mod endpoint;
 mod error;
+mod metadata;
 pub mod model;
 mod node;
 mod request;
@@ -36,7 +38,8 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub use call::{ApiConfig, ClientStream, RestrictedClient};
+pub use call::{ApiConfig, ChannelSource, ClientStream, LimitedClient, RestrictedClient};
+pub use metadata::{CallMetadata, DaemonChannel};
 pub use model::swarm as json;
 pub use node::{DaemonSettings, ManagerAddress, NodeInfo, SwarmState, SwarmStatus};
 pub use server::DockerApi;

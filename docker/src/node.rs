@@ -3,9 +3,12 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use ipnet::Ipv4Net;
+use skep_proto::model::{ApiToken, BearerToken};
 use skep_proto::pb;
+use tonic::Status;
 
 /// Gives the API access to this node's swarm state.
 pub trait NodeInfo: Send + Sync + fmt::Debug {
@@ -20,6 +23,17 @@ pub trait NodeInfo: Send + Sync + fmt::Debug {
     fn used_networks(&self) -> Vec<pb::Object> {
         Vec::new()
     }
+
+    /// Returns the stored form of a token.
+    ///
+    /// # Errors
+    /// If the token is not valid, or if this node is no manager.
+    fn authenticate(&self, _token: &BearerToken) -> Result<Arc<ApiToken>, Status> {
+        Err(Status::unauthenticated("failed to check the token: this node knows no tokens"))
+    }
+
+    /// Adds a record to the audit log. The function must not block.
+    fn audit(&self, _record: pb::AuditRecord) {}
 }
 
 /// The state and the role of a node in its swarm.

@@ -26,6 +26,12 @@ pub(super) async fn redirect(
         _ => return Ok(None),
     };
     let name = argument.split(':').next().unwrap_or_default();
+    // A token has no right to the containers of one machine, so the name can only mean a task.
+    if crate::context::token().is_some() {
+        let daemon = Daemon::connect_to(client.host().clone()).await?;
+        let (length, tunnel) = (name.len(), TaskTunnel::find(daemon.tunnels(), name, purpose).await?);
+        return Ok(tunnel.inspect(|tunnel| argument.replace_range(..length, &tunnel.container())));
+    }
     if !name.contains('.') && name.parse::<TaskId>().is_err() {
         return Ok(None);
     }

@@ -4,6 +4,7 @@ use anyhow::{Context, anyhow};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
+use hyper::header::AUTHORIZATION;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
@@ -15,9 +16,10 @@ use super::output::{ProgramStream, has_frames};
 use super::request::ApiRequest;
 use super::tunnel::TaskTunnel;
 use crate::connect::connect_unix;
+use crate::context::token;
 use crate::host::DaemonHost;
 use crate::remote::dial_stdio::DaemonApi;
-use crate::remote::ssh;
+use crate::remote::{ssh, tcp};
 
 /// File name of the Docker API socket, which is in the same directory as the daemon's main socket.
 const SOCKET: &str = "docker.sock";
@@ -58,6 +60,7 @@ impl DockerClient {
         let main_socket = match (&self.tunnel, &self.host) {
             (Some(tunnel), _) => return tunnel.connect().await,
             (None, DaemonHost::Ssh(host)) => return ssh::connect(host, DaemonApi::Docker).await,
+            (None, DaemonHost::Tcp(host)) => return tcp::connect(host).await,
             (None, DaemonHost::Local(path)) => path,
         };
         let socket = main_socket.with_file_name(SOCKET);
@@ -76,6 +79,7 @@ impl DockerClient {
                 socket.exists().then(|| format!("unix://{}", socket.display()))
             }
             DaemonHost::Ssh(host) => Some(host.to_string()),
+            DaemonHost::Tcp(_) => None,
         }
     }
 
@@ -84,7 +88,11 @@ impl DockerClient {
     /// # Errors
     /// If no daemon answers, or if it returns an error.
     pub(crate) async fn send(&self, request: ApiRequest) -> anyhow::Result<Response<Incoming>> {
-        let request = request.into_http().context("send the request: a name in it is not valid")?;
+        let mut request = request.into_http().context("send the request: a name in it is not valid")?;
+        // A tunnel ends on the node of a task, which must not learn the token.
+        if let Some(token) = token().filter(|_| self.tunnel.is_none()) {
+            request.headers_mut().insert(AUTHORIZATION, format!("Bearer {token}").try_into()?);
+        }
         let stream = self.connect().await?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.context("greet the daemon")?;
         // This async task ends when the connection ends. Connection errors are reported to the

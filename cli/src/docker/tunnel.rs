@@ -7,17 +7,17 @@ use std::{env, fs};
 use anyhow::{Context, anyhow};
 use nix::unistd::getuid;
 use skep_agent::executor::tunnel::{outgoing, relay};
+use skep_docker::DaemonChannel;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_proto::pb::tunnels_client::TunnelsClient;
 use tokio::net::UnixStream;
 use tonic::Code;
-use tonic::transport::Channel;
 
 /// Opens connections to the container of one task.
 #[derive(Clone, Debug)]
 pub(crate) struct TaskTunnel {
-    managers: TunnelsClient<Channel>,
+    managers: TunnelsClient<DaemonChannel>,
     task: TaskId,
     /// Name of the command, such as `exec`. The managers log this name.
     purpose: &'static str,
@@ -32,7 +32,7 @@ impl TaskTunnel {
     /// # Errors
     /// If the service exists but has no such task, or if the managers do not answer.
     pub(crate) async fn find(
-        mut managers: TunnelsClient<Channel>,
+        mut managers: TunnelsClient<DaemonChannel>,
         name: &str,
         purpose: &'static str,
     ) -> anyhow::Result<Option<Self>> {
@@ -42,6 +42,7 @@ impl TaskTunnel {
                 Ok(Some(Self { managers, task, purpose, broken: Arc::default() }))
             }
             Err(status) if matches!(status.code(), Code::OutOfRange | Code::Unavailable) => Err(status.into()),
+            Err(status) if crate::context::token().is_some() => Err(status.into()),
             Err(_) => Ok(None),
         }
     }

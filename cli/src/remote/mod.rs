@@ -1,6 +1,6 @@
-//! Reaches a daemon through SSH.
+//! Reaches a daemon through SSH, or over TLS with a token ([`tcp`]).
 //!
-//! Each connection is one `ssh` process, which runs `system dial-stdio` on the node. Docker's client
+//! Each SSH connection is a process, which runs `system dial-stdio` on the node. Docker's client
 //! does the same, so both clients share the node's side. The user's `ssh` is used instead of a
 //! library, because it knows the user's keys, agent and jump hosts.
 //!
@@ -9,3 +9,4 @@
 pub(crate) mod dial_stdio;
 pub(crate) mod ssh;
 mod sys;
+pub(crate) mod tcp;

@@ -7,11 +7,11 @@ use clap::{Args, ValueEnum};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use skep_compose::Stack;
+use skep_docker::DaemonChannel;
 use skep_manager::limits::{REQUEST_BYTES_MAX, STACK_PARTS_MAX};
 use skep_proto::model::stack::is_same_image_name;
 use skep_proto::pb;
 use skep_proto::pb::control_client::ControlClient;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::files::{FileFlags, refuse_remarks};
@@ -125,7 +125,7 @@ async fn send(
 }
 
 /// Returns a client that accepts large answers. A plan has the old and the new spec of each service.
-fn control(daemon: &Daemon) -> ControlClient<Channel> {
+fn control(daemon: &Daemon) -> ControlClient<DaemonChannel> {
     daemon.control().max_decoding_message_size(usize::MAX)
 }
 

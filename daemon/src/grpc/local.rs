@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::image::ReplyStream;
 use super::{container, image, network, registry, swarm};
+use crate::audit::{self, AuditQueue};
 use crate::membership::Membership;
 
 /// Serves the requests on the local socket that concern this machine. The `Gate` serves the
@@ -29,6 +30,23 @@ pub(crate) struct LocalService {
     pub membership: Arc<Membership>,
     /// Has the connection of this node to its manager.
     pub networks: NodeNetworks,
+    /// Takes the records of changes of this machine.
+    pub audit: AuditQueue,
+}
+
+impl LocalService {
+    /// Makes a change, and records it if it succeeds.
+    async fn change<T, R, F: Future<Output = Result<R, Status>>>(
+        &self,
+        (action, object): (&str, String),
+        request: Request<T>,
+        make: impl FnOnce(T) -> F,
+    ) -> Result<Response<R>, Status> {
+        let record = audit::record(pb::AuditKind::Local, action, request.metadata().as_ref());
+        let reply = make(request.into_inner()).await?;
+        self.audit.add(pb::AuditRecord { object, ..record });
+        Ok(Response::new(reply))
+    }
 }
 
 #[tonic::async_trait]
@@ -38,22 +56,28 @@ impl Local for LocalService {
     type ListImagesStream = ReplyStream<pb::Image>;
     type PullImageStream = ReplyStream<pb::PullImageReply>;
 
-    async fn info(&self, _: Request<pb::InfoRequest>) -> Result<Response<pb::InfoReply>, Status> {
+    async fn info(&self, request: Request<pb::InfoRequest>) -> Result<Response<pb::InfoReply>, Status> {
+        if request.metadata().contains_key("authorization") {
+            return Ok(Response::new(swarm::limited_info(&self.membership).await));
+        }
         Ok(Response::new(swarm::info(&self.membership, &self.runtime).await))
     }
 
     async fn swarm_init(&self, request: Request<pb::SwarmInitRequest>) -> Result<Response<pb::SwarmInitReply>, Status> {
-        swarm::init(&self.membership, request.into_inner()).await.map(Response::new)
+        self.change(("init", "swarm".into()), request, |it| swarm::init(&self.membership, it)).await
     }
 
     async fn swarm_join(&self, request: Request<pb::SwarmJoinRequest>) -> Result<Response<pb::SwarmJoinReply>, Status> {
-        swarm::join(&self.membership, request.into_inner()).await.map(Response::new)
+        self.change(("join", "swarm".into()), request, |it| swarm::join(&self.membership, it)).await
     }
 
     async fn swarm_leave(
         &self,
         request: Request<pb::SwarmLeaveRequest>,
     ) -> Result<Response<pb::SwarmLeaveReply>, Status> {
+        // The node cannot report anything after it has left, so the record describes the request.
+        let record = audit::record(pb::AuditKind::Local, "leave", request.metadata().as_ref());
+        self.audit.add(pb::AuditRecord { object: "swarm".into(), detail: "requested".into(), ..record });
         swarm::leave(&self.membership, request.into_inner()).await.map(Response::new)
     }
 
@@ -61,14 +85,14 @@ impl Local for LocalService {
         &self,
         request: Request<pb::SwarmUnlockRequest>,
     ) -> Result<Response<pb::SwarmUnlockReply>, Status> {
-        swarm::unlock(&self.membership, request.into_inner()).await.map(Response::new)
+        self.change(("unlock", "swarm".into()), request, |it| swarm::unlock(&self.membership, it)).await
     }
 
     async fn swarm_restore(
         &self,
         request: Request<Streaming<pb::SwarmRestoreRequest>>,
     ) -> Result<Response<pb::SwarmInitReply>, Status> {
-        swarm::restore(&self.membership, request.into_inner()).await.map(Response::new)
+        self.change(("restore", "swarm".into()), request, |it| swarm::restore(&self.membership, it)).await
     }
 
     async fn examine_network(&self, _: Request<pb::Empty>) -> Result<Response<pb::NetworkReport>, Status> {
@@ -105,32 +129,35 @@ impl Local for LocalService {
         &self,
         request: Request<pb::RemoveImageRequest>,
     ) -> Result<Response<pb::RemoveImageReply>, Status> {
-        image::remove(self.runtime.images(), request.into_inner()).await.map(Response::new)
+        let object = format!("image {}", request.get_ref().r#ref);
+        self.change(("remove", object), request, |it| image::remove(self.runtime.images(), it)).await
     }
 
     async fn tag_image(&self, request: Request<pb::TagImageRequest>) -> Result<Response<pb::TagImageReply>, Status> {
-        image::tag(self.runtime.images(), request.into_inner()).await.map(Response::new)
+        let object = format!("image {}", request.get_ref().target);
+        self.change(("tag", object), request, |it| image::tag(self.runtime.images(), it)).await
     }
 
     async fn import_image(
         &self,
         request: Request<Streaming<pb::ImageUpload>>,
     ) -> Result<Response<pb::ImageUploadReply>, Status> {
-        image::import(self.runtime.images(), request.into_inner()).await.map(Response::new)
+        self.change(("import", "image".into()), request, |it| image::import(self.runtime.images(), it)).await
     }
 
     async fn load_image(
         &self,
         request: Request<Streaming<pb::ImageUpload>>,
     ) -> Result<Response<pb::ImageUploadReply>, Status> {
-        image::load(self.runtime.images(), request.into_inner()).await.map(Response::new)
+        self.change(("load", "image".into()), request, |it| image::load(self.runtime.images(), it)).await
     }
 
     async fn pull_image(
         &self,
         request: Request<pb::PullImageRequest>,
     ) -> Result<Response<ReplyStream<pb::PullImageReply>>, Status> {
-        registry::pull(&self.registries, request.into_inner()).map(Response::new)
+        let object = format!("image {}", request.get_ref().reference);
+        self.change(("pull", object), request, |it| std::future::ready(registry::pull(&self.registries, it))).await
     }
 
     async fn resolve_image(

@@ -190,6 +190,17 @@ fn restore_options(options: &pb::RestoreOptions) -> Result<RestoreOptions, Statu
     })
 }
 
+/// Describes only the node's name and its place in the swarm, for a caller with a token.
+pub(crate) async fn limited_info(membership: &Membership) -> pb::InfoReply {
+    pb::InfoReply {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        hostname: membership.config().hostname.clone(),
+        platform: pb::NodeDescription::from(&membership.description().await.unwrap_or_default()).platform,
+        unlock_key_id: String::new(),
+        ..membership.info().await
+    }
+}
+
 /// Returns the information about this daemon for `skep info`.
 pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::InfoReply {
     let config = membership.config();

@@ -139,7 +139,7 @@ impl SharedState {
             MembershipState::Failed(why) => self.gate.close(why),
             MembershipState::Locked(locked) => self.gate.close(&locked.refusal()),
             MembershipState::Active(active) => match &active.manager {
-                Some(manager) => self.gate.open(manager.control()),
+                Some(manager) => self.gate.open(manager),
                 None => self.gate.close_without_manager(NOT_A_MANAGER),
             },
         }

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use skep_image::registry::Credentials;
 
 use super::client::ClientConnection;
+use super::limited::ClientIdentity;
 use super::reply::Reply;
 use super::request_body::{ArchiveReader, RequestBody};
 use super::restricted::RestrictedClient;
@@ -30,8 +31,9 @@ pub(crate) struct Call {
     pub(crate) query: Query,
     pub(crate) headers: HeaderMap,
     pub(crate) body: RequestBody,
-    /// The restrictions of the client. `None` if it can control the whole machine.
+    /// Set if the client may use only one container.
     pub(crate) guest: Option<RestrictedClient>,
+    pub(crate) client: ClientIdentity,
 }
 
 impl Call {

@@ -14,6 +14,7 @@
 mod attach;
 mod client;
 mod input;
+mod limited;
 mod machine;
 mod reply;
 mod request_body;
@@ -27,6 +28,8 @@ pub(crate) use attach::{AttachEnd, AttachOptions, attach};
 pub use client::ClientStream;
 pub(crate) use client::{ClientConnection, hang_up};
 pub(crate) use input::Call;
+pub(crate) use limited::ClientIdentity;
+pub use limited::{ChannelSource, LimitedClient};
 pub(crate) use machine::{now_ns, read_machine};
 pub(crate) use reply::{Hijack, Reply, ReplyBody};
 pub(crate) use request_body::RequestBody;

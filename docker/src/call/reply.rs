@@ -80,6 +80,13 @@ impl Reply {
         reply.with_header("content-type", kind)
     }
 
+    /// Returns the name or the short id of the object that this reply reports as created.
+    pub(crate) fn created_name(&self) -> Option<String> {
+        let (StatusCode::CREATED, Content::Whole(text)) = (self.status, &self.content) else { return None };
+        let body: serde_json::Value = serde_json::from_slice(text).ok()?;
+        body["Name"].as_str().or_else(|| body["Id"].as_str()?.get(..12)).map(str::to_owned)
+    }
+
     /// Adds a header. Characters that a header cannot contain are left out.
     pub(crate) fn with_header(mut self, name: &'static str, value: &str) -> Self {
         let clean: String = value.chars().filter(|letter| (' '..='~').contains(letter)).collect();

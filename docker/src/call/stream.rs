@@ -120,9 +120,11 @@ impl Call {
     {
         let (sender, rest) = channel();
         let (work, stop) = (produce(sender.clone()), self.api.stop.clone());
+        let revoked = self.client.revoked(&self.api.config.node);
         self.api.tasks.spawn(async move {
             tokio::select! {
                 () = work => {}
+                _ = revoked => drop(sender.sender.send(Err(Interrupted)).await),
                 () = sender.sender.closed() => {}
                 () = stop.cancelled() => {}
             }

@@ -31,6 +31,7 @@ async fn follow(call: Call) -> Answer {
         return Err(HttpError::invalid(message));
     }
     let mut events = call.api.config.events.subscribe(since_ns);
+    let (client, node) = (call.client.clone(), call.api.config.node.clone());
     Ok(call.stream("application/json", move |sender| async move {
         let last_ns = until_ns.unwrap_or(u64::MAX);
         let end = Instant::now() + Duration::from_nanos(last_ns.saturating_sub(now_ns())).min(FOLLOW_TIME_MAX);
@@ -47,7 +48,8 @@ async fn follow(call: Call) -> Answer {
             if event.at_ns > last_ns {
                 return;
             }
-            if wants_event(&filters, &event) && sender.send_json(&EventMessage::new(&event)).await.is_err() {
+            let is_wanted = wants_event(&filters, &event) && client.sees(&event, &*node);
+            if is_wanted && sender.send_json(&EventMessage::new(&event)).await.is_err() {
                 return;
             }
         }

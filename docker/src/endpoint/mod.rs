@@ -13,6 +13,7 @@
 use futures_util::future::BoxFuture;
 use http::Method;
 
+pub(crate) use self::rights::RouteRule;
 use crate::call::{Call, Reply};
 use crate::error::HttpError;
 use crate::request::match_path;
@@ -41,6 +42,7 @@ mod exec;
 mod image;
 mod network;
 mod plugin;
+mod rights;
 mod swarm;
 mod system;
 mod transfer;
@@ -86,11 +88,11 @@ const TABLES: &[&[Route]] = &[
     crate::tests::ROUTES,
 ];
 
-/// Returns the handler for a request, and the object name from `path`. `path` must not contain the
+/// Returns the route for a request, and the object name from `path`. `path` must not contain the
 /// API version.
-pub(crate) fn find(method: &Method, path: &str) -> Option<(Handler, String)> {
+pub(crate) fn find(method: &Method, path: &str) -> Option<(&'static Route, String)> {
     let mut routes = TABLES.iter().copied().flatten().filter(|route| route.method == *method);
-    routes.find_map(|route| Some((route.handler, match_path(route.pattern, path)?)))
+    routes.find_map(|route| Some((route, match_path(route.pattern, path)?)))
 }
 
 /// Runs a blocking function, such as disk I/O, on a separate thread. A panic in the function
@@ -114,7 +116,7 @@ mod tests {
     fn no_route_is_hidden_by_another_route() {
         for route in TABLES.iter().copied().flatten() {
             let path = route.pattern.replace("{}", "some/name");
-            let (handler, _) = find(&route.method, &path).unwrap();
+            let handler = find(&route.method, &path).unwrap().0.handler;
             assert!(std::ptr::fn_addr_eq(handler, route.handler), "{} {} is hidden", route.method, route.pattern);
         }
         assert!(find(&Method::PUT, "/containers/json").is_none());

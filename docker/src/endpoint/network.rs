@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use http::StatusCode;
 use skep_engine::event::EventKind;
 use skep_engine::network::{LocalNetwork, NetworksError};
+use skep_proto::pb::{AuditKind, AuditRecord};
 
+use super::rights::only_swarm;
 use super::{Answer, blocking, swarm};
 use crate::call::{ApiConfig, Call, Reply, now_ns};
 use crate::error::HttpError;
@@ -85,6 +87,9 @@ async fn list(call: Call) -> Answer {
     if let Some(unknown) = filters.values("type").find(|kind| !["builtin", "custom"].contains(kind)) {
         return Err(HttpError::internal(format!("invalid filter: 'type'='{unknown}'")));
     }
+    if call.client.is_limited() {
+        return Ok(Reply::json(&swarm::network::list(&call, &filters).await?));
+    }
     let dangling = filters.flag("dangling")?;
     let predefined = Predefined::ALL.map(|network| FoundNetwork::Predefined(network).body(&call));
     let created = call.api.config.containers.networks().list();
@@ -95,6 +100,9 @@ async fn list(call: Call) -> Answer {
 }
 
 async fn inspect(call: Call) -> Answer {
+    if call.client.is_limited() {
+        return swarm::network::inspect(&call).await;
+    }
     let found = match call.query.text("scope") {
         "" => FoundNetwork::find(&call, &call.name).await,
         _ => FoundNetwork::find_local(&call.api.config, &call.name),
@@ -109,6 +117,10 @@ async fn inspect(call: Call) -> Answer {
 
 async fn create(mut call: Call) -> Answer {
     let (body, overlay): (NetworkCreate, OverlayBody) = call.json_twice().await?;
+    if call.client.is_limited() && !overlay.is_for_swarm() {
+        audit(&call, AuditKind::Refusal, "create", &body.name);
+        return Err(only_swarm("create a network without the driver overlay"));
+    }
     if body.name.trim().is_empty() {
         return Err(HttpError::invalid("invalid name: name is empty"));
     }
@@ -134,13 +146,17 @@ async fn create(mut call: Call) -> Answer {
         }
         _ => {
             let (networks, request) = (call.api.config.containers.networks().clone(), body.local()?);
-            let id = blocking(move || networks.create(request)).await?.spec.id;
-            Ok(Reply::json_with(StatusCode::CREATED, &NetworkCreated { id, warning: String::new() }))
+            let spec = blocking(move || networks.create(request)).await?.spec;
+            audit(&call, AuditKind::Local, "create", &spec.name);
+            Ok(Reply::json_with(StatusCode::CREATED, &NetworkCreated { id: spec.id, warning: String::new() }))
         }
     }
 }
 
 async fn remove(call: Call) -> Answer {
+    if call.client.is_limited() {
+        return swarm::network::remove(&call).await;
+    }
     let containers = call.api.config.containers.clone();
     let id = match FoundNetwork::find(&call, &call.name).await {
         Err(error) if error.status == StatusCode::NOT_FOUND => return swarm::network::remove(&call).await,
@@ -159,7 +175,13 @@ async fn remove(call: Call) -> Answer {
         }
         error
     })?;
+    audit(&call, AuditKind::Local, "remove", &call.name);
     Ok(Reply::status(StatusCode::NO_CONTENT))
+}
+
+/// Records a call about a network of this machine. The leader records the calls about overlays.
+fn audit(call: &Call, kind: AuditKind, action: &str, name: &str) {
+    call.api.config.node.audit(AuditRecord { object: format!("network {name}"), ..call.client.record(kind, action) });
 }
 
 async fn connect(mut call: Call) -> Answer {
@@ -201,6 +223,10 @@ async fn prune(call: Call) -> Answer {
     let until = filters.values("until").map(|text| parse_moment(text, now_ns)).collect::<Result<Vec<u64>, _>>()?;
     let networks = call.api.config.containers.networks().clone();
     let mut removed = swarm::network::prune(&call, &filters).await?;
+    if call.client.is_limited() {
+        return Ok(Reply::json(&NetworksPruned { networks_deleted: Some(removed).filter(|names| !names.is_empty()) }));
+    }
+    let overlays = removed.len();
     let removed = blocking(move || {
         let is_wanted = |network: &LocalNetwork| {
             filters.allows_labels(&network.labels) && until.iter().all(|until| network.created_ns < *until)
@@ -215,6 +241,7 @@ async fn prune(call: Call) -> Answer {
         Ok(removed)
     });
     let removed = removed.await?;
+    removed[overlays..].iter().for_each(|name| audit(&call, AuditKind::Local, "prune", name));
     let attributes = BTreeMap::from([("reclaimed".to_owned(), "0".to_owned())]);
     call.api.config.events.publish(EventKind::Network, "prune", "", attributes);
     Ok(Reply::json(&NetworksPruned { networks_deleted: Some(removed).filter(|names| !names.is_empty()) }))

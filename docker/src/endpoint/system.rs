@@ -4,9 +4,10 @@ use skep_engine::container::ContainerState;
 use skep_image::registry::registry_name;
 
 use super::{Answer, blocking, container_list, image, volume};
-use crate::call::{Call, Reply, read_machine};
+use crate::call::{Call, Reply, now_ns, read_machine};
 use crate::error::HttpError;
-use crate::model::{AuthReply, DiskUsage, Info, ObjectCounts, VersionSummary};
+use crate::model::{AuthReply, DiskUsage, Info, MachineSummary, ObjectCounts, VersionSummary};
+use crate::node::{DaemonSettings, SwarmStatus};
 use crate::request::AuthConfig;
 
 routes! {
@@ -22,7 +23,7 @@ routes! {
 /// from the response headers.
 async fn ping(call: Call) -> Answer {
     let swarm = call.api.config.node.swarm();
-    let role = match (swarm.state.name(), swarm.is_manager) {
+    let role = match (swarm.state.name(), swarm.is_manager || call.client.is_limited()) {
         ("active", true) => "active/manager",
         ("active", false) => "active/worker",
         (state, _) => state,
@@ -32,10 +33,29 @@ async fn ping(call: Call) -> Answer {
 }
 
 async fn version(call: Call) -> Answer {
+    if call.client.is_limited() {
+        return Ok(Reply::json(&VersionSummary::new(&MachineSummary::default())));
+    }
     Ok(Reply::json(&VersionSummary::new(&read_machine(&call.api.config.settings.data_dir))))
 }
 
+/// Describes only the node's name and its place in the swarm.
+fn limited_info(call: &Call) -> Info {
+    let settings = DaemonSettings {
+        data_dir: Default::default(),
+        registry_mirrors: Vec::new(),
+        insecure_registries: Vec::new(),
+        ..call.api.config.settings.clone()
+    };
+    let machine = MachineSummary { now_ns: now_ns(), ..Default::default() };
+    let swarm = SwarmStatus { is_manager: true, ..call.api.config.node.swarm() };
+    Info::new(call.version, &settings, machine, ObjectCounts::default(), swarm)
+}
+
 async fn info(call: Call) -> Answer {
+    if call.client.is_limited() {
+        return Ok(Reply::json(&limited_info(&call)));
+    }
     let config = &call.api.config;
     let containers = config.containers.list();
     let count = |states: &[ContainerState]| containers.iter().filter(|it| states.contains(&it.state)).count();

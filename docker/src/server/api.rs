@@ -8,7 +8,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::connection;
-use crate::call::{ApiConfig, ApiState, ClientStream, RestrictedClient, now_ns};
+use crate::call::{ApiConfig, ApiState, ClientIdentity, ClientStream, LimitedClient, RestrictedClient, now_ns};
+use crate::metadata::CallMetadata;
 use crate::model::swarm::log_sources::RecentLogSources;
 
 /// Maximum time that [`DockerApi::close`] waits for in-flight calls. It is longer than the default
@@ -38,14 +39,25 @@ impl DockerApi {
     /// Serves one client until it disconnects or the API closes. A client can control the whole
     /// machine. So the caller must first check that this client may connect.
     pub async fn serve(&self, stream: impl ClientStream) {
+        self.serve_user(stream, CallMetadata::default()).await;
+    }
+
+    /// Like [`Self::serve`]. `metadata` names the client in the audit log.
+    pub async fn serve_user(&self, stream: impl ClientStream, metadata: CallMetadata) {
+        let (state, client) = (Arc::clone(&self.state), ClientIdentity { metadata, limited: None });
+        self.state.tasks.track_future(connection::serve(state, stream, None, client)).await;
+    }
+
+    /// Like [`Self::serve`], but for a client that gets only the swarm part of the API.
+    pub async fn serve_limited(&self, stream: impl ClientStream, client: LimitedClient) {
         let state = Arc::clone(&self.state);
-        self.state.tasks.track_future(connection::serve(state, stream, None)).await;
+        self.state.tasks.track_future(connection::serve(state, stream, None, client.into())).await;
     }
 
     /// Like [`Self::serve`], but for a client that is restricted to one container.
     pub async fn serve_guest(&self, stream: impl ClientStream, guest: RestrictedClient) {
         let state = Arc::clone(&self.state);
-        self.state.tasks.track_future(connection::serve(state, stream, Some(guest))).await;
+        self.state.tasks.track_future(connection::serve(state, stream, Some(guest), ClientIdentity::default())).await;
     }
 
     /// Returns the containers that the API serves.

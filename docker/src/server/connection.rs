@@ -14,7 +14,9 @@ use tokio::sync::mpsc;
 
 use super::dispatch::dispatch;
 use super::raw_quotes::QuoteEncoder;
-use crate::call::{ApiState, ClientConnection, ClientStream, Hijack, Reply, ReplyBody, RestrictedClient, hang_up};
+use crate::call::{
+    ApiState, ClientConnection, ClientIdentity, ClientStream, Hijack, Reply, ReplyBody, RestrictedClient, hang_up,
+};
 
 /// Maximum time to wait for the head of the next request. As in Docker, an idle connection is
 /// closed after this time. Clients then reconnect automatically.
@@ -26,11 +28,18 @@ const HEAD_TIME_MAX: Duration = Duration::from_secs(300);
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Serves requests until the client disconnects, the API closes, or a call hijacks the connection.
-pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: Option<RestrictedClient>) {
+pub(super) async fn serve(
+    api: Arc<ApiState>,
+    stream: impl ClientStream,
+    guest: Option<RestrictedClient>,
+    client: ClientIdentity,
+) {
     let (takeovers, mut taken) = mpsc::channel(1);
     let state = Arc::clone(&api);
     let gone = hang_up(stream.socket());
-    let service = service_fn(move |request| answer(Arc::clone(&state), request, takeovers.clone(), guest.clone()));
+    let service = service_fn(move |request| {
+        answer(Arc::clone(&state), request, takeovers.clone(), guest.clone(), client.clone())
+    });
     let mut connection = http1::Builder::new()
         .half_close(true)
         .timer(TokioTimer::new())
@@ -62,12 +71,13 @@ async fn answer(
     request: Request<Incoming>,
     takeovers: mpsc::Sender<Hijack>,
     guest: Option<RestrictedClient>,
+    client: ClientIdentity,
 ) -> Result<Response<ReplyBody>, Infallible> {
     let admitted =
         guest.as_ref().map(|guest| guest.admit(&api.config.containers, request.method(), request.uri().path()));
     let reply = match admitted {
         Some(Err(error)) => Reply::error(&error),
-        Some(Ok(())) | None => dispatch(&api, request, guest).await,
+        Some(Ok(())) | None => dispatch(&api, request, guest, client).await,
     };
     match reply.into_response() {
         Ok(response) => Ok(response),

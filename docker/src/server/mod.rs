@@ -21,8 +21,10 @@
 //! calls that are in progress.
 
 mod api;
+mod audit;
 mod connection;
 mod dispatch;
 mod raw_quotes;
+mod remote;
 
 pub use api::DockerApi;

@@ -7,11 +7,12 @@ use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
 use tokio::net::UnixStream;
 use tonic::Streaming;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
+use crate::metadata::DaemonChannel;
 use crate::model::swarm::without_nulls;
 use crate::node::SwarmState;
 
@@ -24,7 +25,7 @@ const LIST_PIECE_BYTES: usize = 64 << 10;
 
 /// A connection to the gRPC services of this daemon.
 #[derive(Clone, Debug)]
-pub(super) struct DaemonConnection(Channel);
+pub(super) struct DaemonConnection(DaemonChannel);
 
 impl DaemonConnection {
     /// Connects to the daemon.
@@ -32,6 +33,11 @@ impl DaemonConnection {
     /// # Errors
     /// If the daemon's socket is closed.
     pub(super) async fn open(call: &Call) -> Result<Self, HttpError> {
+        let named = |channel| Self(call.client.metadata.clone().on(channel));
+        if let Some(source) = call.client.limited.as_ref().and_then(|limited| limited.source.as_ref()) {
+            let unconnected = "failed to ask the managers: this node has no connection to them; try again later";
+            return source().map(named).ok_or_else(|| HttpError::unavailable(unconnected));
+        }
         let path = call.api.config.node.control_socket();
         let connector = tower::service_fn(move |_| {
             let path = path.clone();
@@ -40,7 +46,7 @@ impl DaemonConnection {
         // tonic requires an address, but the connector ignores it.
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
         let closed = |error| HttpError::unavailable(format!("failed to reach the daemon's socket: {}", chain(&error)));
-        channel.map(Self).map_err(closed)
+        channel.map(named).map_err(closed)
     }
 
     /// Connects to the manager of this node.
@@ -51,22 +57,22 @@ impl DaemonConnection {
         if is_manager(call) { Self::open(call).await } else { Err(refusal(call)) }
     }
 
-    pub(super) fn control(&self) -> ControlClient<Channel> {
+    pub(super) fn control(&self) -> ControlClient<DaemonChannel> {
         ControlClient::new(self.0.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub(super) fn authority(&self) -> AuthorityClient<Channel> {
+    pub(super) fn authority(&self) -> AuthorityClient<DaemonChannel> {
         AuthorityClient::new(self.0.clone())
     }
 
-    pub(super) fn local(&self) -> LocalClient<Channel> {
+    pub(super) fn local(&self) -> LocalClient<DaemonChannel> {
         LocalClient::new(self.0.clone())
     }
 }
 
 /// Returns whether this node can serve swarm requests.
 pub(super) fn is_manager(call: &Call) -> bool {
-    call.api.config.node.swarm().is_manager
+    call.client.is_limited() || call.api.config.node.swarm().is_manager
 }
 
 /// Returns the HTTP error for a swarm request to a node that is not an active manager.

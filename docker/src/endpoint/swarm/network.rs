@@ -60,7 +60,7 @@ pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<
         return Ok(used.iter().filter(|it| wants_used && wants_overlay(filters, it)).map(overlay).collect());
     }
     match selected(call, filters).await {
-        Err(error) if !filters.has("scope") && !filters.has("driver") => {
+        Err(error) if !call.client.is_limited() && !filters.has("scope") && !filters.has("driver") => {
             tracing::warn!(error = error.message, "a list of networks does not contain the networks of the swarm");
             Ok(Vec::new())
         }

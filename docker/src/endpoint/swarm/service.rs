@@ -4,6 +4,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::container::generated_name;
 use skep_image::registry::Credentials;
+use skep_proto::model::ApiRole;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
@@ -100,7 +101,8 @@ const LOADED_IMAGE_WARNING: &str = "no registry has answered with this image, so
 /// client uses API version 1.30 or later, this function does not ask the registry, because such a
 /// client pins the image itself.
 async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
-    let Some(container) = container_of(spec) else { return Vec::new() };
+    let may_resolve = call.client.has_role(ApiRole::Deployer);
+    let Some(container) = container_of(spec).filter(|_| may_resolve) else { return Vec::new() };
     if let Some(id) = call.api.config.images.registries().loaded_id_in_name(&container.image).await {
         let is_new = std::mem::replace(&mut container.image_digest, id) != container.image_digest;
         return Vec::from_iter(is_new.then(|| LOADED_IMAGE_WARNING.to_owned()));

@@ -46,9 +46,14 @@ async fn inspect(call: Call) -> Answer {
         Ok(found) => found.into_inner(),
         Err(status) => {
             let deleted = call.api.log_sources.deleted_task(&call.name, now_ns());
-            deleted
-                .filter(|_| status.code() == Code::NotFound)
-                .ok_or_else(|| lookup_error("task", &call.name)(status))?
+            let deleted = deleted.filter(|_| status.code() == Code::NotFound);
+            let entry = deleted.ok_or_else(|| lookup_error("task", &call.name)(status))?;
+            // All clients share the remembered tasks, so the leader must show the service to this one.
+            if let Some(task) = entry.task.as_ref().filter(|_| call.client.is_limited()) {
+                let service = service::get(&daemon, &id_text(&task.service_id)).await;
+                service.map_err(|_| HttpError::not_found(format!("task {} not found", call.name)))?;
+            }
+            entry
         }
     };
     object_reply(task_for_docker(&entry, &network::all(&daemon).await?))

@@ -1,0 +1,11 @@
+//! Contexts: the stored addresses and tokens of several swarms.
+//!
+//! *Files*: [`store`] has the file, [`choice`] decides which daemon and token a command uses, and
+//! [`command`] is `skep context`.
+
+mod choice;
+mod command;
+mod store;
+
+pub(crate) use choice::{HostChoice, token};
+pub(crate) use command::{ContextCommand, run};

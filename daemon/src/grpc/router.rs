@@ -1,0 +1,108 @@
+//! Passes each gRPC call to its service, on the local socket and on the address of the API.
+
+use std::sync::Arc;
+
+use http::Request;
+use http::header::AUTHORIZATION;
+use skep_proto::model::{ApiRole, ApiToken};
+use skep_proto::pb::local_server::{self, LocalServer};
+use skep_proto::pb::secret_import_server::{self, SecretImportServer};
+use skep_proto::pb::{AuditKind, AuditRecord};
+use tonic::Status;
+use tonic::body::Body;
+use tower::Service;
+
+use super::local::LocalService;
+use crate::audit;
+use crate::deadline::with_deadline;
+use crate::gate::{Gate, ResponseFuture, bearer_token, is_call_of, is_cluster_call, refuse};
+
+/// Maximum size of a message on the local socket in bytes. A backup sends each object in one
+/// message, and an object can be large.
+const MESSAGE_LEN_MAX: usize = 72 << 20;
+
+/// Maximum size of a message to the service `Local` with a token. A larger message is refused.
+const TOKEN_MESSAGE_LEN_MAX: usize = 64 << 10;
+
+/// All gRPC services of the daemon. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Router {
+    pub local: Arc<LocalService>,
+    pub gate: Gate,
+}
+
+/// Returns the role that a token needs for a call that the daemon answers. `None`: no role is enough.
+fn token_rule(service: &str, method: &str) -> Option<ApiRole> {
+    match (service, method) {
+        (local_server::SERVICE_NAME, "Info") => Some(ApiRole::Viewer),
+        (local_server::SERVICE_NAME, "ResolveImage") => Some(ApiRole::Deployer),
+        ("skep.v1.Automation", "WaitForService" | "WaitForStack") => Some(ApiRole::Viewer),
+        ("skep.v1.Automation", "DeployCompose") => Some(ApiRole::Deployer),
+        ("grpc.health.v1.Health", _) => Some(ApiRole::Viewer),
+        ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => {
+            Some(ApiRole::Viewer)
+        }
+        _ => None,
+    }
+}
+
+fn check(token: &ApiToken, service: &str, method: &str) -> Result<(), Status> {
+    let (name, role) = (&token.name, token.rights.role);
+    let why = match token_rule(service, method) {
+        Some(needed) if role >= needed => return Ok(()),
+        Some(needed) => format!("it needs the role {needed}, but the token {name} has the role {role}"),
+        None => "a token has rights only in the swarm; use the node's own socket or ssh://, without a token".to_owned(),
+    };
+    Err(Status::permission_denied(format!("failed to call {method:.64}: {why}")))
+}
+
+impl Router {
+    /// Answers a call that has the label of its origin. A call without a token has all rights.
+    pub(crate) fn call(&self, request: Request<Body>) -> ResponseFuture {
+        with_deadline(request, |request| match self.admit(&request) {
+            Ok(()) => self.route(request),
+            Err(refusal) => refuse(refusal),
+        })
+    }
+
+    fn route(&self, request: Request<Body>) -> ResponseFuture {
+        if is_call_of(local_server::SERVICE_NAME, request.uri().path()) {
+            let has_token = request.headers().contains_key(AUTHORIZATION);
+            let limit = if has_token { TOKEN_MESSAGE_LEN_MAX } else { MESSAGE_LEN_MAX };
+            LocalServer::from_arc(Arc::clone(&self.local)).max_decoding_message_size(limit).call(request)
+        } else if is_call_of(secret_import_server::SERVICE_NAME, request.uri().path()) {
+            SecretImportServer::from_arc(Arc::clone(&self.local)).call(request)
+        } else {
+            self.gate.call(request)
+        }
+    }
+
+    /// Checks the token of a call, unless the leader does so.
+    fn admit(&self, request: &Request<Body>) -> Result<(), Status> {
+        let (headers, path) = (request.headers(), request.uri().path());
+        if !headers.contains_key(AUTHORIZATION) || is_cluster_call(path) {
+            return Ok(());
+        }
+        let (service, method) = path.strip_prefix('/').and_then(|rest| rest.split_once('/')).unwrap_or_default();
+        let mut record = audit::record(AuditKind::Refusal, &format!("{method:.40}"), headers);
+        let checked = bearer_token(headers).and_then(|token| self.gate.authenticate(&token)).and_then(|token| {
+            record.actor = token.actor();
+            check(&token, service, method)
+        });
+        checked.inspect_err(|refusal| self.local.audit.add(AuditRecord { detail: refusal.message().into(), ..record }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_reaches_no_call_that_controls_the_machine() {
+        let lines = include_str!("../../../proto/skep/v1/local.proto").lines();
+        let calls = lines.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next());
+        let open: Vec<_> = calls.filter_map(|it| Some((it, token_rule(local_server::SERVICE_NAME, it)?))).collect();
+        assert_eq!(open, [("Info", ApiRole::Viewer), ("ResolveImage", ApiRole::Deployer)]);
+        assert_eq!(token_rule(secret_import_server::SERVICE_NAME, "ImportSecret"), None);
+    }
+}

@@ -1,0 +1,71 @@
+//! Passes each request on the address of the API to its protocol.
+
+use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use http::{HeaderValue, Request, Response, StatusCode};
+use http_body_util::Limited;
+use hyper::body::Incoming;
+use skep_docker::{DockerApi, LimitedClient};
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::admission::{RemotePeer, is_grpc};
+use crate::gate::bearer_token;
+use crate::grpc::router::Router;
+
+/// Load balancers make this call without a token.
+const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
+
+/// Maximum size of a health check in bytes. A larger one is refused.
+const HEALTH_BYTES_MAX: usize = 1 << 10;
+
+/// The protocols on the address of the API.
+#[derive(Debug)]
+pub(crate) struct Routes {
+    pub grpc: Router,
+    pub docker: DockerApi,
+}
+
+impl Routes {
+    /// Answers a request. Each protocol authenticates its requests, and refuses in its own format.
+    pub(super) async fn answer(&self, peer: &RemotePeer, mut request: Request<Incoming>) -> Response<Body> {
+        peer.origin.label(request.headers_mut());
+        match request.uri().path() {
+            HEALTH_CHECK if !request.headers().contains_key(AUTHORIZATION) => {
+                let request = request.map(|body| Body::new(Limited::new(body, HEALTH_BYTES_MAX)));
+                let Ok(response) = self.grpc.call(request).await;
+                response
+            }
+            _ if is_grpc(request.headers()) => self.call_grpc(peer, request).await.unwrap_or_else(Status::into_http),
+            _ => self.call_docker(peer, request).await.unwrap_or_else(docker_refusal),
+        }
+    }
+
+    async fn call_grpc(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {
+        let method = request.uri().path().rsplit('/').next().unwrap_or_default();
+        let pass = peer.admit(bearer_token(request.headers()), method).await?;
+        let Ok(response) = self.grpc.call(request.map(Body::new)).await;
+        Ok(pass.watch(response))
+    }
+
+    async fn call_docker(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {
+        let action = format!("{} {}", request.method(), request.uri().path());
+        let pass = peer.admit(bearer_token(request.headers()), &action).await?;
+        let client = LimitedClient::with_token(pass.token, &pass.stored, peer.origin.metadata());
+        // A handler continues without its client, and must count as an open call until it ends.
+        let docker = self.docker.clone();
+        let call = tokio::spawn(async move { pass.watch(docker.answer(request, client).await) });
+        call.await.map_err(|_| Status::unavailable("failed to finish the call: the daemon is stopping"))
+    }
+}
+
+fn docker_refusal(status: Status) -> Response<Body> {
+    let (code, mut response) = (status.code(), DockerApi::refusal(status));
+    match code {
+        Code::Unauthenticated => {
+            _ = response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
+        }
+        Code::ResourceExhausted => *response.status_mut() = StatusCode::TOO_MANY_REQUESTS,
+        _ => {}
+    }
+    response
+}

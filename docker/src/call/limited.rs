@@ -1,0 +1,113 @@
+//! The identity of a client, and the limits of a client that gets only the swarm part of the API.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_engine::event::{Event, EventKind};
+use skep_proto::model::rights::{PEER_HEADER, TASK_HEADER, USER_HEADER};
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{ApiRights, ApiRole, ApiToken, BearerToken};
+use skep_proto::pb;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::machine::now_ns;
+use crate::metadata::CallMetadata;
+use crate::node::NodeInfo;
+
+/// Interval at which an open stream checks its token.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the current channel to the managers, if there is one.
+pub type ChannelSource = Arc<dyn Fn() -> Option<Channel> + Send + Sync>;
+
+/// A client that gets only the swarm part of the API. The leader checks each of its gRPC calls.
+#[derive(Clone)]
+pub struct LimitedClient {
+    pub(crate) rights: ApiRights,
+    actor: String,
+    metadata: CallMetadata,
+    token: Option<BearerToken>,
+    /// Without a source, the calls go to the daemon's own socket.
+    pub(crate) source: Option<ChannelSource>,
+}
+
+impl LimitedClient {
+    /// Describes a task that reads through the channels of `source`. `metadata` must name the task.
+    #[must_use]
+    pub fn read_only(source: ChannelSource, metadata: CallMetadata) -> Self {
+        let actor = format!("task:{}", metadata.get(TASK_HEADER));
+        Self { rights: ApiRights::of(ApiRole::Viewer), actor, metadata, token: None, source: Some(source) }
+    }
+
+    /// Describes the user of a token that the caller has authenticated.
+    #[must_use]
+    pub fn with_token(token: BearerToken, stored: &ApiToken, metadata: CallMetadata) -> Self {
+        let (rights, metadata) = (stored.rights.clone(), metadata.with_token(&token));
+        Self { rights, actor: stored.actor(), metadata, token: Some(token), source: None }
+    }
+}
+
+impl fmt::Debug for LimitedClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "LimitedClient({})", self.actor)
+    }
+}
+
+/// The client of a call.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClientIdentity {
+    /// Names the client in its gRPC calls.
+    pub(crate) metadata: CallMetadata,
+    pub(crate) limited: Option<LimitedClient>,
+}
+
+impl From<LimitedClient> for ClientIdentity {
+    fn from(limited: LimitedClient) -> Self {
+        Self { metadata: limited.metadata.clone(), limited: Some(limited) }
+    }
+}
+
+impl ClientIdentity {
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limited.is_some()
+    }
+
+    pub(crate) fn has_role(&self, role: ApiRole) -> bool {
+        self.limited.as_ref().is_none_or(|limited| limited.rights.role >= role)
+    }
+
+    /// Returns whether the client may see an event now.
+    pub(crate) fn sees(&self, event: &Event, node: &dyn NodeInfo) -> bool {
+        let Some(limited) = &self.limited else { return true };
+        let is_covered = event.kind == EventKind::Node || limited.rights.covers(stack_of(&event.attributes));
+        event.kind.scope() == "swarm" && is_covered && limited.token.is_none_or(|it| node.authenticate(&it).is_ok())
+    }
+
+    /// Returns a future that ends when the client's token is removed or expires.
+    pub(crate) fn revoked(&self, node: &Arc<dyn NodeInfo>) -> impl Future<Output = Status> + use<> {
+        let (token, node) = (self.limited.as_ref().and_then(|limited| limited.token), Arc::clone(node));
+        async move {
+            let Some(token) = token else { return std::future::pending().await };
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                if let Err(refusal) = node.authenticate(&token) {
+                    return refusal;
+                }
+            }
+        }
+    }
+
+    /// Begins a record of the audit log.
+    pub(crate) fn record(&self, kind: pb::AuditKind, action: &str) -> pb::AuditRecord {
+        pb::AuditRecord {
+            at: now_ns() / 1_000_000,
+            kind: kind.into(),
+            actor: self.limited.as_ref().map_or(self.metadata.get(USER_HEADER), |it| &it.actor).to_owned(),
+            peer: self.metadata.get(PEER_HEADER).to_owned(),
+            action: action.to_owned(),
+            ..Default::default()
+        }
+    }
+}

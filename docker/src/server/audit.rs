@@ -1,0 +1,68 @@
+//! Describes the calls that change this machine or enter a container, for the audit log. A record
+//! contains only names, because commands, variables and error messages can contain secrets.
+
+use skep_proto::model::stack::stack_of;
+use skep_proto::pb::{AuditKind, AuditRecord};
+
+use crate::call::Call;
+use crate::endpoint::{Answer, Route, RouteRule};
+
+/// Returns the kind of the record, its action, and the kind of its object.
+fn classify(route: &Route) -> Option<(AuditKind, &'static str, &'static str)> {
+    let words: Vec<&'static str> = route.pattern.split('/').skip(1).collect();
+    let enter = |action| Some((AuditKind::Exec, action, "container"));
+    let change = |action, kinds: &'static str| Some((AuditKind::Local, action, kinds.trim_end_matches('s')));
+    match (route.method.as_str(), &words[..]) {
+        (_, ["exec", _, "start"]) => enter("exec"),
+        (_, [_, _, "attach", ..]) => enter("attach"),
+        ("GET" | "PUT", [_, _, "archive"]) => enter("cp"),
+        (_, ["containers", _, "export"]) => enter("export"),
+        ("GET" | "HEAD", _) | (_, ["auth" | "session"] | [.., "exec" | "wait" | "resize"]) => None,
+        // These routes become gRPC calls, which have their own records.
+        _ if words[0] == "swarm" || route.rule() == Some(RouteRule::Leader) => None,
+        (_, ["images", "create"]) => change("pull", "image"),
+        (_, ["commit"]) => change("commit", "container"),
+        (_, [.., "build" | "grpc"]) => change("build", "image"),
+        ("DELETE", [kinds, ..]) => change("remove", kinds),
+        ("PUT", [kinds, ..]) => change("update", kinds),
+        _ => change(words.last()?, words[0]),
+    }
+}
+
+/// Returns the record of a call that needs one. Runs before the call, which may remove its object.
+pub(super) fn begin(route: &Route, call: &Call) -> Option<AuditRecord> {
+    let (kind, action, noun) = classify(route)?;
+    let action = if call.query.text("fromSrc").is_empty() || action != "pull" { action } else { "import" };
+    let (mut record, containers) = (call.client.record(kind, action), &call.api.config.containers);
+    let asked = ["name", "fromImage", "repo", "t"].map(|key| call.query.text(key));
+    let mut name = match action {
+        "exec" => containers.exec(&call.name).ok()?.container,
+        "commit" => call.query.text("container").to_owned(),
+        _ => [call.name.as_str()].into_iter().chain(asked).find(|it| !it.is_empty()).unwrap_or_default().to_owned(),
+    };
+    if noun == "container"
+        && !matches!(action, "create" | "prune")
+        && let Ok(container) = containers.get(&name)
+    {
+        record.stack = stack_of(&container.config.spec.labels).unwrap_or_default().to_owned();
+        name = container.name;
+    }
+    if let Some(guest) = &call.guest {
+        record.actor.clone_from(&guest.user);
+    }
+    record.object = format!("{noun} {name}");
+    Some(record)
+}
+
+/// Completes a record with the result of its call. A failed change has no record.
+pub(super) fn finish(mut record: AuditRecord, answer: &Answer) -> Option<AuditRecord> {
+    match answer {
+        Ok(reply) if record.object.ends_with(' ') => {
+            record.object = (record.object + &reply.created_name().unwrap_or_default()).trim_end().to_owned();
+        }
+        Ok(_) => {}
+        Err(error) if record.kind() == AuditKind::Exec => record.detail = format!("failed: {}", error.status),
+        Err(_) => return None,
+    }
+    Some(record)
+}
