@@ -18,13 +18,16 @@ const CALLS: [(&str, &str); 5] = [
         "viewer",
         "GetCaller GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
          GetTask ListTasks GetObject ListObjects WatchObjects WatchStack ListClusterVolumes ListVolumeMoves \
-         ServiceLogs Local/Info",
+         GetServiceUsage WatchChanges WaitForService WaitForStack ServiceLogs Local/Info",
     ),
-    ("operator", "UpdateService RunJob RebalanceService RollbackService ControlUpdate RollbackStack"),
+    (
+        "operator",
+        "UpdateService ScaleService RestartService RunJob RebalanceService RollbackService ControlUpdate RollbackStack",
+    ),
     (
         "deployer",
         "CreateService RemoveService CreateObject UpdateObject AddObjectVersion RemoveObject GetStackPlan \
-         DeployStack RemoveStack Local/ResolveImage Local/CheckRegistryLogin",
+         DeployStack DeployCompose RemoveStack Local/ResolveImage Local/CheckRegistryLogin",
     ),
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel"),
     (

@@ -56,12 +56,13 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/GetService" => View, _, service;
         "Control/ListServices" => View, _, listed_service;
         "Control/GetServiceHistory" => View, service_ref, history;
-        "Control/WatchService" => View, service_ref, _;
+        "Control/WatchService" | "Control/GetServiceUsage" => View, service_ref, _;
         "Control/GetTask" => View, _, task;
-        "Control/ListTasks" => View, _, listed_task;
+        "Control/ListTasks" => View, task_page, listed_task;
         "Control/GetObject" => View, _, object;
         "Control/ListObjects" => View, _, listed_object;
         "Control/WatchObjects" => View, _, object_change;
+        "Control/WatchChanges" => View, _, change_batch;
         "Control/WatchStack" => View, stack_ref, _;
         "Volumes/ListClusterVolumes" => View, _, volumes;
         "Volumes/ListVolumeMoves" => View, _, volume_moves;
@@ -69,6 +70,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Tunnels/GetTunnelTarget" => Exec, _, tunnel_target;
         "Tunnels/OpenTunnel" => Exec, tunnel, _;
         "Control/UpdateService" => Operate, update, service;
+        "Control/ScaleService" | "Control/RestartService" => Operate, service_ref, service;
         "Control/RunJob" | "Control/RebalanceService" => Operate, service_ref, _;
         "Control/RollbackService" | "Control/ControlUpdate" => Restore, service_ref, service;
         "Control/RollbackStack" => Restore, stack_ref, _;

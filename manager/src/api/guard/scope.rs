@@ -221,6 +221,15 @@ pub(super) fn task(scope: &Scope<'_>, entry: &mut pb::TaskEntry) -> Decision {
     Ok(Passage::Edited)
 }
 
+/// Selects the caller's services for a page, which the tasks of others would fill.
+pub(super) fn task_page(scope: &Scope<'_>, request: &mut pb::ListTasksRequest) -> Decision {
+    if request.limit != 0 && request.services.is_empty() {
+        let own = scope.rights.stacks.iter().flat_map(|stack| scope.state.services_of_stack(stack));
+        request.services = own.filter(|service| !service.removing).map(|service| service.id.to_string()).collect();
+    }
+    Ok(Passage::Edited)
+}
+
 pub(super) fn listed_task(scope: &Scope<'_>, entry: &mut pb::TaskEntry) -> Decision {
     task(scope, entry).or(Ok(Passage::Omitted))
 }
@@ -251,6 +260,11 @@ pub(super) fn listed_object(scope: &Scope<'_>, reply: &mut pb::ObjectReply) -> D
 
 pub(super) fn object_change(scope: &Scope<'_>, change: &mut pb::ObjectChange) -> Decision {
     change.changed.as_mut().map_or(Ok(Passage::Unchanged), |reply| listed_object(scope, reply))
+}
+
+pub(super) fn change_batch(scope: &Scope<'_>, batch: &mut pb::ChangeBatch) -> Decision {
+    batch.changes.retain(|it| it.kind() == pb::ChangeKind::Node || scope.rights.covers(Some(&it.stack)));
+    Ok(Passage::Edited)
 }
 
 pub(super) fn volumes(scope: &Scope<'_>, reply: &mut pb::ClusterVolumes) -> Decision {
