@@ -11,6 +11,7 @@ use skep_manager::{ApiTokens, LocalApi, Manager};
 use skep_proto::model::{ApiToken, BearerToken, Cluster};
 use skep_proto::pb::{authority_server, control_server, rights_server, tunnels_server, volumes_server};
 use skep_proto::reason::Reason;
+use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
@@ -32,6 +33,7 @@ pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Respon
 #[derive(Clone, Debug)]
 pub(crate) struct Gate {
     state: Arc<RwLock<GateState>>,
+    is_open: watch::Sender<bool>,
 }
 
 #[derive(Debug)]
@@ -44,7 +46,7 @@ impl Gate {
     /// Returns a gate that refuses all calls with `reason`.
     #[must_use]
     pub(crate) fn closed(reason: &str) -> Self {
-        Self { state: Arc::new(RwLock::new(GateState::Closed(closed(reason)))) }
+        Self { state: Arc::new(RwLock::new(GateState::Closed(closed(reason)))), is_open: watch::Sender::default() }
     }
 
     /// Forwards all further calls to the manager.
@@ -62,7 +64,13 @@ impl Gate {
         self.set(GateState::Closed(not_a_manager(reason)));
     }
 
+    /// Returns a receiver that says whether the gate is open.
+    pub(crate) fn watch(&self) -> watch::Receiver<bool> {
+        self.is_open.subscribe()
+    }
+
     fn set(&self, state: GateState) {
+        self.is_open.send_replace(matches!(state, GateState::Open(_)));
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
     }
 

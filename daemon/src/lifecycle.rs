@@ -152,7 +152,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     publish_api.send_replace(Some(api.clone()));
     let (runtime, containers) = (Arc::clone(&runtime), engine.containers.clone());
     let local = LocalService { runtime, containers, registries, membership: Arc::clone(&membership), networks, audit };
-    let router = Router { local: Arc::new(local), gate };
+    let router = Router::new(local, gate);
     let _remote = remote.map(|port| port.serve(Routes { grpc: router.clone(), docker: api.clone() }, node));
     let mut serving = tokio::spawn(essential("the local socket", serve(socket, router, api, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");

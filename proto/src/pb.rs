@@ -20,6 +20,7 @@ pub const PUBLIC_SERVICES: &[&str] = &[
     automation_server::SERVICE_NAME,
     control_server::SERVICE_NAME,
     local_server::SERVICE_NAME,
+    rights_server::SERVICE_NAME,
     tunnels_server::SERVICE_NAME,
     volumes_server::SERVICE_NAME,
 ];

@@ -9,6 +9,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
+use super::authority::AnyAuthority;
 use super::router::Router;
 use crate::origin::Origin;
 use crate::socket::{delay_after_error, speaks_http2};
@@ -39,6 +40,8 @@ async fn serve_connection(stream: UnixStream, origin: Origin, router: Router, st
         origin.label(request.headers_mut());
         router.call(request.map(Body::new))
     });
+    let (reader, writer) = stream.into_split();
+    let stream = tokio::io::join(AnyAuthority::new(reader), writer);
     let mut builder = http2::Builder::new(TokioExecutor::new());
     // Do not limit the number of HTTP/2 streams. Only administrators can connect, and the Docker API shares
     // one connection among all its clients.

@@ -6,11 +6,13 @@
 //! [`network`] and [`registry`]. [`status`] is the only place that chooses gRPC codes for errors.
 //! [`connection`] serves the socket, and [`router`] chooses the service of each call.
 
+pub(crate) mod authority;
 pub(crate) mod connection;
 pub(crate) mod container;
 pub(crate) mod image;
 pub(crate) mod local;
 pub(crate) mod network;
+pub(crate) mod public;
 pub(crate) mod registry;
 pub(crate) mod router;
 pub(crate) mod secret_import;

@@ -13,6 +13,7 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::local::LocalService;
+use super::public::{PublicApi, StandardServices};
 use crate::audit;
 use crate::deadline::with_deadline;
 use crate::gate::{Gate, ResponseFuture, bearer_token, is_call_of, is_cluster_call, refuse};
@@ -29,6 +30,7 @@ const TOKEN_MESSAGE_LEN_MAX: usize = 64 << 10;
 pub(crate) struct Router {
     pub local: Arc<LocalService>,
     pub gate: Gate,
+    standard: StandardServices,
 }
 
 /// Returns the role that a token needs for a call that the daemon answers. `None`: no role is enough.
@@ -57,12 +59,23 @@ fn check(token: &ApiToken, service: &str, method: &str) -> Result<(), Status> {
 }
 
 impl Router {
+    pub(crate) fn new(local: LocalService, gate: Gate) -> Self {
+        Self { local: Arc::new(local), standard: StandardServices::new(gate.watch()), gate }
+    }
+
     /// Answers a call that has the label of its origin. A call without a token has all rights.
     pub(crate) fn call(&self, request: Request<Body>) -> ResponseFuture {
         with_deadline(request, |request| match self.admit(&request) {
-            Ok(()) => self.route(request),
+            Ok(()) => self.public().call(request),
             Err(refusal) => refuse(refusal),
         })
+    }
+
+    /// Returns the outer layer. Its own calls in the name of a client are checked like the client's.
+    fn public(&self) -> PublicApi {
+        let router = self.clone();
+        let inner = move |request| router.admit(&request).map_or_else(refuse, |()| router.route(request));
+        PublicApi { inner: Arc::new(inner), standard: self.standard.clone() }
     }
 
     fn route(&self, request: Request<Body>) -> ResponseFuture {

@@ -1,0 +1,51 @@
+//! Calls the other services in the name of a client.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use http::{HeaderMap, Request, Response};
+use skep_proto::pb::control_client::ControlClient;
+use tonic::body::Body;
+
+use crate::gate::ResponseFuture;
+
+/// The services of this machine and of the cluster. They check the rights of each call.
+pub(crate) type InnerServices = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
+
+/// A way to the other services. Each call gets the metadata of the client, and so has only its rights.
+#[derive(Clone)]
+pub(super) struct CallerChannel {
+    inner: InnerServices,
+    metadata: HeaderMap,
+}
+
+impl CallerChannel {
+    pub(super) fn new(inner: InnerServices, mut metadata: HeaderMap) -> Self {
+        // These headers describe only the client's own request.
+        for name in ["content-length", "grpc-encoding", "grpc-timeout"] {
+            metadata.remove(name);
+        }
+        Self { inner, metadata }
+    }
+
+    /// Returns a client that accepts large replies. A plan has two specs of each service.
+    pub(super) fn control(&self) -> ControlClient<Self> {
+        ControlClient::new(self.clone()).max_decoding_message_size(usize::MAX)
+    }
+}
+
+impl tower::Service<Request<Body>> for CallerChannel {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
+        request.headers_mut().extend(self.metadata.clone());
+        (self.inner)(request)
+    }
+}

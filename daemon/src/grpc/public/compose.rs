@@ -1,0 +1,118 @@
+//! Plans and deploys a stack from the Compose text of a request.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+use skep_compose::Stack;
+use skep_image::parse_reference;
+use skep_manager::limits::REQUEST_BYTES_MAX;
+use skep_proto::pb;
+use tokio::sync::Semaphore;
+use tonic::{Code, Status};
+
+use super::caller::CallerChannel;
+use super::images::{container, lookup, resolve};
+use super::project::{self, with_client_paths};
+use super::{short, wait};
+
+/// Maximum number of images that are looked up at the same time.
+const LOOKUPS_MAX: usize = 16;
+/// Maximum number of notices, and of problems, in a reply. Further ones are left out.
+const TEXTS_MAX: usize = 500;
+
+/// Projects are read one after the other, because each may use the whole memory limit of the parser.
+static READER: Semaphore = Semaphore::const_new(1);
+
+pub(super) async fn deploy(
+    channel: &CallerChannel,
+    request: pb::DeployComposeRequest,
+) -> Result<pb::DeployComposeReply, Status> {
+    check_caller(channel, &request.name).await?;
+    let (mut stack, request) = read(request).await?;
+    let (spec, prune, no_rollback) = (Some(std::mem::take(&mut stack.spec)), request.prune, request.no_rollback);
+    let mut deploy = pb::DeployStackRequest { spec, prune, no_rollback, ..Default::default() };
+    // The managers must accept the stack before any registry is contacted.
+    let mut plan = channel.control().get_stack_plan(deploy.clone()).await?.into_inner();
+    let problems = problems(&stack, &plan);
+    if !request.dry_run && !problems.is_empty() {
+        return Err(Status::invalid_argument(short(&problems.join("\n"))));
+    }
+    let mut notices = texts(stack.remarks.notices.iter().map(ToString::to_string));
+    drop(stack);
+    if plan.problems.iter().all(|problem| problem.missing) {
+        notices.extend(resolve_images(channel, &request, &mut deploy).await?);
+        let mut control = channel.control();
+        let reply =
+            if request.dry_run { control.get_stack_plan(deploy).await } else { control.deploy_stack(deploy).await };
+        plan = reply?.into_inner();
+    }
+    if !request.dry_run && !request.detach {
+        let (name, timeout_ms) = (request.name, request.timeout_ms);
+        let awaited = pb::WaitForStackRequest { name, revision: plan.revision, timeout_ms, until_removed: false };
+        wait::for_stack(channel, &awaited, &plan.steps).await?;
+    }
+    Ok(pb::DeployComposeReply { plan: Some(plan), notices, problems })
+}
+
+/// Asks for the plan of an empty stack, so that a caller without the right cannot occupy the parser.
+async fn check_caller(channel: &CallerChannel, name: &str) -> Result<(), Status> {
+    let spec = Some(pb::StackSpec { name: name.to_owned(), ..Default::default() });
+    match channel.control().get_stack_plan(pb::DeployStackRequest { spec, ..Default::default() }).await {
+        Err(status) if status.code() != Code::InvalidArgument => Err(status),
+        _ => Ok(()),
+    }
+}
+
+async fn read(request: pb::DeployComposeRequest) -> Result<(Stack, pb::DeployComposeRequest), Status> {
+    let permit = READER.acquire().await;
+    let reading = tokio::task::spawn_blocking(move || {
+        // The thread holds the permit, because it continues if the client disconnects.
+        let _permit = permit;
+        let stack = project::read(&request)?;
+        if stack.spec.encoded_len() > REQUEST_BYTES_MAX {
+            let (name, max) = (&request.name, REQUEST_BYTES_MAX >> 20);
+            return Err(format!(
+                "read stack {name}: its services, secrets and configs have more than {max} MiB; split it"
+            ));
+        }
+        Ok((stack, request))
+    });
+    let read = reading.await.map_err(|error| Status::internal(format!("failed to read the Compose file: {error}")))?;
+    read.map_err(|why| Status::invalid_argument(format!("failed to {}", with_client_paths(short(&why)))))
+}
+
+fn problems(stack: &Stack, plan: &pb::StackPlan) -> Vec<String> {
+    let located = plan.problems.iter().map(|problem| {
+        let place = stack.place_of(problem).map(|place| format!(" ({place})")).unwrap_or_default();
+        format!("failed to deploy {}{place}: failed to {}", problem.subject, problem.message)
+    });
+    texts(stack.remarks.missing.iter().map(|remark| format!("failed to read {remark}")).chain(located))
+}
+
+fn texts(messages: impl Iterator<Item = String>) -> Vec<String> {
+    messages.take(TEXTS_MAX).map(|message| with_client_paths(short(&message))).collect()
+}
+
+/// Adds the digests and the registry logins to a deploy. Returns a warning for each failed lookup.
+async fn resolve_images(
+    channel: &CallerChannel,
+    request: &pb::DeployComposeRequest,
+    deploy: &mut pb::DeployStackRequest,
+) -> Result<Vec<String>, Status> {
+    let login = |image: &str| request.registry_logins.get(parse_reference(image).ok()?.registry());
+    let services = deploy.spec.iter_mut().flat_map(|stack| &mut stack.services);
+    let containers: Vec<_> =
+        services.filter_map(|it| Some((it.name().to_owned(), container(it.spec.as_mut()?)?))).collect();
+    let images: BTreeSet<String> = containers.iter().map(|(_, container)| container.image.clone()).collect();
+    let lookups = stream::iter(images).map(|image| async move {
+        let lookup = pb::ResolveImageRequest { local_only: request.no_resolve_image, ..lookup(&image, login(&image)) };
+        resolve(channel, lookup).await.map(|found| (image, found))
+    });
+    let found: BTreeMap<_, _> = lookups.buffer_unordered(LOOKUPS_MAX).try_collect().await?;
+    for (service, container) in containers {
+        container.image_digest.clone_from(&found[&container.image].content);
+        deploy.registry_logins.extend(login(&container.image).map(|login| (service, login.clone())));
+    }
+    Ok(found.into_values().map(|found| found.warning).filter(|warning| !warning.is_empty()).collect())
+}

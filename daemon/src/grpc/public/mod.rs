@@ -1,0 +1,80 @@
+//! The parts of the gRPC API that exist for other programs than `skep`.
+//!
+//! - **No rights of its own.** Each call reaches the leader through the gate, with all metadata of
+//!   the caller ([`caller`]). So the leader checks and records it like any other call.
+//! - **Why not in the leader?** A wait must outlive a change of leader, image names are resolved on
+//!   the caller's node, and parsing a Compose file must not delay the leader.
+//!
+//! Files: [`compose`] deploys the files that [`project`] reads, [`wait`] waits for convergence, and
+//! [`images`] resolves image names. [`replies`] adds the ids as text. [`standard`] has reflection and
+//! health.
+
+mod caller;
+mod compose;
+mod images;
+mod project;
+mod replies;
+mod standard;
+mod wait;
+
+use std::sync::Arc;
+
+use skep_proto::pb;
+use skep_proto::pb::automation_server::{self, Automation, AutomationServer};
+use tonic::body::Body;
+use tonic::{Request, Response, Status};
+use tower::Service;
+
+use crate::gate::{ResponseFuture, is_call_of};
+use caller::{CallerChannel, InnerServices};
+use replies::with_derived_fields;
+pub(crate) use standard::StandardServices;
+
+/// Answers the calls of this module, and passes all others on.
+#[derive(Clone)]
+pub(crate) struct PublicApi {
+    pub inner: InnerServices,
+    pub standard: StandardServices,
+}
+
+impl PublicApi {
+    pub(crate) fn call(&self, request: http::Request<Body>) -> ResponseFuture {
+        with_derived_fields(request, |request| match request.uri().path() {
+            images::CREATE_SERVICE | images::UPDATE_SERVICE => {
+                images::call_with_digest(Arc::clone(&self.inner), request)
+            }
+            path if path.starts_with("/grpc.") => self.standard.call(request),
+            path if is_call_of(automation_server::SERVICE_NAME, path) => {
+                AutomationServer::new(self.clone()).call(request)
+            }
+            _ => (self.inner)(request),
+        })
+    }
+
+    fn channel<T>(&self, request: &Request<T>) -> CallerChannel {
+        CallerChannel::new(Arc::clone(&self.inner), request.metadata().clone().into_headers())
+    }
+}
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Automation for PublicApi {
+    async fn deploy_compose(&self, request: Request<pb::DeployComposeRequest>) -> RpcResult<pb::DeployComposeReply> {
+        compose::deploy(&self.channel(&request), request.into_inner()).await.map(Response::new)
+    }
+
+    async fn wait_for_service(&self, request: Request<pb::WaitForServiceRequest>) -> RpcResult<pb::ServiceProgress> {
+        wait::for_service(&self.channel(&request), request.get_ref()).await.map(Response::new)
+    }
+
+    async fn wait_for_stack(&self, request: Request<pb::WaitForStackRequest>) -> RpcResult<pb::StackProgress> {
+        wait::for_stack(&self.channel(&request), request.get_ref(), &[]).await.map(Response::new)
+    }
+}
+
+/// Cuts a text for a status. Clients drop a status of more than 8 KiB, and its encoding can triple
+/// the length.
+fn short(text: &str) -> &str {
+    (0..=text.len().min(2_000)).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+}

@@ -1,0 +1,86 @@
+//! Reads a Compose project from a request. No path and no variable leads to this machine.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::io;
+
+use skep_compose::{LoadOptions, ProjectFiles, Stack, absolute_path};
+use skep_proto::model::ServiceName;
+use skep_proto::pb;
+
+/// The folder of the project, which exists on no machine. It is deep, so that a path such as
+/// `../../shared` stays below [`LEVEL`].
+const FOLDER: &str = "/<client>/<client>/<client>/<client>/<client>/<client>";
+const LEVEL: &str = "/<client>";
+const MAIN_FILE: &str = "compose.yaml";
+
+/// Maximum sum of all reads in bytes. A project can name the same large file many times.
+const READ_BYTES_MAX: usize = 64 << 20;
+
+struct SentFiles<'a> {
+    files: BTreeMap<String, &'a [u8]>,
+    read_bytes: Cell<usize>,
+}
+
+impl ProjectFiles for SentFiles<'_> {
+    fn read(&self, path: &str) -> io::Result<Vec<u8>> {
+        let missing = || io::Error::new(io::ErrorKind::NotFound, "it was not sent; add it to the files of the request");
+        let content = self.files.get(&absolute_path(FOLDER, path)).ok_or_else(missing)?;
+        self.read_bytes.set(self.read_bytes.get() + content.len());
+        if self.read_bytes.get() > READ_BYTES_MAX {
+            return Err(io::Error::other("the stack uses its files too often; split it"));
+        }
+        Ok(content.to_vec())
+    }
+
+    fn time_zone_rule(&self, name: &str) -> Result<String, String> {
+        // A name without a dot cannot leave the time zone database.
+        let zone = if name.contains('.') { None } else { skep_proto::sys::time_zone(name).ok() };
+        zone.map(|zone| zone.rule().to_owned()).ok_or_else(|| {
+            format!("find the time zone {name:?}: give a name such as Europe/Berlin, or install tzdata on the managers")
+        })
+    }
+}
+
+/// Converts the files of the request to a stack. The error completes "failed to".
+pub(super) fn read(request: &pb::DeployComposeRequest) -> Result<Stack, String> {
+    ServiceName::new(&request.name).map_err(|error| format!("name the stack: failed to {error}"))?;
+    let mut files: BTreeMap<_, _> =
+        request.files.iter().map(|(path, content)| (absolute_path(FOLDER, path), content.as_slice())).collect();
+    files.insert(absolute_path(FOLDER, MAIN_FILE), request.compose.as_bytes());
+    let files = SentFiles { files, read_bytes: Cell::default() };
+    let options = LoadOptions {
+        name: Some(request.name.clone()),
+        files: [MAIN_FILE.to_owned()].into_iter().chain(request.overrides.iter().cloned()).collect(),
+        profiles: request.profiles.clone(),
+        working_directory: FOLDER.to_owned(),
+        environment: request.variables.clone(),
+        ..LoadOptions::default()
+    };
+    let stack = skep_compose::load(&options, &files).and_then(|project| project.stack(&files));
+    let stack = stack.map_err(|error| error.to_string())?;
+    stack.spec.services.iter().flat_map(|service| &service.spec).try_for_each(check_mounts)?;
+    Ok(stack)
+}
+
+/// Refuses the mount of a relative path. The task would get an empty folder instead of the client's.
+fn check_mounts(spec: &pb::ServiceSpec) -> Result<(), String> {
+    let mut mounts = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
+    let Some(mount) = mounts.find(|mount| mount.source.starts_with(LEVEL)) else { return Ok(()) };
+    Err(format!(
+        "mount {} in service {}: the nodes do not have the folder of the Compose file; use a config, a volume or an \
+         absolute path, or deploy with `skep stack deploy`",
+        mount.source, spec.name
+    ))
+}
+
+/// Rewrites the paths in a message, so that they are relative to the Compose file.
+pub(super) fn with_client_paths(message: &str) -> String {
+    let (mut message, mut folder, mut relative) = (message.replace(FOLDER, "."), FOLDER, "..".to_owned());
+    while let Some(parent) = folder.strip_suffix(LEVEL).filter(|parent| !parent.is_empty()) {
+        message = message.replace(parent, &relative);
+        relative += "/..";
+        folder = parent;
+    }
+    message
+}

@@ -1,0 +1,47 @@
+//! Adds the derived fields, such as the ids as text, to the replies that leave the daemon.
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::TryFutureExt;
+use http_body_util::BodyExt;
+use skep_proto::derived::DerivedFields;
+use tonic::body::Body;
+
+use crate::gate::ResponseFuture;
+
+/// Each gRPC message begins with a flag for compression, and its length in four bytes.
+const PREFIX_BYTES: usize = 5;
+
+/// Starts a call, and adds the derived fields to each message of its response.
+pub(super) fn with_derived_fields(
+    request: http::Request<Body>,
+    start: impl FnOnce(http::Request<Body>) -> ResponseFuture,
+) -> ResponseFuture {
+    let Some(fields) = DerivedFields::of_call(request.uri().path()) else { return start(request) };
+    let mut pending = BytesMut::new();
+    let mut convert = move |data: Bytes| {
+        pending.extend_from_slice(&data);
+        let mut out = Vec::with_capacity(2 * data.len());
+        while let Some(message) = first_message(&pending) {
+            put_message(&mut out, |out| fields.add(message, out));
+            pending.advance(PREFIX_BYTES + message.len());
+        }
+        Bytes::from(out)
+    };
+    let converted = |body: Body| Body::new(body.map_frame(move |frame| frame.map_data(&mut convert)));
+    Box::pin(start(request).map_ok(|response| response.map(converted)))
+}
+
+/// Returns the first message of a body, if it is complete. The daemon uses no compression.
+pub(super) fn first_message(body: &[u8]) -> Option<&[u8]> {
+    let ([0, length @ ..], rest) = body.split_first_chunk::<PREFIX_BYTES>()? else { return None };
+    rest.get(..u32::from_be_bytes(*length) as usize)
+}
+
+/// Appends the message that `write` produces to a body.
+pub(super) fn put_message(body: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    body.extend([0; PREFIX_BYTES]);
+    let start = body.len();
+    write(body);
+    let length = u32::try_from(body.len() - start).unwrap_or(u32::MAX).to_be_bytes();
+    body[start - length.len()..start].copy_from_slice(&length);
+}
