@@ -46,6 +46,7 @@ mod socket_group;
 pub(crate) mod swarm_events;
 mod sys;
 mod systemd;
+mod task_sockets;
 mod telemetry;
 mod threads;
 

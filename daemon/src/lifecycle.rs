@@ -30,6 +30,7 @@ use super::options::DaemonOptions;
 use super::socket::{listen, remove_socket};
 use super::socket_group::{SocketGroups, admit_to_dir, admit_to_socket};
 use super::swarm_events::SwarmEvents;
+use super::task_sockets::TaskSockets;
 use super::{metrics, threads};
 use crate::audit::AuditQueue;
 use crate::grpc::connection::serve;
@@ -135,6 +136,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
         advertise: options.advertise_addr.clone(),
         managers: options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?,
         keeper: keeper.clone(),
+        task_sockets: TaskSockets::take_over(&keeper, publish_api.subscribe()).into(),
     };
     let socket = listen(&options.run_dir.join("skep.sock"))?;
     admit_to_socket(&options.run_dir.join("skep.sock"), groups.main)?;

@@ -43,6 +43,7 @@ mod stacks;
 mod stalls;
 mod survival;
 mod task_logs;
+mod task_sockets;
 mod tasks;
 mod tokens;
 mod traces;

@@ -20,6 +20,7 @@
 //! - The executor tells the leader what the services use on this node (`load.rs`).
 //! - The logs of a task survive a reboot, and are removed with the task (`run/task_logs.rs`).
 //! - The executor sends and receives the volumes that move between nodes (`volume_moves`).
+//! - A task can have a read-only API socket (`api_socket.rs`).
 //! - A task can share namespaces with another container of its node (`run/namespaces.rs`).
 //! - A task is ready after its post-start hooks and its first successful health check. If a hook
 //!   fails or the task becomes unhealthy, the executor first stops the task and then reports the
@@ -30,6 +31,7 @@
 //! container, [`describe`] describes the machine, [`units`] chooses GPUs and other generic
 //! resources, and [`run`] calls the runtime.
 
+mod api_socket;
 pub mod cdi;
 pub mod container;
 pub mod describe;
@@ -48,6 +50,7 @@ pub mod units;
 mod usage;
 mod volume_moves;
 
+pub use api_socket::ApiSocketServer;
 pub use load::disk_space;
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};

@@ -72,6 +72,13 @@ impl RuntimeExecutor {
         Self { containers, runtime, registries, receiver, hostname, supervisor, networks, inventory, mover }
     }
 
+    /// Lets tasks have API sockets. Without a server, a task that asks for one is rejected.
+    #[must_use]
+    pub fn with_api_sockets(mut self, server: Arc<dyn super::ApiSocketServer>) -> Self {
+        self.supervisor.api_sockets.0 = Some(server);
+        self
+    }
+
     fn hostname(&self) -> String {
         self.hostname.clone().unwrap_or_else(machine_hostname)
     }

@@ -18,6 +18,7 @@ use skep_proto::pb;
 use skep_runtime::container::{ExecSpec, STOP_GRACE_MAX, signal};
 use tokio::time::{Instant, timeout};
 
+use super::api_socket::ApiSocketMounts;
 use super::container::container_id;
 use super::manager::{ManagerLink, ReceivedFile};
 use super::options::{NodeFacts, add_options};
@@ -69,6 +70,7 @@ pub(super) struct Supervisor {
     containers: Containers,
     pub(super) settings: TaskSettings,
     pub(super) manager: ManagerLink,
+    pub(super) api_sockets: ApiSocketMounts,
     /// This lock is held while the [`TaskMetadata`] of any task is being changed.
     metadata_lock: Mutex<()>,
 }
@@ -79,7 +81,8 @@ fn fault(action: &'static str, kind: FaultKind, source: impl Into<Box<dyn Error 
 
 impl Supervisor {
     pub(super) fn new(containers: Containers, settings: TaskSettings) -> Self {
-        Self { containers, settings, manager: ManagerLink::default(), metadata_lock: Mutex::default() }
+        let (manager, api_sockets, metadata_lock) = Default::default();
+        Self { containers, settings, manager, api_sockets, metadata_lock }
     }
 
     fn dir(&self, task: TaskId) -> TaskDir {
@@ -157,6 +160,8 @@ impl Supervisor {
         self.edit_metadata(order.task, |old| *old = notes).map_err(|error| fault(action, FaultKind::Node, error))?;
         let files = (0..container.files().count()).map(|position| self.dir(order.task).file(position)).collect();
         let node = NodeFacts { hostname, gateway: self.settings.gateway, image_layers, files };
+        let opened = self.api_sockets.add(order.task, &self.dir(order.task), &mut config.spec);
+        opened.map_err(|error| fault(action, FaultKind::Node, format!("open the API socket: {error}")))?;
         add_options(config, order, &node).map_err(|error| fault(action, FaultKind::Task, error))
     }
 
@@ -196,11 +201,13 @@ impl Supervisor {
     /// Frees the secrets and configs of a task whose program has ended or cannot start. If the
     /// executor has stopped the program because of a failure, returns the description of this failure.
     pub(super) fn ended(&self, task: TaskId) -> Option<String> {
+        self.api_sockets.close(task);
         self.dir(task).detach_files();
         Some(self.dir(task).notes().failure).filter(|failure| !failure.is_empty())
     }
 
     pub(super) fn remove(&self, task: TaskId) -> Result<(), ExecError> {
+        self.api_sockets.close(task);
         self.containers.runtime().images().unpin(&mount_user(task));
         self.dir(task).remove().map_err(|error| fault("remove the files of the task", FaultKind::Node, error))
     }
@@ -265,6 +272,9 @@ impl Supervisor {
     /// Watches a running task, and updates its secrets and configs when they change. Returns an
     /// error message when the task becomes unhealthy.
     pub(super) async fn until_unhealthy(&self, task: TaskId) -> String {
+        if self.api_sockets.is_lost(task, &self.dir(task)) {
+            return "the task has lost its API socket, because the daemon and its keeper ended together".to_owned();
+        }
         let id = container_id(self.containers.runtime(), task);
         tokio::select! {
             Some(health) = self.containers.wait_for_health(id.as_str(), &[HealthStatus::Unhealthy]) => unhealthy(&health),

@@ -1,6 +1,6 @@
 //! The directory of a task, below the daemon's run directory. A task has a directory only if it has
-//! secrets, configs, hooks, image mounts or a failed health check. Like the container, the
-//! directory survives a restart of the daemon but not a reboot.
+//! secrets, configs, hooks, image mounts, an API socket or a failed health check. Like the
+//! container, the directory survives a restart of the daemon but not a reboot.
 //!
 //! Secrets and configs are stored in a separate tmpfs. The executor unmounts the tmpfs from the
 //! host when the container starts. The container is then the only user of the tmpfs, so the kernel
@@ -82,6 +82,14 @@ impl TaskDir {
         }
         create_private(&self.0)?;
         replace_with_sync(&self.0.join("notes"), &notes.encode_to_vec(), false)
+    }
+
+    pub(super) fn create(&self) -> io::Result<()> {
+        create_private(&self.0)
+    }
+
+    pub(super) fn api_socket(&self) -> PathBuf {
+        self.0.join("api.sock")
     }
 
     fn files(&self) -> PathBuf {

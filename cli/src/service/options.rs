@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use skep_proto::model::container::{CONTAINER_PREFIX, Privileges, UNCONFINED};
-use skep_proto::model::{ContainerSpec, HealthCheck, HealthTest, Hook};
+use skep_proto::model::{API_SOCKET_LABEL, ContainerSpec, HealthCheck, HealthTest, Hook};
 
 use crate::flags::disks::DiskFlags;
 use crate::flags::health::HealthFlags;
@@ -28,6 +28,9 @@ pub(super) struct ContainerOptionFlags {
     /// Keep STDIN open, so that `skep attach` can write to it
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     interactive: Option<bool>,
+    /// Give the tasks a read-only socket for the swarm's API, on any node
+    #[arg(long, value_name = "PATH|none")]
+    api_socket: Option<String>,
     /// Container NIS domain name
     #[arg(long, value_name = "NAME")]
     domainname: Option<String>,
@@ -174,6 +177,11 @@ impl ContainerOptionFlags {
         set(&mut spec.domainname, self.domainname.clone());
         set(&mut spec.shm_bytes, self.shm_size);
         set(&mut spec.oom_score_adj, self.oom_score_adj);
+        match self.api_socket.as_deref() {
+            Some("none") => drop(spec.labels.remove(API_SOCKET_LABEL)),
+            Some(path) => drop(spec.labels.insert(API_SOCKET_LABEL.to_owned(), path.to_owned())),
+            None => {}
+        }
         if self.log_driver.is_some() || !self.log_opt.is_empty() {
             set(&mut spec.log_driver.name, self.log_driver.clone());
             spec.log_driver.options = labels(&self.log_opt)?;

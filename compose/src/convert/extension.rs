@@ -1,9 +1,9 @@
 //! Converts the key `x-skep`, which holds the Skep-specific settings of a service. Other Compose
 //! tools ignore this key, so they still accept the file.
 
-use skep_proto::model::Cron;
 use skep_proto::model::autoscale::{QUIET_DEFAULT, parse_millis};
 use skep_proto::model::moment::millis;
+use skep_proto::model::{API_SOCKET_LABEL, Cron};
 use skep_proto::pb;
 
 use super::container::unless_default;
@@ -34,6 +34,10 @@ pub(super) fn apply(
     task.stop_after_ms = stop_after?.unwrap_or(0);
     task.restart.get_or_insert_default().max_delay_ms = fields.get("restart_max_delay").duration_ms()?.unwrap_or(0);
     spec.update.get_or_insert_default().deadline_ms = fields.get("update_deadline").duration_ms()?.unwrap_or(0);
+    let path = |text: &str| text.starts_with('/').then(|| text.to_owned());
+    if let Some(path) = fields.get("api_socket").parsed("a path such as /var/run/docker.sock", path)? {
+        task.container.get_or_insert_default().labels.insert(API_SOCKET_LABEL.to_owned(), path);
+    }
     spec.autoscale = autoscale(fields.get("autoscale"))?;
     spec.job = job(converter, fields.get("job"))?;
     placement(converter, &fields.get("placement").fields()?, task.placement.get_or_insert_default())?;

@@ -43,7 +43,7 @@ impl Converter<'_> {
         }
         let socket = service.get("use_api_socket");
         if socket.flag()? {
-            return Err(socket.error("is not possible in a stack; mount the socket of the node in \"volumes\""));
+            return Err(socket.error("is not possible in a stack; use \"x-skep.api_socket\" to read the swarm, or mount the socket of the node in \"volumes\""));
         }
         // The following keys are accepted, because they describe the normal behavior of a swarm.
         // All ports of a task are open on its networks, and all tasks use the user namespace of

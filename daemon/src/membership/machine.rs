@@ -28,6 +28,7 @@ use super::pending_join::JoinStore;
 use super::state::Active;
 use crate::address;
 use crate::data_dir::SwarmFile;
+use crate::task_sockets::TaskSockets;
 
 /// Settings of the daemon that are needed to run the node in a swarm.
 #[derive(Debug)]
@@ -57,6 +58,8 @@ pub(crate) struct MembershipConfig {
     pub managers: Vec<String>,
     /// Reports to the managers while the daemon is away.
     pub keeper: Keeper,
+    /// Serves the API sockets of tasks.
+    pub task_sockets: Arc<TaskSockets>,
 }
 
 /// The containers and the files of this machine, without the state of its node.
@@ -90,6 +93,7 @@ impl Machine {
     fn executor(&self) -> RuntimeExecutor {
         let MembershipConfig { hostname, containers, registries, .. } = &self.config;
         RuntimeExecutor::new(containers.clone(), registries.clone(), Some(hostname.clone()), self.config.tasks.clone())
+            .with_api_sockets(self.config.task_sockets.clone())
     }
 
     /// Starts the agent. If that fails, stops the manager.
@@ -119,6 +123,7 @@ impl Machine {
                 return Err(error.into());
             }
         };
+        self.config.task_sockets.follow(agent.view());
         let keeper_task =
             AbortOnDropHandle::new(tokio::spawn(skep_agent::keeper::inform(self.config.keeper.clone(), agent.view())));
         let (known_epoch, has_new_managers, cancel_join) = (ClusterEpoch::default(), false, CancellationToken::new());
@@ -179,6 +184,7 @@ impl Machine {
             let removed = containers.remove(info.id.as_str(), RemoveRequest { force: true, volumes: true }).await;
             removed.with_context(|| format!("remove the task {}", info.spec.name))?;
         }
+        self.config.task_sockets.close_all();
         skep_agent::executor::remove_task_files(&self.config.tasks.dir).context("remove the secrets of tasks")?;
         self.config.tasks.networks.remove_all().await.context("remove the networks of the swarm")?;
         Ok(runtime.purge_unused().await?)

@@ -1,10 +1,12 @@
 //! The API endpoint that streams events.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
 use super::Answer;
+use super::swarm::changes::LeaderEvents;
 use crate::call::{Call, now_ns};
 use crate::error::HttpError;
 use crate::model::{EventMessage, wants_event};
@@ -32,19 +34,22 @@ async fn follow(call: Call) -> Answer {
     }
     let mut events = call.api.config.events.subscribe(since_ns);
     let (client, node) = (call.client.clone(), call.api.config.node.clone());
+    let needs_leader = client.is_limited() && !node.swarm().is_manager;
+    let mut from_leader = if needs_leader { Some(LeaderEvents::open(&call, since_ns).await?) } else { None };
     Ok(call.stream("application/json", move |sender| async move {
         let last_ns = until_ns.unwrap_or(u64::MAX);
         let end = Instant::now() + Duration::from_nanos(last_ns.saturating_sub(now_ns())).min(FOLLOW_TIME_MAX);
         loop {
-            let event = match events.next_kept() {
-                Some(event) => event,
-                // Apply the deadline only when waiting for a new event. Stored events are sent even
-                // after the deadline.
-                None => match timeout_at(end, events.next()).await {
-                    Ok(Some(event)) => event,
-                    _ => return,
-                },
+            // Apply the deadline only when waiting for a new event. Stored events are sent even
+            // after the deadline.
+            let next = if let Some(leader) = &mut from_leader {
+                timeout_at(end, leader.next()).await.map(|event| event.map(Arc::new))
+            } else if let Some(event) = events.next_kept() {
+                Ok(Some(event))
+            } else {
+                timeout_at(end, events.next()).await
             };
+            let Ok(Some(event)) = next else { return };
             if event.at_ns > last_ns {
                 return;
             }

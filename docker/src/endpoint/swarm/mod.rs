@@ -10,6 +10,7 @@
 //!
 //! Read next: `daemon.rs` for the connection, and `model/swarm` for the JSON.
 
+pub(super) mod changes;
 pub(super) mod cluster;
 mod daemon;
 pub(super) mod network;

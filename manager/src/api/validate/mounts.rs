@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skep_image_reference::{ImageReference, InvalidReference};
 use skep_proto::model::mount::{BindOptions, PROPAGATIONS, TmpfsOptions, VolumeOptions, clean_path};
 use skep_proto::model::template::{Piece, pieces};
-use skep_proto::model::{ContainerSpec, FileReference, Mount, MountKind, OnChange};
+use skep_proto::model::{API_SOCKET_LABEL, ContainerSpec, FileReference, Mount, MountKind, OnChange};
 
 use super::container::{is_signal, no_zero, refuse};
 use super::invalid::Invalid;
@@ -17,6 +17,9 @@ use crate::limits::MOUNTS_MAX;
 const TMPFS_FLAGS: &str = "defaults private rprivate ro rw exec noexec suid nosuid dev nodev sync async dirsync atime \
     noatime diratime nodiratime relatime norelatime strictatime nostrictatime";
 const TMPFS_VALUES: [&str; 7] = ["size", "mode", "uid", "gid", "nr_inodes", "nr_blocks", "mpol"];
+
+/// Maximum length of a path to which a program can connect. *Source:* unix(7).
+const SOCKET_PATH_MAX: usize = 107;
 
 pub(super) fn mounts(spec: &ContainerSpec) -> Result<(), Invalid> {
     at_most("mounts, secrets and configs", spec.mounts.len() + spec.files().count(), MOUNTS_MAX)?;
@@ -37,7 +40,22 @@ pub(super) fn mounts(spec: &ContainerSpec) -> Result<(), Invalid> {
         };
         return refuse("a target", &path, rule);
     }
-    Ok(())
+    spec.labels.get(API_SOCKET_LABEL).map_or(Ok(()), |path| api_socket(path, &taken))
+}
+
+/// Checks the path of the API socket. `taken` has the targets of all mounts, secrets and configs.
+fn api_socket(path: &str, taken: &BTreeSet<String>) -> Result<(), Invalid> {
+    let field = "the path of the API socket";
+    no_zero(field, path)?;
+    // In most images, /var/run is a link to /run.
+    let as_dir = |path: &str| format!("{}/", clean_path(path)).replacen("/var/run/", "/run/", 1);
+    if !path.starts_with('/') || path.ends_with('/') || clean_path(path) == "/" || path.len() > SOCKET_PATH_MAX {
+        refuse(field, path, "give the absolute path of a file with at most 107 bytes, as in /var/run/docker.sock")
+    } else if taken.iter().any(|target| as_dir(target).starts_with(&as_dir(path))) {
+        refuse(field, path, "a mount, secret or config uses this path; remove it, because the socket needs no mount")
+    } else {
+        Ok(())
+    }
 }
 
 fn file(file: &FileReference) -> Result<(), Invalid> {
