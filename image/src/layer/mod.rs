@@ -7,6 +7,7 @@
 //! [`skeleton`] rebuilds the tar archive of an unpacked layer.
 
 pub mod compression;
+pub(crate) mod gzip;
 pub(crate) mod pack;
 pub(crate) mod skeleton;
 pub(crate) mod sparse;

@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 
-use flate2::{Compression, GzBuilder};
 use parking_lot::Mutex;
 use skep_image_reference::ImageReference;
 
@@ -17,12 +16,9 @@ use super::image_store::ContentLease;
 use crate::catalogue::Catalogue;
 use crate::digest::{Digest, Hasher};
 use crate::error::ImageError;
+use crate::layer::gzip;
 use crate::layer::unpack::BUFFER_BYTES;
 use crate::oci::{Document, OciManifest, new_manifest};
-
-/// The gzip header value for "unknown operating system". It is used so that all machines create
-/// identical gzip files. *Source:* RFC 1952.
-const UNKNOWN_SYSTEM: u8 = 255;
 
 /// An image that is being sent to a registry. This value protects the image's content from removal
 /// until it is dropped.
@@ -193,13 +189,11 @@ impl OutgoingImage {
         let path = temp.blob_file();
         let failed = |error| ImageError::disk("write", &path, error);
         let file = File::create_new(&path).map_err(failed)?;
-        let output = HashingWriter { output: BufWriter::with_capacity(BUFFER_BYTES, file), hasher: Hasher::new() };
-        let header = GzBuilder::new().mtime(0).operating_system(UNKNOWN_SYSTEM);
-        let mut encoder = header.write(output, Compression::default());
+        let mut output = HashingWriter { output: BufWriter::with_capacity(BUFFER_BYTES, file), hasher: Hasher::new() };
         let mut archive = store.layer_archive(&store.catalogue(), layer)?;
-        io::copy(&mut archive, &mut encoder).map_err(failed)?;
+        gzip::compress(&mut archive, &mut output).map_err(failed)?;
         check_archive(layer, archive)?;
-        let HashingWriter { output, hasher } = encoder.finish().map_err(failed)?;
+        let HashingWriter { output, hasher } = output;
         let synced = output.into_inner().map_err(io::IntoInnerError::into_error).and_then(|file| file.sync_all());
         synced.map_err(failed)?;
         let digest = hasher.finish();

@@ -1,0 +1,76 @@
+//! Compresses a layer on all processors.
+//!
+//! Each block is compressed alone and ends at a byte boundary, so the blocks form one deflate stream.
+//! The result does not depend on the number of processors.
+
+use std::collections::VecDeque;
+use std::io::{self, Read, Write};
+use std::thread::{self, ScopedJoinHandle};
+
+use flate2::{Compress, Compression, Crc, FlushCompress};
+
+const BLOCK_BYTES: usize = 1 << 20;
+
+/// Maximum number of blocks in progress. One reader cannot supply more, and each needs two megabytes.
+const THREADS_MAX: usize = 32;
+
+/// A header without time and operating system, so that all machines create identical files.
+/// *Source:* RFC 1952.
+const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
+
+/// An empty final block. *Source:* RFC 1951.
+const LAST_BLOCK: [u8; 2] = [3, 0];
+
+/// Writes `input` to `output` in the gzip format.
+pub(crate) fn compress(input: &mut dyn Read, output: &mut dyn Write) -> io::Result<()> {
+    compress_with(thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX), input, output)
+}
+
+fn compress_with(threads: usize, input: &mut dyn Read, output: &mut dyn Write) -> io::Result<()> {
+    let mut sum = Crc::new();
+    output.write_all(&HEADER)?;
+    thread::scope(|scope| {
+        let mut write = |job: ScopedJoinHandle<'_, io::Result<Vec<u8>>>| {
+            output.write_all(&job.join().map_err(|_| io::Error::other("the compression panicked"))??)
+        };
+        let mut jobs = VecDeque::new();
+        loop {
+            let mut block = Vec::with_capacity(BLOCK_BYTES);
+            if Read::take(&mut *input, BLOCK_BYTES as u64).read_to_end(&mut block)? == 0 {
+                return jobs.into_iter().try_for_each(write);
+            }
+            sum.update(&block);
+            jobs.push_back(thread::Builder::new().spawn_scoped(scope, move || deflate(&block))?);
+            jobs.drain(..jobs.len().saturating_sub(threads)).try_for_each(&mut write)?;
+        }
+    })?;
+    output.write_all(&[&LAST_BLOCK[..], &sum.sum().to_le_bytes(), &sum.amount().to_le_bytes()].concat())
+}
+
+fn deflate(block: &[u8]) -> io::Result<Vec<u8>> {
+    // The flush completes in one call only if the output has room. No byte needs more than nine bits.
+    let mut output = Vec::with_capacity(BLOCK_BYTES + BLOCK_BYTES / 4);
+    Compress::new(Compression::default(), false).compress_vec(block, &mut output, FlushCompress::Sync)?;
+    assert!(output.len() < output.capacity(), "a compressed block fits into its buffer");
+    Ok(output)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn result_is_one_gzip_member_for_any_number_of_threads() {
+        for length in [0, 1, BLOCK_BYTES, 3 * BLOCK_BYTES + 7] {
+            let input: Vec<u8> = (0..length).map(|at| (at / 999).to_le_bytes()[0]).collect();
+            let [one, four] = [1, 4].map(|threads| {
+                let mut output = Vec::new();
+                compress_with(threads, &mut &input[..], &mut output).unwrap();
+                output
+            });
+            let mut read = Vec::new();
+            flate2::read::GzDecoder::new(&four[..]).read_to_end(&mut read).unwrap();
+            assert!(one == four && read == input, "{length} bytes");
+        }
+    }
+}
