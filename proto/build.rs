@@ -14,6 +14,7 @@ const FILES: &[&str] = &[
     "types",
     "container",
     "stack",
+    "images",
     "objects",
     "network",
     "rights",

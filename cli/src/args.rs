@@ -140,6 +140,8 @@ enum DockerCommand {
     Events(EventFlags),
     /// Show the history of an image
     History(HistoryFlags),
+    /// Search Docker Hub or another registry for images
+    Search(image::SearchFlags),
     /// Upload an image to a registry
     Push(PushFlags),
     /// Save one or more images to a tar archive (streamed to STDOUT by default)
@@ -161,6 +163,9 @@ enum ClientCommand {
     /// Manage configs
     #[command(subcommand, mut_subcommands(object::help_for(ObjectKind::Config)))]
     Config(ObjectCommand),
+    /// Manage the images that the cluster stores
+    #[command(subcommand)]
+    Registry(crate::registry::RegistryCommand),
     /// Manage secrets
     #[command(subcommand, mut_subcommands(object::help_for(ObjectKind::Secret)))]
     Secret(ObjectCommand),
@@ -280,6 +285,7 @@ async fn call_docker(client: &DockerClient, host: &str, command: DockerCommand) 
         DockerCommand::Volume(command) => volume::run(client, host, command.into_inner()).await,
         DockerCommand::Events(flags) => system::events(client, &flags).await,
         DockerCommand::History(flags) => image::history(client, &flags).await,
+        DockerCommand::Search(flags) => image::search(client, &flags).await,
         DockerCommand::Push(flags) => image::push(client, &flags).await,
         DockerCommand::Save(flags) => image::save(client, &flags).await,
     }
@@ -291,6 +297,7 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
         ClientCommand::Service(command) => service::run(daemon, command.into_inner()).await,
         ClientCommand::Node(command) => node::run(daemon, command.into_inner()).await,
         ClientCommand::Swarm(command) => swarm::run(daemon, command.into_inner()).await,
+        ClientCommand::Registry(command) => crate::registry::run(daemon, command).await,
         ClientCommand::Config(command) => object::run(daemon, ObjectKind::Config, command).await,
         ClientCommand::Secret(command) => object::run(daemon, ObjectKind::Secret, command).await,
         ClientCommand::Token(command) => crate::token::run(daemon, command.into_inner()).await,

@@ -9,6 +9,7 @@ use hyper_util::rt::TokioIo;
 use skep_docker::{CallMetadata, DaemonChannel};
 use skep_proto::pb;
 use skep_proto::pb::authority_client::AuthorityClient;
+use skep_proto::pb::cluster_images_client::ClusterImagesClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
 use skep_proto::pb::rights_client::RightsClient;
@@ -106,6 +107,11 @@ impl Daemon {
     /// Returns a client for calls about the volumes of all nodes.
     pub(crate) fn volumes(&self) -> VolumesClient<DaemonChannel> {
         VolumesClient::new(self.channel.clone())
+    }
+
+    /// Returns a client for the images that the cluster stores.
+    pub(crate) fn cluster_images(&self) -> ClusterImagesClient<DaemonChannel> {
+        ClusterImagesClient::new(self.channel.clone())
     }
 
     /// Returns a client that creates secrets in the name of this node.

@@ -54,6 +54,7 @@ pub(crate) mod object;
 mod outcome;
 pub(crate) mod output;
 pub(crate) mod prune;
+mod registry;
 mod remote;
 pub(crate) mod secret;
 pub(crate) mod service;

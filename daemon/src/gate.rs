@@ -9,7 +9,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use skep_manager::store::Store;
 use skep_manager::{ApiTokens, LocalApi, Manager};
 use skep_proto::model::{ApiToken, BearerToken, Cluster};
-use skep_proto::pb::{authority_server, control_server, rights_server, tunnels_server, volumes_server};
+use skep_proto::pb::{
+    authority_server, cluster_images_server, control_server, rights_server, tunnels_server, volumes_server,
+};
 use skep_proto::reason::Reason;
 use tokio::sync::watch;
 use tonic::Status;
@@ -17,9 +19,10 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 
 /// The gRPC services of a manager that are available on the local socket.
-const SERVICES: [&str; 5] = [
+const SERVICES: [&str; 6] = [
     rights_server::SERVICE_NAME,
     control_server::SERVICE_NAME,
+    cluster_images_server::SERVICE_NAME,
     authority_server::SERVICE_NAME,
     tunnels_server::SERVICE_NAME,
     volumes_server::SERVICE_NAME,

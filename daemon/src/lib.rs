@@ -40,6 +40,7 @@ pub(crate) mod membership;
 pub(crate) mod metrics;
 pub mod options;
 mod origin;
+mod registry;
 pub mod remote;
 mod socket;
 mod socket_group;

@@ -93,6 +93,9 @@ pub(crate) struct ImageRecord {
     /// Pulls and loads do not change this time.
     #[serde(default)]
     pub(crate) tagged_s: u64,
+    /// Time at which the image last got a name in any way, in Unix milliseconds, or 0 if it is unknown.
+    #[serde(default)]
+    pub(crate) named_ms: u64,
 }
 
 /// Identifies the built-in image and the executable from which it was built.
@@ -150,6 +153,7 @@ impl Catalogue {
         entry.record.blobs.extend(record.blobs);
         entry.record.parent = entry.record.parent.take().or(record.parent);
         entry.record.tagged_s = entry.record.tagged_s.max(record.tagged_s);
+        entry.record.named_ms = entry.record.named_ms.max(record.named_ms);
         self.manifests.extend(record.manifests.into_iter().map(|manifest| (manifest, id.clone())));
         for name in record.references {
             self.tag(name, id, 0);

@@ -6,6 +6,7 @@
 //! - manifests and compressed layers from registries. They are stored unchanged, so that a later
 //!   push keeps their digests.
 //! - an index of the image names.
+//! - the blobs that this node keeps for its cluster ([`blobs`]).
 //!
 //! The store creates images from archives (`docker save`, OCI layouts, root filesystems), from the
 //! files of containers ([`NewLayer`]) and from the parts that a registry sends ([`IncomingImage`]).
@@ -45,6 +46,7 @@
 //! for the rules of removal, and `layer/unpack.rs` for the unpacking of a layer.
 
 pub mod archive;
+pub mod blobs;
 mod catalogue;
 mod config;
 pub(crate) mod digest;
@@ -71,5 +73,5 @@ pub use error::{ImageError, parse_reference, printable};
 pub use removal::RemovedImage;
 pub use store::{
     DiskWatermarks, ImageDiskUsage, ImageStore, ImageUsage, IncomingImage, IncomingLayer, LayerFiles, LoadedImages,
-    NewLayer, OutgoingImage, OutgoingLayer, PackedLayer, RemovedImages, StoredImage,
+    NewLayer, OutgoingImage, OutgoingLayer, OwnImage, PackedLayer, RemovedImages, StoredImage,
 };

@@ -232,6 +232,10 @@ pub const IMAGE_SOURCES_MAX: usize = 8;
 /// this many nodes. Any node can start a search, so the cost must not grow with the cluster size.
 pub const IMAGE_SEARCH_MAX: usize = 2_000;
 
+/// Maximum number of manifests, configurations and layers of one image of the cluster, with all its
+/// platforms. A larger image is refused.
+pub const IMAGE_BLOBS_MAX: usize = 4_096;
+
 // Limits on the streams of agents and managers.
 
 /// A stream is closed if the agent sends no `Hello` message within this time. An agent sends the

@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 use crate::access::AccessError;
 use crate::api::ApiError;
 use crate::api::guard::GuardError;
+use crate::api::images::ClusterImageError;
 use crate::api::lookup::LookupError;
 use crate::api::volumes::MoveError;
 use crate::ca::CaError;
@@ -156,6 +157,20 @@ impl From<GuardError> for Status {
             GuardError::Malformed => Code::InvalidArgument,
             GuardError::TooLarge(_) => Code::ResourceExhausted,
             _ => Code::PermissionDenied,
+        };
+        status(code, &error)
+    }
+}
+
+impl From<ClusterImageError> for Status {
+    fn from(error: ClusterImageError) -> Self {
+        use ClusterImageError as E;
+        let code = match &error {
+            E::Name(_) | E::Id(_) | E::Parts { .. } => Code::InvalidArgument,
+            E::NotFound { .. } => Code::NotFound,
+            E::InUse { .. } | E::Level | E::Copies { .. } | E::Node { .. } | E::Claim => Code::FailedPrecondition,
+            E::Busy => Code::ResourceExhausted,
+            E::Write(error) => propose_code(error),
         };
         status(code, &error)
     }

@@ -550,7 +550,7 @@ impl Local for FakeService {
     ) -> Result<Response<pb::ResolveImageReply>, Status> {
         let name = request.get_ref().reference.split(':').next().unwrap_or_default();
         let content = format!("{name}@sha256:{}", "ab".repeat(32));
-        Ok(Response::new(pb::ResolveImageReply { content, warning: String::new() }))
+        Ok(Response::new(pb::ResolveImageReply { content, ..Default::default() }))
     }
 
     /// Accepts only the password `secret`.

@@ -31,6 +31,7 @@ mod nodes;
 mod old_spares;
 mod outages;
 mod overlays;
+mod own_registry;
 mod recovery;
 mod refusals;
 mod registry;

@@ -123,6 +123,13 @@ impl ManagerLink {
         FileNotices(self.file_changes.subscribe())
     }
 
+    /// Waits for a session, and returns its connection.
+    pub(super) async fn channel(&self) -> Channel {
+        let mut session = self.session.subscribe();
+        let channel = session.wait_for(|(_, channel)| channel.is_some()).await.ok().and_then(|it| it.1.clone());
+        channel.expect("the link owns the sender")
+    }
+
     pub(super) fn has_session(&self) -> bool {
         self.session.borrow().1.is_some()
     }

@@ -15,6 +15,7 @@
 //! - The executor asks the manager for secrets, configs and registry logins each time, and keeps no
 //!   copy. So a task that needs such data waits until the agent has a session. See `manager.rs`.
 //! - If the registry of an image is unavailable, the executor asks other nodes (`image_copy.rs`).
+//! - The executor stores, sends and receives the images that no registry has (`cluster_images`).
 //! - Each pre-start step of a task has a container of its own (`run/pre_start.rs`).
 //! - The description of the machine lists its volumes and host paths (`inventory.rs`).
 //! - The executor tells the leader what the services use on this node (`load.rs`).
@@ -33,6 +34,7 @@
 
 mod api_socket;
 pub mod cdi;
+mod cluster_images;
 pub mod container;
 pub mod describe;
 mod image_copy;
@@ -40,6 +42,7 @@ mod inventory;
 mod load;
 mod manager;
 pub mod options;
+mod peer;
 pub mod run;
 mod supervisor;
 mod sys;

@@ -22,6 +22,7 @@ use skep_runtime::logs::{self, LogQuery, Stream};
 use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tonic::transport::Channel;
 
+use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, recovered, spec, started, task_id};
 use super::describe::{describe, machine_hostname, read_machine_facts};
 use super::image_copy::ImageReceiver;
@@ -47,6 +48,7 @@ pub struct RuntimeExecutor {
     runtime: Arc<Runtime>,
     registries: Registries,
     receiver: ImageReceiver,
+    exchange: ImageExchange,
     hostname: Option<String>,
     supervisor: Supervisor,
     networks: NodeNetworks,
@@ -67,9 +69,10 @@ impl RuntimeExecutor {
         let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
         let receiver = ImageReceiver::new(runtime.images().clone());
+        let exchange = ImageExchange::new(runtime.images().clone());
         let inventory = Inventory::new(containers.clone());
         let mover = VolumeMover::new(containers.clone());
-        Self { containers, runtime, registries, receiver, hostname, supervisor, networks, inventory, mover }
+        Self { containers, runtime, registries, receiver, exchange, hostname, supervisor, networks, inventory, mover }
     }
 
     /// Lets tasks have API sockets. Without a server, a task that asks for one is rejected.
@@ -296,12 +299,14 @@ impl Executor for RuntimeExecutor {
         tokio::select! {
             never = self.networks.serve_attachments(channel.clone()) => match never {},
             never = super::load::report(&self.runtime, channel.clone()) => match never {},
+            never = Box::pin(self.exchange.serve(channel.clone())) => match never {},
             never = self.mover.serve(channel.clone()) => match never {},
             never = self.supervisor.manager.serve(channel, api, images) => match never {},
         }
     }
 
     fn use_view(&self, view: tokio::sync::watch::Receiver<crate::AgentView>) {
+        self.exchange.use_view(view.clone());
         self.mover.use_view(view);
     }
 

@@ -10,6 +10,7 @@ mod list;
 mod load;
 mod pull;
 mod push;
+mod search;
 mod upload;
 
 pub(crate) use command::{ImageCommand, ImageRemoveFlags, TagFlags, inspect, remove, run, tag};
@@ -18,3 +19,4 @@ pub(crate) use list::{ImagesFlags, run as list};
 pub(crate) use load::{ImportFlags, LoadFlags, import, load};
 pub(crate) use pull::{PullFlags, pull};
 pub(crate) use push::{PushFlags, SaveFlags, push, save};
+pub(crate) use search::{SearchFlags, search};

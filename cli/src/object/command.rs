@@ -63,6 +63,7 @@ fn value_name(kind: ObjectKind) -> &'static str {
         ObjectKind::Secret => "SECRET",
         ObjectKind::Network => "NETWORK",
         ObjectKind::Stack => "STACK",
+        ObjectKind::Image => "IMAGE",
     }
 }
 

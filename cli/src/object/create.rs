@@ -91,7 +91,7 @@ pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> any
 /// large.
 fn read(kind: ObjectKind, from: impl Read) -> io::Result<Vec<u8>> {
     let max = match kind {
-        ObjectKind::Config | ObjectKind::Network | ObjectKind::Stack => CONFIG_BYTES_MAX,
+        ObjectKind::Config | ObjectKind::Network | ObjectKind::Stack | ObjectKind::Image => CONFIG_BYTES_MAX,
         ObjectKind::Secret => SECRET_BYTES_MAX,
     };
     let mut data = Vec::new();

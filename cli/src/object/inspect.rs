@@ -57,7 +57,7 @@ fn pretty(object: &pb::Object) -> String {
              Data:\n{}\n",
             String::from_utf8_lossy(&file.data)
         ),
-        Some(Content::Secret(_) | Content::Network(_) | Content::Stack(_)) | None => format!(
+        Some(Content::Secret(_) | Content::Network(_) | Content::Stack(_) | Content::Image(_)) | None => format!(
             "ID:              {id}\nName:              {name}\n{labels}Driver:            \nCreated at:        {created}\n\
              Updated at:        {updated}\n"
         ),

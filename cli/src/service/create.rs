@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::network::ServiceNetworkFlags;
 use super::option_lists::OptionLists;
-use super::registry::{RegistryFlags, image_content};
+use super::registry::{RegistryFlags, image_content, pin_other_images};
 use super::settings::{ServiceSettings, reject_ineffective};
 use crate::connect::Daemon;
 use crate::error::usage;
@@ -180,7 +180,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::
     })?;
     spec.task.container.image_digest = image_content(daemon, &spec.task.container.image, &flags.registry).await?;
     let registry_login = flags.registry.login(&spec.task.container.image)?;
-    let spec = pb::ServiceSpec::from(&spec);
+    let mut spec = pb::ServiceSpec::from(&spec);
+    pin_other_images(daemon, &mut spec, &flags.registry).await?;
     let request = pb::CreateServiceRequest { spec: Some(Box::new(spec.clone())), registry_login };
     let reply = daemon.control().create_service(request).await?.into_inner();
     for warning in &reply.warnings {

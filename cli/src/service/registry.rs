@@ -18,9 +18,21 @@ pub(crate) struct RegistryFlags {
     /// Send your login for the image's registry to the nodes that pull the image
     #[arg(long)]
     pub(crate) with_registry_auth: bool,
+    /// The command only plans, so the cluster stores no image.
+    #[arg(skip)]
+    pub(crate) dry_run: bool,
 }
 
 impl RegistryFlags {
+    fn request(&self, image: &str) -> pb::ResolveImageRequest {
+        pb::ResolveImageRequest {
+            reference: image.to_owned(),
+            local_only: true,
+            dry_run: self.dry_run,
+            ..Default::default()
+        }
+    }
+
     /// Returns the user's credentials for the registry of an image, if `--with-registry-auth` is
     /// set. Prints a warning if the user is not logged in to this registry.
     ///
@@ -47,10 +59,32 @@ pub(crate) async fn image_content(daemon: &Daemon, image: &str, flags: &Registry
     let Ok(name) = ImageReference::parse(image) else { return Ok(String::new()) };
     let local_only = flags.no_resolve_image;
     let credentials = if local_only { None } else { credentials_for(name.registry())? };
-    let request = pb::ResolveImageRequest { reference: image.to_owned(), credentials, local_only };
+    Ok(resolve(daemon, pb::ResolveImageRequest { credentials, local_only, ..flags.request(image) }).await?.content)
+}
+
+/// Adds digests to the images of mounts and pre-start steps, if the nodes get them from the cluster.
+///
+/// # Errors
+/// If such an image cannot be copied to a second node.
+pub(crate) async fn pin_other_images(
+    daemon: &Daemon,
+    spec: &mut pb::ServiceSpec,
+    flags: &RegistryFlags,
+) -> anyhow::Result<()> {
+    let container = spec.task.as_mut().and_then(|task| task.container.as_mut());
+    for name in container.map(pb::ContainerSpec::unpinned_images_mut).unwrap_or_default() {
+        let reply = resolve(daemon, flags.request(name)).await?;
+        if reply.is_shared {
+            *name = format!("{name}@{}", reply.content);
+        }
+    }
+    Ok(())
+}
+
+async fn resolve(daemon: &Daemon, request: pb::ResolveImageRequest) -> anyhow::Result<pb::ResolveImageReply> {
     let reply = daemon.local().resolve_image(request).await?.into_inner();
     if !reply.warning.is_empty() {
         print_to_stderr(&format!("WARNING: {}", reply.warning))?;
     }
-    Ok(reply.content)
+    Ok(reply)
 }

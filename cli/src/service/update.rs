@@ -11,7 +11,7 @@ use tonic::Code;
 use super::conflict::conflicting_field;
 use super::network::ServiceNetworkEdits;
 use super::option_lists::OptionEdits;
-use super::registry::{RegistryFlags, image_content};
+use super::registry::{RegistryFlags, image_content, pin_other_images};
 use super::settings::{ServiceSettings, reject_ineffective};
 use super::{get, paused_scale};
 use crate::connect::{Daemon, TRIES_MAX};
@@ -220,10 +220,14 @@ async fn change_with_login(
                 "update service {name}: another user has changed its {field} at the same time; check the new value and try again"
             );
         }
+        let mut sent = pb::ServiceSpec::from(&spec);
+        if !spec.task.container.images().eq(before.task.container.images()) {
+            pin_other_images(daemon, &mut sent, registry).await?;
+        }
         let request = pb::UpdateServiceRequest {
             r#ref: super::id(&current),
             version,
-            spec: Some((&spec).into()),
+            spec: Some(sent),
             registry_login: registry.login(&spec.task.container.image)?,
         };
         match daemon.control().update_service(request).await {

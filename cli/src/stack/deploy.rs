@@ -22,7 +22,7 @@ use crate::exit::Exit;
 use crate::format::units::binary_size;
 use crate::output::{print, print_to_stderr};
 use crate::service::history::network_names;
-use crate::service::registry::{RegistryFlags, image_content};
+use crate::service::registry::{RegistryFlags, image_content, pin_other_images};
 use crate::wait::WaitFlags;
 
 /// Maximum number of images that are looked up at the same time.
@@ -114,8 +114,8 @@ async fn send(
     stack: &Stack,
     mut request: pb::DeployStackRequest,
 ) -> anyhow::Result<pb::StackPlan> {
-    resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
-    let registry = RegistryFlags { with_registry_auth: flags.with_registry_auth, no_resolve_image: false };
+    resolve_images(daemon, &mut request, flags.request.resolve_image, false).await?;
+    let registry = RegistryFlags { with_registry_auth: flags.with_registry_auth, ..Default::default() };
     for service in &stack.spec.services {
         let login = registry.login(image(service.spec.as_ref()))?;
         request.registry_logins.extend(login.map(|login| (service.name().to_owned(), login)));
@@ -161,7 +161,7 @@ async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) 
 pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
     let stack = flags.request.files.stack(flags.stack.as_deref())?;
     let mut request = flags.request.of(&stack);
-    resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
+    resolve_images(daemon, &mut request, flags.request.resolve_image, true).await?;
     check_size("plan", &request)?;
     let mut planned = control(daemon).get_stack_plan(request).await?.into_inner();
     refuse_problems("plan", &stack, planned.problems.iter().filter(|problem| !problem.missing))?;
@@ -220,6 +220,7 @@ async fn resolve_images(
     daemon: &Daemon,
     request: &mut pb::DeployStackRequest,
     when: ResolveImage,
+    dry_run: bool,
 ) -> anyhow::Result<()> {
     let Some(stack) = &mut request.spec else { return Ok(()) };
     let live = if when == ResolveImage::Always { Vec::new() } else { list::specs_of(daemon, &stack.name).await? };
@@ -232,12 +233,15 @@ async fn resolve_images(
     let containers: Vec<&mut pb::ContainerSpec> =
         specs.filter_map(|spec| spec.task.as_mut()?.container.as_mut()).collect();
     let images: BTreeSet<String> = containers.iter().map(|container| container.image.clone()).collect();
-    let flags = &RegistryFlags { with_registry_auth: false, no_resolve_image: when == ResolveImage::Never };
+    let flags = &RegistryFlags { with_registry_auth: false, no_resolve_image: when == ResolveImage::Never, dry_run };
     let lookups = stream::iter(images)
         .map(|image| async move { image_content(daemon, &image, flags).await.map(|content| (image.clone(), content)) });
     let contents: BTreeMap<String, String> = lookups.buffer_unordered(LOOKUPS_MAX).try_collect().await?;
     for container in containers {
         container.image_digest = contents.get(&container.image).cloned().unwrap_or_default();
+    }
+    for spec in stack.services.iter_mut().filter_map(|service| service.spec.as_mut()) {
+        pin_other_images(daemon, spec, flags).await?;
     }
     Ok(())
 }

@@ -88,7 +88,7 @@ async fn header(upload: &mut Streaming<pb::ImageUpload>) -> Result<pb::ImageUplo
 }
 
 /// Runs an image store operation on the blocking thread pool.
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     call: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(call).await;

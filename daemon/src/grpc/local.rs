@@ -164,7 +164,8 @@ impl Local for LocalService {
         &self,
         request: Request<pb::ResolveImageRequest>,
     ) -> Result<Response<pb::ResolveImageReply>, Status> {
-        Ok(Response::new(registry::resolve(&self.registries, request.into_inner()).await))
+        let (metadata, _, request) = request.into_parts();
+        crate::registry::resolve(self, metadata.as_ref(), request).await.map(Response::new)
     }
 
     async fn check_registry_login(

@@ -25,6 +25,11 @@ const MESSAGE_LEN_MAX: usize = 72 << 20;
 /// Maximum size of a message to the service `Local` with a token. A larger message is refused.
 const TOKEN_MESSAGE_LEN_MAX: usize = 64 << 10;
 
+/// The leader believes what these calls say about the blobs of a node. So the daemon makes them for a
+/// token, but the client of the token must not.
+const DAEMON_CALLS: [&str; 3] =
+    ["/skep.v1.ClusterImages/ShareImage", "/skep.v1.ClusterImages/PushImage", "/skep.v1.ClusterImages/GetBlobCopy"];
+
 /// All gRPC services of the daemon. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Router {
@@ -93,7 +98,7 @@ impl Router {
     /// Checks the token of a call, unless the leader does so.
     fn admit(&self, request: &Request<Body>) -> Result<(), Status> {
         let (headers, path) = (request.headers(), request.uri().path());
-        if !headers.contains_key(AUTHORIZATION) || is_cluster_call(path) {
+        if !headers.contains_key(AUTHORIZATION) || (is_cluster_call(path) && !DAEMON_CALLS.contains(&path)) {
             return Ok(());
         }
         let (service, method) = path.strip_prefix('/').and_then(|rest| rest.split_once('/')).unwrap_or_default();

@@ -8,7 +8,7 @@ use skep_agent::identity::Identity;
 use skep_agent::identity::client::JoinOptions;
 use skep_manager::run::Manager;
 use skep_manager::store::State as ClusterState;
-use skep_proto::model::{NodeDescription, UnlockKey};
+use skep_proto::model::{NodeDescription, NodeId, UnlockKey};
 use skep_proto::pb;
 use skep_proto::sys::essential;
 use tokio::sync::Mutex;
@@ -237,6 +237,12 @@ impl Membership {
     /// because the Docker API must not wait.
     pub(crate) fn docker_status(&self) -> Option<skep_docker::SwarmStatus> {
         Some(docker::status(&*self.shared.state.try_lock().ok()?))
+    }
+
+    /// Returns the id of this node and the way to its manager. Returns `None` if no manager runs.
+    pub(crate) async fn manager_gate(&self) -> Option<(NodeId, Gate)> {
+        let state = self.shared.state.lock().await;
+        state.manager().and(state.active()).map(|active| (active.identity.node, self.shared.gate.clone()))
     }
 
     /// Reads from the manager of this node. Returns `None` if no manager runs.

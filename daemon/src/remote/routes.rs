@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 use super::admission::{RemotePeer, is_grpc};
 use crate::gate::bearer_token;
 use crate::grpc::router::Router;
+use crate::registry::{ClusterRegistry, DistributionError, is_registry_path, use_password_as_token};
 
 /// Load balancers make this call without a token.
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
@@ -36,6 +37,9 @@ impl Routes {
                 response
             }
             _ if is_grpc(request.headers()) => self.call_grpc(peer, request).await.unwrap_or_else(Status::into_http),
+            path if is_registry_path(path) => {
+                self.call_registry(peer, request).await.unwrap_or_else(DistributionError::into_response)
+            }
             _ => self.call_docker(peer, request).await.unwrap_or_else(docker_refusal),
         }
     }
@@ -45,6 +49,20 @@ impl Routes {
         let pass = peer.admit(bearer_token(request.headers()), method).await?;
         let Ok(response) = self.grpc.call(request.map(Body::new)).await;
         Ok(pass.watch(response))
+    }
+
+    async fn call_registry(
+        &self,
+        peer: &RemotePeer,
+        mut request: Request<Incoming>,
+    ) -> Result<Response<Body>, DistributionError> {
+        // Each client first asks without a login, so that is no refusal for the audit log.
+        use_password_as_token(request.headers_mut())?;
+        let action = format!("{} {}", request.method(), request.uri().path());
+        let pass = peer.admit(bearer_token(request.headers()), &action).await?;
+        let registry = ClusterRegistry::open(&self.grpc.local, request.headers()).await;
+        let registry = registry.ok_or_else(|| Status::unavailable("failed to answer: this node is not a manager"))?;
+        Ok(pass.watch(registry.answer(request.map(Body::new)).await?))
     }
 
     async fn call_docker(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {

@@ -7,8 +7,10 @@ use skep_engine::image::Images;
 use skep_image::Image;
 use skep_image::oci::{CONFIG_TYPES, Platform};
 use skep_image_reference::ImageReference;
+use skep_proto::pb::ImageScope;
 
 use super::container_create::check_platform;
+use super::swarm::image::cluster_digest;
 use super::{Answer, blocking};
 use crate::call::{Call, Reply, now_ns};
 use crate::error::HttpError;
@@ -188,19 +190,33 @@ async fn load(mut call: Call) -> Answer {
     .await
 }
 
-async fn search(_: Call) -> Answer {
-    Err(HttpError::unsupported(
-        "Skep does not search registries; use the web page of the registry, for example https://hub.docker.com",
-    ))
+async fn search(call: Call) -> Answer {
+    let filters = call.query.filters(&["stars", "is-official", "is-automated"])?;
+    let (official, automated, mut stars) = (filters.flag("is-official")?, filters.flag("is-automated")?, 0_u64);
+    for text in filters.values("stars") {
+        stars = stars.max(text.parse().map_err(|_| HttpError::invalid(format!("invalid filter 'stars={text}'")))?);
+    }
+    let asked = call.query.number("limit")?.filter(|limit| *limit != 0).unwrap_or(25);
+    let limit = usize::try_from(asked).ok().filter(|limit| *limit <= 100);
+    let limit = limit.ok_or_else(|| HttpError::invalid(format!("limit {asked} is outside the range of [1, 100]")))?;
+    let (registries, credentials) = (call.api.config.images.registries(), call.registry_credentials());
+    let mut found = registries.search(call.query.text("term"), limit, credentials.as_ref()).await?;
+    found.retain(|it| {
+        it.star_count >= stars && official.is_none_or(|is| is == it.is_official) && automated != Some(true)
+    });
+    Ok(Reply::json(&found))
 }
 
 /// Asks the registry for the digest, the size and the platforms of an image.
 async fn describe_remote(call: Call) -> Answer {
     let name = parse_name(&call.name)?;
+    if let Some(descriptor) = loaded_descriptor(&call, &name, ImageScope::Published).await {
+        return Ok(Reply::json(&Distribution { descriptor, platforms: Vec::new() }));
+    }
     let credentials = call.registry_credentials();
     let image = call.api.config.images.registries().describe(&name, credentials.as_ref()).await;
     if image.is_err()
-        && let Some(descriptor) = loaded_descriptor(&call, &name).await
+        && let Some(descriptor) = loaded_descriptor(&call, &name, ImageScope::Nodes).await
     {
         // Return an empty platform list, so that the service can run on any node. The `docker`
         // command restricts a service to the listed platforms. But a node with a different platform
@@ -226,18 +242,23 @@ async fn describe_remote(call: Call) -> Answer {
 /// Returns a descriptor for a local image (an image that was loaded or created, not pulled). The
 /// digest in the descriptor is the image id, which is the digest of the image configuration. The
 /// `docker` command pins a service to this digest. So if a user loads a new image under the same
-/// name and deploys again, the digest changes and the service is updated.
+/// name and deploys again, the digest changes and the service is updated. In a swarm, the image
+/// can also be on another node, or be a manifest that was pushed into the cluster.
 ///
 /// Returns `None` for clients other than the `docker` command, because they may want to know
 /// whether the registry has the image.
-async fn loaded_descriptor(call: &Call, name: &ImageReference) -> Option<DistributionDescriptor> {
+async fn loaded_descriptor(call: &Call, name: &ImageReference, scope: ImageScope) -> Option<DistributionDescriptor> {
     if name.digest().is_some() || !call.header("user-agent").starts_with("Docker-Client/") {
         return None;
     }
-    let id = call.api.config.images.registries().loaded_id(name).await?;
+    let id = match cluster_digest(call, &name.familiar(), scope).await {
+        Some(digest) => skep_image::Digest::parse(&digest).ok()?,
+        None if scope == ImageScope::Published => return None,
+        None => call.api.config.images.registries().loaded_id(name).await?,
+    };
     let (store, digest) = (call.api.config.images.store().clone(), id.to_string());
-    let config = blocking(move || store.config_document(&id)).await.ok()?;
-    Some(DistributionDescriptor { media_type: CONFIG_TYPES[0].to_owned(), digest, size: config.bytes().len() })
+    let size = blocking(move || store.config_document(&id)).await.map_or(0, |config| config.bytes().len());
+    Some(DistributionDescriptor { media_type: CONFIG_TYPES[0].to_owned(), digest, size })
 }
 
 /// Returns the total size of all layers, and all images with their sizes.

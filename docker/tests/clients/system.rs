@@ -64,7 +64,7 @@ fn unsupported_commands_fail_with_the_reason(env: &TestEnv) {
     assert!(env.fail(&["swarm", "leave"]).contains("This node is not part of a swarm"));
     if env.is_skep() {
         assert!(env.fail(&["swarm", "init", "--max-snapshots", "3"]).contains("KeepOldSnapshots is not supported"));
-        assert!(env.fail(&["search", "busybox"]).contains("does not search registries"));
+        assert!(env.fail(&["search", "127.0.0.1:1/busybox"]).contains("127.0.0.1:1"));
     }
     assert_eq!(env.run(&["plugin", "ls", "--quiet"]), "");
     let login = env.fail(&["login", "--username", "a", "--password", "b", "127.0.0.1:1"]);

@@ -1,4 +1,4 @@
-//! Describes an image in its registry without pulling it.
+//! Describes an image in its registry without pulling it, and searches a registry.
 
 use serde::Deserialize;
 use skep_image_reference::ImageReference;
@@ -7,9 +7,10 @@ use super::documents::DocumentSource;
 use super::registries::Registries;
 use crate::Digest;
 use crate::oci::{Document, INDEX_TYPES, MANIFEST_TYPES, OciIndex, OciManifest, Platform};
-use crate::registry::client::RegistrySession;
+use crate::registry::client::{FoundRepository, RegistrySession};
 use crate::registry::credentials::Credentials;
 use crate::registry::error::{RegistryError, SearchError};
+use crate::registry::settings::registry_endpoint;
 
 /// The operating system name that marks an index entry as a build attestation rather than an image.
 const UNKNOWN: &str = "unknown";
@@ -35,7 +36,33 @@ struct DocumentMediaType {
     manifests: Option<serde::de::IgnoredAny>,
 }
 
+/// The name of Docker Hub, and its server for searches.
+const HUB: (&str, &str) = ("docker.io", "index.docker.io");
+
+/// Splits `[REGISTRY/]WORDS` into the registry and the words.
+#[must_use]
+pub fn split_search_term(term: &str) -> (&str, &str) {
+    let named = term.split_once('/').filter(|(host, _)| host.contains(['.', ':']) || *host == "localhost");
+    named.unwrap_or((HUB.0, term.trim_start_matches("library/")))
+}
+
 impl Registries {
+    /// Returns at most `limit` repositories for a term of the form `[REGISTRY/]WORDS`.
+    ///
+    /// # Errors
+    /// If the registry has no search, denies access or cannot be reached.
+    pub async fn search(
+        &self,
+        term: &str,
+        limit: usize,
+        credentials: Option<&Credentials>,
+    ) -> Result<Vec<FoundRepository>, RegistryError> {
+        let (registry, words) = split_search_term(term);
+        crate::parse_reference(&format!("{registry}/x"))?;
+        let endpoint = registry_endpoint(if registry == HUB.0 { HUB.1 } else { registry });
+        RegistrySession::new(&self.settings, &Default::default(), endpoint, "", credentials).search(words, limit).await
+    }
+
     /// Returns the digest and the platforms of an image in its registry.
     ///
     /// # Errors

@@ -67,17 +67,18 @@ mod pull;
 mod push;
 mod registries;
 mod retry;
-mod search;
+pub(crate) mod search;
 mod settings;
 #[cfg(test)]
 mod tests;
 mod token;
 mod url;
 
+pub use client::FoundRepository;
 pub use connection::use_builtin_name_lookup;
 pub use credential_store::{CredentialError, CredentialStore};
 pub use credentials::{Credentials, registry_name};
-pub use describe::RemoteImage;
+pub use describe::{RemoteImage, split_search_term};
 pub use error::{RegistryError, SearchError};
 pub use pin::PinnedImage;
 pub use progress::{LayerProgress, LayerState, PullProgress};

@@ -19,7 +19,7 @@ const ATTESTATION: (&str, &str) = ("vnd.docker.reference.type", "attestation-man
 
 /// The next step for the caller.
 #[derive(Clone, Debug)]
-pub(super) enum SearchStep {
+pub(crate) enum SearchStep {
     /// Fetch this document, and pass it to [`ManifestSearch::read`].
     Fetch(Descriptor),
     /// The search found an image manifest. The value is the descriptor of the image's
@@ -69,7 +69,7 @@ struct DocumentKind {
 
 /// A running search.
 #[derive(Debug)]
-pub(super) struct ManifestSearch {
+pub(crate) struct ManifestSearch {
     wanted: Platform,
     /// The manifests and indexes that are still to be read. The best candidate is last.
     candidates: Vec<Descriptor>,
@@ -79,7 +79,7 @@ pub(super) struct ManifestSearch {
 }
 
 impl ManifestSearch {
-    pub(super) fn new(wanted: Platform) -> Self {
+    pub(crate) fn new(wanted: Platform) -> Self {
         Self { wanted, candidates: Vec::new(), seen: BTreeSet::new(), present: BTreeSet::new() }
     }
 
@@ -88,7 +88,7 @@ impl ManifestSearch {
     ///
     /// # Errors
     /// If the document is not usable, or if no candidate manifest is left.
-    pub(super) fn read(&mut self, document: &Document) -> Result<SearchStep, SearchError> {
+    pub(crate) fn read(&mut self, document: &Document) -> Result<SearchStep, SearchError> {
         self.seen.insert(document.digest().clone());
         let kind: DocumentKind = document.json()?;
         let is_manifest = kind.layers.is_some() || kind.config.is_some() || kind.fs_layers.is_some();
@@ -111,7 +111,7 @@ impl ManifestSearch {
     ///
     /// # Errors
     /// If no candidate manifest is left.
-    pub(super) fn reject(&mut self, platform: &Platform) -> Result<SearchStep, SearchError> {
+    pub(crate) fn reject(&mut self, platform: &Platform) -> Result<SearchStep, SearchError> {
         self.present.insert(platform.to_string());
         self.next_candidate()
     }

@@ -122,7 +122,10 @@ impl ImageStore {
             staged.layers.iter().map(|layer| (layer.diff_id.clone(), layer.size)).collect();
         let committed = self.commit(staged, |catalogue| {
             catalogue.layers.extend(sizes);
-            for new_image in new_images {
+            for mut new_image in new_images {
+                if !new_image.record.references.is_empty() {
+                    new_image.record.named_ms = super::image_store::now_ms();
+                }
                 self.inner.dir.place_config(&new_image.id, &new_image.bytes)?;
                 catalogue.insert(&new_image.id, Arc::new(new_image.oci_config), new_image.record);
             }

@@ -29,7 +29,7 @@ use crate::error::ImageError;
 use crate::oci::{Descriptor, Document, OciIndex, OciManifest, Platform};
 
 /// Maximum size in bytes of a frame that contains a digest. A SHA-512 digest needs 135 bytes.
-const DIGEST_BYTES_MAX: u64 = 256;
+pub(crate) const DIGEST_BYTES_MAX: u64 = 256;
 
 /// The parts of an image that a sender has.
 #[derive(Default)]
@@ -136,12 +136,12 @@ fn verified_documents(digest: &Digest, index: Vec<u8>, manifest: Vec<u8>) -> Res
     Ok(vec![first, Document::verified(Some(&entry.digest), rest)?])
 }
 
-fn write_frame(peer: &mut impl Write, content: &[u8]) -> io::Result<()> {
+pub(crate) fn write_frame(peer: &mut impl Write, content: &[u8]) -> io::Result<()> {
     let length = u32::try_from(content.len()).map_err(io::Error::other)?;
     peer.write_all(&[&length.to_be_bytes()[..], content].concat())
 }
 
-fn read_frame(peer: &mut impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
+pub(crate) fn read_frame(peer: &mut impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     peer.read_exact(&mut length)?;
     let length = u32::from_be_bytes(length);

@@ -64,7 +64,7 @@ impl StoreDir {
     pub(crate) fn open(data_dir: &Path) -> Result<Self, ImageError> {
         let root = data_dir.join("images");
         let dir = Self { root, next_temp: AtomicU64::new(0), remover: BackgroundRemover::start() };
-        for path in [dir.layers(), dir.skeletons(), dir.configs(), dir.blobs(), dir.root.join("tmp")] {
+        for path in [dir.layers(), dir.skeletons(), dir.configs(), dir.blobs(), dir.cluster(), dir.root.join("tmp")] {
             // Only root may read the layers, because they can contain setuid programs and private
             // files.
             let made = DirBuilder::new().recursive(true).mode(0o700).create(&path);
@@ -110,6 +110,11 @@ impl StoreDir {
 
     fn blobs(&self) -> PathBuf {
         self.root.join("blobs")
+    }
+
+    /// Returns the directory of the blobs that this node keeps for its cluster.
+    pub(crate) fn cluster(&self) -> PathBuf {
+        self.root.join("cluster")
     }
 
     fn configs(&self) -> PathBuf {

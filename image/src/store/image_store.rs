@@ -200,6 +200,7 @@ impl ImageStore {
         self.commit(&StagedContent::default(), |catalogue| {
             let id = catalogue.resolve(source)?;
             catalogue.tag(name, &id, now_s());
+            catalogue.images.entry(id).and_modify(|entry| entry.record.named_ms = now_ms());
             Ok(())
         })?;
         Ok(())
@@ -264,6 +265,11 @@ pub(super) fn new_name(text: &str) -> Result<String, ImageError> {
 /// Returns the current time in Unix seconds.
 pub(super) fn now_s() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+/// Returns the current time in Unix milliseconds.
+pub(super) fn now_ms() -> u64 {
+    u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default()
 }
 
 /// Returns the current time in RFC 3339.

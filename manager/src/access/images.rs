@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::model::{ContainerSpec, Moment, MountKind, NodeId, Task, TaskId, TaskState};
+use skep_proto::model::{ContainerSpec, Moment, NodeId, Task, TaskId, TaskState};
 use skep_proto::pb;
 
 use super::AccessError;
@@ -21,10 +21,7 @@ const USERS_MAX: usize = 4;
 
 /// Returns whether a container spec refers to the image with this registry digest.
 fn uses(container: &ContainerSpec, digest: &str) -> bool {
-    let mounted = container.mounts.iter().filter(|mount| mount.kind == MountKind::Image).map(|mount| &mount.source);
-    let steps = container.pre_start.iter().map(|step| &step.image);
-    let mut names = [&container.image_digest, &container.image].into_iter().chain(mounted).chain(steps);
-    names.any(|name| name.rsplit_once('@').is_some_and(|(_, named)| named == digest))
+    container.images().any(|name| name.rsplit_once('@').is_some_and(|(_, named)| named == digest))
 }
 
 fn container<'a>(state: &'a State, task: &Task) -> Option<&'a ContainerSpec> {

@@ -24,6 +24,7 @@ pub mod changes;
 mod defaults;
 pub mod error;
 pub mod guard;
+pub mod images;
 pub mod lookup;
 pub mod network;
 pub mod node_progress;

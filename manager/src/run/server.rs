@@ -7,8 +7,10 @@ use std::sync::Arc;
 use skep_proto::pb::audit_intake_server::AuditIntakeServer;
 use skep_proto::pb::authority_server::AuthorityServer;
 use skep_proto::pb::ca_server::CaServer;
+use skep_proto::pb::cluster_images_server::ClusterImagesServer;
 use skep_proto::pb::control_server::ControlServer;
 use skep_proto::pb::dispatcher_server::DispatcherServer;
+use skep_proto::pb::image_agent_server::ImageAgentServer;
 use skep_proto::pb::keeper_server::KeeperServer;
 use skep_proto::pb::log_broker_server::LogBrokerServer;
 use skep_proto::pb::membership_server::MembershipServer;
@@ -85,6 +87,7 @@ impl ManagerServer {
         let control = ControlService::new(store.clone(), log_reader(&logs), *node, peer_status);
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
         let guard = Guard::new(store.clone(), *node);
+        let images = crate::api::images::ImageService::new(store.clone(), stop.clone());
         let ca = CaService::new(store.clone());
         let access = AccessService::new(store.clone(), *node, stop.clone());
         let volumes = crate::api::volumes::VolumeService::new(store.clone(), stop.clone());
@@ -101,6 +104,8 @@ impl ManagerServer {
             ca: CaServer::new(ca),
             control: ControlServer::new(control),
             dispatcher: DispatcherServer::new(dispatcher.clone()),
+            images: ClusterImagesServer::new(images.clone()),
+            image_agent: ImageAgentServer::new(images.clone()),
             keepers: KeeperServer::new(dispatcher.clone()),
             logs: LogBrokerServer::new(logs).max_decoding_message_size(LOG_MESSAGE_BYTES_MAX),
             membership: MembershipServer::new(membership),
@@ -113,6 +118,7 @@ impl ManagerServer {
         let tls = TlsSlot::new(server_config(certificate, key, root)?);
         let listener = Listener::bind(listen, tls.clone(), calls.clone()).await?;
         let address = listener.address();
+        tasks.spawn(essential("the repair of images", images.run(leadership.clone())));
         tasks.spawn(essential("the listener of the manager's port", listener.run(stop.clone())));
         tasks.spawn(essential("the supervisor of the leader's loops", lead(leader_context, leadership, stop.clone())));
         tasks.spawn(essential("the writer of the audit log", guard.run(stop.clone())));

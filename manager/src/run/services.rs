@@ -13,8 +13,10 @@ use http::{Request, Response};
 use skep_proto::pb::audit_intake_server::{self, AuditIntakeServer};
 use skep_proto::pb::authority_server::{self, AuthorityServer};
 use skep_proto::pb::ca_server::{self, CaServer};
+use skep_proto::pb::cluster_images_server::{self, ClusterImagesServer};
 use skep_proto::pb::control_server::{self, ControlServer};
 use skep_proto::pb::dispatcher_server::{self, DispatcherServer};
+use skep_proto::pb::image_agent_server::{self, ImageAgentServer};
 use skep_proto::pb::keeper_server::{self, KeeperServer};
 use skep_proto::pb::log_broker_server::{self, LogBrokerServer};
 use skep_proto::pb::membership_server::{self, MembershipServer};
@@ -32,6 +34,7 @@ use tower::Service;
 use crate::access::AccessService;
 use crate::api::ControlService;
 use crate::api::guard::{ApiTokens, Guard};
+use crate::api::images::ImageService;
 use crate::api::volumes::VolumeService;
 use crate::ca::CaService;
 use crate::dispatcher::Dispatcher;
@@ -68,6 +71,8 @@ pub(super) struct ServiceSet {
     pub(super) ca: CaServer<CaService>,
     pub(super) control: ControlServer<ControlService>,
     pub(super) dispatcher: DispatcherServer<Dispatcher>,
+    pub(super) images: ClusterImagesServer<ImageService>,
+    pub(super) image_agent: ImageAgentServer<ImageService>,
     pub(super) keepers: KeeperServer<Dispatcher>,
     pub(super) logs: LogBrokerServer<LogBroker>,
     pub(super) membership: MembershipServer<MembershipService>,
@@ -105,6 +110,8 @@ impl Services {
             (log_broker_server::SERVICE_NAME, _) => logs.clone().call(request),
             (task_access_server::SERVICE_NAME, _) => access.clone().call(request),
             (tunnels_server::SERVICE_NAME, _) => tunnels.clone().call(request),
+            (cluster_images_server::SERVICE_NAME, _) => self.0.images.clone().call(request),
+            (image_agent_server::SERVICE_NAME, _) => self.0.image_agent.clone().call(request),
             (membership_server::SERVICE_NAME, _) => membership.clone().call(request),
             (rights_server::SERVICE_NAME, _) => self.0.rights.clone().call(request),
             (audit_intake_server::SERVICE_NAME, _) => self.0.audit.clone().call(request),

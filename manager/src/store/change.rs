@@ -336,6 +336,7 @@ impl Change {
             Self::CreateApiToken(_) | Self::RemoveApiToken(_) | Self::Audit(_) => feature::API_RIGHTS,
             Self::SetAttachment(..) => feature::WORKLOADS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
+            Self::CreateObject { spec, .. } if spec.content.image().is_some() => feature::LOCAL_DATA,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,
             Self::CreateObject { .. } | Self::SetObjectLabels { .. } | Self::RemoveObject { .. } => feature::OBJECTS,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => feature::WORKLOADS,

@@ -4,6 +4,7 @@ use zeroize::Zeroizing;
 
 use super::error::ConvertError;
 use super::fields::{meta, meta_out, required, unknown};
+use crate::model::image::ImageContent;
 use crate::model::object::{ContentVersions, TEMPLATE_DRIVER};
 use crate::model::{FileContent, Object, ObjectContent, ObjectError, ObjectId, ObjectKind, ObjectSpec};
 use crate::pb;
@@ -39,6 +40,7 @@ impl TryFrom<pb::ObjectSpec> for ObjectSpec {
             Content::Secret(file) => ObjectContent::Secret(file_content(file, ObjectKind::Secret)?),
             Content::Network(network) => ObjectContent::Network(network.try_into()?),
             Content::Stack(stack) => ObjectContent::Stack(stack.into()),
+            Content::Image(image) => ObjectContent::Image(ImageContent(Box::new(image))),
         };
         Ok(Self { name: spec.name, labels: spec.labels, content })
     }
@@ -51,6 +53,7 @@ impl From<&ObjectSpec> for pb::ObjectSpec {
             ObjectContent::Secret(file) => Content::Secret(file.into()),
             ObjectContent::Network(network) => Content::Network(network.into()),
             ObjectContent::Stack(stack) => Content::Stack(stack.into()),
+            ObjectContent::Image(image) => Content::Image((*image.0).clone()),
         };
         Self { name: spec.name.clone(), labels: spec.labels.clone(), content: Some(content) }
     }
@@ -82,7 +85,9 @@ pub fn object_kind(kind: i32) -> Result<ObjectKind, ConvertError> {
         Ok(pb::ObjectKind::Secret) => Ok(ObjectKind::Secret),
         Ok(pb::ObjectKind::Network) => Ok(ObjectKind::Network),
         Ok(pb::ObjectKind::Stack) => Ok(ObjectKind::Stack),
-        Ok(pb::ObjectKind::Unspecified) | Err(_) => Err(unknown("request", "kind of object", kind)),
+        Ok(pb::ObjectKind::Unspecified | pb::ObjectKind::Image) | Err(_) => {
+            Err(unknown("request", "kind of object", kind))
+        }
     }
 }
 
@@ -93,6 +98,7 @@ impl From<ObjectKind> for pb::ObjectKind {
             ObjectKind::Secret => Self::Secret,
             ObjectKind::Network => Self::Network,
             ObjectKind::Stack => Self::Stack,
+            ObjectKind::Image => Self::Image,
         }
     }
 }

@@ -39,6 +39,7 @@ pub mod file;
 pub mod file_template;
 pub mod grant;
 pub mod id;
+pub mod image;
 pub mod ineffective;
 pub mod job;
 pub mod lock;

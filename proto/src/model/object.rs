@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 
 use super::Meta;
 use super::id::ObjectId;
+use super::image::ImageContent;
 use super::network::{NetworkContent, NetworkProblem};
 use super::stack::StackContent;
 
@@ -43,11 +44,16 @@ pub enum ObjectKind {
     Network,
     /// The history of a stack.
     Stack,
+    /// An image that the cluster stores itself.
+    Image,
 }
 
 impl ObjectKind {
-    /// All kinds.
+    /// All kinds that the calls for objects accept.
     pub const ALL: [Self; 4] = [Self::Config, Self::Secret, Self::Network, Self::Stack];
+
+    /// All kinds that the managers store.
+    pub const STORED: [Self; 5] = [Self::Config, Self::Secret, Self::Network, Self::Stack, Self::Image];
 
     /// Returns the name of the kind, as used in commands and messages.
     #[must_use]
@@ -57,6 +63,7 @@ impl ObjectKind {
             Self::Secret => "secret",
             Self::Network => "network",
             Self::Stack => "stack",
+            Self::Image => "image",
         }
     }
 }
@@ -147,6 +154,7 @@ impl ObjectSpec {
             ObjectContent::Config(file) | ObjectContent::Secret(file) => file.data.len(),
             ObjectContent::Network(network) => network.bytes(),
             ObjectContent::Stack(stack) => stack.bytes(),
+            ObjectContent::Image(image) => prost::Message::encoded_len(&image.0),
         };
         self.name.len() + labels_bytes(&self.labels) + content
     }
@@ -201,6 +209,8 @@ pub enum ObjectContent {
     Network(NetworkContent),
     /// The history of a stack, and the state of its newest deploy.
     Stack(StackContent),
+    /// The tags, the blobs and the holders of an image.
+    Image(ImageContent),
 }
 
 /// A file for containers.
@@ -229,6 +239,7 @@ impl ObjectContent {
             Self::Secret(_) => ObjectKind::Secret,
             Self::Network(_) => ObjectKind::Network,
             Self::Stack(_) => ObjectKind::Stack,
+            Self::Image(_) => ObjectKind::Image,
         }
     }
 
@@ -237,7 +248,7 @@ impl ObjectContent {
     pub fn data(&self) -> &[u8] {
         match self {
             Self::Config(file) | Self::Secret(file) => &file.data,
-            Self::Network(_) | Self::Stack(_) => &[],
+            Self::Network(_) | Self::Stack(_) | Self::Image(_) => &[],
         }
     }
 
@@ -247,12 +258,19 @@ impl ObjectContent {
         if let Self::Network(network) = self { Some(network) } else { None }
     }
 
+    /// Returns the description of an image, or `None` for other kinds.
+    #[must_use]
+    pub fn image(&self) -> Option<&crate::pb::ImageContent> {
+        if let Self::Image(image) = self { Some(&image.0) } else { None }
+    }
+
     fn check(&self, name: &str) -> Result<(), ObjectError> {
         let (kind, bytes) = (self.kind(), self.data().len());
         let max = match self {
             Self::Config(_) => CONFIG_BYTES_MAX,
             Self::Secret(_) => SECRET_BYTES_MAX - 1,
             Self::Stack(_) => return Err(ObjectError::Stack),
+            Self::Image(_) => return Err(ObjectError::Image),
             Self::Network(network) => {
                 return network.check(name).map_err(|problem| ObjectError::Network { name: name.to_owned(), problem });
             }
@@ -310,6 +328,9 @@ pub enum ObjectError {
     /// A request contains a stack object, but only the managers may write stack objects.
     #[error("create the object of a stack: only a deploy can create it; use `skep stack deploy`")]
     Stack,
+    /// A request contains an image object, but only the managers may write image objects.
+    #[error("create the object of an image: only a push or a deploy can create it")]
+    Image,
     /// The settings of a network are not valid.
     #[error("create network {name}: {problem}")]
     Network {

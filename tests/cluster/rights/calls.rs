@@ -27,7 +27,8 @@ const CALLS: [(&str, &str); 5] = [
     (
         "deployer",
         "CreateService RemoveService CreateObject UpdateObject AddObjectVersion RemoveObject GetStackPlan \
-         DeployStack DeployCompose RemoveStack Local/ResolveImage Local/CheckRegistryLogin",
+         DeployStack DeployCompose RemoveStack Local/ResolveImage Local/CheckRegistryLogin \
+         ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage",
     ),
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel"),
     (
@@ -39,8 +40,8 @@ const CALLS: [(&str, &str); 5] = [
 ];
 
 /// The services for nodes and for the machine. No token may call them, except as listed above.
-const CLOSED: &str =
-    "AuditIntake Ca Dispatcher Keeper Local LogBroker Membership Raft SecretImport TaskAccess VolumeAgent";
+const CLOSED: &str = "AuditIntake Ca ClusterImages Dispatcher ImageAgent Keeper Local LogBroker Membership \
+    Raft SecretImport TaskAccess VolumeAgent";
 
 /// Returns `SERVICE/METHOD` for each RPC.
 fn all_calls() -> Vec<String> {

@@ -1,21 +1,40 @@
-//! Gets the images of a task: from this node, from their registry, or from another node.
+//! Gets the images of a task: from this node, from the cluster, from their registry, or from
+//! another node that has pulled them.
 
-use skep_image::registry::{CredentialStore, PullRequest, RegistryError};
+use skep_image::registry::{CredentialStore, PullRequest, RegistryError, SearchError};
 use skep_image::{ImageError, parse_reference};
 use skep_image_reference::ImageReference;
+use skep_proto::model::image::digest_in;
 use skep_proto::model::{ContainerSpec, TaskId};
 
 use super::RuntimeExecutor;
+use crate::executor::cluster_images::ExchangeError;
 use crate::executor::image_copy::CopyError;
 use crate::order::FaultKind;
 use crate::sys::ExecError;
 
 impl RuntimeExecutor {
     /// Makes sure that this node has the image of `container`. Pulls the image only if it is
-    /// missing. If the pull fails, falls back to an older local image with the same name.
+    /// missing. If the pull from a registry fails, falls back to a local image with the same name.
     pub(super) async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
         let images = self.runtime.images();
         let has_name = images.contains(container.fallback_image());
+        match Box::pin(self.fetch_from_cluster(task, container)).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            // In a cluster of several platforms, users load another image under this name on each.
+            Err(ExchangeError::Search(SearchError::NoPlatform { .. })) if has_name => return Ok(()),
+            Err(error) if container.image_digest.contains('@') => {
+                tracing::debug!(task.id = %task, %error, "the cluster has not sent the image; asking its registry");
+            }
+            Err(error) => {
+                return Err(ExecError {
+                    action: "get the image from the cluster",
+                    kind: FaultKind::Node,
+                    source: Box::new(error),
+                });
+            }
+        }
         let Some(name) = image_to_pull(container, has_name) else { return Ok(()) };
         if images.contains(&container.image_digest) {
             return Ok(());
@@ -32,6 +51,21 @@ impl RuntimeExecutor {
             }
             Err(error) => Err(failed(FaultKind::Node, Box::new(error))),
         }
+    }
+
+    /// Gets the pinned image if the cluster stores it. Returns whether this node has it now.
+    async fn fetch_from_cluster(&self, task: TaskId, container: &ContainerSpec) -> Result<bool, ExchangeError> {
+        let (images, manager) = (self.runtime.images(), &self.supervisor.manager);
+        let digest = digest_in(&container.image_digest).or_else(|| digest_in(&container.image));
+        let (Some(digest), Ok(name)) = (digest, ImageReference::parse(&container.image)) else { return Ok(false) };
+        if images.contains(digest) {
+            return Ok(true);
+        }
+        // A registry can answer while no manager does.
+        if digest != container.image_digest && !manager.has_session() {
+            return Ok(false);
+        }
+        self.exchange.install(manager, task, name.path().trim_start_matches("library/"), digest).await
     }
 
     /// Pulls an image. If the registry is unavailable, copies the image from another node. Copying

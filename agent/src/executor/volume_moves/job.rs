@@ -25,7 +25,7 @@ use skep_proto::pb;
 use skep_runtime::files::{FilesError, TransferMeter, measure_tree, receive_tree, send_tree};
 use tokio::sync::Notify;
 
-use super::peer;
+use crate::executor::peer;
 use crate::identity::Identity;
 
 const AGREED: [u8; 1] = [1];

@@ -11,10 +11,9 @@
 //! - **Crash.** The other node loses its connection and reports a failure, unless the copy was
 //!   complete. The next daemon gets the orders again, and cleans up or finishes the move.
 //!
-//! Read next: [`orders`] for the loop, [`job`] for the copy, and [`peer`] for the connection.
+//! Read next: [`orders`] for the loop, [`job`] for the copy, and `../peer.rs` for the connection.
 
 mod job;
 mod orders;
-mod peer;
 
 pub(super) use orders::VolumeMover;

@@ -106,12 +106,22 @@ async fn resolve_images(
         services.filter_map(|it| Some((it.name().to_owned(), container(it.spec.as_mut()?)?))).collect();
     let images: BTreeSet<String> = containers.iter().map(|(_, container)| container.image.clone()).collect();
     let lookups = stream::iter(images).map(|image| async move {
-        let lookup = pb::ResolveImageRequest { local_only: request.no_resolve_image, ..lookup(&image, login(&image)) };
+        let lookup = pb::ResolveImageRequest {
+            local_only: request.no_resolve_image,
+            dry_run: request.dry_run,
+            ..lookup(&image, login(&image))
+        };
         resolve(channel, lookup).await.map(|found| (image, found))
     });
     let found: BTreeMap<_, _> = lookups.buffer_unordered(LOOKUPS_MAX).try_collect().await?;
     for (service, container) in containers {
         container.image_digest.clone_from(&found[&container.image].content);
+        for name in container.unpinned_images_mut() {
+            let lookup = pb::ResolveImageRequest { local_only: true, dry_run: request.dry_run, ..lookup(name, None) };
+            if let pb::ResolveImageReply { is_shared: true, content, .. } = resolve(channel, lookup).await? {
+                *name = format!("{name}@{content}");
+            }
+        }
         deploy.registry_logins.extend(login(&container.image).map(|login| (service, login.clone())));
     }
     Ok(found.into_values().map(|found| found.warning).filter(|warning| !warning.is_empty()).collect())

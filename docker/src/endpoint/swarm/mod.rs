@@ -13,6 +13,7 @@
 pub(super) mod changes;
 pub(super) mod cluster;
 mod daemon;
+pub(super) mod image;
 pub(super) mod network;
 pub(super) mod node;
 pub(super) mod object;

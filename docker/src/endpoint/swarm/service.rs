@@ -4,11 +4,11 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::container::generated_name;
 use skep_image::registry::Credentials;
-use skep_proto::model::ApiRole;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
 use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
+use super::image::pin_images;
 use crate::call::{Call, Reply, now_ns};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
@@ -16,7 +16,6 @@ use crate::model::swarm::body::ServiceBody;
 use crate::model::swarm::filter::{service_filters, wants_service};
 use crate::model::swarm::service::{service_for_docker, service_status};
 use crate::model::swarm::{meta_id, or_null};
-use crate::request::ApiVersion;
 use crate::status::{lookup_error, out_of_sequence};
 
 /// Maximum number of attempts to write a spec. An attempt fails if the managers update the service
@@ -72,7 +71,7 @@ async fn create(mut call: Call) -> Answer {
     call.json::<ServiceBody>().await?.apply(&mut spec)?;
     let name = spec.name.clone();
     let daemon = DaemonConnection::to_manager(&call).await?;
-    let unpinned = pin_image(&call, &mut spec).await;
+    let unpinned = pin_images(&call, &daemon, &mut spec, None).await?;
     let request = pb::CreateServiceRequest { spec: Some(Box::new(spec)), registry_login: registry_login(&call) };
     match daemon.control().create_service(request).await.map(tonic::Response::into_inner) {
         Ok(reply) => {
@@ -87,33 +86,6 @@ async fn create(mut call: Call) -> Answer {
         }
         Err(status) => Err(write_error(status)),
     }
-}
-
-fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
-    spec.task.as_mut()?.container.as_mut()
-}
-
-const LOADED_IMAGE_WARNING: &str = "no registry has answered with this image, so the image of this node is used; \
-    a node without this content uses its own image with the same name; \
-    push the image to a registry, so that all nodes run the same content";
-
-/// Pins the spec's image to a digest. Returns a warning if the digest cannot be found. If the
-/// client uses API version 1.30 or later, this function does not ask the registry, because such a
-/// client pins the image itself.
-async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
-    let may_resolve = call.client.has_role(ApiRole::Deployer);
-    let Some(container) = container_of(spec).filter(|_| may_resolve) else { return Vec::new() };
-    if let Some(id) = call.api.config.images.registries().loaded_id_in_name(&container.image).await {
-        let is_new = std::mem::replace(&mut container.image_digest, id) != container.image_digest;
-        return Vec::from_iter(is_new.then(|| LOADED_IMAGE_WARNING.to_owned()));
-    }
-    if call.version >= ApiVersion(1, 30) {
-        return Vec::new();
-    }
-    let credentials = call.registry_credentials();
-    let pinned = call.api.config.images.registries().pin(&container.image, credentials.as_ref(), true).await;
-    container.image_digest = pinned.content;
-    pinned.warning.into_iter().collect()
 }
 
 async fn has_service_named(daemon: &DaemonConnection, name: &str) -> bool {
@@ -148,12 +120,10 @@ async fn update(mut call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
     let mut stored = get(&daemon, &call.name).await?;
     let (id, mut spec) = (meta_id(stored.meta.as_ref()), stored.spec.take().unwrap_or_default());
-    let (old_image, mut unpinned) = (container_of(&mut spec).map(|container| container.image.clone()), Vec::new());
+    let (old, mut unpinned) = (spec.task.clone(), Vec::new());
     if !is_rollback {
         body.apply(&mut spec)?;
-    }
-    if container_of(&mut spec).map(|container| container.image.clone()) != old_image {
-        unpinned = pin_image(&call, &mut spec).await;
+        unpinned = pin_images(&call, &daemon, &mut spec, old.as_ref()).await?;
     }
     for _ in 0..TRIES_MAX {
         if stored.spec_version != spec_version {

@@ -7,10 +7,12 @@
 mod authorization;
 mod body;
 mod content;
+mod repositories;
 mod session;
 mod tags;
 mod upload;
 
 pub(super) use authorization::SharedTokens;
+pub use repositories::FoundRepository;
 pub(super) use session::RegistrySession;
 pub(super) use upload::{UploadContent, UploadOutcome, UploadSource};

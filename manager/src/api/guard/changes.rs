@@ -29,7 +29,7 @@ pub(super) fn with_scale_of(spec: &ServiceSpec, other: &ServiceSpec) -> ServiceS
 }
 
 pub(super) fn any_object(state: &State, id: ObjectId) -> Option<&Object> {
-    ObjectKind::ALL.into_iter().find_map(|kind| state.object(kind, id)).map(AsRef::as_ref)
+    ObjectKind::STORED.into_iter().find_map(|kind| state.object(kind, id)).map(AsRef::as_ref)
 }
 
 struct ChangeCheck<'a> {
@@ -61,6 +61,11 @@ impl ChangeCheck<'_> {
             Change::SetDesired { task, .. } => state.task(*task).map_or(Ok(()), |task| own(task.service)),
             Change::RemoveService { service, .. } => own(*service).and_then(|()| self.deployer("remove a service")),
             Change::SetRegistryLogin { service, .. } => own(*service).and_then(|()| self.deployer("store a login")),
+            // The filters of the calls have checked the repository.
+            Change::CreateObject { spec, .. } if spec.content.image().is_some() => self.deployer("store an image"),
+            Change::RemoveObject { id, .. } if state.object(ObjectKind::Image, *id).is_some() => {
+                self.deployer("remove an image")
+            }
             Change::CreateObject { spec, .. } => {
                 self.object(spec).and_then(|()| self.new_name(spec.content.kind().word(), &spec.name))
             }
@@ -101,6 +106,9 @@ impl ChangeCheck<'_> {
             return Ok(());
         }
         self.deployer(format_args!("change the spec of service {}", spec.name))?;
+        if !self.restores {
+            self.scope.require_images(spec, live)?;
+        }
         // A rollback may keep what the service has, but must not bring back what an admin has removed.
         self.scope.require_needs(spec, live.filter(|_| self.restores), self.changes)
     }

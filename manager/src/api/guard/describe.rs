@@ -11,7 +11,10 @@ use crate::store::{Change, State};
 
 /// Returns a record with the fields `object`, `stack` and `detail`.
 pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
-    let mut parts = changes.iter().filter_map(|change| part(state, change));
+    // A change of an image removes its object and creates it again.
+    let is_created = |old| changes.iter().any(|it| matches!(it, Change::CreateObject { id, .. } if id == old));
+    let lasting = changes.iter().filter(|it| !matches!(it, Change::RemoveObject { id, .. } if is_created(id)));
+    let mut parts = lasting.filter_map(|change| part(state, change));
     let mut record = match changes.last() {
         Some(Change::ChangeStack { change, .. }) => {
             let revision = change.added.last().map_or("removed".to_owned(), |it| format!("revision {}", it.number));
@@ -55,7 +58,14 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
         Change::SetJobStatus { service: id, .. } => service(*id, "new run"),
         Change::SetRegistryLogin { service: id, .. } => service(*id, "registry login"),
         Change::CreateTask(task) => service(task.service, "task moved"),
-        Change::CreateObject { spec, .. } => Some(of_object(spec, "created")),
+        Change::CreateObject { spec, .. } => Some(match spec.content.image() {
+            Some(image) => about(
+                format!("image {}", image.repository),
+                None,
+                format!("{} has the tags {:?}", image.digest(), image.tags.keys()),
+            ),
+            None => of_object(spec, "created"),
+        }),
         Change::SetObjectLabels { id, .. } => object(*id, "labels"),
         Change::AddObjectVersion { id, .. } => object(*id, "new version"),
         Change::RemoveObject { id, .. } => object(*id, "removed"),

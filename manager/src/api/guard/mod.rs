@@ -20,6 +20,7 @@ mod describe;
 mod error;
 mod hide;
 mod identity;
+mod images;
 mod needs;
 mod rules;
 mod scope;

@@ -78,6 +78,10 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/UpdateObject" | "Control/AddObjectVersion" | "Control/RemoveObject" => Deploy, object_ref, _;
         "Control/GetStackPlan" | "Control/DeployStack" => Deploy, deploy, _;
         "Control/RemoveStack" => Deploy, stack_ref, _;
+        "ClusterImages/ListClusterImages" => Deploy, repository, listed_image;
+        "ClusterImages/RemoveClusterImage" | "ClusterImages/PushImage" => Deploy, repository, _;
+        "ClusterImages/ShareImage" => Deploy, shared_image, _;
+        "ClusterImages/GetBlobCopy" => Deploy, _, _;
         "Control/UpdateNode" | "Control/RemoveNode" | "Control/UpdateCluster" => Admin, _, _;
         "Control/RotateToken" | "Control/CreateToken" | "Control/RotateUnlockKey" => Admin, _, _;
         "Authority/RotateRoot" | "Authority/WatchRotation" | "Authority/Abandon" => Admin, _, _;

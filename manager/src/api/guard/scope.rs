@@ -15,6 +15,7 @@ use skep_proto::pb::object_spec::Content;
 use super::GuardError;
 use super::changes::with_scale_of;
 use super::hide::{hide_service, hide_task};
+pub(super) use super::images::{listed_image, repository, shared_image};
 use crate::api::lookup;
 use crate::store::State;
 
@@ -35,7 +36,7 @@ pub(super) enum Passage {
     Omitted,
 }
 
-type Decision = Result<Passage, GuardError>;
+pub(super) type Decision = Result<Passage, GuardError>;
 
 pub(super) fn edited<M: Message + Default>(
     scope: &Scope<'_>,
@@ -241,6 +242,7 @@ pub(super) fn object(scope: &Scope<'_>, reply: &mut pb::ObjectReply) -> Decision
         Content::Network(_) => (ObjectKind::Network, stack_of(&spec.labels)),
         Content::Secret(_) => (ObjectKind::Secret, stack_of(&spec.labels)),
         Content::Stack(_) => (ObjectKind::Stack, Some(spec.name.as_str())),
+        Content::Image(_) => (ObjectKind::Image, None),
         Content::Config(file) => {
             if scope.hides_values() {
                 file.data.clear();

@@ -125,7 +125,7 @@ fn reply(object: &Object, with_data: bool) -> pb::ObjectReply {
         Some(Content::Config(file) | Content::Secret(file)) => zeroize::Zeroize::zeroize(&mut file.data),
         Some(Content::Network(network)) => network.subnets.iter_mut().for_each(|subnet| subnet.last_given.clear()),
         Some(Content::Stack(stack)) => stack.revisions.iter_mut().for_each(|revision| revision.snapshot.clear()),
-        None => {}
+        Some(Content::Image(_)) | None => {}
     }
     pb::ObjectReply { object: Some(object), bytes }
 }

@@ -64,8 +64,8 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         // that was just demoted can still ask about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership" | "GetSeat") => Some(CallerKind::Worker),
         ("Keeper", "ReportAbsence") | ("AuditIntake", "ReportAudit") => Some(CallerKind::Worker),
-        ("TaskAccess" | "SecretImport" | "VolumeAgent", _) => Some(CallerKind::Worker),
-        ("Tunnels" | "Volumes", _) => Some(CallerKind::Manager),
+        ("TaskAccess" | "SecretImport" | "VolumeAgent" | "ImageAgent", _) => Some(CallerKind::Worker),
+        ("Tunnels" | "Volumes" | "ClusterImages", _) => Some(CallerKind::Manager),
         ("Control" | "Authority" | "Rights", _) | ("Membership", "Join") => Some(CallerKind::Manager),
         // The manager in this test has no Raft service. The access rights of that service are
         // checked in its own tests.

@@ -13,7 +13,7 @@ use crate::limits::OBJECTS_BYTES_MAX;
 impl ApplyContext<'_> {
     pub(in super::super) fn create_object(&mut self, id: ObjectId, mut spec: ObjectSpec) -> Result<(), Refusal> {
         let kind = spec.content.kind();
-        if ObjectKind::ALL.into_iter().any(|kind| self.state.object(kind, id).is_some()) {
+        if ObjectKind::STORED.into_iter().any(|kind| self.state.object(kind, id).is_some()) {
             return Err(Refusal::Exists(format!("{kind} {id}")));
         }
         if self.state.object_by_name(kind, &spec.name).is_some() {
@@ -52,7 +52,7 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn object(&self, id: ObjectId, was: u64) -> Result<Arc<Object>, Refusal> {
-        let object = ObjectKind::ALL.into_iter().find_map(|kind| self.state.object(kind, id));
+        let object = ObjectKind::STORED.into_iter().find_map(|kind| self.state.object(kind, id));
         let object = Arc::clone(object.ok_or(Refusal::NoObject(id))?);
         check_version(object.kind().word(), &id, object.meta.version, was)?;
         Ok(object)

@@ -16,6 +16,7 @@ pub(super) fn spec(name: &str, kind: ObjectKind) -> Box<ObjectSpec> {
         ObjectKind::Secret => ObjectContent::Secret(file),
         ObjectKind::Network => ObjectContent::Network(Default::default()),
         ObjectKind::Stack => ObjectContent::Stack(Default::default()),
+        ObjectKind::Image => ObjectContent::Image(Default::default()),
     };
     Box::new(ObjectSpec { name: name.to_owned(), labels: BTreeMap::new(), content })
 }

@@ -1,5 +1,5 @@
-//! The direct connection between the two nodes of a move. Each side accepts only the certificate of
-//! the node that the move names. All calls block.
+//! The direct connection between two nodes, for a volume or an image. Each side accepts only the
+//! certificate of the node that the leader has named. All calls block.
 
 use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};

@@ -1,0 +1,171 @@
+//! Follows the leader's orders about images, and removes the blobs that the cluster does not need here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io::{self, Read};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use skep_image::blobs::{BlobSource, ImageParts};
+use skep_image::{Digest, ImageStore};
+use skep_proto::chain::chain;
+use skep_proto::model::NodeId;
+use skep_proto::pb;
+use skep_proto::pb::image_agent_client::ImageAgentClient;
+use skep_proto::pb::image_order::Order;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::{CONNECT_TIME_MAX, ExchangeError, ImageExchange, blocking_socket};
+use crate::executor::peer::secure_as_source;
+
+/// Delay before the stream of orders is opened again, and the same for a manager of an older version.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
+
+const SWEEP_PERIOD: Duration = Duration::from_secs(600);
+
+/// A blob stays this long after its last use, because the rest of its push may still be under way.
+const BLOB_GRACE: Duration = Duration::from_secs(3 * 3_600);
+
+impl ImageExchange {
+    /// Follows the orders on the connection of a session, until the caller drops the future.
+    pub(in crate::executor) async fn serve(&self, channel: Channel) -> Infallible {
+        let client = ImageAgentClient::new(channel);
+        let following = async {
+            loop {
+                let status = self.follow(&client).await.err();
+                tracing::debug!(?status, "the manager sends no orders for images; will try again");
+                let is_old = status.is_some_and(|status| status.code() == Code::Unimplemented);
+                sleep(if is_old { OLD_MANAGER_DELAY } else { RETRY_DELAY }).await;
+            }
+        };
+        let sweeping = async {
+            loop {
+                if let Err(error) = self.sweep(client.clone()).await {
+                    tracing::debug!(error = %chain(&error), "unused blobs were not removed");
+                }
+                sleep(SWEEP_PERIOD).await;
+            }
+        };
+        tokio::select! { never = following => never, never = sweeping => never }
+    }
+
+    /// Works on all orders at once. With a limit, two nodes could wait for each other's blobs.
+    async fn follow(&self, client: &ImageAgentClient<Channel>) -> Result<(), Status> {
+        let orders = client.clone().watch_image_orders(pb::ImageAgentRequest {}).await?.into_inner();
+        let answering = orders.try_for_each_concurrent(None, |order| async move {
+            let number = order.number;
+            let failure =
+                |error| pb::ImageAnswer { error: format!("failed to {}", chain(&error)), ..Default::default() };
+            let answer = self.execute(client, order).await.unwrap_or_else(failure);
+            client.clone().answer_image_order(pb::ImageAnswer { number, ..answer }).await.map(drop)
+        });
+        answering.await
+    }
+
+    async fn execute(
+        &self,
+        client: &ImageAgentClient<Channel>,
+        order: pb::ImageOrder,
+    ) -> Result<pb::ImageAnswer, ExchangeError> {
+        let mut answer = pb::ImageAnswer::default();
+        match order.order.ok_or_else(|| Status::unimplemented("read the order: upgrade this node"))? {
+            Order::Find(name) => {
+                let found =
+                    self.with_store(move |images| Ok(images.own_image(&name))).await?.filter(|it| it.can_export);
+                answer.found = found.map(|image| pb::NodeImage { id: image.id.to_string(), named_at: image.named_ms });
+            }
+            Order::Export(id) => answer.parts = Some(self.with_store(move |images| export(&images, &id)).await?),
+            Order::Keep(places) => self.keep(client, order.number, places).await?,
+            Order::Send(delivery) => answer.is_busy = !self.send(delivery).await?,
+        }
+        Ok(answer)
+    }
+
+    /// Gets the missing blobs from other nodes, or else from this node's own copy of the image.
+    async fn keep(
+        &self,
+        client: &ImageAgentClient<Channel>,
+        order: u64,
+        places: pb::ImagePlaces,
+    ) -> Result<(), ExchangeError> {
+        let parts = Arc::new(places.parts.clone().unwrap_or_default());
+        let [checked, wanted] = [(); 2].map(|()| Arc::clone(&parts));
+        if self.with_store(move |images| missing(&images, &checked)).await?.is_empty() {
+            return Ok(());
+        }
+        let store = move |images: &ImageStore, source: &mut dyn BlobSource| {
+            for (digest, size) in missing(images, &wanted)? {
+                images.cluster_blobs().write(&digest, source.open(&digest)?.take(size))?;
+            }
+            Ok(())
+        };
+        let claim = pb::ImageClaim { order, ..Default::default() };
+        let Err(error) = self.receive(client, &claim, &places, Arc::new(store)).await else { return Ok(()) };
+        let rebuild =
+            move |images| Ok(export(&images, &parts.image_id).is_ok() && missing(&images, &parts)?.is_empty());
+        if self.with_store(rebuild).await? { Ok(()) } else { Err(error) }
+    }
+
+    /// Connects to another node, and serves it in the background. Returns false if this node is busy.
+    async fn send(&self, delivery: pb::BlobDelivery) -> Result<bool, ExchangeError> {
+        let Ok(permit) = Arc::clone(&self.sends).try_acquire_owned() else { return Ok(false) };
+        let pb::BlobDelivery { target, address, blobs } = delivery;
+        let (own, target) = (self.identity()?, NodeId::from_bytes(&target).map_err(io::Error::other)?);
+        let offered = blobs.iter().map(|digest| Digest::parse(digest)).collect::<Result<_, _>>()?;
+        let connecting = TcpStream::connect(address.parse::<SocketAddr>().map_err(io::Error::other)?);
+        let connected = timeout(CONNECT_TIME_MAX, connecting).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()));
+        let socket =
+            connected.and_then(blocking_socket).map_err(|source| ExchangeError::Connect { address, source })?;
+        let store = self.images.cluster_blobs();
+        tokio::task::spawn_blocking(move || {
+            let peer = secure_as_source(socket, &own, target).map_err(ExchangeError::from);
+            if let Err(error) = peer.and_then(|peer| Ok(store.serve(&offered, peer)?)) {
+                tracing::warn!(node.id = %target, error = %chain(&error), "an image could not be sent to another node");
+            }
+            drop(permit);
+        });
+        Ok(true)
+    }
+
+    async fn sweep(&self, mut client: ImageAgentClient<Channel>) -> Result<(), ExchangeError> {
+        if self.images.cluster_blobs().is_empty() {
+            return Ok(());
+        }
+        let (mut list, mut kept) =
+            (client.list_kept_images(pb::ImageAgentRequest {}).await?.into_inner(), BTreeSet::new());
+        while let Some(parts) = list.message().await? {
+            // An empty entry ends the list. A stream that was cut can look like a complete one.
+            if parts.blobs.is_empty() {
+                return self.with_store(move |images| Ok(images.cluster_blobs().sweep(&kept, BLOB_GRACE)?)).await;
+            }
+            kept.extend(parts.blobs.keys().filter_map(|digest| Digest::parse(digest).ok()));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the blobs that this node lacks, with their sizes.
+fn missing(images: &ImageStore, parts: &pb::ImageParts) -> Result<BTreeMap<Digest, u64>, ExchangeError> {
+    let mut missing = BTreeMap::new();
+    for (digest, size) in &parts.blobs {
+        let digest = Digest::parse(digest)?;
+        if images.cluster_blobs().claim(&digest) != Some(*size) {
+            missing.insert(digest, *size);
+        }
+    }
+    Ok(missing)
+}
+
+fn export(images: &ImageStore, id: &str) -> Result<pb::ImageParts, ExchangeError> {
+    let manifest = images.export_blobs(&Digest::parse(id)?)?;
+    let digest = manifest.digest().to_string();
+    let listed = ImageParts::of(&manifest)?.blobs.into_iter().map(|(digest, size)| (digest.to_string(), size));
+    let blobs = listed.chain([(digest.clone(), manifest.bytes().len() as u64)]).collect();
+    Ok(pb::ImageParts { manifests: vec![digest.clone()], digest, image_id: id.to_owned(), blobs })
+}

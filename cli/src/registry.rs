@@ -1,0 +1,92 @@
+//! `skep registry`: the images that the cluster stores itself.
+
+use clap::Subcommand;
+use serde_json::json;
+use skep_image::parse_reference;
+use skep_proto::pb;
+
+use crate::connect::Daemon;
+use crate::error;
+use crate::exit::Exit;
+use crate::format::table::{Column, Listing};
+use crate::format::template::Row;
+use crate::format::units::{decimal_size, short_id};
+use crate::list::{ListFlags, collect};
+use crate::output::print;
+
+const COLUMNS: [Column; 5] = [
+    Column { header: "REPOSITORY", field: "Repository" },
+    Column { header: "TAGS", field: "Tags" },
+    Column { header: "DIGEST", field: "ShortDigest" },
+    Column { header: "SIZE", field: "Size" },
+    Column { header: "NODES", field: "Nodes" },
+];
+
+/// The subcommands of `skep registry`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum RegistryCommand {
+    /// List the images of the cluster, and the nodes that store them
+    #[command(visible_alias = "list")]
+    Ls(ListFlags),
+    /// Remove tags or images from the cluster
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// REPOSITORY[:TAG] or REPOSITORY@DIGEST
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
+}
+
+/// Runs a subcommand.
+///
+/// # Errors
+/// If this node is not a manager, or if the managers refuse a removal.
+pub(crate) async fn run(daemon: &Daemon, command: RegistryCommand) -> anyhow::Result<Exit> {
+    match command {
+        RegistryCommand::Ls(flags) => list(daemon, &flags).await?,
+        RegistryCommand::Rm { names } => {
+            let mut errors = Vec::new();
+            for name in &names {
+                errors.extend(remove(daemon, name).await.err());
+            }
+            error::all(errors)?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
+    let filters = flags.filters(&["name"])?;
+    let entries = daemon.cluster_images().list_cluster_images(pb::ImageSelector::default()).await?.into_inner();
+    let mut images: Vec<_> = collect(entries).await?.into_iter().filter_map(|it| Some((it.image?, it.nodes))).collect();
+    images.retain(|(image, _)| filters.is_match("name", &image.repository));
+    images.sort_by(|(a, _), (b, _)| (&a.repository, b.stored_at).cmp(&(&b.repository, a.stored_at)));
+    flags.show(&Listing { columns: &COLUMNS, rows: images.into_iter().map(row).collect(), id_field: "Reference" })
+}
+
+fn row((image, mut nodes): (pb::ImageContent, Vec<String>)) -> Row {
+    let joined = |words: Vec<String>| if words.is_empty() { "<none>".to_owned() } else { words.join(",") };
+    let sizes = image.parts.iter().flat_map(|parts| parts.blobs.values().copied());
+    nodes.sort();
+    Row::new(json!({
+        "Repository": image.repository,
+        "Tags": joined(image.tags.keys().cloned().collect()),
+        "Digest": image.digest(),
+        "ShortDigest": short_id(image.digest()),
+        "Reference": format!("{}@{}", image.repository, image.digest()),
+        "Size": decimal_size(sizes.fold(0, u64::saturating_add)),
+        "Nodes": joined(nodes).replace(char::is_control, " "),
+    }))
+}
+
+async fn remove(daemon: &Daemon, text: &str) -> anyhow::Result<()> {
+    let name = parse_reference(text)?;
+    let (tag, digest) = name.digest().map_or((name.tag(), ""), |digest| ("", digest));
+    // A push keeps the prefix `library/`, which the short form of a name lacks.
+    let repository = if text.starts_with("library/") { name.path().to_owned() } else { name.repository() };
+    daemon
+        .cluster_images()
+        .remove_cluster_image(pb::ImageSelector { repository, tag: tag.into(), digest: digest.into() })
+        .await?;
+    print(&format!("{text}\n"))
+}

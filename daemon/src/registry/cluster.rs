@@ -1,0 +1,74 @@
+//! Calls the leader about the images of the cluster, in the name of a client.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use futures_util::TryStreamExt;
+use http::{HeaderMap, Request, Response};
+use skep_image::blobs::BlobStore;
+use skep_proto::model::rights::{PEER_HEADER, USER_HEADER};
+use skep_proto::pb;
+use skep_proto::pb::cluster_images_client::ClusterImagesClient;
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::gate::{Gate, ResponseFuture};
+use crate::grpc::local::LocalService;
+
+/// The headers that say for whom a call is made.
+const CALLER_HEADERS: [&str; 3] = ["authorization", USER_HEADER, PEER_HEADER];
+
+/// The registry, for one client of this manager.
+#[derive(Clone, Debug)]
+pub(crate) struct ClusterRegistry {
+    pub(super) node: Vec<u8>,
+    pub(super) blobs: BlobStore,
+    gate: Gate,
+    caller: HeaderMap,
+}
+
+impl ClusterRegistry {
+    /// Returns `None` if this node is not a manager. `headers` name the client.
+    pub(crate) async fn open(local: &LocalService, headers: &HeaderMap) -> Option<Self> {
+        let (node, gate) = local.membership.manager_gate().await?;
+        let caller = headers.iter().filter(|(name, _)| CALLER_HEADERS.contains(&name.as_str()));
+        let caller = caller.map(|(name, value)| (name.clone(), value.clone())).collect();
+        Some(Self { node: node.to_bytes(), blobs: local.runtime.images().cluster_blobs(), gate, caller })
+    }
+
+    pub(super) fn client(&self) -> ClusterImagesClient<Self> {
+        ClusterImagesClient::new(self.clone())
+    }
+
+    /// Fails if the client may not use a repository. No tag has the name `-`, so the answer is empty.
+    pub(super) async fn check_access(&self, repository: &str) -> Result<(), Status> {
+        self.images(repository, "-", "").await.map(drop)
+    }
+
+    /// Returns the images that meet all conditions. An empty text is no condition.
+    pub(super) async fn images(
+        &self,
+        repository: &str,
+        tag: &str,
+        digest: &str,
+    ) -> Result<Vec<pb::ImageContent>, Status> {
+        let wanted = pb::ImageSelector { repository: repository.into(), tag: tag.into(), digest: digest.into() };
+        let entries = self.client().list_cluster_images(wanted).await?.into_inner();
+        entries.map_ok(|entry| entry.image.unwrap_or_default()).try_collect().await
+    }
+}
+
+impl tower::Service<Request<Body>> for ClusterRegistry {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
+        request.headers_mut().extend(self.caller.clone());
+        self.gate.call(request)
+    }
+}

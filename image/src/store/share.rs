@@ -1,0 +1,129 @@
+//! Turns the images of this node into blobs for its cluster, and blobs of the cluster into images.
+
+use std::fs;
+
+use skep_image_reference::ImageReference;
+
+use super::ImageStore;
+use super::builtin::refers_to_builtin;
+use super::directory::{StagedPaths, StoreDir};
+use crate::blobs::{BlobSource, BlobStore};
+use crate::oci::{Document, Platform};
+use crate::registry::SearchError;
+use crate::registry::search::{ManifestSearch, SearchStep};
+use crate::removal::repository;
+use crate::{Digest, ImageError, hello, parse_reference};
+
+/// The registry in the names of images from the cluster. Without it, they would seem to be from
+/// Docker Hub.
+const CLUSTER_REGISTRY: &str = "cluster.invalid";
+
+/// An image that did not get its name from a registry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OwnImage {
+    /// Id of the image.
+    pub id: Digest,
+    /// Time at which the image last got a name, in Unix milliseconds.
+    pub named_ms: u64,
+    /// False if an old version has stored a layer, whose archive cannot be rebuilt.
+    pub can_export: bool,
+}
+
+impl ImageStore {
+    pub(crate) fn dir(&self) -> &StoreDir {
+        &self.inner.dir
+    }
+
+    /// Returns the blobs that this node keeps for its cluster.
+    #[must_use]
+    pub fn cluster_blobs(&self) -> BlobStore {
+        BlobStore(self.clone())
+    }
+
+    /// Returns whether this is the name of the image that each node creates itself.
+    #[must_use]
+    pub fn is_builtin_name(&self, name: &ImageReference) -> bool {
+        name.familiar() == hello::NAME && refers_to_builtin(&self.catalogue(), hello::NAME)
+    }
+
+    /// Returns the image with this name or id, unless the registry in the name is known to have it.
+    #[must_use]
+    pub fn own_image(&self, reference: &str) -> Option<OwnImage> {
+        let catalogue = self.catalogue();
+        let id = catalogue.resolve(reference).ok()?;
+        let (record, name) = (&catalogue.entry(&id)?.record, ImageReference::parse(reference).ok()?.repository());
+        if record.repo_digests.iter().any(|pulled| repository(pulled) == name) {
+            return None;
+        }
+        let has_archive = |layer| self.dir().skeleton(layer).is_dir() || catalogue.packed(layer).next().is_some();
+        let can_export = catalogue.diff_ids(&id).all(has_archive);
+        Some(OwnImage { id: id.clone(), named_ms: record.named_ms.max(record.tagged_s * 1000), can_export })
+    }
+
+    /// Stores all parts of an image as blobs of the cluster, and returns its manifest.
+    ///
+    /// # Errors
+    /// If the image is missing or damaged, or if the disk is full.
+    pub fn export_blobs(&self, id: &Digest) -> Result<Document, ImageError> {
+        let (image, blobs) = (self.send(&parse_reference(&format!("image@{id}"))?)?, self.cluster_blobs());
+        let layers = image.layers().iter().map(|layer| image.pack(layer)).collect::<Result<Vec<_>, _>>()?;
+        for layer in layers.iter().filter(|layer| blobs.claim(&layer.digest).is_none()) {
+            let file = fs::File::open(&layer.path).map_err(|error| ImageError::disk("read", &layer.path, error))?;
+            blobs.write(&layer.digest, file)?;
+        }
+        let manifest = image.manifest(&layers);
+        for document in [image.config(), &manifest] {
+            blobs.write(document.digest(), document.bytes())?;
+        }
+        Ok(manifest)
+    }
+
+    /// Adds the image for this machine from the manifest or index `digest`. Reads only the missing
+    /// layers. The image gets no tag, and `path` only tells users what it is.
+    ///
+    /// # Errors
+    /// If there is no image for this machine, if a blob is missing or wrong, or if the disk is full.
+    pub fn install_blobs(&self, path: &str, digest: &Digest, source: &mut dyn BlobSource) -> Result<(), SearchError> {
+        let platform = Platform::of_this_processor();
+        let mut search = ManifestSearch::new(platform.clone());
+        let mut documents = vec![source.document(digest)?];
+        let mut step = search.read(&documents[0])?;
+        let config = loop {
+            step = match step {
+                SearchStep::Fetch(entry) => {
+                    documents.truncate(1);
+                    documents.push(source.document(&entry.digest)?);
+                    search.read(&documents[1])?
+                }
+                SearchStep::Found(config) => {
+                    let config = source.document(&config.digest)?;
+                    let Some(other) = config.other_platform(&platform)? else { break config };
+                    search.reject(&other)?
+                }
+            };
+        };
+        let incoming = self.receive(documents, config)?;
+        let missing = || incoming.layers().iter().filter(|layer| !layer.is_stored);
+        for layer in missing() {
+            incoming.write_layer(layer, source.open(&layer.digest)?)?;
+        }
+        let name = |path| parse_reference(&format!("{CLUSTER_REGISTRY}/{path}@{digest}"));
+        incoming.commit(&name(path).or_else(|_| name("image"))?)?;
+        missing().for_each(|layer| self.share_file(&layer.digest));
+        Ok(())
+    }
+
+    /// Replaces a blob of the cluster with a link to the same layer in the store. This only saves
+    /// space, so errors are ignored.
+    fn share_file(&self, layer: &Digest) {
+        let path = self.cluster_blobs().path(layer);
+        if path.exists()
+            && let Ok(temp) = self.dir().temp_dir()
+        {
+            drop(
+                fs::hard_link(self.dir().blob(layer), temp.blob_file())
+                    .and_then(|()| fs::rename(temp.blob_file(), path)),
+            );
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! The cluster as its own registry: the names of its images, and the nodes that store them.
+//!
+//! - **Owns** the objects of the kind image. Each is a manifest or an index in one repository, with
+//!   its tags, the digests of its blobs, and its holders.
+//! - **Input and output.** Daemons ask to share or to push an image. The leader sends orders to nodes,
+//!   and waits for their answers. No blob passes the leader.
+//! - **Invariants.** An image is stored only after its holders have synced it. It stays while a
+//!   revision uses it or a pushed tag names it. A node gets only the images of its tasks and orders.
+//! - **Leader change.** Open orders fail, and their calls are safe to repeat. The leader asks each
+//!   holder whether it still has its blobs.
+//! - **Why does a spec pin the image id?** The digest of a manifest is known only after the layers
+//!   were compressed. With the id, a plan equals its deploy without that work.
+//!
+//! Read next: [`choice`] for the meaning of a name, [`records`] for the stored objects, [`usage`] for
+//! their removal, and `service/` for the calls and the repair.
+
+pub mod choice;
+mod error;
+pub mod records;
+mod service;
+#[cfg(test)]
+mod tests;
+pub mod usage;
+
+pub use error::ClusterImageError;
+pub use service::ImageService;

@@ -1,0 +1,194 @@
+//! Reads and changes the stored images.
+
+use skep_image_reference::{ImageReference, is_digest};
+use skep_proto::model::image::{ImageContent, digest_in};
+use skep_proto::model::{
+    ContainerSpec, Moment, NodeId, NodeState, Object, ObjectContent, ObjectId, ObjectKind, ObjectSpec,
+};
+use skep_proto::pb::{self, ImageOrigin};
+
+use super::ClusterImageError;
+use super::usage::{GRACE, users};
+use crate::limits::IMAGE_BLOBS_MAX;
+use crate::store::{Change, State};
+
+/// Number of nodes that store each image.
+pub const COPIES: usize = 2;
+
+/// Maximum number of registry names for one image. Further names replace the oldest.
+const HOSTS_MAX: usize = 16;
+
+/// Returns all images with their objects.
+pub fn all(state: &State) -> impl Iterator<Item = (&Object, &pb::ImageContent)> {
+    state.objects(ObjectKind::Image).filter_map(|object| Some((&**object, object.spec.content.image()?)))
+}
+
+/// Returns the images that meet all conditions.
+pub fn selected<'s>(state: &'s State, wanted: &pb::ImageSelector) -> Vec<(&'s Object, &'s pb::ImageContent)> {
+    let fits = |image: &pb::ImageContent| {
+        (wanted.repository.is_empty() || image.repository == wanted.repository)
+            && (wanted.tag.is_empty() || image.tags.contains_key(&wanted.tag))
+            && (wanted.digest.is_empty() || image.has_blob(&wanted.digest))
+    };
+    all(state).filter(|(_, image)| fits(image)).collect()
+}
+
+/// Returns the image to which the digest in a spec refers. Prefers the one with the most copies.
+#[must_use]
+pub fn pinned<'s>(state: &'s State, digest: &str) -> Option<&'s pb::ImageContent> {
+    let found = all(state).map(|(_, image)| image).filter(|image| image.pins().any(|pin| pin == digest));
+    found.max_by_key(|image| live_holders(state, image).len())
+}
+
+/// Returns the images whose repository and digest are in a spec. A digest alone gives no access.
+#[must_use]
+pub fn used_by<'s>(state: &'s State, container: &ContainerSpec) -> Vec<&'s pb::ImageContent> {
+    let names: Vec<_> = container.images().filter_map(|name| ImageReference::parse(name).ok()).collect();
+    let digests: Vec<&str> = container.images().filter_map(digest_in).collect();
+    let pinned = all(state).map(|(_, image)| image).filter(|image| image.pins().any(|pin| digests.contains(&pin)));
+    pinned
+        .filter(|it| names.iter().any(|name| it.repository == name.path() || it.repository == name.repository()))
+        .collect()
+}
+
+/// Returns whether a node exists and is not down. A restart of its daemon loses no copy.
+#[must_use]
+pub fn is_live(state: &State, node: NodeId) -> bool {
+    state.node(node).is_some_and(|node| node.status.state != NodeState::Down && !node.has_never_connected())
+}
+
+/// Returns the holders that are not down.
+#[must_use]
+pub fn live_holders(state: &State, image: &pb::ImageContent) -> Vec<NodeId> {
+    image.holder_ids().filter(|id| is_live(state, *id)).collect()
+}
+
+/// Returns the number of copies that are possible now.
+#[must_use]
+pub fn copies_wanted(state: &State) -> usize {
+    state.nodes().filter(|node| is_live(state, node.id)).take(COPIES).count().max(1)
+}
+
+/// Returns the hostname of a node, for messages.
+#[must_use]
+pub fn hostname(state: &State, node: NodeId) -> String {
+    state.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
+}
+
+/// Tells `target` from which nodes it can get the blobs.
+#[must_use]
+pub fn places(state: &State, parts: pb::ImageParts, sources: &[NodeId], target: NodeId) -> pb::ImagePlaces {
+    let mut sources: Vec<NodeId> = sources.iter().copied().filter(|id| *id != target).collect();
+    // Each target uses another order, so that the holders share the work.
+    sources.sort_unstable_by_key(|id| (!is_live(state, *id), id.bits() ^ target.bits()));
+    sources.dedup();
+    let holders = sources.into_iter().map(|id| pb::ImageHolder { node: id.to_bytes(), hostname: hostname(state, id) });
+    let address = state.node(target).and_then(|it| it.status.address.parse().ok().or_else(|| it.data_path_address()));
+    let own_address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
+    pb::ImagePlaces { parts: Some(parts), holders: holders.collect(), own_address }
+}
+
+/// Checks the list of blobs that a node has sent.
+///
+/// # Errors
+/// If it is too long or inconsistent.
+pub fn checked(parts: Option<pb::ImageParts>) -> Result<pb::ImageParts, ClusterImageError> {
+    let is_valid = |it: &pb::ImageParts| {
+        it.blobs.len().max(it.manifests.len()) <= IMAGE_BLOBS_MAX
+            && it.blobs.keys().all(|digest| is_digest(digest))
+            && it.manifests.contains(&it.digest)
+            && it.manifests.iter().all(|digest| it.blobs.contains_key(digest))
+    };
+    parts.filter(is_valid).ok_or(ClusterImageError::Parts { max: IMAGE_BLOBS_MAX })
+}
+
+/// Returns the change that removes an image.
+#[must_use]
+pub fn removal(object: &Object) -> Change {
+    Change::RemoveObject { id: object.id, if_version: object.meta.version }
+}
+
+fn creation(id: ObjectId, image: pb::ImageContent) -> Change {
+    let name = format!("{}@{}", image.repository, image.digest());
+    let content = ObjectContent::Image(ImageContent(Box::new(image)));
+    Change::CreateObject { id, spec: Box::new(ObjectSpec { name, labels: Default::default(), content }) }
+}
+
+/// Returns the changes that apply `change` to an image. The content of an object is immutable, so
+/// one transaction removes the object and creates it again.
+pub fn edit((object, image): (&Object, &pb::ImageContent), change: impl FnOnce(&mut pb::ImageContent)) -> Vec<Change> {
+    let mut after = image.clone();
+    change(&mut after);
+    if after == *image { Vec::new() } else { vec![removal(object), creation(object.id, after)] }
+}
+
+/// Sets the holders. While copies are missing, earlier holders that are down stay, because they may
+/// return.
+pub fn set_holders(state: &State, image: &mut pb::ImageContent, mut holders: Vec<NodeId>) {
+    if holders.len() < COPIES {
+        holders.extend(image.holder_ids().filter(|id| state.node(*id).is_some() && !is_live(state, *id)));
+    }
+    holders.sort_unstable();
+    holders.dedup();
+    image.holders = holders.into_iter().map(NodeId::to_bytes).collect();
+}
+
+/// Returns the changes that store an image, and that take its tags from other images. Only a push
+/// moves a pushed tag, because that tag may be all that keeps its image.
+#[must_use]
+pub fn put(state: &State, mut new: pb::ImageContent, id: ObjectId) -> Vec<Change> {
+    let siblings = selected(state, &pb::ImageSelector { repository: new.repository.clone(), ..Default::default() });
+    let is_pushed = |tag: &pb::ImageTag| tag.origin() == ImageOrigin::Push;
+    new.tags
+        .retain(|name, tag| is_pushed(tag) || !siblings.iter().any(|(_, it)| it.tags.get(name).is_some_and(is_pushed)));
+    let (same, others): (Vec<_>, Vec<_>) = siblings.into_iter().partition(|(_, it)| it.digest() == new.digest());
+    let untag = |other| edit(other, |image| image.tags.retain(|name, _| !new.tags.contains_key(name)));
+    let mut changes: Vec<Change> = others.into_iter().flat_map(untag).collect();
+    match same.first() {
+        Some(stored) => changes.extend(edit(*stored, |image| merge(state, image, new))),
+        None => changes.push(creation(id, new)),
+    }
+    changes
+}
+
+fn merge(state: &State, image: &mut pb::ImageContent, new: pb::ImageContent) {
+    set_holders(state, image, new.holder_ids().collect());
+    for (name, tag) in new.tags {
+        let old = image.tags.entry(name).or_insert(tag);
+        *old = pb::ImageTag { origin: old.origin.max(tag.origin), named_at: old.named_at.max(tag.named_at) };
+    }
+    image.is_published |= new.is_published;
+    image.hosts.retain(|host| !new.hosts.contains(host));
+    image.hosts.extend(new.hosts);
+    image.hosts.drain(..image.hosts.len().saturating_sub(HOSTS_MAX));
+    if let Some((parts, new)) = image.parts.as_mut().zip(new.parts).filter(|(parts, _)| parts.image_id.is_empty()) {
+        parts.image_id = new.image_id;
+    }
+    // Most deploys of an unchanged image then write nothing.
+    if Moment(new.stored_at).since(Moment(image.stored_at)) > GRACE / 4 {
+        image.stored_at = new.stored_at;
+    }
+}
+
+/// Returns the changes that remove a tag, or else the image with a digest.
+///
+/// # Errors
+/// If there is no such image, or if a revision needs it.
+pub fn remove(state: &State, wanted: &pb::ImageSelector) -> Result<Vec<Change>, ClusterImageError> {
+    let pb::ImageSelector { repository, tag, digest } = wanted;
+    let name = if tag.is_empty() { format!("{repository}@{digest}") } else { format!("{repository}:{tag}") };
+    let mut found = selected(state, wanted);
+    found.retain(|(_, image)| image.repository == *repository && (!tag.is_empty() || image.digest() == digest));
+    let Some(&(object, image)) = found.first() else { return Err(ClusterImageError::NotFound { name }) };
+    if !tag.is_empty() {
+        return Ok(found
+            .into_iter()
+            .flat_map(|it| edit(it, |image| image.tags.retain(|name, _| name != tag)))
+            .collect());
+    }
+    let mut users = users(state);
+    match image.pins().find_map(|pin| users.remove(pin)) {
+        Some(user) => Err(ClusterImageError::InUse { name, user }),
+        None => Ok(vec![removal(object)]),
+    }
+}

@@ -1,0 +1,55 @@
+//! Finds the images that revisions use, and those that can be removed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use prost::Message;
+use skep_proto::model::image::digest_in;
+use skep_proto::model::{ContainerSpec, Moment, ObjectKind};
+use skep_proto::pb::{self, ImageOrigin};
+
+use super::records::{all, removal};
+use crate::store::{Change, State};
+
+/// An image stays this long without a user, because its service or its index is stored after it.
+pub const GRACE: Duration = Duration::from_secs(3_600);
+
+/// Returns each digest in a stored revision, with one service or stack that has such a revision.
+#[must_use]
+pub fn users(state: &State) -> BTreeMap<String, String> {
+    let mut users = BTreeMap::new();
+    let mut add = |container: &ContainerSpec, kind: &str, name: &str| {
+        for digest in container.images().filter_map(digest_in) {
+            users.entry(digest.to_owned()).or_insert_with(|| format!("{kind} {name}"));
+        }
+    };
+    for service in state.services() {
+        let past = service.history.past.iter().map(|record| &record.spec).chain(service.previous_spec.as_deref());
+        let specs = past.chain([&service.spec]).map(|spec| &spec.task.container);
+        for container in specs.chain(service.revisions.values().map(|revision| &revision.task.container)) {
+            add(container, "service", service.spec.name.as_str());
+        }
+    }
+    for (object, stack) in state.objects(ObjectKind::Stack).filter_map(|object| state.stack(&object.spec.name)) {
+        let snapshots = stack.revisions.iter().filter_map(|it| pb::StackSnapshot::decode(&it.snapshot[..]).ok());
+        let specs = snapshots.flat_map(|snapshot| snapshot.services);
+        for container in specs.filter_map(|spec| ContainerSpec::try_from(spec.task?.container?).ok()) {
+            add(&container, "stack", &object.spec.name);
+        }
+    }
+    users
+}
+
+/// Returns the changes that remove the images without a pushed tag and without a revision. An index
+/// lists the blobs of all its platforms, so it does not need the objects of their manifests.
+#[must_use]
+pub fn garbage(state: &State, now: Moment) -> Vec<Change> {
+    let is_named = |image: &pb::ImageContent| image.tags.values().any(|tag| tag.origin() == ImageOrigin::Push);
+    let mut old: Vec<_> =
+        all(state).filter(|(_, it)| !is_named(it) && now.since(Moment(it.stored_at)) > GRACE).collect();
+    if !old.is_empty() {
+        let users = users(state);
+        old.retain(|(_, image)| !image.pins().any(|pin| users.contains_key(pin)));
+    }
+    old.into_iter().map(|(object, _)| removal(object)).collect()
+}
