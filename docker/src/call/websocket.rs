@@ -5,39 +5,29 @@
 
 use std::io;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use futures_util::stream::{SplitSink, SplitStream};
+use futures_util::{SinkExt, StreamExt};
 use http::HeaderMap;
 use http::header::{HOST, ORIGIN, SEC_WEBSOCKET_KEY};
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::Mutex;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{self, Message};
 
 use super::client::ClientConnection;
 use crate::error::HttpError;
 
-/// The GUID that the server appends to the client's key to compute `Sec-WebSocket-Accept`.
-const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-
 /// Maximum number of bytes in one message to the client.
 const MESSAGE_BYTES_MAX: usize = 32 << 10;
 
-/// Maximum number of bytes in a control message.
-const CONTROL_BYTES_MAX: u64 = 125;
+/// Maximum number of bytes in one message from the client. A larger message closes the WebSocket.
+const INPUT_BYTES_MAX: usize = 64 << 20;
 
-/// WebSocket opcodes.
-const BINARY: u8 = 2;
-const CLOSE: u8 = 8;
-const PING: u8 = 9;
-const PONG: u8 = 10;
-
-/// The bit `LAST` marks the last part of a message. The bit `MASKED` says that the payload is
-/// masked. Clients must mask all their messages.
-const LAST: u8 = 0x80;
-const MASKED: u8 = 0x80;
+type WebSocket = WebSocketStream<ClientConnection>;
 
 /// Returns the HTTP response head that completes the WebSocket handshake.
 ///
@@ -54,7 +44,7 @@ pub(crate) fn websocket_head(headers: &HeaderMap) -> Result<String, HttpError> {
     if !origin.is_empty() && origin.split_once("://").map(|(_, host)| host) != Some(host) {
         return Err(HttpError::forbidden(format!("web pages of {origin} may not open a WebSocket")));
     }
-    let accepted = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{KEY_SUFFIX}").as_bytes()));
+    let accepted = derive_accept_key(key.as_bytes());
     Ok(format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: {accepted}\r\n\r\n"
     ))
@@ -70,81 +60,43 @@ pub(crate) fn open_websocket(
 ) -> io::Result<(ClientConnection, impl Future<Output = ()> + Send)> {
     let (inner, outer) = UnixStream::pair()?;
     let forward = async move {
-        let (reader, writer) = tokio::io::split(client);
+        let limit = Some(INPUT_BYTES_MAX);
+        let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
+        let (mut writer, mut reader) = WebSocket::from_raw_socket(client, Role::Server, Some(config)).await.split();
         let (output, input) = outer.into_split();
-        let writer = Mutex::new(writer);
         // When one direction ends, the whole WebSocket is closed.
         let _ = tokio::select! {
-            ended = forward_input(reader, input, &writer) => ended,
-            ended = forward_output(output, &writer) => ended,
+            ended = forward_input(&mut reader, input) => ended,
+            ended = forward_output(output, &mut writer) => ended,
         };
-        let mut writer = writer.into_inner();
-        let _ = writer.write_all(&[LAST | CLOSE, 0]).await;
-        let _ = writer.shutdown().await;
+        let _ = writer.close().await;
+        if let Ok(mut socket) = writer.reunite(reader) {
+            let _ = socket.get_mut().shutdown().await;
+        }
     };
     Ok((ClientConnection::new(inner, Bytes::new()), forward))
 }
 
-async fn forward_output(mut output: OwnedReadHalf, writer: &Mutex<WriteHalf<ClientConnection>>) -> io::Result<()> {
+async fn forward_output(
+    mut output: OwnedReadHalf,
+    writer: &mut SplitSink<WebSocket, Message>,
+) -> tungstenite::Result<()> {
     let mut buffer = vec![0; MESSAGE_BYTES_MAX];
     loop {
         match output.read(&mut buffer).await? {
             0 => return Ok(()),
-            count => send(writer, BINARY, &buffer[..count]).await?,
+            count => writer.send(Message::binary(buffer[..count].to_vec())).await?,
         }
     }
 }
 
-/// Sends one message of at most [`MESSAGE_BYTES_MAX`] bytes.
-async fn send(writer: &Mutex<WriteHalf<ClientConnection>>, kind: u8, data: &[u8]) -> io::Result<()> {
-    let length = u16::try_from(data.len()).map_err(io::Error::other)?;
-    let mut message = vec![LAST | kind];
-    match u8::try_from(length) {
-        Ok(short) if u64::from(short) <= CONTROL_BYTES_MAX => message.push(short),
-        _ => message.extend([&[126], &length.to_be_bytes()[..]].concat()),
-    }
-    message.extend_from_slice(data);
-    writer.lock().await.write_all(&message).await
-}
-
-async fn forward_input(
-    mut reader: ReadHalf<ClientConnection>,
-    mut input: OwnedWriteHalf,
-    writer: &Mutex<WriteHalf<ClientConnection>>,
-) -> io::Result<()> {
-    let mut buffer = vec![0; MESSAGE_BYTES_MAX];
-    loop {
-        let (first, second) = (reader.read_u8().await?, reader.read_u8().await?);
-        let mut rest = match second & !MASKED {
-            126 => u64::from(reader.read_u16().await?),
-            127 => reader.read_u64().await?,
-            short => u64::from(short),
-        };
-        let kind = first & 0x0f;
-        if second & MASKED == 0 || (kind >= CLOSE && rest > CONTROL_BYTES_MAX) {
-            return Err(io::Error::other("the client does not follow the protocol"));
-        }
-        let mut mask = [0; 4];
-        reader.read_exact(&mut mask).await?;
-        loop {
-            let count = usize::try_from(rest).unwrap_or(usize::MAX).min(MESSAGE_BYTES_MAX);
-            let data = &mut buffer[..count];
-            reader.read_exact(data).await?;
-            // Each chunk starts at the first byte of the mask. This is correct because the size of
-            // a full chunk is a multiple of the mask length.
-            data.iter_mut().zip(mask.iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
-            match kind {
-                CLOSE => return Ok(()),
-                PING => send(writer, PONG, data).await?,
-                PONG => {}
-                _ => input.write_all(data).await?,
-            }
-            rest -= count as u64;
-            if rest == 0 {
-                break;
-            }
+async fn forward_input(reader: &mut SplitStream<WebSocket>, mut input: OwnedWriteHalf) -> tungstenite::Result<()> {
+    while let Some(message) = reader.next().await.transpose()? {
+        if message.is_binary() || message.is_text() {
+            input.write_all(&message.into_data()).await?;
         }
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -152,6 +104,13 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
+
+    /// The opcodes and flags of a frame.
+    const BINARY: u8 = 2;
+    const CLOSE: u8 = 8;
+    const PING: u8 = 9;
+    const LAST: u8 = 0x80;
+    const MASKED: u8 = 0x80;
 
     #[test]
     fn cross_origin_websocket_is_refused() {
