@@ -12,6 +12,7 @@ use super::completion::{self, CompleteFlags, CompletionFlags};
 use super::connect::{Daemon, HOST_DEFAULT, docker_client};
 use super::container::{self, ContainerAction, ContainerCommand, ContainersFlags};
 use super::context::{self, ContextCommand, HostChoice};
+use super::dashboard::{self, DashboardFlags};
 use super::deferred::Deferred;
 use super::docker::DockerClient;
 use super::error::usage;
@@ -174,6 +175,8 @@ enum ClientCommand {
     Token(Deferred<crate::token::TokenCommand>),
     /// Show who changed what, refusals and execs
     Audit(crate::audit::AuditFlags),
+    /// Show the swarm in a web browser
+    Dashboard(DashboardFlags),
     /// Save the state of the swarm in an encrypted file
     Backup(BackupFlags),
     /// Restore a swarm from a backup, with this machine as its only manager
@@ -302,6 +305,7 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
         ClientCommand::Secret(command) => object::run(daemon, ObjectKind::Secret, command).await,
         ClientCommand::Token(command) => crate::token::run(daemon, command.into_inner()).await,
         ClientCommand::Audit(flags) => crate::audit::run(daemon, &flags).await,
+        ClientCommand::Dashboard(flags) => dashboard::run(daemon, &flags).await,
         ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
         ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await,
         ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await,

@@ -17,7 +17,7 @@ use skep_proto::pb::secret_import_client::SecretImportClient;
 use skep_proto::pb::tunnels_client::TunnelsClient;
 use skep_proto::pb::volumes_client::VolumesClient;
 use tokio::net::UnixStream;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
 use super::context::token;
@@ -39,6 +39,8 @@ pub(crate) const TRIES_MAX: u32 = 100;
 #[derive(Clone, Debug)]
 pub(crate) struct Daemon {
     channel: DaemonChannel,
+    /// The same connection, without the token.
+    plain: Channel,
     docker: DockerClient,
 }
 
@@ -71,7 +73,7 @@ impl Daemon {
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
         let channel = channel.map_err(|error| innermost(&error)).context("greet the skep daemon")?;
         let metadata = token().map(|token| CallMetadata::default().with_token(token)).unwrap_or_default();
-        Ok(Self { channel: metadata.on(channel), docker: DockerClient::new(host) })
+        Ok(Self { channel: metadata.on(channel.clone()), plain: channel, docker: DockerClient::new(host) })
     }
 
     /// Returns the client of the Docker API of this daemon.
@@ -92,6 +94,11 @@ impl Daemon {
     /// Returns the gRPC channel, which adds the token to each call.
     pub(crate) fn channel(&self) -> DaemonChannel {
         self.channel.clone()
+    }
+
+    /// Returns the channel without the token, and the value of `authorization` for its calls.
+    pub(crate) fn parts(&self) -> (Channel, Option<String>) {
+        (self.plain.clone(), token().map(|token| format!("Bearer {token}")))
     }
 
     /// Returns a client for tokens and the audit log.

@@ -30,6 +30,7 @@ pub(crate) mod connect;
 pub(crate) mod container;
 mod context;
 pub(crate) mod convergence;
+pub(crate) mod dashboard;
 mod deferred;
 pub(crate) mod docker;
 pub(crate) mod error;

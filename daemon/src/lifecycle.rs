@@ -155,7 +155,16 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let (runtime, containers) = (Arc::clone(&runtime), engine.containers.clone());
     let local = LocalService { runtime, containers, registries, membership: Arc::clone(&membership), networks, audit };
     let router = Router::new(local, gate);
-    let _remote = remote.map(|port| port.serve(Routes { grpc: router.clone(), docker: api.clone() }, node));
+    let _remote = remote.map(|port| {
+        port.serve(
+            Routes {
+                dashboard: crate::remote::dashboard::create(&options.run_dir),
+                grpc: router.clone(),
+                docker: api.clone(),
+            },
+            node,
+        )
+    });
     let mut serving = tokio::spawn(essential("the local socket", serve(socket, router, api, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
     systemd::notify_ready();

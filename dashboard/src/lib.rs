@@ -1,1 +1,31 @@
 //! The web pages of a cluster.
+//!
+//! - **Input and output**: The dashboard turns requests of a browser into calls of the public gRPC
+//!   API, with the token of its user. The managers decide what is allowed.
+//! - **State**: Sessions and the latest replies are in memory. Without a leader, a page shows these
+//!   replies with their age.
+//! - **Live pages**: The server renders all HTML. A visible page requests itself again and again.
+//!   A watch would miss changes that bypass Raft, such as the reason why a task waits.
+//! - **Size**: Every list has a limit, and no page reads all tasks.
+//!
+//! [`server`] has the routes, and [`session`] the logins. [`view`] reads the cluster for [`pages`].
+//! [`problems`] explains what is wrong. [`actions`], [`logs`] and [`terminal`] do the rest.
+
+mod actions;
+mod assets;
+mod chart;
+mod client;
+mod diff;
+mod html;
+mod layout;
+mod logs;
+mod pages;
+mod problems;
+mod server;
+mod session;
+mod summary;
+mod terminal;
+mod view;
+
+pub use diff::SpecFormat;
+pub use server::{Dashboard, TokenCheck};

@@ -7,6 +7,7 @@ mod support;
 mod api;
 mod attacks;
 mod certificates;
+mod dashboard;
 mod data;
 mod docker_swarm;
 mod docker_tools;

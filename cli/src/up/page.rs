@@ -73,7 +73,15 @@ pub(super) fn print_addresses(nodes: &[UpNode], service: &pb::Service, how: &str
     let skep = std::env::current_exe().map_or_else(|_| "skep".to_owned(), |path| path.display().to_string());
     report("\nTry next:");
     report(&format!("  curl http://{}:{port}", nodes.first().map(address).unwrap_or_default()));
-    for words in ["service ls", "service ps hello", "service scale hello=5", "service logs hello", "node ls", "down"] {
+    for words in [
+        "dashboard",
+        "service ls",
+        "service ps hello",
+        "service scale hello=5",
+        "service logs hello",
+        "node ls",
+        "down",
+    ] {
         report(&format!("  {skep} {words}"));
     }
     if let Some(node) = nodes.first() {

@@ -14,6 +14,7 @@
 
 mod admission;
 mod certificate;
+pub(crate) mod dashboard;
 mod listener;
 mod options;
 pub mod proof;

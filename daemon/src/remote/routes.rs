@@ -1,14 +1,18 @@
 //! Passes each request on the address of the API to its protocol.
 
+use std::sync::Arc;
+
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::Limited;
 use hyper::body::Incoming;
+use skep_dashboard::Dashboard;
 use skep_docker::{DockerApi, LimitedClient};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::admission::{RemotePeer, is_grpc};
+use super::dashboard;
 use crate::gate::bearer_token;
 use crate::grpc::router::Router;
 use crate::registry::{ClusterRegistry, DistributionError, is_registry_path, use_password_as_token};
@@ -24,11 +28,12 @@ const HEALTH_BYTES_MAX: usize = 1 << 10;
 pub(crate) struct Routes {
     pub grpc: Router,
     pub docker: DockerApi,
+    pub dashboard: Dashboard,
 }
 
 impl Routes {
     /// Answers a request. Each protocol authenticates its requests, and refuses in its own format.
-    pub(super) async fn answer(&self, peer: &RemotePeer, mut request: Request<Incoming>) -> Response<Body> {
+    pub(super) async fn answer(&self, peer: &Arc<RemotePeer>, mut request: Request<Incoming>) -> Response<Body> {
         peer.origin.label(request.headers_mut());
         match request.uri().path() {
             HEALTH_CHECK if !request.headers().contains_key(AUTHORIZATION) => {
@@ -36,6 +41,7 @@ impl Routes {
                 let Ok(response) = self.grpc.call(request).await;
                 response
             }
+            path if Dashboard::owns(path) => dashboard::answer(&self.dashboard, Arc::clone(peer), request).await,
             _ if is_grpc(request.headers()) => self.call_grpc(peer, request).await.unwrap_or_else(Status::into_http),
             path if is_registry_path(path) => {
                 self.call_registry(peer, request).await.unwrap_or_else(DistributionError::into_response)

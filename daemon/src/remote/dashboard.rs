@@ -1,0 +1,42 @@
+//! Serves the dashboard on the address of the API. It is a client of the daemon's own socket.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use futures_util::{FutureExt, TryFutureExt};
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use skep_dashboard::{Dashboard, TokenCheck};
+use skep_proto::model::BearerToken;
+use tokio::net::UnixStream;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::transport::Endpoint;
+use tower::service_fn;
+
+use super::admission::RemotePeer;
+
+/// The HTTP/2 windows in bytes. All users share one connection, so slow browsers must not fill its window.
+const CALL_WINDOW: u32 = 256 << 10;
+const CONNECTION_WINDOW: u32 = 1 << 30;
+
+/// Returns a dashboard that connects at its first use.
+pub(crate) fn create(run_dir: &Path) -> Dashboard {
+    let socket = run_dir.join("skep.sock");
+    let connector = service_fn(move |_| UnixStream::connect(socket.clone()).map_ok(TokioIo::new));
+    let endpoint = Endpoint::from_static("http://skep").initial_stream_window_size(CALL_WINDOW);
+    let channel = endpoint.initial_connection_window_size(CONNECTION_WINDOW).connect_with_connector_lazy(connector);
+    Dashboard::with_tokens(channel, skep_docker::json::spec::spec_or_null)
+}
+
+/// Answers a request. The token of its login passes the same checks and limits as other tokens.
+pub(super) async fn answer(dashboard: &Dashboard, peer: Arc<RemotePeer>, request: Request<Incoming>) -> Response<Body> {
+    let check: TokenCheck = Arc::new(move |header: &[u8]| {
+        let token =
+            BearerToken::from_header(header).map_err(|error| Status::unauthenticated(format!("failed to {error}")));
+        let peer = Arc::clone(&peer);
+        async move { peer.admit(token, "dashboard").await.map(|pass| Box::new(pass) as Box<dyn Send>) }.boxed()
+    });
+    dashboard.answer(request, check).await.map(Body::new)
+}

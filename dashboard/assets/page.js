@@ -1,0 +1,161 @@
+// Keeps a page current, and sends its forms. All markup comes from the server.
+
+const REFRESH_PAUSE_MS = 400;
+const RETRY_PAUSE_MS = 1000;
+const ANSWER_TIME_MAX_MS = 15000;
+
+export const find = (selector, root = document) => root.querySelector(selector);
+const parse = (html) => new DOMParser().parseFromString(html, "text/html");
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+const post = (url, fields) =>
+  fetch(url, { method: "POST", body: new URLSearchParams(fields), headers: { "skep-key": localStorage.key } });
+
+// A WebSocket cannot have own headers, so the key of the session travels as a subprotocol.
+export const openSocket = (path) =>
+  new WebSocket(location.origin.replace("http", "ws") + path, ["skep", localStorage.key]);
+
+// Changes only the nodes that differ, so that focus, selection and scroll positions stay.
+function morph(old, fresh) {
+  if (old.isEqualNode(fresh)) return;
+  // A link is never reused for another target, because the user may be about to press it.
+  if (old.nodeName !== fresh.nodeName || old.getAttribute?.("href") !== fresh.getAttribute?.("href")) {
+    old.replaceWith(fresh);
+  } else if (old.nodeType === Node.TEXT_NODE) {
+    old.data = fresh.data;
+  } else if (!old.dataset.widget) {
+    for (const name of old.getAttributeNames()) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
+    for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+    const [olds, news] = [[...old.childNodes], [...fresh.childNodes]];
+    // A widget is the last child, and stays in place when parts before it come or go.
+    const widget = olds.at(-1)?.dataset?.widget ? olds.pop() : null;
+    if (widget && news.at(-1)?.dataset?.widget) news.pop();
+    news.forEach((child, place) => (olds[place] ? morph(olds[place], child) : old.insertBefore(child, widget)));
+    olds.slice(news.length).forEach((child) => child.remove());
+  }
+}
+
+function startWidget() {
+  const widget = find("[data-widget]");
+  if (widget) import(`./${widget.dataset.widget}.js`);
+}
+
+async function logIn(secret) {
+  const response = await post("/ui/login", { secret });
+  const text = await response.text();
+  if (response.status === 401) sessionStorage.removeItem("token");
+  if (!response.ok) throw new Error(text);
+  localStorage.key = text;
+}
+
+let version = "";
+async function refresh() {
+  const url = location.href;
+  const headers = { "skep-refresh": "1", "if-none-match": version };
+  const response = await fetch(url, { headers, signal: AbortSignal.timeout(ANSWER_TIME_MAX_MS) });
+  if (response.status === 401) {
+    // A manager forgets its sessions when it restarts.
+    return sessionStorage.token && localStorage.key ? logIn(sessionStorage.token) : location.reload();
+  }
+  if (response.status === 304 || url !== location.href) return;
+  const page = parse(await response.text());
+  const focus = document.activeElement;
+  morph(find("main"), find("main", page));
+  if (!focus.isConnected) [...document.links].find((link) => link.href === focus.href)?.focus({ preventScroll: true });
+  document.title = page.title;
+  version = response.headers.get("etag");
+  startWidget();
+}
+
+async function stayCurrent() {
+  const offline = find("#offline");
+  let answeredAt = Date.now();
+  while (find("main[data-live]")) {
+    await sleep(offline.hidden ? REFRESH_PAUSE_MS : RETRY_PAUSE_MS);
+    if (document.hidden) continue;
+    offline.hidden = await refresh().then(() => true, () => false);
+    if (offline.hidden) answeredAt = Date.now();
+    const seconds = Math.round((Date.now() - answeredAt) / 1000);
+    find("span", offline).textContent = seconds < 120 ? `${seconds} seconds` : `${Math.round(seconds / 60)} minutes`;
+  }
+}
+
+let noticeTimer;
+function notify(text) {
+  find("#notice").textContent = text;
+  clearTimeout(noticeTimer);
+  noticeTimer = setTimeout(() => find("#notice").replaceChildren(), 5000 + 50 * text.length);
+}
+
+async function openDialog(url) {
+  const form = find("main form", parse(await (await fetch(url)).text()));
+  if (!form) return location.assign(url);
+  find("dialog").replaceChildren(form);
+  find("dialog").showModal();
+  find("input[type=number]", form)?.select();
+}
+
+async function submit(form) {
+  if (form.secret) {
+    await logIn(form.secret.value);
+    if (location.protocol === "https:") sessionStorage.token = form.secret.value;
+    return location.pathname === "/ui/login" ? location.replace("/") : location.reload();
+  }
+  const response = await post(form.action, new FormData(form));
+  const text = await response.text();
+  if (!response.ok) throw new Error(text);
+  if (!form.closest("dialog")) return location.assign(find("[data-cancel]", form).href);
+  find("dialog").close();
+  notify(text);
+}
+
+addEventListener("submit", async (event) => {
+  const form = event.target;
+  if (form.method !== "post") return;
+  event.preventDefault();
+  find("button", form).disabled = true;
+  await submit(form).catch((error) => {
+    const lost = "The dashboard did not answer. Check the result before you try again.";
+    find("[role=alert]", form).textContent = error instanceof TypeError ? lost : error.message;
+  });
+  find("button", form).disabled = false;
+});
+
+addEventListener("click", async (event) => {
+  const control = event.target.closest("a, button");
+  if (control?.matches("[data-action]")) {
+    event.preventDefault();
+    openDialog(control.href).catch(() => notify("The dashboard does not answer."));
+  } else if (control?.matches("dialog [data-cancel]")) {
+    event.preventDefault();
+    find("dialog").close();
+  } else if (control?.id === "theme") {
+    const system = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
+    const next = (localStorage.theme || system) === "dark" ? "light" : "dark";
+    document.documentElement.dataset.theme = localStorage.theme = next === system ? "" : next;
+  } else if (control?.id === "logout") {
+    localStorage.removeItem("key");
+    sessionStorage.clear();
+    await post("/ui/logout");
+    location.assign("/");
+  }
+});
+
+addEventListener("input", ({ target }) => {
+  if (target.name === "replicas") find("output", target.form).value = target.value;
+  if (target.name === "q") history.replaceState(null, "", `?${new URLSearchParams({ q: target.value })}`);
+});
+
+addEventListener("keydown", (event) => {
+  if (event.key !== "/" || event.target.matches("input, textarea") || !find("[name=q]")) return;
+  event.preventDefault();
+  find("[name=q]").focus();
+});
+
+if (find("[data-key]")) {
+  localStorage.key = find("[data-key]").dataset.key;
+  location.replace("/");
+}
+const section = find(".sidebar [aria-current]");
+if (section) section.parentNode.scrollLeft = section.offsetLeft - innerWidth / 3;
+startWidget();
+stayCurrent();

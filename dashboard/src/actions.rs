@@ -1,0 +1,186 @@
+//! The changes that a user can make. Each one has a form that asks first and shows the command.
+
+use std::time::Duration;
+
+use axum::extract::Path;
+use axum::http::StatusCode;
+use axum::{Extension, Form};
+use maud::{Markup, html};
+use serde::Deserialize;
+use skep_proto::pb::{self, ApiRole, Availability, UpdateAction};
+use tonic::Status;
+
+use crate::client::{UserClient, explain, http_status, is_outage, reference, within};
+use crate::diff;
+use crate::html::{encode, quote, sentence, url};
+use crate::layout::WebPage;
+use crate::server::Visitor;
+use crate::summary::word;
+use crate::view::ClusterView;
+
+/// After this time, the user reads that the result of a change is unknown.
+const CHANGE_TIME_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum PageAction {
+    Scale,
+    Restart,
+    Pause,
+    Resume,
+    Abort,
+    Rollback,
+    Run,
+    RollbackStack,
+    Drain,
+    Activate,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct ActionForm {
+    replicas: Option<String>,
+    #[serde(default)]
+    to: u64,
+}
+
+impl PageAction {
+    /// Returns the label, the command, and the effect.
+    fn texts(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            Self::Scale => ("Scale", "service scale", "Surplus tasks stop. With 0 replicas, the service stops."),
+            Self::Restart => ("Restart", "service update --force", "A rolling update replaces all tasks."),
+            Self::Pause => ("Pause", "service update --pause", "The update replaces no further task."),
+            Self::Resume => ("Resume", "service update --resume", "The update continues to replace tasks."),
+            Self::Abort => {
+                ("Roll back", "service update --abort", "The service returns to the last version that worked.")
+            }
+            Self::Rollback => ("Roll back", "service rollback", "The service returns to an earlier version:"),
+            Self::Run => ("Run", "service run", "A new run of the job starts now."),
+            Self::RollbackStack => (
+                "Roll back",
+                "stack rollback",
+                "All services return to an earlier revision. Newer services are removed.",
+            ),
+            Self::Drain => (
+                "Drain",
+                "node update --availability drain",
+                "Its tasks move to other nodes. Tasks with data on this node stop and wait for it.",
+            ),
+            Self::Activate => ("Activate", "node update --availability active", "The node takes tasks again."),
+        }
+    }
+
+    fn is_for_node(self) -> bool {
+        matches!(self, Self::Drain | Self::Activate)
+    }
+
+    pub(crate) fn button(self, view: &ClusterView<'_>, name: &str) -> Markup {
+        self.button_to(view, name, 0)
+    }
+
+    /// Shows a button, unless the managers would refuse the user. `to` is the target of a rollback.
+    pub(crate) fn button_to(self, view: &ClusterView<'_>, name: &str, to: u64) -> Markup {
+        let needed = if self.is_for_node() { ApiRole::Admin } else { ApiRole::Operator };
+        html! {
+            @if view.role() >= needed && view.outage.get().is_none() {
+                a.button data-action href={ (self.url(name)) @if to > 0 { "?to=" (to) } } { (self.texts().0) }
+            }
+        }
+    }
+
+    fn url(self, name: &str) -> String {
+        format!("/ui/actions/{}/{}", word(self), encode(name))
+    }
+}
+
+pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Result<WebPage, Status> {
+    let action: PageAction =
+        serde_json::from_value(action.into()).map_err(|_| Status::not_found("there is no such action"))?;
+    let ((label, command, effect), to) = (action.texts(), view.query.to);
+    let (section, shown, replicas) = match action {
+        PageAction::RollbackStack => ("stacks", name.to_owned(), None),
+        _ if action.is_for_node() => ("nodes", view.node(name).await?.name().to_owned(), None),
+        _ => {
+            let service = view.service(name).await?;
+            ("services", service.spec.name, (action == PageAction::Scale).then_some(service.desired))
+        }
+    };
+    let history = if action == PageAction::Rollback { view.history(name).await? } else { Vec::new() };
+    let versions = history.last().zip(history.iter().find(|record| record.spec_version == to));
+    let is_harmful = !matches!(
+        action,
+        PageAction::Scale | PageAction::Pause | PageAction::Resume | PageAction::Run | PageAction::Activate
+    );
+    let body = html! {
+        form.card.form method="post" action=(action.url(name)) {
+            h2 #question { (label) " " (shown) "?" }
+            p { (effect) }
+            @if let Some((current, target)) = versions { (diff::between(view.site.spec_format, current, target)) }
+            @if let Some(count) = replicas { label { "Replicas" input type="number" name="replicas" min="0" value=(count) required; } }
+            input type="hidden" name="to" value=(to);
+            div {
+                small { "The same on the command line" }
+                pre {
+                    "skep " (command) @if to > 0 { " --to " (to) } " " (quote(&shown))
+                    @if let Some(count) = replicas { "=" output { (count) } }
+                }
+            }
+            p.bad role="alert" {}
+            .row { a.button.end data-cancel href=(url(section, name)) { "Cancel" } button.primary.bad[is_harmful] { (label) } }
+        }
+    };
+    Ok(WebPage { is_static: true, ..WebPage::new(label, body) })
+}
+
+pub(crate) async fn run(
+    Extension(visitor): Extension<Visitor>,
+    Path((action, name)): Path<(PageAction, String)>,
+    Form(form): Form<ActionForm>,
+) -> (StatusCode, String) {
+    match within(CHANGE_TIME_MAX, call(&visitor.client, action, name, form)).await {
+        Ok(warnings) => {
+            (StatusCode::ACCEPTED, format!("The managers have accepted the change. {}", sentence(&warnings.join("; "))))
+        }
+        Err(status) if is_outage(&status) => {
+            (http_status(&status), explain(&status) + " Check the result before you try again.")
+        }
+        Err(status) => (http_status(&status), explain(&status)),
+    }
+}
+
+/// Makes the change, and returns the warnings of the managers.
+async fn call(client: &UserClient, action: PageAction, name: String, form: ActionForm) -> Result<Vec<String>, Status> {
+    let mut control = client.control();
+    let update = |action: UpdateAction| pb::ControlUpdateRequest { r#ref: name.clone(), action: action.into() };
+    let reply = match action {
+        PageAction::Scale => {
+            let invalid = |_| Status::invalid_argument("the number of replicas is no whole number, or is out of range");
+            let replicas = Some(form.replicas.unwrap_or_default().parse().map_err(invalid)?);
+            control.scale_service(pb::ScaleServiceRequest { r#ref: name, replicas }).await
+        }
+        PageAction::Restart => control.restart_service(reference(&name)).await,
+        PageAction::Pause => control.control_update(update(UpdateAction::Pause)).await,
+        PageAction::Resume => control.control_update(update(UpdateAction::Resume)).await,
+        PageAction::Abort => control.control_update(update(UpdateAction::Abort)).await,
+        PageAction::Rollback => {
+            control
+                .rollback_service(pb::RollbackServiceRequest { r#ref: name, version: 0, to_spec_version: form.to })
+                .await
+        }
+        PageAction::Run => return control.run_job(reference(&name)).await.map(|_| Vec::new()),
+        PageAction::RollbackStack => {
+            let plan = control.rollback_stack(pb::RollbackStackRequest { name, revision: form.to }).await?.into_inner();
+            return Ok(plan.steps.into_iter().map(|step| step.notice).filter(|notice| !notice.is_empty()).collect());
+        }
+        PageAction::Drain | PageAction::Activate => {
+            let node = control.get_node(reference(&name)).await?.into_inner().node.unwrap_or_default();
+            let (version, mut spec) = (node.meta.unwrap_or_default().version, node.spec.unwrap_or_default());
+            spec.set_availability(if action == PageAction::Drain { Availability::Drain } else { Availability::Active });
+            return control
+                .update_node(pb::UpdateNodeRequest { r#ref: name, version, spec: Some(spec) })
+                .await
+                .map(|_| Vec::new());
+        }
+    };
+    Ok(reply?.into_inner().warnings)
+}

@@ -1,0 +1,231 @@
+//! The parts from which pages are built. The macro `html!` escapes every text.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use maud::{Markup, Render, html};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use skep_common::duration::human_duration;
+use tonic::Status;
+
+use crate::client::{explain, is_outage};
+use crate::view::PageQuery;
+
+/// Number of rows of a table on one page.
+pub(crate) const ROWS_MAX: u32 = 100;
+
+/// Number of items of a list within one cell. Further items are only counted.
+const ITEMS_MAX: usize = 8;
+
+/// Number of characters of one value. The rest is cut off.
+const LETTERS_MAX: usize = 1_000;
+
+/// How good a state is, worst first. Each tone has a colour and a shape.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tone {
+    Bad,
+    Warning,
+    Busy,
+    Good,
+    Idle,
+}
+
+impl Tone {
+    pub(crate) fn class(self) -> String {
+        crate::summary::word(self)
+    }
+
+    pub(crate) fn is_problem(self) -> bool {
+        self <= Self::Warning
+    }
+
+    /// Returns a sort key that puts problems first, and keeps all other rows in place.
+    pub(crate) fn rank(self) -> Self {
+        self.min(Self::Busy)
+    }
+
+    pub(crate) fn icon(self) -> Markup {
+        icon(match self {
+            Self::Bad => "M5 2h6l3 3v6l-3 3H5l-3-3V5zM6 6l4 4m0-4-4 4",
+            Self::Warning => "M8 2l6.5 11.5h-13zM8 6.5V9m0 2.3v.1",
+            Self::Busy => "M14 8A6 6 0 1 1 8 2M8 5v3l2 2",
+            Self::Good => "M3 9l3 3 7-8",
+            Self::Idle => "M4 8h8",
+        })
+    }
+}
+
+/// A state with its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Badge(pub Tone, pub &'static str);
+
+impl Render for Badge {
+    fn render(&self) -> Markup {
+        html! { span.badge.(self.0.class()) { (self.0.icon()) (self.1) } }
+    }
+}
+
+pub(crate) fn icon(path: &str) -> Markup {
+    html! { svg.icon viewBox="0 0 16 16" aria-hidden="true" { path d=(path) {} } }
+}
+
+pub(crate) fn encode(text: &str) -> String {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+    utf8_percent_encode(text, RESERVED).to_string()
+}
+
+pub(crate) fn url(section: &str, name: &str) -> String {
+    format!("/ui/{section}/{}", encode(name))
+}
+
+pub(crate) fn link(section: &str, name: &str) -> Markup {
+    html! { @if !name.is_empty() { a href=(url(section, name)) { (name) } } }
+}
+
+/// Quotes a word for a shell, if necessary.
+pub(crate) fn quote(word: &str) -> String {
+    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.".contains(letter));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+pub(crate) fn shorten(text: &str) -> String {
+    text.char_indices().nth(LETTERS_MAX).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
+}
+
+/// Gives a message of the API a capital letter and a period.
+pub(crate) fn sentence(message: &str) -> String {
+    let mut letters = message.trim_end_matches('.').chars();
+    letters.next().map(|first| format!("{}{}.", first.to_uppercase(), letters.as_str())).unwrap_or_default()
+}
+
+/// Shows a message of the API, which has commands between backticks.
+pub(crate) fn prose(message: &str) -> Markup {
+    html! {
+        @if !message.is_empty() {
+            p { @for (place, part) in shorten(&sentence(message)).split('`').enumerate() {
+                @if place % 2 == 1 { code { (part) } } @else { (part) }
+            } }
+        }
+    }
+}
+
+pub(crate) fn now_ms() -> u64 {
+    Timestamp::now().as_millisecond().unsigned_abs()
+}
+
+pub(crate) fn duration(ms: u64) -> String {
+    human_duration(Duration::from_millis(ms)).to_lowercase()
+}
+
+/// Shows a time relative to now. The time 0 means "never", and shows nothing.
+pub(crate) fn time(at_ms: u64) -> Markup {
+    let exact = Timestamp::from_second((at_ms / 1_000).cast_signed()).unwrap_or_default();
+    let distance = duration(now_ms().abs_diff(at_ms));
+    html! {
+        @if at_ms != 0 {
+            time title=(exact) { @if at_ms > now_ms() { "in " (distance) } @else { (distance) " ago" } }
+        }
+    }
+}
+
+pub(crate) fn size(bytes: u64) -> String {
+    let power = (bytes.max(1).ilog2() / 10).min(4);
+    let amount = format!("{:.1}", bytes as f64 / 1024_u64.pow(power) as f64);
+    format!("{} {}", amount.trim_end_matches(".0"), ["B", "KiB", "MiB", "GiB", "TiB"][power as usize])
+}
+
+pub(crate) fn bar(tone: Tone, value: u64, max: u64) -> Markup {
+    html! { progress.(tone.class()) value=(value) max=(max.max(1)) aria-hidden="true" {} }
+}
+
+pub(crate) fn commas(items: impl IntoIterator<Item = impl Render>) -> Markup {
+    let mut items = items.into_iter();
+    html! {
+        @for (place, item) in items.by_ref().take(ITEMS_MAX).enumerate() { @if place > 0 { ", " } (item) }
+        @if let more @ 1.. = items.count() { " and " (more) " more" }
+    }
+}
+
+pub(crate) fn labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> Markup {
+    html! { @for (name, value) in labels.into_iter().take(ROWS_MAX as usize) { pre { (shorten(&format!("{name}={value}"))) } } }
+}
+
+/// Shows named values, except the empty ones.
+pub(crate) fn facts(facts: &[(&str, Markup)]) -> Markup {
+    html! {
+        dl.card.padded.facts { @for (name, value) in facts { @if !value.0.is_empty() { div { dt { (name) } dd { (value) } } } } }
+    }
+}
+
+pub(crate) fn empty(text: &str) -> Markup {
+    html! { .card.empty { (prose(text)) } }
+}
+
+/// Stands for a part of a page whose data is missing.
+pub(crate) fn missing(status: &Status) -> Markup {
+    if is_outage(status) { empty("This appears when the managers answer again") } else { empty(&explain(status)) }
+}
+
+/// Shows a table without its empty columns. On a phone, each cell shows the name of its column.
+pub(crate) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
+    let rows: Vec<_> = rows.into_iter().collect();
+    if rows.is_empty() {
+        return empty("There are none");
+    }
+    let used: Vec<usize> = (0..N).filter(|column| rows.iter().any(|row| !row[*column].0.is_empty())).collect();
+    html! {
+        .card.table { table {
+            thead { tr { @for &column in &used { th scope="col" { (columns[column]) } } } }
+            tbody { @for row in &rows { tr { @for &column in &used { td data-name=(columns[column]) { (row[column]) } } } } }
+        } }
+    }
+}
+
+impl PageQuery {
+    /// Returns whether the search matches one of some texts.
+    pub(crate) fn matches(&self, texts: &[&str]) -> bool {
+        let wanted = self.q.trim().to_lowercase();
+        texts.iter().any(|text| text.to_lowercase().contains(&wanted))
+    }
+
+    /// Shows one page of a table, below a search field.
+    pub(crate) fn listing<T, const N: usize>(
+        &self,
+        columns: [&str; N],
+        items: impl Iterator<Item = T>,
+        row: impl Fn(T) -> [Markup; N],
+    ) -> Markup {
+        let items: Vec<T> = items.collect();
+        let total = items.len();
+        html! {
+            form.row.toolbar role="search" {
+                input type="search" name="q" value=(self.q) placeholder="Search" aria-label="Search";
+                small.end { (total) " in total" }
+            }
+            (table(columns, items.into_iter().skip(self.skip as usize).take(ROWS_MAX as usize).map(row)))
+            (self.pager(total > self.skip as usize + ROWS_MAX as usize))
+        }
+    }
+
+    pub(crate) fn pager(&self, has_more: bool) -> Markup {
+        let page = |skip| format!("?q={}&skip={skip}", encode(&self.q));
+        html! {
+            .row {
+                @if self.skip > 0 { a.button href=(page(self.skip.saturating_sub(ROWS_MAX))) { "Previous" } }
+                @if has_more { a.button.end href=(page(self.skip.saturating_add(ROWS_MAX))) { "Next" } }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_stay_text_in_pages_links_and_commands() {
+        assert_eq!(prose("run `<b>`").0, "<p>Run <code>&lt;b&gt;</code>.</p>");
+        assert_eq!(url("stacks", "../a?\""), "/ui/stacks/..%2Fa%3F%22");
+        assert_eq!(["shop_web", "a';$(id)"].map(quote), ["shop_web", r"'a'\'';$(id)'"]);
+    }
+}

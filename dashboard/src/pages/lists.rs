@@ -1,0 +1,173 @@
+//! The lists of volumes, networks, images, configs, secrets, events and audit records.
+
+use std::collections::BTreeSet;
+
+use maud::{Markup, Render, html};
+use skep_proto::pb::object_spec::Content;
+use skep_proto::pb::{self, AuditKind, ChangeAction, ChangeKind, ObjectKind};
+use tonic::Status;
+
+use crate::html::{Badge, ROWS_MAX, Tone, commas, link, missing, shorten, size, table, time, url};
+use crate::layout::WebPage;
+use crate::summary::{ServiceSummary, id_text, word};
+use crate::view::ClusterView;
+
+const VOLUME_COLUMNS: [&str; 4] = ["Volume", "Node", "State", "Used by"];
+
+pub(super) async fn volumes(view: &ClusterView<'_>) -> Result<WebPage, Status> {
+    let volumes = view.volumes().await?;
+    let found = volumes.iter().filter(|volume| view.query.matches(&[&volume.name, &volume.node_name, &volume.state]));
+    Ok(WebPage::new("Volumes", view.query.listing(VOLUME_COLUMNS, found, volume_row)))
+}
+
+/// Shows the volumes of these services, if they have any.
+pub(super) async fn volumes_of(view: &ClusterView<'_>, services: &[ServiceSummary]) -> Markup {
+    let has_volume =
+        |service: &&ServiceSummary| service.container.mounts.iter().any(|mount| mount.kind() == pb::MountKind::Volume);
+    let names: BTreeSet<&String> = services.iter().filter(has_volume).map(|service| &service.spec.name).collect();
+    if names.is_empty() {
+        return Markup::default();
+    }
+    let volumes = view.volumes().await;
+    let used: Vec<_> =
+        volumes.iter().flatten().filter(|volume| volume.users.iter().any(|user| names.contains(user))).collect();
+    html! {
+        h2 { "Volumes" }
+        @if let Err(status) = &volumes { (missing(status)) }
+        @else { (table(VOLUME_COLUMNS, used.iter().copied().take(ROWS_MAX as usize).map(volume_row))) }
+        @if used.len() > ROWS_MAX as usize { a href="/ui/volumes" { "All volumes" } }
+    }
+}
+
+fn volume_row(volume: &pb::ClusterVolume) -> [Markup; 4] {
+    let node = html! { a href=(url("nodes", &id_text(&volume.node))) { (volume.node_name) } };
+    [volume.name.render(), node, volume.state.render(), commas(volume.users.iter().map(|user| link("services", user)))]
+}
+
+fn users(services: &[ServiceSummary], uses: impl Fn(&ServiceSummary) -> bool) -> Markup {
+    commas(services.iter().filter(|service| uses(service)).map(|service| link("services", &service.spec.name)))
+}
+
+pub(super) async fn objects(view: &ClusterView<'_>, title: &str, kind: ObjectKind) -> Result<WebPage, Status> {
+    let (objects, services) = tokio::try_join!(view.objects(kind), view.services())?;
+    let found = objects.iter().filter(|(_, spec)| view.query.matches(&[&spec.name]));
+    let body = view.query.listing(["Name", "Subnets", "Options", "Used by", "Created"], found, |(meta, spec)| {
+        let network =
+            if let Some(Content::Network(network)) = &spec.content { network } else { &pb::NetworkContent::default() };
+        let flags = [("ingress", network.ingress), ("internal", network.internal), ("attachable", network.attachable)];
+        let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned());
+        let options = network.options.iter().map(|(name, value)| shorten(format!("{name} {value}").trim()));
+        let id = id_text(&meta.id);
+        let users = users(&services, |service| {
+            let mut files = service.container.secrets.iter().chain(&service.container.configs);
+            files.any(|file| file.id == meta.id) || service.networks().any(|network| network == id)
+        });
+        [
+            spec.name.render(),
+            commas(network.subnets.iter().map(|subnet| &subnet.cidr)),
+            commas(flags.chain(options)),
+            users,
+            time(meta.created_at),
+        ]
+    });
+    Ok(WebPage::new(title, body))
+}
+
+/// Lists the images that the cluster stores, and the other images of services.
+pub(super) async fn images(view: &ClusterView<'_>) -> Result<WebPage, Status> {
+    let (stored, services) = tokio::try_join!(view.images(), view.services())?;
+    let mut rows = Vec::new();
+    for entry in stored {
+        let image = entry.image.unwrap_or_default();
+        let (parts, tags) = (image.parts.unwrap_or_default(), Vec::from_iter(image.tags.into_keys()).join(", "));
+        let name = format!("{}:{tags}", image.repository).trim_end_matches(':').to_owned();
+        let place = if entry.nodes.is_empty() { "only nodes that are down".to_owned() } else { entry.nodes.join(", ") };
+        rows.push(ImageRow {
+            name,
+            bytes: Some(parts.blobs.values().sum()),
+            digests: [parts.digest, parts.image_id],
+            place,
+        });
+    }
+    for service in &services {
+        if !rows.iter().any(|row| row.is_used_by(service)) {
+            let digests = [digest_of(service).to_owned(), String::new()];
+            rows.push(ImageRow { name: service.image().to_owned(), digests, bytes: None, place: String::new() });
+        }
+    }
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    let found = rows.iter().filter(|row| view.query.matches(&[&row.name, &row.digests[0]]));
+    let body = view.query.listing(["Image", "Digest", "Size", "Stored on", "Used by"], found, |row| {
+        let digest = html! { code { (format!("{:.19}", row.digests[0])) } };
+        [
+            shorten(&row.name).render(),
+            digest,
+            commas(row.bytes.map(size)),
+            row.place.render(),
+            users(&services, |service| row.is_used_by(service)),
+        ]
+    });
+    Ok(WebPage::new("Images", body))
+}
+
+struct ImageRow {
+    name: String,
+    /// The digest of the manifest, and the image id. A spec can contain either one.
+    digests: [String; 2],
+    bytes: Option<u64>,
+    place: String,
+}
+
+impl ImageRow {
+    fn is_used_by(&self, service: &ServiceSummary) -> bool {
+        match digest_of(service) {
+            "" => self.name == service.image(),
+            digest => self.digests.iter().any(|own| own == digest),
+        }
+    }
+}
+
+fn digest_of(service: &ServiceSummary) -> &str {
+    service.container.image_digest.rsplit('@').next().unwrap_or_default()
+}
+
+pub(super) async fn events(view: &ClusterView<'_>) -> Result<WebPage, Status> {
+    let events = view.events().await?;
+    let found = events
+        .iter()
+        .rev()
+        .filter(|event| view.query.matches(&[&event.name, &event.detail, &word(event.kind()), &word(event.action())]));
+    let body = view.query.listing(["Name", "Kind", "Action", "Details", "Time"], found, |event| {
+        let name = match event.kind() {
+            _ if event.action() == ChangeAction::Remove => event.name.render(),
+            ChangeKind::Service => link("services", &event.name),
+            ChangeKind::Stack => link("stacks", &event.name),
+            ChangeKind::Node => html! { a href=(url("nodes", &event.id)) { (event.name) } },
+            _ => event.name.render(),
+        };
+        [
+            name,
+            word(event.kind()).render(),
+            word(event.action()).render(),
+            shorten(&event.detail).render(),
+            time(event.at),
+        ]
+    });
+    Ok(WebPage::new("Events", body))
+}
+
+pub(super) async fn audit(view: &ClusterView<'_>) -> Result<WebPage, Status> {
+    let records = view.audit().await?;
+    let found = records.iter().rev().filter(|record| {
+        view.query.matches(&[&record.actor, &record.action, &record.object, &record.detail, &word(record.kind())])
+    });
+    let listing = view.query.listing(["Action", "Object", "Who", "Details", "Time"], found, |record| {
+        let action =
+            html! { (record.action) @if record.kind() == AuditKind::Refusal { " " (Badge(Tone::Warning, "Refusal")) } };
+        let who =
+            html! { (record.actor) " " small { @if record.peer.is_empty() { (record.node) } @else { (record.peer) } } };
+        let detail = html! { (shorten(&record.detail)) @if record.repeats > 0 { " (and " (record.repeats) " more)" } };
+        [action, record.object.render(), who, detail, time(record.at)]
+    });
+    Ok(WebPage::new("Audit log", html! { (listing) p.muted { code { "skep audit" } " also finds older records." } }))
+}

@@ -1,0 +1,67 @@
+//! The list of nodes, and the page of one node.
+
+use maud::{Markup, Render, html};
+use skep_proto::pb::{self, Availability};
+use tonic::Status;
+
+use super::task;
+use crate::actions::PageAction;
+use crate::html::{Tone, bar, commas, facts, labels, size, url};
+use crate::layout::WebPage;
+use crate::problems;
+use crate::summary::{NodeSummary, word};
+use crate::view::ClusterView;
+
+pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
+    let nodes = view.nodes().await?;
+    let found = nodes
+        .iter()
+        .filter(|node| view.query.matches(&[node.name(), node.state().1, node.role(), &node.status.address]));
+    let body = view.query.listing(["Node", "State", "Role", "Address", "Tasks", "Size", "Disk"], found, |node| {
+        let name = html! { a href=(url("nodes", &node.id)) { (node.name()) } };
+        let tone = if node.is_disk_full() { Tone::Warning } else { Tone::Idle };
+        let disk = html! { @if let Some(percent) = node.disk_percent() { (bar(tone, percent, 100)) (percent) "%" } };
+        [
+            name,
+            node.state().render(),
+            node.role().render(),
+            node.status.address.render(),
+            node.entry.tasks.render(),
+            resources(node),
+            disk,
+        ]
+    });
+    Ok(WebPage::new("Nodes", body))
+}
+
+fn resources(node: &NodeSummary) -> Markup {
+    let resources = node.description.resources.unwrap_or_default();
+    html! { (resources.nano_cpus as f64 / 1e9) " CPUs, " (size(resources.memory_bytes)) }
+}
+
+pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, Status> {
+    let node = view.node(id).await?;
+    let tasks = task::section(view, pb::ListTasksRequest { nodes: vec![node.id.clone()], ..Default::default() }).await;
+    let disk = node.entry.disk.map(|disk| format!("{} of {} free", size(disk.available_bytes), size(disk.total_bytes)));
+    let body = html! {
+        (problems::list(problems::of_node(&node).into_iter().collect()))
+        (facts(&[
+            ("Role", node.role().render()),
+            ("Availability", word(node.spec.availability()).render()),
+            ("Address", node.status.address.render()),
+            ("Size", resources(&node)),
+            ("Disk", commas(disk)),
+            ("Architecture", commas(node.description.platform.iter().map(|platform| &platform.architecture))),
+            ("Version", node.description.engine_version.render()),
+            ("Id", html! { code { (node.id) } }),
+            ("Labels", labels(&node.spec.labels)),
+        ]))
+        (tasks)
+    };
+    let actions = html! {
+        @if node.spec.availability() != Availability::Active { (PageAction::Activate.button(view, &node.id)) }
+        @if node.spec.availability() != Availability::Drain { (PageAction::Drain.button(view, &node.id)) }
+    };
+    let parents = html! { a href="/ui/nodes" { "Nodes" } };
+    Ok(WebPage { parents, state: Some(node.state()), actions, ..WebPage::new(node.name(), body) })
+}

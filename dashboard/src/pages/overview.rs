@@ -1,0 +1,87 @@
+//! The first page: the problems, and a map of the nodes with their tasks.
+
+use futures_util::future::join_all;
+use maud::{Markup, html};
+use skep_proto::pb;
+use tonic::Status;
+
+use crate::html::{Tone, url};
+use crate::layout::WebPage;
+use crate::problems;
+use crate::summary::{NodeSummary, ServiceSummary};
+use crate::view::ClusterView;
+
+/// Limits of the map. Nodes and tasks with problems come first, and links lead to the rest.
+const NODES_MAX: usize = 24;
+const TASKS_MAX: usize = 480;
+
+pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
+    let (services, nodes, stacks) = tokio::try_join!(view.services(), view.nodes(), view.revisions())?;
+    let shown = &nodes[..nodes.len().min(NODES_MAX)];
+    let limit = u32::try_from(TASKS_MAX / shown.len().max(8)).unwrap_or(1);
+    let (of_services, cards) = tokio::join!(
+        problems::of_services(view, &services, pb::ListTasksRequest::default()),
+        join_all(shown.iter().map(|node| card(view, node, limit))),
+    );
+    let mut found: Vec<_> =
+        problems::of_quorum(&nodes).into_iter().chain(nodes.iter().filter_map(problems::of_node)).collect();
+    found.extend(of_services);
+    found.extend(stacks.iter().filter_map(|(name, revisions)| problems::of_stack(name, revisions)));
+    let body = html! {
+        @if found.is_empty() && view.outage.get().is_none() {
+            .card.problem.good {
+                (Tone::Good.icon())
+                div { h3 { "No problems" } p.muted {
+                    @if services.is_empty() { "Start services with " code { "skep stack deploy" } "." }
+                    @else { "No service, job or node needs attention." }
+                } }
+            }
+        } @else { (problems::list(found)) }
+        (totals(&services, &nodes))
+        h2 { "Nodes and their tasks" }
+        .grid.map { @for card in cards { (card) } }
+        @if nodes.len() > NODES_MAX { a href="/ui/nodes" { "All " (nodes.len()) " nodes" } }
+    };
+    Ok(WebPage::new("Overview", body))
+}
+
+fn totals(services: &[ServiceSummary], nodes: &[NodeSummary]) -> Markup {
+    let lasting = || services.iter().filter(|service| service.job.is_none());
+    let replicas = |count: fn(&ServiceSummary) -> u32| lasting().map(|service| count(service) as usize).sum();
+    let managers = || nodes.iter().filter(|node| node.is_manager);
+    let complete = lasting().filter(|service| service.ready >= service.desired).count();
+    let ready = nodes.iter().filter(|node| node.status.state() == pb::NodeState::Ready).count();
+    let totals = [
+        ("Services with all replicas", "services", complete, lasting().count()),
+        ("Running replicas", "services", replicas(|service| service.ready), replicas(|service| service.desired)),
+        ("Ready nodes", "nodes", ready, nodes.len()),
+        ("Reachable managers", "nodes", managers().filter(|node| !node.is_lost_manager()).count(), managers().count()),
+    ];
+    html! {
+        .grid.totals { @for (name, section, good, all) in totals {
+            a.card.padded href={ "/ui/" (section) } { small { (name) } span { strong { (good) } span.muted { " of " (all) } } }
+        } }
+    }
+}
+
+async fn card(view: &ClusterView<'_>, node: &NodeSummary, limit: u32) -> Markup {
+    let request = pb::ListTasksRequest { nodes: vec![node.id.clone()], only_live: true, limit, ..Default::default() };
+    let (mut tasks, page) = (view.tasks(request).await.unwrap_or_default(), url("nodes", &node.id));
+    tasks.sort_by_cached_key(|task| (task.entry.service_name.clone(), task.task.slot));
+    html! {
+        section.card.padded {
+            div {
+                .row { h3 { a href=(page) { (node.name()) } } span.end { (node.state()) } }
+                small { (node.role()) " · " (node.status.address) }
+            }
+            ul.row {
+                @for task in &tasks {
+                    @let state = task.state();
+                    li { a.chip.(state.0.class()) href=(task.url()) title=(state.1) { (state.0.icon()) (task.name()) } }
+                }
+                @if node.entry.tasks == 0 { li { small { "No tasks" } } }
+                @if node.entry.tasks > limit { li { a href=(page) { "All " (node.entry.tasks) " tasks" } } }
+            }
+        }
+    }
+}

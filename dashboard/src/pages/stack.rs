@@ -1,0 +1,199 @@
+//! The list of stacks, and the pages of one stack. The label of a service decides its stack, so
+//! stacks from `docker stack deploy` appear too.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all, try_join_all};
+use maud::{Markup, Render, html};
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::pb;
+use tonic::Status;
+
+use super::{Tab, lists, service, task};
+use crate::actions::PageAction;
+use crate::html::{
+    Badge, ROWS_MAX, Tone, bar, commas, duration, empty, encode, link, missing, prose, table, time, url,
+};
+use crate::layout::WebPage;
+use crate::summary::{ServiceSummary, revision_state};
+use crate::view::ClusterView;
+use crate::{chart, diff, logs, problems};
+
+/// Maximum number of services for which a page makes one call each. A larger stack has no common
+/// charts and differences; the pages of its services have them.
+const SERVICES_MAX: usize = ROWS_MAX as usize;
+
+/// Number of such calls at the same time.
+const CALLS_MAX: usize = 16;
+
+/// Maximum number of updates on a page, and of differences in a revision. Further ones are left out.
+const DETAILS_MAX: usize = 10;
+
+#[derive(Default)]
+struct StackSummary {
+    services: Vec<ServiceSummary>,
+    revisions: Vec<pb::StackRevision>,
+}
+
+impl StackSummary {
+    fn state(&self) -> Badge {
+        match self.services.iter().map(|service| service.state().0).min() {
+            _ if self.revisions.last().is_some_and(|last| last.state() == pb::StackState::Deploying) => {
+                Badge(Tone::Busy, "Deploying")
+            }
+            Some(tone @ (Tone::Bad | Tone::Warning)) => Badge(tone, "Degraded"),
+            Some(Tone::Busy) => Badge(Tone::Busy, "In progress"),
+            Some(Tone::Good) => Badge(Tone::Good, "Running"),
+            Some(Tone::Idle) | None => Badge(Tone::Idle, "Stopped"),
+        }
+    }
+
+    /// Makes one read for each service.
+    async fn read_each<'a, T>(
+        &'a self,
+        read: impl Fn(&'a str) -> BoxFuture<'a, Result<T, Status>>,
+    ) -> Result<Vec<T>, Status> {
+        if self.services.len() > SERVICES_MAX {
+            return Err(Status::out_of_range(
+                "this stack is large, so each service has its own charts and differences",
+            ));
+        }
+        let mut all = Vec::new();
+        for services in self.services.chunks(CALLS_MAX) {
+            all.extend(try_join_all(services.iter().map(|service| read(&service.spec.name))).await?);
+        }
+        Ok(all)
+    }
+}
+
+async fn read(view: &ClusterView<'_>) -> Result<BTreeMap<String, StackSummary>, Status> {
+    let (services, revisions) = tokio::try_join!(view.services(), view.revisions())?;
+    let mut stacks: BTreeMap<_, _> = revisions
+        .into_iter()
+        .map(|(name, revisions)| (name, StackSummary { revisions, services: Vec::new() }))
+        .collect();
+    for service in services {
+        if let Some(name) = service.stack() {
+            stacks.entry(name.to_owned()).or_default().services.push(service);
+        }
+    }
+    Ok(stacks)
+}
+
+pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
+    let mut stacks: Vec<_> =
+        read(view).await?.into_iter().filter(|(name, stack)| view.query.matches(&[name, stack.state().1])).collect();
+    stacks.sort_by_cached_key(|(_, stack)| stack.state().0.rank());
+    let body = view.query.listing(
+        ["Stack", "State", "Tasks", "Services", "Revision", "Deployed"],
+        stacks.iter(),
+        |(name, stack)| {
+            let sum = |count: fn(&ServiceSummary) -> u32| stack.services.iter().map(count).map(u64::from).sum::<u64>();
+            let (ready, desired, last) =
+                (sum(|service| service.ready), sum(|service| service.desired), stack.revisions.last());
+            let tasks = html! { (bar(stack.state().0, ready, desired)) (ready) "/" (desired) };
+            [
+                link("stacks", name),
+                stack.state().render(),
+                tasks,
+                stack.services.len().render(),
+                commas(last.map(|last| last.number)),
+                time(last.map_or(0, |last| last.created_at)),
+            ]
+        },
+    );
+    Ok(WebPage::new("Stacks", body))
+}
+
+pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result<WebPage, Status> {
+    let stack = read(view).await?.remove(name).ok_or_else(|| Status::not_found(format!("there is no stack {name}")))?;
+    let names: Vec<&str> = stack.services.iter().map(|service| service.spec.name.as_str()).collect();
+    let body = match tab {
+        Tab::Status => status(view, name, &stack).await,
+        Tab::Logs if names.is_empty() => empty("this stack has no services"),
+        Tab::Logs => logs::widget(&view.query, &names),
+        Tab::History => history(view, name, &stack).await,
+    };
+    let actions = html! { @if stack.revisions.len() > 1 { (PageAction::RollbackStack.button(view, name)) } };
+    let parents = html! { a href="/ui/stacks" { "Stacks" } };
+    Ok(WebPage {
+        parents,
+        state: Some(stack.state()),
+        actions,
+        tabs: Tab::links("stacks", name),
+        ..WebPage::new(name, body)
+    })
+}
+
+async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Markup {
+    let selection =
+        pb::ListTasksRequest { service_labels: vec![format!("{NAMESPACE_LABEL}={name}")], ..Default::default() };
+    let updating: Vec<_> = stack.services.iter().filter(|service| service.is_updating()).take(DETAILS_MAX).collect();
+    let (mut found, updates, usage, tasks, volumes) = tokio::join!(
+        problems::of_services(view, &stack.services, selection.clone()),
+        join_all(updating.into_iter().map(|service| service::update(view, service))),
+        stack.read_each(|service| view.usage(service).boxed()),
+        task::section(view, selection),
+        lists::volumes_of(view, &stack.services),
+    );
+    found.extend(problems::of_stack(name, &stack.revisions));
+    html! {
+        (problems::list(found))
+        .grid hidden[updates.is_empty()] { @for update in &updates { (update) } }
+        (table(service::COLUMNS, stack.services.iter().take(SERVICES_MAX).map(service::row)))
+        @if stack.services.len() > SERVICES_MAX {
+            p.toolbar { a href={ "/ui/services?q=" (encode(name)) } { "All " (stack.services.len()) " services" } }
+        }
+        (usage.map_or_else(|status| missing(&status), |usage| chart::usage(&usage)))
+        (volumes)
+        (tasks)
+    }
+}
+
+async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Markup {
+    if stack.revisions.is_empty() {
+        return empty("only `skep stack deploy` records revisions; each service has its own history");
+    }
+    let histories = stack.read_each(|service| view.history(service).boxed()).await;
+    html! {
+        @for (place, revision) in stack.revisions.iter().enumerate().rev() {
+            @let next = stack.revisions.get(place + 1);
+            section.card.padded {
+                .row {
+                    h3 { "Revision " (revision.number) }
+                    (revision_state(revision))
+                    small { (time(revision.created_at)) }
+                    small.end { @if next.is_some() { (PageAction::RollbackStack.button_to(view, name, revision.number)) } @else { "Current" } }
+                }
+                (prose(&revision.summary))
+                (prose(revision.message()))
+                (changes(view, histories.as_deref().unwrap_or_default(), revision.created_at..next.map_or(u64::MAX, |next| next.created_at)))
+            }
+        }
+        @if let Err(status) = &histories { (missing(status)) }
+    }
+}
+
+/// Shows the versions of services that were stored in a period. The API has no specs of revisions.
+fn changes(view: &ClusterView<'_>, histories: &[Vec<pb::SpecRecord>], period: Range<u64>) -> Markup {
+    let mut pairs: Vec<_> = histories
+        .iter()
+        .flat_map(|records| records.windows(2))
+        .filter(|pair| period.contains(&pair[1].created_at))
+        .collect();
+    pairs.sort_by_key(|pair| pair[1].created_at);
+    html! {
+        @for pair in pairs.iter().take(DETAILS_MAX) {
+            @let name = pair[1].spec.as_ref().map_or("", |spec| &spec.name);
+            @let delay = pair[1].created_at - period.start;
+            small {
+                a href={ (url("services", name)) "/history" } { (name) } ", version " (pair[1].spec_version)
+                @if delay >= 1_000 { ", changed " (duration(delay)) " after this revision" }
+            }
+            (diff::between(view.site.spec_format, &pair[0], &pair[1]))
+        }
+        @if pairs.len() > DETAILS_MAX { small { "The pages of the services have " (pairs.len() - DETAILS_MAX) " more changes." } }
+    }
+}

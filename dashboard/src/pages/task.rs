@@ -1,0 +1,83 @@
+//! The table of tasks, and the pages of one task.
+
+use maud::{Markup, Render, html};
+use skep_proto::pb;
+use tonic::Status;
+
+use crate::html::{ROWS_MAX, commas, empty, facts, link, missing, prose, table, time, url};
+use crate::layout::WebPage;
+use crate::summary::{TaskSummary, id_text};
+use crate::view::ClusterView;
+use crate::{logs, terminal};
+
+/// Shows one page of the selected tasks, those with problems first.
+pub(super) async fn section(view: &ClusterView<'_>, selection: pb::ListTasksRequest) -> Markup {
+    let tasks = view.tasks(pb::ListTasksRequest { limit: ROWS_MAX + 1, offset: view.query.skip, ..selection }).await;
+    let row = |task: &TaskSummary| {
+        let links = html! { .row {
+            @if task.runs() && view.may_exec() { a href={ (task.url()) "/terminal" } { "Terminal" } }
+            a href=(task.url()) { "Logs" }
+        } };
+        let name = html! { a href=(task.url()) { (task.name()) } };
+        [
+            name,
+            task.state().render(),
+            node_link(task),
+            task.task.spec_version.render(),
+            time(task.changed_at()),
+            prose(&task.reason()),
+            links,
+        ]
+    };
+    let columns = ["Task", "State", "Node", "Version", "Changed", "Reason", ""];
+    html! {
+        h2 { "Tasks" }
+        @match tasks {
+            Ok(tasks) => {
+                (table(columns, tasks.iter().take(ROWS_MAX as usize).map(row)))
+                (view.query.pager(tasks.len() > ROWS_MAX as usize))
+            }
+            Err(status) => (missing(&status)),
+        }
+    }
+}
+
+fn node_link(task: &TaskSummary) -> Markup {
+    html! { @if !task.entry.node_name.is_empty() { a href=(url("nodes", &id_text(&task.task.node_id))) { (task.entry.node_name) } } }
+}
+
+pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, Status> {
+    let task = view.task(id).await?;
+    let body = html! {
+        .banner.(task.state().0.class()) hidden[task.reason().is_empty()] { (prose(&task.reason())) }
+        (facts(&[
+            ("Node", node_link(&task)),
+            ("Image", task.entry.image.render()),
+            ("Changed", time(task.changed_at())),
+            ("Exit code", commas(task.status.exit_code)),
+            ("Addresses", commas(task.task.addresses.iter().map(|address| &address.address))),
+            ("Id", html! { code { (task.id) } }),
+        ]))
+        (logs::widget(&view.query, &[&task.id]))
+    };
+    Ok(frame(view, &task, body))
+}
+
+pub(super) async fn show_terminal(view: &ClusterView<'_>, id: &str) -> Result<WebPage, Status> {
+    let task = view.task(id).await?;
+    let body = if view.may_exec() {
+        terminal::widget(&task.id)
+    } else {
+        empty("a terminal needs a token with `--allow-exec`")
+    };
+    Ok(frame(view, &task, body))
+}
+
+fn frame(view: &ClusterView<'_>, task: &TaskSummary, body: Markup) -> WebPage {
+    let mut tabs = vec![("Logs", task.url())];
+    if view.may_exec() && task.runs() {
+        tabs.push(("Terminal", task.url() + "/terminal"));
+    }
+    let parents = html! { a href="/ui/services" { "Services" } " / " (link("services", &task.entry.service_name)) };
+    WebPage { parents, state: Some(task.state()), tabs, ..WebPage::new(&task.name(), body) }
+}

@@ -1,0 +1,260 @@
+//! Says what is wrong, why, and what to do. The reasons come from the managers.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use maud::{Markup, Render, html};
+use skep_proto::pb::{self, NodeState, RunState, StackState, TaskState};
+
+use crate::actions::PageAction;
+use crate::html::{Tone, duration, now_ms, prose, quote, size, url};
+use crate::summary::{NodeSummary, ServiceSummary, TaskSummary};
+use crate::view::ClusterView;
+
+/// Maximum number of services whose reasons a page reads, and of problems that it shows.
+const SHOWN_MAX: usize = 20;
+
+/// A running service has a problem if this many of its tasks have failed within `RECENT_MS`.
+const FAILURES_MIN: usize = 2;
+const RECENT_MS: u64 = 300_000;
+
+/// Number of the newest failed tasks that are searched for such services.
+const FAILURES_MAX: u32 = 200;
+
+/// A deploy that was rolled back stays a problem for this time, or until the next deploy.
+const ROLLBACK_SHOWN_MS: u64 = 3_600_000;
+
+pub(crate) struct Finding {
+    pub tone: Tone,
+    title: String,
+    url: String,
+    reason: String,
+    advice: String,
+    buttons: Markup,
+}
+
+impl Finding {
+    fn new(tone: Tone, title: String, url: String) -> Self {
+        Self { tone, title, url, reason: String::new(), advice: String::new(), buttons: Markup::default() }
+    }
+
+    fn because(self, reason: &str, advice: &str) -> Self {
+        Self { reason: reason.to_owned(), advice: advice.to_owned(), ..self }
+    }
+}
+
+impl Render for Finding {
+    fn render(&self) -> Markup {
+        html! {
+            li.problem.(self.tone.class()) {
+                (self.tone.icon())
+                div { h3 { a href=(self.url) { (self.title) } } (prose(&self.reason)) .muted { (prose(&self.advice)) } }
+                .row { (self.buttons) }
+            }
+        }
+    }
+}
+
+/// Shows problems, worst first.
+pub(crate) fn list(mut problems: Vec<Finding>) -> Markup {
+    problems.sort_by_key(|problem| problem.tone);
+    html! {
+        ul #problems .card hidden[problems.is_empty()] {
+            @for problem in problems.iter().take(SHOWN_MAX) { (problem) }
+            @if problems.len() > SHOWN_MAX {
+                li.empty { (problems.len() - SHOWN_MAX) " more. The lists of services and nodes begin with them." }
+            }
+        }
+    }
+}
+
+pub(crate) fn of_quorum(nodes: &[NodeSummary]) -> Option<Finding> {
+    let managers = nodes.iter().filter(|node| node.is_manager).count();
+    let lost: Vec<&str> = nodes.iter().filter(|node| node.is_lost_manager()).map(NodeSummary::name).collect();
+    let (reachable, needed) = (managers - lost.len(), managers / 2 + 1);
+    let advice = match lost.as_slice() {
+        [] if managers == 2 => "add a third manager with `skep node promote`".to_owned(),
+        [] => return None,
+        lost => format!("bring {} back, or use `skep node demote` and promote another node", lost.join(", ")),
+    };
+    let title = if reachable <= needed { "The quorum is at risk" } else { "A manager is unreachable" };
+    let reason = format!("{reachable} of {managers} managers are reachable, and every change needs {needed}");
+    Some(Finding::new(Tone::Warning, title.to_owned(), "/ui/nodes".to_owned()).because(&reason, &advice))
+}
+
+pub(crate) fn of_node(node: &NodeSummary) -> Option<Finding> {
+    let state = node.state();
+    let problem = |tone, what: &str| Finding::new(tone, format!("Node {} {what}", node.name()), url("nodes", &node.id));
+    let prune = "free space on the node; `skep system df` there shows what uses it";
+    if node.status.state() != NodeState::Ready {
+        let since =
+            format!("no contact for {}: {}", duration(now_ms().saturating_sub(node.status.since)), node.status.message);
+        let advice = format!("check the machine at {}, its network and its daemon", node.status.address);
+        let what = format!("is {}", state.1.to_lowercase());
+        return state
+            .0
+            .is_problem()
+            .then(|| problem(state.0, &what).because(since.trim_end_matches([':', ' ']), &advice));
+    }
+    if !node.description.trouble.is_empty() {
+        let advice = if node.is_disk_full() { prune } else { "read the log of its daemon" };
+        return Some(problem(Tone::Bad, "takes no new tasks").because(&node.description.trouble, advice));
+    }
+    let disk = node.entry.disk.filter(|_| node.is_disk_full())?;
+    let reason = format!("only {} of {} are free", size(disk.available_bytes), size(disk.total_bytes));
+    Some(problem(Tone::Warning, "has an almost full disk").because(&reason, prune))
+}
+
+pub(crate) fn of_stack(name: &str, revisions: &[pb::StackRevision]) -> Option<Finding> {
+    let (revision, what) = match revisions {
+        [.., last] if last.state() == StackState::Failed => (last, "failed"),
+        [.., undone, last]
+            if undone.state() == StackState::RolledBack && now_ms() < last.created_at + ROLLBACK_SHOWN_MS =>
+        {
+            (undone, "was rolled back")
+        }
+        _ => return None,
+    };
+    let problem = Finding::new(Tone::Warning, format!("The deploy of {name} {what}"), url("stacks", name) + "/history");
+    Some(problem.because(revision.message(), "remove the cause, and run `skep stack deploy` again"))
+}
+
+/// Returns the problems of these services. `tasks` selects their tasks.
+pub(crate) async fn of_services(
+    view: &ClusterView<'_>,
+    services: &[ServiceSummary],
+    tasks: pb::ListTasksRequest,
+) -> Vec<Finding> {
+    let failed =
+        view.tasks(pb::ListTasksRequest { only_failed: true, limit: FAILURES_MAX, ..tasks }).await.unwrap_or_default();
+    let mut failures = BTreeMap::<(&str, u64), usize>::new();
+    for task in failed.iter().filter(|task| now_ms().saturating_sub(task.changed_at()) < RECENT_MS) {
+        *failures.entry((&task.entry.service_name, task.task.spec_version)).or_default() += 1;
+    }
+    let (mut explained, mut others) = (Vec::new(), Vec::new());
+    for service in services {
+        let is_unstable = failures.get(&(&service.spec.name, service.version)) >= Some(&FAILURES_MIN);
+        match symptom(service, is_unstable) {
+            Some(problem) if explained.len() < SHOWN_MAX => explained.push(explain(view, service, problem)),
+            Some(problem) if problem.tone.is_problem() => {
+                others.push(problem.because("", "open the service for the reason"))
+            }
+            _ => {}
+        }
+    }
+    join_all(explained).await.into_iter().flatten().chain(others).collect()
+}
+
+fn symptom(service: &ServiceSummary, is_unstable: bool) -> Option<Finding> {
+    let (name, ready, desired, tone) = (&service.spec.name, service.ready, service.desired, service.state().0);
+    let is_global = matches!(service.spec.mode, Some(pb::service_spec::Mode::Global(_)));
+    let (tone, title) = match service.last_run().map(pb::JobRun::state) {
+        Some(RunState::Failed) => (tone, format!("Job {name} failed")),
+        Some(RunState::Running) => (tone, format!("Job {name} has completed {ready} of {desired} tasks")),
+        Some(_) => return None,
+        None if service.is_paused() => (tone, format!("The update of {name} is paused")),
+        None if ready < desired => (tone, format!("{name} runs {ready} of {desired} replicas")),
+        None if is_unstable => (Tone::Warning, format!("Tasks of {name} have failed repeatedly")),
+        None if is_global && desired == 0 && !service.warnings.is_empty() => {
+            (Tone::Warning, format!("{name} runs on no node"))
+        }
+        None if service.is_updating() => (tone, format!("The update of {name} is not finished")),
+        None => return None,
+    };
+    Some(Finding::new(tone, title, url("services", name)))
+}
+
+/// Adds the reason and the advice. Returns `None` if the tasks show that nothing is wrong.
+async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Finding) -> Option<Finding> {
+    let name = &service.spec.name;
+    let request = pb::ListTasksRequest { services: vec![name.clone()], limit: 1, ..Default::default() };
+    let reads = tokio::try_join!(
+        view.tasks(pb::ListTasksRequest { only_live: true, limit: 10, ..request.clone() }),
+        view.tasks(pb::ListTasksRequest { only_failed: true, only_current: true, ..request }),
+        view.progress(name),
+    );
+    let Ok((live, failed, progress)) = reads else { return Some(problem) };
+    if progress.converged && progress.done > 0 && service.job.is_none() {
+        return None;
+    }
+    let waiting = live.iter().find(|task| !task.runs() && (!task.status.error.is_empty() || task.entry.node_down));
+    // An old failure does not explain why another task is still starting.
+    let starting = live.iter().find(|task| !task.runs());
+    let failed = failed.first().filter(|failed| {
+        starting.is_none() || live.iter().any(|task| !task.runs() && task.task.slot == failed.task.slot)
+    });
+    let cause = waiting.or(failed);
+    let held = progress.slots.iter().map(|slot| &slot.error).find(|error| !error.is_empty());
+    let mut problem = match (cause, held, starting) {
+        (Some(task), ..) => Finding { tone: problem.tone.min(Tone::Warning), ..of_task(task, problem) },
+        _ if service.is_paused() => problem.because(&service.update.message, ""),
+        _ if !problem.tone.is_problem() => return None,
+        (_, Some(reason), _) => problem.because(reason, ""),
+        (.., Some(task)) => {
+            let reason = format!("task {} is {}", task.name(), task.state().1.to_lowercase());
+            problem.because(&reason, "a task counts after its image is pulled and its health check has passed")
+        }
+        _ => {
+            let reason = service.last_run().map(|run| &run.message).or(service.warnings.first());
+            problem.because(reason.map_or("", String::as_str), &format!("see `skep service ps {}`", quote(name)))
+        }
+    };
+    if service.is_paused() {
+        problem.advice = "roll back, or remove the cause and resume the update".to_owned();
+    }
+    problem.buttons = html! {
+        @if let Some(task) = cause.filter(|task| task.status.state() == TaskState::Failed) { a.button href=(task.url()) { "Last logs" } }
+        @if service.is_paused() { (PageAction::Resume.button(view, name)) (PageAction::Abort.button(view, name)) }
+        @if service.job.is_some() && problem.tone == Tone::Bad { (PageAction::Run.button(view, name)) }
+    };
+    Some(problem)
+}
+
+fn of_task(task: &TaskSummary, problem: Finding) -> Finding {
+    let (name, node, reason) = (task.name(), &task.entry.node_name, task.reason());
+    let (what, advice) = match task.status.state() {
+        TaskState::Failed => {
+            (format!(" failed on {node}"), "read its last log lines, then correct the program or its settings")
+        }
+        TaskState::Rejected => {
+            (format!(" cannot start on {node}"), "correct the service, or give the node what is missing")
+        }
+        // A reason that names a command contains its own advice.
+        _ if reason.contains('`') => (String::new(), ""),
+        TaskState::Pending => (
+            " waits".to_owned(),
+            "add or activate a suitable node, or change the service's constraints and reservations",
+        ),
+        _ => (format!(" waits on {node}"), "check this node"),
+    };
+    problem.because(&format!("task {name}{what}: {reason}"), advice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quorum_is_at_risk_if_no_further_manager_may_fail() {
+        let (risk, lost) = (Some("The quorum is at risk"), Some("A manager is unreachable"));
+        for (reachable, all, expected) in
+            [(1, 1, None), (2, 2, risk), (3, 3, None), (2, 3, risk), (4, 5, lost), (3, 5, risk)]
+        {
+            let entry = |number| pb::NodeEntry { reachable: number < reachable, ..Default::default() };
+            let node = |number| NodeSummary { is_manager: number < all, entry: entry(number), ..Default::default() };
+            let nodes: Vec<_> = (0..7).map(node).collect();
+            assert_eq!(of_quorum(&nodes).map(|problem| problem.title).as_deref(), expected, "{reachable} of {all}");
+        }
+    }
+
+    #[test]
+    fn almost_full_disk_is_a_problem() {
+        let reason = |free: u64| {
+            let mut node = NodeSummary::default();
+            node.status.set_state(NodeState::Ready);
+            node.entry.disk = Some(pb::DiskSpace { total_bytes: 100 << 30, available_bytes: free << 30 });
+            of_node(&node).map(|problem| problem.reason)
+        };
+        assert_eq!([11, 10].map(reason), [None, Some("only 10 GiB of 100 GiB are free".to_owned())]);
+    }
+}

@@ -1,0 +1,260 @@
+//! Services, tasks and nodes without the optional nesting of their messages, and their states in words.
+
+use std::fmt::Debug;
+
+use skep_proto::model::NODE_LEFT;
+use skep_proto::model::id::to_text;
+use skep_proto::model::stack::stack_of;
+use skep_proto::pb::service_spec::Mode;
+use skep_proto::pb::{self, Availability, NodeState, RunState, StackState, TaskState, UpdateState};
+
+use crate::html::{Badge, Tone, url};
+
+/// A disk counts as almost full from this percentage.
+const DISK_PERCENT_MAX: u64 = 90;
+
+pub(crate) fn id_text(id: &[u8]) -> String {
+    id.try_into().map(|bytes| to_text(u128::from_be_bytes(bytes))).unwrap_or_default()
+}
+
+/// Returns the name of an enum's value, such as "tcp".
+pub(crate) fn word(value: impl Debug) -> String {
+    format!("{value:?}").to_lowercase()
+}
+
+/// Returns `SERVICE.SLOT`, or only the name of a global service.
+pub(crate) fn task_name(service: &str, slot: u32) -> String {
+    if slot == 0 { service.to_owned() } else { format!("{service}.{slot}") }
+}
+
+pub(crate) struct ServiceSummary {
+    pub spec: pb::ServiceSpec,
+    pub container: pb::ContainerSpec,
+    pub version: u64,
+    pub ports: Vec<pb::PortConfig>,
+    pub update: pb::UpdateStatus,
+    pub job: Option<pb::JobStatus>,
+    /// Number of running tasks, or of the completed tasks of a job.
+    pub ready: u32,
+    pub desired: u32,
+    pub warnings: Vec<String>,
+}
+
+impl From<pb::ServiceEntry> for ServiceSummary {
+    fn from(entry: pb::ServiceEntry) -> Self {
+        let service = entry.service.unwrap_or_default();
+        let mut spec = service.spec.unwrap_or_default();
+        let run = service.job_status.as_ref().map(|job| job.runs.last().map_or(0, |run| run.total));
+        Self {
+            container: spec.task.as_mut().and_then(|task| task.container.take()).unwrap_or_default(),
+            spec,
+            version: service.spec_version,
+            ports: service.ports,
+            update: service.update_status.unwrap_or_default(),
+            job: service.job_status,
+            ready: if run.is_some() { entry.completed } else { entry.running },
+            desired: run.unwrap_or(entry.desired),
+            warnings: entry.warnings,
+        }
+    }
+}
+
+impl ServiceSummary {
+    pub(crate) fn stack(&self) -> Option<&str> {
+        stack_of(&self.spec.labels)
+    }
+
+    pub(crate) fn image(&self) -> &str {
+        self.container.image.split('@').next().unwrap_or_default()
+    }
+
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &str> {
+        self.spec.task.iter().flat_map(|task| &task.networks).map(|attachment| attachment.network.as_str())
+    }
+
+    pub(crate) fn mode(&self) -> &'static str {
+        match self.spec.mode {
+            Some(Mode::Replicated(_)) | None => "Replicated",
+            Some(Mode::Global(_)) => "Global",
+            Some(Mode::ReplicatedJob(_)) => "Job",
+            Some(Mode::GlobalJob(_)) => "Global job",
+        }
+    }
+
+    pub(crate) fn last_run(&self) -> Option<&pb::JobRun> {
+        self.job.as_ref()?.runs.last()
+    }
+
+    pub(crate) fn is_updating(&self) -> bool {
+        self.update.replaces && matches!(self.update.state(), UpdateState::Updating | UpdateState::RollbackStarted)
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.update.replaces && matches!(self.update.state(), UpdateState::Paused | UpdateState::RollbackPaused)
+    }
+
+    pub(crate) fn state(&self) -> Badge {
+        match self.ready {
+            _ if self.job.is_some() => self.last_run().map_or(Badge(Tone::Idle, "Waiting"), run_state),
+            0 if self.desired == 0 => Badge(Tone::Idle, "Stopped"),
+            0 => Badge(Tone::Bad, "Not running"),
+            _ if self.is_paused() => Badge(Tone::Warning, "Update paused"),
+            _ if self.is_updating() => Badge(Tone::Busy, "Updating"),
+            ready if ready < self.desired => Badge(Tone::Warning, "Degraded"),
+            _ => Badge(Tone::Good, "Running"),
+        }
+    }
+}
+
+pub(crate) fn run_state(run: &pb::JobRun) -> Badge {
+    match run.state() {
+        RunState::Running if run.failures > 0 => Badge(Tone::Warning, "Retrying"),
+        RunState::Running | RunState::Unspecified => Badge(Tone::Busy, "In progress"),
+        RunState::Complete => Badge(Tone::Good, "Complete"),
+        RunState::Failed => Badge(Tone::Bad, "Failed"),
+        RunState::Replaced => Badge(Tone::Idle, "Replaced"),
+    }
+}
+
+pub(crate) fn revision_state(revision: &pb::StackRevision) -> Badge {
+    match revision.state() {
+        StackState::Deploying => Badge(Tone::Busy, "Deploying"),
+        StackState::Completed => Badge(Tone::Good, "Completed"),
+        StackState::Failed => Badge(Tone::Bad, "Failed"),
+        StackState::RolledBack => Badge(Tone::Warning, "Rolled back"),
+        StackState::Replaced => Badge(Tone::Idle, "Replaced"),
+    }
+}
+
+pub(crate) struct TaskSummary {
+    pub id: String,
+    pub status: pb::TaskStatus,
+    pub task: pb::Task,
+    pub entry: pb::TaskEntry,
+}
+
+impl From<pb::TaskEntry> for TaskSummary {
+    fn from(mut entry: pb::TaskEntry) -> Self {
+        let mut task = entry.task.take().unwrap_or_default();
+        Self {
+            id: id_text(&task.meta.take().unwrap_or_default().id),
+            status: task.status.take().unwrap_or_default(),
+            task,
+            entry,
+        }
+    }
+}
+
+impl TaskSummary {
+    pub(crate) fn name(&self) -> String {
+        task_name(&self.entry.service_name, self.task.slot)
+    }
+
+    pub(crate) fn url(&self) -> String {
+        url("tasks", &self.id)
+    }
+
+    /// Returns the time of the last change of state, by the leader's clock if possible.
+    pub(crate) fn changed_at(&self) -> u64 {
+        if self.status.applied_at == 0 { self.status.at } else { self.status.applied_at }
+    }
+
+    fn is_unreachable(&self) -> bool {
+        self.entry.node_down && self.status.state() <= TaskState::Running
+    }
+
+    pub(crate) fn runs(&self) -> bool {
+        self.status.state() == TaskState::Running && !self.entry.node_down
+    }
+
+    /// Returns why the task does not run and what happens next, or an empty text.
+    pub(crate) fn reason(&self) -> String {
+        let lost = if self.is_unreachable() { "the managers have no contact with its node" } else { "" };
+        let parts: Vec<&str> =
+            [lost, &self.status.error, &self.entry.next_step].into_iter().filter(|part| !part.is_empty()).collect();
+        parts.join("; ")
+    }
+
+    pub(crate) fn state(&self) -> Badge {
+        match self.status.state() {
+            _ if self.is_unreachable() => Badge(Tone::Warning, "Unknown"),
+            TaskState::Complete => Badge(Tone::Idle, "Complete"),
+            TaskState::Shutdown => Badge(Tone::Idle, "Shutdown"),
+            TaskState::Orphaned => Badge(Tone::Idle, "Orphaned"),
+            TaskState::Failed => Badge(Tone::Bad, "Failed"),
+            TaskState::Rejected => Badge(Tone::Bad, "Rejected"),
+            _ if self.task.desired() > pb::DesiredState::Running => Badge(Tone::Busy, "Stopping"),
+            TaskState::Running => Badge(Tone::Good, "Running"),
+            _ if !self.reason().is_empty() => Badge(Tone::Warning, "Waiting"),
+            TaskState::New | TaskState::Pending => Badge(Tone::Busy, "Pending"),
+            TaskState::Starting => Badge(Tone::Busy, "Starting"),
+            TaskState::Assigned | TaskState::Accepted | TaskState::Preparing | TaskState::Ready => {
+                Badge(Tone::Busy, "Preparing")
+            }
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct NodeSummary {
+    pub id: String,
+    pub is_manager: bool,
+    pub spec: pb::NodeSpec,
+    pub description: pb::NodeDescription,
+    pub status: pb::NodeStatus,
+    pub entry: pb::NodeEntry,
+}
+
+impl From<pb::NodeEntry> for NodeSummary {
+    fn from(mut entry: pb::NodeEntry) -> Self {
+        let node = entry.node.take().unwrap_or_default();
+        Self {
+            id: id_text(&node.meta.unwrap_or_default().id),
+            is_manager: node.manager.is_some(),
+            spec: node.spec.unwrap_or_default(),
+            description: node.description.unwrap_or_default(),
+            status: node.status.unwrap_or_default(),
+            entry,
+        }
+    }
+}
+
+impl NodeSummary {
+    pub(crate) fn name(&self) -> &str {
+        &self.description.hostname
+    }
+
+    pub(crate) fn is_lost_manager(&self) -> bool {
+        self.is_manager && !self.entry.leader && !self.entry.reachable
+    }
+
+    pub(crate) fn role(&self) -> &'static str {
+        match self.is_manager {
+            true if self.entry.leader => "Leader",
+            true if self.is_lost_manager() => "Unreachable manager",
+            true => "Manager",
+            false => "Worker",
+        }
+    }
+
+    pub(crate) fn disk_percent(&self) -> Option<u64> {
+        let disk = self.entry.disk?;
+        disk.total_bytes.saturating_sub(disk.available_bytes).saturating_mul(100).checked_div(disk.total_bytes)
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.disk_percent() >= Some(DISK_PERCENT_MAX)
+    }
+
+    pub(crate) fn state(&self) -> Badge {
+        match (self.status.state(), self.spec.availability()) {
+            (NodeState::Down, _) if self.status.message == NODE_LEFT => Badge(Tone::Idle, "Left"),
+            (NodeState::Down, _) => Badge(Tone::Bad, "Down"),
+            (NodeState::Unknown | NodeState::Disconnected, _) => Badge(Tone::Warning, "Disconnected"),
+            _ if !self.description.trouble.is_empty() => Badge(Tone::Bad, "Takes no tasks"),
+            (_, Availability::Drain) => Badge(Tone::Idle, "Drain"),
+            (_, Availability::Pause) => Badge(Tone::Idle, "Paused"),
+            _ => Badge(Tone::Good, "Ready"),
+        }
+    }
+}
