@@ -285,7 +285,8 @@ impl Platform {
 
     /// Returns the normalized architecture (its Go name) and variant. A missing variant is replaced
     /// with the architecture's default.
-    fn normal(&self) -> (&str, &str) {
+    #[must_use]
+    pub fn normal(&self) -> (&str, &str) {
         let named = match self.architecture.as_str() {
             "x86_64" | "x86-64" => "amd64",
             "aarch64" => "arm64",

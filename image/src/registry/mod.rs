@@ -73,6 +73,7 @@ mod settings;
 mod tests;
 mod token;
 mod url;
+mod web;
 
 pub use client::FoundRepository;
 pub use connection::use_builtin_name_lookup;
@@ -85,3 +86,4 @@ pub use progress::{LayerProgress, LayerState, PullProgress};
 pub use push::PushedImage;
 pub use registries::{PullListener, PullRequest, PulledImage, Registries, RunningPull};
 pub use settings::{RegistrySettings, SettingsError};
+pub use web::WebFile;

@@ -47,6 +47,8 @@ pub struct RegistrySettings {
     pub(super) part_bytes: u64,
     /// The proxies from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
     pub(super) proxies: Arc<Matcher>,
+    /// Whether the scheme of a URL alone decides about encryption, as in a browser.
+    pub(super) follows_scheme: bool,
 }
 
 /// A setting that is invalid.
@@ -82,6 +84,7 @@ impl Default for RegistrySettings {
             read_timeout: READ_TIMEOUT,
             part_bytes: PART_BYTES,
             proxies: Arc::new(Matcher::from_env()),
+            follows_scheme: false,
         }
     }
 }
@@ -117,6 +120,11 @@ impl RegistrySettings {
             settings.mirrors.push(RegistryEndpoint { server, prefix, is_registry: false });
         }
         Ok(settings)
+    }
+
+    /// Returns the settings for servers that are not registries.
+    pub(super) fn for_web() -> Self {
+        Self { follows_scheme: true, ..Self::default() }
     }
 
     /// Replaces the maximum time to wait for the next data from a server.

@@ -191,6 +191,9 @@ impl ConnectorInner {
     }
 
     fn is_insecure(&self, url: &Uri, addresses: &[SocketAddr]) -> bool {
+        if self.settings.follows_scheme {
+            return !is_encrypted(url);
+        }
         // An address in the URL is known even behind a proxy.
         let addresses: Vec<IpAddr> = addresses.iter().map(SocketAddr::ip).chain(host(url).parse()).collect();
         self.settings.is_insecure(server(url), &addresses)
