@@ -1,0 +1,27 @@
+//! Reads Dockerfiles.
+//!
+//! **Input**: the bytes of a file. **Output**: its stages and instructions, or an error with the
+//! line. The parser checks everything that does not depend on variables, also in unused stages. The
+//! planner expands the variables, because their values come from base images.
+//!
+//! **Why not a crate?** The existing parsers lack heredocs or expansion.
+//!
+//! To learn more, read `lines.rs` for directives, continued lines and heredocs, `instruction.rs`
+//! for arguments and flags, and `expand.rs` for variables.
+
+mod error;
+mod expand;
+mod file;
+mod instruction;
+mod lines;
+mod words;
+
+pub(crate) use error::{Checked, quoted};
+pub use error::{DockerfileError, LineRange};
+pub(crate) use expand::{Expander, TextBudget, Variables};
+pub use file::Dockerfile;
+pub(crate) use file::{StageText, decode, parse_trigger};
+pub(crate) use instruction::{CommandForm, Statement, StatementKind};
+pub(crate) use lines::Heredoc;
+pub use lines::check_frontend;
+pub(crate) use words::{StatementFlags, mount_fields, parse_bool};

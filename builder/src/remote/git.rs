@@ -1,0 +1,194 @@
+//! Checks out a commit with the `git` program of this machine.
+//!
+//! Git runs without the settings and keys of the daemon's user, and only with network protocols. So
+//! a build can read only the repositories that its client can read.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::{fmt, fs, io};
+
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use skep_common::terminal::escape_line;
+use tokio::io::AsyncReadExt;
+use tokio::process::{Child, Command};
+
+use super::address::{basic, take_login};
+use super::{GitSource, RemoteError, hide_logins, is_web_url};
+
+const ENVIRONMENT: [(&str, &str); 7] = [
+    ("HOME", "/dev/null"),
+    ("GIT_CONFIG_NOSYSTEM", "1"),
+    ("GIT_TERMINAL_PROMPT", "0"),
+    ("GIT_ALLOW_PROTOCOL", "http:https:git:ssh"),
+    ("GIT_HTTP_LOW_SPEED_LIMIT", "1"),
+    ("GIT_HTTP_LOW_SPEED_TIME", "300"),
+    // Only the hosts in /etc/ssh/ssh_known_hosts are verified.
+    (
+        "GIT_SSH_COMMAND",
+        "ssh -F /dev/null -o BatchMode=yes -o IdentityFile=none -o UserKnownHostsFile=/dev/null \
+         -o StrictHostKeyChecking=accept-new -o LogLevel=ERROR -o ConnectTimeout=30",
+    ),
+];
+
+/// Further messages of git and its server are discarded.
+const MESSAGE_BYTES_MAX: u64 = 2000;
+
+/// The credentials of the client for a repository.
+#[derive(Clone, Default)]
+pub struct GitAccess {
+    /// The socket of an SSH agent.
+    pub ssh_socket: Option<PathBuf>,
+    /// The secret `GIT_AUTH_TOKEN`.
+    pub token: Option<String>,
+    /// The secret `GIT_AUTH_HEADER`, which is the whole value of `Authorization`.
+    pub header: Option<String>,
+}
+
+impl fmt::Debug for GitAccess {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("GitAccess").finish_non_exhaustive()
+    }
+}
+
+/// The files of a commit.
+#[derive(Clone, Debug)]
+pub struct Checkout {
+    /// The folder that the address names.
+    pub root: PathBuf,
+    /// The id of the commit.
+    pub commit: String,
+}
+
+/// Checks out a commit and its submodules in the empty folder `dir`.
+///
+/// # Errors
+/// If git is missing or fails, or if the commit is not the expected one or lacks the folder.
+pub async fn checkout(source: &GitSource, dir: &Path, access: &GitAccess) -> Result<Checkout, RemoteError> {
+    let (url, login) = take_login(&source.url);
+    let token = access.token.as_ref().map(|token| basic(format!("x-access-token:{}", token.trim())));
+    let login = login.or(access.header.clone()).or(token).filter(|_| is_web_url(&url));
+    let result = GitFolder { dir, url: &url, login, access }.fill(source).await;
+    result.map_err(|source| RemoteError::Checkout { url, source })
+}
+
+struct GitFolder<'a> {
+    dir: &'a Path,
+    url: &'a str,
+    login: Option<String>,
+    access: &'a GitAccess,
+}
+
+impl GitFolder<'_> {
+    async fn fill(&self, source: &GitSource) -> io::Result<Checkout> {
+        tokio::fs::create_dir_all(self.dir).await?;
+        self.git(&["init", "-q", "--template="]).await?;
+        self.git(&["remote", "add", "--", "origin", self.url]).await?;
+        let revision = self.fetch(if source.reference.is_empty() { "HEAD" } else { &source.reference }).await?;
+        self.git(&["checkout", "-q", "--detach", revision, "--"]).await?;
+        let commit = self.git(&["rev-parse", "HEAD"]).await?;
+        if let Some(expected) = source.commit.as_ref().filter(|it| !commit.starts_with(&it.to_ascii_lowercase())) {
+            return Err(io::Error::other(format!("the commit is {commit}, but the checksum is {expected:?}")));
+        }
+        if source.submodules && self.dir.join(".gitmodules").exists() {
+            self.git(&["submodule", "-q", "update", "--init", "--recursive"]).await?;
+        }
+        let (top, keep_git_dir) = (self.dir.canonicalize()?, source.keep_git_dir);
+        let root = top.join(&source.subdir).canonicalize().ok().filter(|it| it.starts_with(&top) && it.is_dir());
+        let root = root.ok_or_else(|| io::Error::other(format!("the commit has no folder {:?}", source.subdir)))?;
+        tokio::task::spawn_blocking(move || tidy(top, keep_git_dir)).await??;
+        Ok(Checkout { root, commit })
+    }
+
+    /// Fetches as little as the server allows, and returns a local name of the commit.
+    async fn fetch<'a>(&self, reference: &'a str) -> io::Result<&'a str> {
+        // With a local name, git also fetches the tags of the commit, which `git describe` needs.
+        const LOCAL: &str = "refs/build";
+        let refspec = format!("{reference}:{LOCAL}");
+        let Err(error) = self.git(&["fetch", "-q", "--depth=1", "--", "origin", &refspec]).await else {
+            return Ok(LOCAL);
+        };
+        // A plain web server has no shallow fetch, and no server finds a commit by a short id.
+        if reference.len() >= 7 && reference.bytes().all(|it| it.is_ascii_hexdigit()) {
+            self.git(&["fetch", "-q", "--tags", "origin"]).await.map(|_| reference)
+        } else if is_web_url(self.url) {
+            self.git(&["fetch", "-q", "--", "origin", &refspec]).await.map(|_| LOCAL)
+        } else {
+            Err(error)
+        }
+    }
+
+    /// Runs a command that prints at most one line, and returns this line.
+    async fn git(&self, args: &[&str]) -> io::Result<String> {
+        let mut git = RunningGit(self.command().args(args).spawn().map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => {
+                io::Error::other("the program git is missing; install it on the node that builds")
+            }
+            _ => error,
+        })?);
+        let (mut output, mut messages) = (String::new(), Vec::new());
+        if let (Some(stdout), Some(stderr)) = (&mut git.0.stdout, &mut git.0.stderr) {
+            stderr.take(MESSAGE_BYTES_MAX).read_to_end(&mut messages).await?;
+            tokio::io::copy(stderr, &mut tokio::io::sink()).await?;
+            stdout.read_to_string(&mut output).await?;
+        }
+        if git.0.wait().await?.success() {
+            return Ok(output.trim().to_owned());
+        }
+        let messages = String::from_utf8_lossy(&messages).split_whitespace().collect::<Vec<_>>().join(" ");
+        Err(io::Error::other(format!("git {} failed: {}", args[0], escape_line(&hide_logins(&messages)))))
+    }
+
+    fn command(&self) -> Command {
+        let inherited = std::env::vars_os().filter(|(name, _)| {
+            let name = name.to_string_lossy().to_ascii_uppercase();
+            name == "PATH" || name.ends_with("_PROXY") || name.starts_with("SSL_CERT_") || name == "GIT_SSL_CAINFO"
+        });
+        let mut command = Command::new("git");
+        command.env_clear().envs(inherited).envs(ENVIRONMENT).current_dir(self.dir).process_group(0);
+        command.args(["-c", "maintenance.auto=false", "-c", "core.logAllRefUpdates=false"]);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        if let Some(socket) = &self.access.ssh_socket {
+            command.env("SSH_AUTH_SOCK", socket);
+        }
+        if let Some(login) = &self.login {
+            // Submodules on other servers do not get the login.
+            let server = self.url.split('/').take(3).collect::<Vec<_>>().join("/");
+            command.env("GIT_CONFIG_COUNT", "1").env("GIT_CONFIG_KEY_0", format!("http.{server}/.extraHeader"));
+            command.env("GIT_CONFIG_VALUE_0", format!("Authorization: {}", login.lines().next().unwrap_or_default()));
+        }
+        command
+    }
+}
+
+/// Kills git and its helper programs if the checkout is cancelled.
+struct RunningGit(Child);
+
+impl Drop for RunningGit {
+    fn drop(&mut self) {
+        if let Some(id) = self.0.id() {
+            _ = killpg(Pid::from_raw(id.cast_signed()), Signal::SIGKILL);
+        }
+    }
+}
+
+/// Removes the data of git, and makes the modes independent of the daemon's umask.
+fn tidy(top: PathBuf, keep_git_dir: bool) -> io::Result<()> {
+    let mut paths = vec![top];
+    while let Some(path) = paths.pop() {
+        let metadata = path.symlink_metadata()?;
+        if path.ends_with(".git") && !keep_git_dir {
+            if metadata.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
+        } else if !metadata.is_symlink() {
+            let mode = if metadata.permissions().mode() & 0o100 == 0 { 0o644 } else { 0o755 };
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
+            if metadata.is_dir() {
+                for entry in fs::read_dir(path)? {
+                    paths.push(entry?.path());
+                }
+            }
+        }
+    }
+    Ok(())
+}

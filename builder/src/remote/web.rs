@@ -1,0 +1,53 @@
+//! Downloads a file and verifies its checksum.
+
+use std::io;
+use std::path::Path;
+
+use ring::digest::{Context, SHA256, SHA512};
+use skep_image::Digest;
+use skep_image::registry::WebFile;
+use tokio::io::{AsyncWriteExt, BufWriter};
+
+use super::RemoteError;
+use super::address::take_login;
+
+/// A complete download.
+#[derive(Clone, Debug)]
+pub struct Download {
+    /// The digest of the content: SHA-256, unless the checksum has another algorithm.
+    pub digest: Digest,
+    /// The size in bytes.
+    pub size: u64,
+    /// The Unix time of the last change, if the server reports it.
+    pub modified_seconds: Option<i64>,
+}
+
+/// Downloads `url` into the file `to`.
+///
+/// # Errors
+/// If the download fails, or if the content has another digest than `checksum`.
+pub async fn download(url: &str, checksum: Option<&str>, to: &Path) -> Result<Download, RemoteError> {
+    let (url, login) = take_login(url);
+    let result = save(&url, login.as_deref(), checksum, to).await;
+    result.map_err(|source| RemoteError::Download { url, source })
+}
+
+async fn save(url: &str, login: Option<&str>, checksum: Option<&str>, to: &Path) -> io::Result<Download> {
+    let mut response = WebFile::open(url, login).await?;
+    let file = tokio::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(to).await?;
+    let is_sha512 = checksum.is_some_and(|it| it.starts_with("sha512:"));
+    let (prefix, algorithm) = if is_sha512 { ("sha512:", &SHA512) } else { ("sha256:", &SHA256) };
+    let (mut file, mut hasher, mut size) = (BufWriter::with_capacity(256 << 10, file), Context::new(algorithm), 0);
+    while let Some(bytes) = response.read().await? {
+        hasher.update(&bytes);
+        size += bytes.len() as u64;
+        file.write_all(&bytes).await?;
+    }
+    file.flush().await?;
+    let found = hasher.finish().as_ref().iter().fold(prefix.to_owned(), |text, byte| format!("{text}{byte:02x}"));
+    if let Some(expected) = checksum.filter(|it| *it != found) {
+        return Err(io::Error::other(format!("the file has the checksum {found}, but --checksum is {expected}")));
+    }
+    let digest = Digest::parse(&found).map_err(io::Error::other)?;
+    Ok(Download { digest, size, modified_seconds: response.modified_seconds() })
+}
