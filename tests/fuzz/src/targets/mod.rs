@@ -3,6 +3,7 @@
 
 mod archive;
 mod dns;
+mod dockerfile;
 mod manifest;
 mod mount_options;
 mod reference;
@@ -22,13 +23,14 @@ pub(crate) struct FuzzTarget {
 }
 
 /// All targets. `tests/fuzz/run` reads the names from these lines.
-pub(crate) static ALL: [FuzzTarget; 6] = [
+pub(crate) static ALL: [FuzzTarget; 7] = [
     FuzzTarget { name: "dns", check: dns::check, seeds: dns::seeds, needs_root: false },
     FuzzTarget { name: "archive", check: archive::check, seeds: archive::seeds, needs_root: true },
     FuzzTarget { name: "manifest", check: manifest::check, seeds: manifest::seeds, needs_root: true },
     FuzzTarget { name: "reference", check: reference::check, seeds: reference::seeds, needs_root: false },
     FuzzTarget { name: "mount-options", check: mount_options::check, seeds: mount_options::seeds, needs_root: false },
     FuzzTarget { name: "shim", check: shim::check, seeds: shim::seeds, needs_root: false },
+    FuzzTarget { name: "dockerfile", check: dockerfile::check, seeds: dockerfile::seeds, needs_root: false },
 ];
 
 fn bytes_of(texts: &[&str]) -> Vec<Vec<u8>> {
