@@ -25,6 +25,9 @@ pub(crate) struct Index {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) removed: BTreeMap<Digest, ImageRecord>,
     pub(crate) layers: BTreeMap<Digest, LayerSize>,
+    /// The layers that the build cache keeps.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) cached_layers: BTreeSet<Digest>,
     #[serde(default)]
     pub(crate) blobs: BlobTable,
     pub(crate) builtin: Option<Builtin>,
@@ -128,6 +131,7 @@ pub(crate) struct Catalogue {
     names: BTreeMap<String, Digest>,
     pub(crate) manifests: BTreeMap<Digest, Digest>,
     pub(crate) layers: BTreeMap<Digest, LayerSize>,
+    pub(crate) cached_layers: BTreeSet<Digest>,
     pub(crate) blobs: BlobTable,
     pub(crate) builtin: Option<Builtin>,
 }
@@ -213,7 +217,8 @@ impl Catalogue {
     /// unpacked layer exists, because the original archive may have no other copy.
     pub(crate) fn remove_unused_content(&mut self, kept: &BTreeMap<Digest, usize>) {
         let entries = || self.images.values().chain(self.removed.values());
-        let used = used_layers(entries().map(|entry| &*entry.oci_config));
+        let mut used = used_layers(entries().map(|entry| &*entry.oci_config));
+        used.extend(&self.cached_layers);
         self.layers.retain(|layer, _| used.contains(layer) || kept.contains_key(layer));
         let used: BTreeSet<&Digest> = entries().flat_map(|entry| &entry.record.blobs).collect();
         let has_layer = |layer: &Option<Digest>| layer.as_ref().is_some_and(|layer| self.layers.contains_key(layer));
@@ -347,6 +352,7 @@ impl Catalogue {
             images: records(&self.images),
             removed: records(&self.removed),
             layers: self.layers.clone(),
+            cached_layers: self.cached_layers.clone(),
             blobs: self.blobs.clone(),
             builtin: self.builtin.clone(),
         }

@@ -16,7 +16,8 @@
 //!
 //! Invariants:
 //! - Content that is stored under a digest was checked against this digest.
-//! - Images share their layers. A layer is removed with the last image that uses it.
+//! - Images share their layers. A layer is removed with the last image that uses it, unless the
+//!   build cache keeps it (`store/build.rs`).
 //! - All content in the index is complete and synced to disk. The exception is the image
 //!   `skep/hello`, which is rebuilt after each boot. Files that are not in the index can be
 //!   removed.
@@ -72,6 +73,7 @@ pub use document::HistoryEntry;
 pub use error::{ImageError, parse_reference, printable};
 pub use removal::RemovedImage;
 pub use store::{
-    DiskWatermarks, ImageDiskUsage, ImageStore, ImageUsage, IncomingImage, IncomingLayer, LayerFiles, LoadedImages,
-    NewLayer, OutgoingImage, OutgoingLayer, OwnImage, PackedLayer, RemovedImages, StoredImage,
+    DiskWatermarks, DraftImage, HeldLayer, ImageDiskUsage, ImageStore, ImageUsage, IncomingImage, IncomingLayer,
+    LayerFiles, LoadedImages, NewLayer, OutgoingImage, OutgoingLayer, OwnImage, PackedLayer, Reclaimable,
+    RemovedImages, StoredImage,
 };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_image::oci::Platform;
 use skep_image::registry::{Credentials, PullListener, PullProgress, PushedImage, Registries, RegistryError};
 use skep_image::{
-    DiskWatermarks, Image, ImageConfig, ImageDiskUsage, ImageError, ImageStore, LoadedImages, RemovedImage,
+    DiskWatermarks, DraftImage, Image, ImageConfig, ImageDiskUsage, ImageError, ImageStore, LoadedImages, RemovedImage,
     parse_reference,
 };
 use tokio::sync::watch;
@@ -258,6 +258,18 @@ impl Images {
             self.events.publish_image("tag", &image.id, &name, &image.config.labels);
         }
         self.events.publish_image("import", &image.id, &image.id, &image.config.labels);
+        Ok(image)
+    }
+
+    /// Adds the result of a build with these names.
+    ///
+    /// # Errors
+    /// If a name is invalid, or if the disk fails.
+    pub fn add_draft(&self, draft: &DraftImage, names: &[String]) -> Result<Image, ImageError> {
+        let image = self.store.add_draft(draft, names)?;
+        for name in names {
+            self.events.publish_image("tag", &image.id, &parse_reference(name)?.familiar(), &image.config.labels);
+        }
         Ok(image)
     }
 

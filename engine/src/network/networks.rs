@@ -155,7 +155,10 @@ impl Networks {
     /// Returns the runtime spec of a network, which may be the default network. If `user` is set to
     /// a container id, also reserves the network for that container. A reserved network cannot be
     /// removed until [`Self::release`] is called.
-    pub(crate) fn resolve(&self, reference: &str, user: Option<&str>) -> Result<NetworkSpec, NetworksError> {
+    ///
+    /// # Errors
+    /// If the network does not exist.
+    pub fn resolve(&self, reference: &str, user: Option<&str>) -> Result<NetworkSpec, NetworksError> {
         if reference == DEFAULT_NETWORK {
             let [default, _] = self.0.host.built_in();
             return Ok(default);
@@ -171,7 +174,7 @@ impl Networks {
 
     /// Records that a container no longer uses a network. If `name` is `None`, this applies to all
     /// networks.
-    pub(crate) fn release(&self, user: &str, name: Option<&str>) {
+    pub fn release(&self, user: &str, name: Option<&str>) {
         for network in self.0.by_name.lock().values_mut() {
             if name.is_none_or(|name| name == network.spec.name) {
                 network.users.remove(user);

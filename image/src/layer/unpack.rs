@@ -1,7 +1,7 @@
 //! Unpacks a layer in one pass: hashes the compressed bytes, decompresses them, hashes the tar
 //! archive, and extracts its files.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use super::compression::{Compression, peek};
@@ -85,6 +85,33 @@ pub(crate) fn unpack(
         tar_bytes,
         is_complete,
     })
+}
+
+/// Hashes an uncompressed archive and writes its skeleton, but no files, because they exist already.
+///
+/// # Errors
+/// Returns the same errors as [`unpack`].
+pub(crate) fn record(
+    input: impl Read,
+    budget: &mut Budget<'_>,
+    skeleton: &Path,
+) -> Result<(Digest, LayerSize), ImageError> {
+    let mut tar =
+        CountingReader::new(LimitedReader::new(input, budget.layer_bytes(), None, budget.limits.clone()), true);
+    let (input, skeleton) = (BufReader::with_capacity(BUFFER_BYTES, &mut tar), SkeletonWriter::create(skeleton)?);
+    let mut reader = TarReader::new(RecordingReader { input, skeleton: Some(skeleton), is_paused: false });
+    let mut file_bytes = 0;
+    while let Some(member) = reader.next(budget)? {
+        if let Some(skeleton) = reader.input.skeleton.as_mut().filter(|_| member.size > 0) {
+            skeleton.add_file(member.path.as_bytes(), member.size);
+            reader.input.is_paused = true;
+            file_bytes += io::copy(&mut reader.content(), &mut io::sink()).map_err(ImageError::input)?;
+            reader.input.is_paused = false;
+        }
+    }
+    reader.input.finish()?;
+    let (tar_bytes, diff_id) = tar.finish().map_err(ImageError::input)?;
+    Ok((diff_id.expect("the tar is always hashed"), LayerSize { file_bytes, tar_bytes }))
 }
 
 fn write_and_hash(

@@ -17,7 +17,7 @@ use crate::layer::pack::pack;
 use crate::layer::unpack::BUFFER_BYTES;
 
 /// SHA-256 of an empty tar archive. A layer with this digest changes nothing.
-const EMPTY_TAR: &str = "5f70bf18a086007016e948b04aed3b82103a36bea41755b6cddfaf10ace3c6ef";
+pub(super) const EMPTY_TAR: &str = "5f70bf18a086007016e948b04aed3b82103a36bea41755b6cddfaf10ace3c6ef";
 
 /// The files of a new layer.
 pub enum LayerFiles<'a> {
@@ -56,10 +56,10 @@ pub struct NewLayer {
 }
 
 /// The parent of a new image. The leases prevent the removal of the parent's layers.
-struct Parent {
-    id: Digest,
+pub(super) struct Parent {
+    pub(super) id: Digest,
     document: ImageDocument,
-    _leases: Vec<ContentLease>,
+    pub(super) leases: Vec<ContentLease>,
 }
 
 impl ImageStore {
@@ -102,7 +102,7 @@ impl ImageStore {
         Ok(added.pop().expect("one image was added"))
     }
 
-    fn parent(&self, reference: &str) -> Result<Parent, ImageError> {
+    pub(super) fn parent(&self, reference: &str) -> Result<Parent, ImageError> {
         self.refresh_builtin(reference)?;
         let id = self.catalogue().resolve_for_container(reference)?;
         let document: ImageDocument = self.inner.dir.read_config(&id)?.json()?;
@@ -111,7 +111,7 @@ impl ImageStore {
             self.lease(layer).ok_or_else(|| ImageError::MissingLayer { image: id.short().to_owned(), path: path() })
         };
         let leases = document.base.rootfs.diff_ids.iter().map(lease).collect::<Result<_, _>>()?;
-        Ok(Parent { id, document, _leases: leases })
+        Ok(Parent { id, document, leases })
     }
 
     /// Unpacks a layer into a temporary directory. Refuses an archive that may be truncated,
@@ -123,14 +123,25 @@ impl ImageStore {
 
     /// Copies the files of a directory into a new layer. The files are packed into a tar archive
     /// and unpacked again, because the digest of this archive identifies the layer.
-    fn stage_directory(&self, directory: &Path, budget: &mut Budget<'_>) -> Result<StagedLayer, ImageError> {
+    pub(super) fn stage_directory(&self, directory: &Path, budget: &mut Budget<'_>) -> Result<StagedLayer, ImageError> {
+        self.stage_packed(directory, |archive| self.stage_whole(archive, budget))
+    }
+
+    /// Calls `stage` with the archive of a directory.
+    pub(super) fn stage_packed(
+        &self,
+        directory: &Path,
+        stage: impl FnOnce(io::PipeReader) -> Result<StagedLayer, ImageError>,
+    ) -> Result<StagedLayer, ImageError> {
         let (reader, writer) = io::pipe().map_err(|error| ImageError::disk("pack the files in", directory, error))?;
-        let limits = budget.limits;
+        // A larger pipe only saves switches between the threads.
+        let _ = rustix::pipe::fcntl_setpipe_size(&writer, 1 << 20);
+        let limits = &self.inner.limits;
         thread::scope(|scope| {
             let packer = scope.spawn(move || pack(directory, BufWriter::with_capacity(BUFFER_BYTES, writer), limits));
-            let staged = self.stage_whole(reader, budget);
+            let staged = stage(reader);
             match packer.join().expect("the packer does not panic") {
-                // A broken pipe means that `stage_whole` failed first and stopped reading. Return
+                // A broken pipe means that `stage` failed first and stopped reading. Return
                 // its error, which is the real cause.
                 Err(ImageError::Disk { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe => staged,
                 Err(error) => Err(error),

@@ -63,6 +63,7 @@ impl ImageStore {
     /// # Errors
     /// If the image does not exist or is damaged.
     pub fn describe(&self, reference: &str) -> Result<StoredImage, ImageError> {
+        self.add_if_offered(reference)?;
         self.refresh_builtin(reference)?;
         let catalogue = self.catalogue();
         let id = catalogue.resolve(reference)?;
@@ -105,8 +106,9 @@ impl ImageStore {
                 containers: users.by_image.get(id).map_or(0, BTreeMap::len),
             })
         };
+        let of_images = distinct_layers(catalogue.all_ids().flat_map(|id| catalogue.diff_ids(id)));
         ImageDiskUsage {
-            layers_bytes: catalogue.layers.values().map(|size| size.file_bytes).sum(),
+            layers_bytes: of_images.into_iter().map(|layer| catalogue.size(layer).file_bytes).sum(),
             images: ids.iter().filter_map(usage).collect(),
         }
     }

@@ -161,6 +161,7 @@ impl StoreDir {
             }
         }
         catalogue.layers = index.layers;
+        catalogue.cached_layers = index.cached_layers;
         catalogue.blobs = index.blobs.into_iter().filter(|(blob, _)| self.has_blob(blob)).collect();
         catalogue.builtin = index.builtin;
         catalogue.remove_unused_content(&std::collections::BTreeMap::new());

@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use skep_image_reference::{ImageReference, InvalidReference};
 
+use super::build::{DraftImage, Reclaimable};
 use super::builtin::refers_to_builtin;
 use super::commit::{NewImage, StagedContent};
 use super::directory::StoreDir;
@@ -57,6 +58,9 @@ pub(super) struct ImageStoreState {
     pub(super) containers: BTreeMap<String, ContainerImage>,
     /// The number of active leases ([`ContentLease`]) on each layer or blob.
     pub(super) leases: BTreeMap<Digest, usize>,
+    /// The images of [`ImageStore::offer_draft`], by their short id.
+    pub(super) offered: BTreeMap<String, Weak<DraftImage>>,
+    pub(super) cache: Option<Weak<dyn Reclaimable>>,
 }
 
 impl ImageStore {
@@ -237,7 +241,7 @@ impl ImageStore {
         whole.then(|| [blob, &layer].map(|digest| self.add_lease(&mut state, digest)))
     }
 
-    fn add_lease(&self, state: &mut ImageStoreState, digest: &Digest) -> ContentLease {
+    pub(super) fn add_lease(&self, state: &mut ImageStoreState, digest: &Digest) -> ContentLease {
         *state.leases.entry(digest.clone()).or_default() += 1;
         ContentLease { store: self.clone(), digest: digest.clone() }
     }

@@ -8,6 +8,7 @@
 
 mod archive;
 mod archive_contents;
+mod build;
 mod builtin;
 mod commit;
 mod commit_layer;
@@ -21,6 +22,7 @@ mod remove;
 mod send;
 mod share;
 
+pub use build::{DraftImage, HeldLayer, Reclaimable};
 pub use commit_layer::{LayerFiles, NewLayer};
 pub use describe::{ImageDiskUsage, ImageUsage, StoredImage};
 pub use image_store::ImageStore;

@@ -113,7 +113,10 @@ impl ImageStore {
         if used <= share(watermarks.high_percent) || self.inner.dir.is_removing() {
             return Ok(RemovedImages::default());
         }
-        self.free_space(used.saturating_sub(share(watermarks.low_percent)), RECENT_USE)
+        let wanted_bytes = used.saturating_sub(share(watermarks.low_percent));
+        let cache = self.inner.state.lock().cache.clone();
+        let freed_bytes = cache.and_then(|cache| cache.upgrade()).map_or(0, |cache| cache.reclaim(wanted_bytes));
+        self.free_space(wanted_bytes.saturating_sub(freed_bytes), RECENT_USE)
     }
 
     /// Removes unused images until at least `wanted_bytes` are freed, or until no removable image
