@@ -18,31 +18,36 @@ const SIZE_MAX: u64 = 0o77_777_777_777;
 
 /// A member of a new archive.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NewMember {
+pub struct NewMember {
     /// Name with `/` between its parts. The name of a directory ends with `/`.
-    pub(super) name: Vec<u8>,
-    pub(super) kind: NewMemberKind,
-    pub(super) uid: u32,
-    pub(super) gid: u32,
+    pub name: Vec<u8>,
+    /// Type of the member.
+    pub kind: NewMemberKind,
+    /// Id of the owner.
+    pub uid: u32,
+    /// Id of the group.
+    pub gid: u32,
     /// Permission bits, with the setuid, setgid and sticky bits.
-    pub(super) mode: u32,
+    pub mode: u32,
     /// Modification time in Unix seconds.
-    pub(super) mtime_s: i64,
+    pub mtime_s: i64,
     /// Extended attributes, sorted by name.
-    pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// The type of a new member.
 #[derive(Clone, Debug, Default)]
-pub(super) enum NewMemberKind {
+pub enum NewMemberKind {
     /// A file with this size in bytes. Its content follows the header.
     File(u64),
+    /// A directory.
     #[default]
     Directory,
     /// A symbolic link with its target.
     Symlink(Vec<u8>),
     /// A link to an earlier member with this name.
     HardLink(Vec<u8>),
+    /// A named pipe.
     Fifo,
     /// A character device with its major and minor number.
     CharacterDevice(u32, u32),
@@ -52,7 +57,7 @@ pub(super) enum NewMemberKind {
 
 impl NewMember {
     /// Returns all header blocks of the member.
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let (header, records) = self.header();
         let mut blocks = Vec::with_capacity(512);
         if !records.is_empty() {

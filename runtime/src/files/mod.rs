@@ -54,6 +54,7 @@ pub(crate) mod view;
 pub(crate) mod walk;
 
 pub use error::FilesError;
+pub use member::{NewMember, NewMemberKind};
 pub use model::{ChangeKind, ContainerFiles, PathChange, PathStat, WriteOptions};
 pub use operations::{copy_from_image, move_content};
 pub use size::size_bytes;

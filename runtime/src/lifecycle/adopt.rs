@@ -87,13 +87,13 @@ pub(super) fn names(dir: &Path) -> Vec<String> {
     entries.filter_map(|e| e.file_name().into_string().ok()).collect()
 }
 
-/// Adopts the container in the directory `name`. Returns `None` if the container is incomplete or
-/// was created before a reboot.
+/// Adopts the container in the directory `name`. Returns `None` if the container is incomplete,
+/// was created before a reboot, or is a build step.
 fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
     let id = ContainerId::new(name).ok()?;
     let mut dirs = ContainerDirs::new(&runtime.config, name);
     let mut record: ContainerRecord = serde_json::from_slice(&fs::read(dirs.run.join(file::RECORD)).ok()?).ok()?;
-    if record.boot_id != runtime.boot_id {
+    if record.boot_id != runtime.boot_id || record.image_id == super::build_step::IMAGE_ID {
         return None;
     }
     let state = read_state(&dirs.run).ok()?;

@@ -29,7 +29,7 @@ use crate::shim::state::{self, is_alive, now_ms};
 use crate::watchdog::{self, Watchdog};
 
 /// Names of the writable layer, and of the working directory of overlayfs.
-const UPPER: &str = "upper";
+pub(super) const UPPER: &str = "upper";
 const WORK: &str = "work";
 
 /// A container that is being created.
@@ -45,11 +45,12 @@ pub(crate) fn create(
     runtime: &Arc<Runtime>,
     id: &ContainerId,
     spec: ContainerSpec,
+    image: Option<Image>,
 ) -> Result<Arc<Container>, RuntimeError> {
     let groups = devices::groups(runtime, &runtime.config.cgroup_parent, id.as_str(), &spec);
     let dirs = ContainerDirs { home: spec.home.clone(), ..ContainerDirs::new(&runtime.config, id.as_str()) };
     let builder = ContainerBuilder { runtime, id, dirs, groups };
-    match builder.build(spec) {
+    match builder.build(spec, image) {
         Ok(container) => {
             runtime.registry.put(Arc::clone(&container));
             watch::watch_shim(runtime, &container);
@@ -66,10 +67,10 @@ pub(crate) fn create(
 }
 
 impl ContainerBuilder<'_> {
-    fn build(&self, spec: ContainerSpec) -> Result<Arc<Container>, RuntimeError> {
+    fn build(&self, spec: ContainerSpec, image: Option<Image>) -> Result<Arc<Container>, RuntimeError> {
         let hung = |error: io::Error| RuntimeError::Make { id: self.id.clone(), reason: error.to_string() };
         check_sources(&spec.mounts, RESPONSE_TIME_MAX).map_err(hung)?;
-        let image = self.runtime.backend.pin(&spec.image, self.id)?;
+        let image = image.map_or_else(|| self.runtime.backend.pin(&spec.image, self.id), Ok)?;
         let connections = endpoints::lease(self.runtime, self.id, &spec)?;
         let environment = Environment::new(self.runtime, self.id, &spec, &connections)?;
         let device_access = environment.device_access.clone();

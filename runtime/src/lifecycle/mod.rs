@@ -27,6 +27,7 @@
 
 pub(crate) mod adopt;
 pub(crate) mod backend;
+mod build_step;
 pub(crate) mod confinement;
 pub(crate) mod create;
 pub(crate) mod devices;

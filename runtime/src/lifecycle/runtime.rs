@@ -151,13 +151,14 @@ impl Runtime {
         self: &Arc<Self>,
         id: &ContainerId,
         spec: ContainerSpec,
+        image: Option<Image>,
     ) -> Result<ContainerInfo, RuntimeError> {
         if let Err(e) = self.set_up_host() {
             self.registry.forget(id);
             return Err(e);
         }
         self.container_names.keeper.iter().for_each(Keeper::start);
-        create::create(self, id, self.with_dns_defaults(spec)).map(|c| c.info())
+        create::create(self, id, self.with_dns_defaults(spec), image).map(|c| c.info())
     }
 
     pub(super) fn mounts(&self) -> Vec<PathBuf> {
@@ -260,12 +261,22 @@ impl Runtime {
     /// If a container with this id exists, the image is missing, the spec is invalid, or the kernel
     /// refuses an operation. A partly created container is removed.
     pub async fn create(self: &Arc<Self>, id: ContainerId, spec: ContainerSpec) -> Result<ContainerInfo, RuntimeError> {
+        self.create_from(id, spec, None).await
+    }
+
+    /// Creates a container from `image`, or else from the image that the spec names.
+    pub(super) async fn create_from(
+        self: &Arc<Self>,
+        id: ContainerId,
+        spec: ContainerSpec,
+        image: Option<Image>,
+    ) -> Result<ContainerInfo, RuntimeError> {
         let runtime = Arc::clone(self);
         let creation = async {
             self.registry.reserve(&id)?;
             // The blocking task also registers the container, so the runtime knows the container
             // even if the caller drops this future.
-            Self::blocking(move || runtime.set_up_and_create(&id, spec)).await
+            Self::blocking(move || runtime.set_up_and_create(&id, spec, image)).await
         };
         self.creations.run(Box::pin(creation)).await
     }
