@@ -1,1 +1,32 @@
 //! Builds images from Dockerfiles.
+//!
+//! **Input**: a [`BuildRequest`], and a [`BuildClient`] for the user's files and secrets.
+//! **Output**: [`BuildEvent`]s and a [`BuiltImage`]. The crate knows no protocol of a client.
+//!
+//! Life of a build: [`dockerfile`] parses the text, and [`plan`] expands it to stages and steps.
+//! `context` fetches the files that the steps read. `execute` runs the steps that `cache` lacks,
+//! with `files` for `COPY` and the runtime for `RUN`. Start reading at [`Builder`].
+
+mod builder;
+mod cache;
+mod cancel;
+mod client;
+mod context;
+mod error;
+mod execute;
+mod files;
+mod progress;
+mod request;
+pub mod dockerfile;
+pub mod pattern;
+pub mod plan;
+pub mod remote;
+
+pub use builder::Builder;
+pub use cache::{CacheKind, CacheRecord};
+pub use client::{BuildClient, ChangeStamp, ClientFolder, FileChunk, FolderEntry, FolderEntryKind, FolderQuery};
+pub use context::list_folder;
+pub use error::{BuildError, BuildErrorKind, ErrorLocation};
+pub use execute::BuiltImage;
+pub use progress::{BuildEvent, StepNumber, StepOutcome};
+pub use request::{BuildNetwork, BuildRequest, ContextSource, DockerfileSource, NoCache, Sandbox};

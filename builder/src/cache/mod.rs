@@ -1,0 +1,19 @@
+//! Keeps the results of steps, the files of contexts, and the folders of cache mounts.
+//!
+//! **Owns** `DATA-DIR/builder`: `index.json`, and a folder in `files/` for each entry or temporary
+//! use. The layers of steps are in the image store, so an image and the cache share them.
+//!
+//! **Crash.** An entry is usable at once, and enters the index after its files are synced. The
+//! next start removes all folders and layers that the index lacks.
+//!
+//! `store.rs` has the entries, `key.rs` the keys of steps, and `prune.rs` the removal.
+
+mod folder;
+mod key;
+mod prune;
+mod store;
+
+pub(crate) use folder::Folder;
+pub(crate) use key::{Fingerprints, Recipe, digest_of};
+pub use prune::{CacheKind, CacheRecord};
+pub(crate) use store::{BuildCache, CacheEntry, EntryHeader, now_ns};

@@ -1,0 +1,230 @@
+//! Loads the images and the contexts of a build.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use skep_image::oci::Platform;
+use skep_image::registry::{LayerProgress, LayerState, PullRequest};
+use skep_image::{DraftImage, ImageError, parse_reference};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::build::Build;
+use super::planning::{IGNORE_FILE, PlannedBuild};
+use super::secrets::SecretFiles;
+use super::state::SourceFiles;
+use crate::cancel::{blocking, unless_cancelled};
+use crate::context::{ContextFiles, read_upload, receive_folder};
+use crate::error::{BuildError, Result};
+use crate::files::FileTree;
+use crate::pattern::{PathFilter, ignore_patterns};
+use crate::plan::{External, FileSource, MountAccess};
+use crate::progress::{ByteMeter, StepReporter};
+use crate::remote::{GitAccess, GitSource, checkout, download};
+use crate::{ContextSource, FolderQuery, NoCache};
+
+impl Build {
+    /// Returns an image, or `None` for a named context that is no image.
+    pub(super) async fn load_image(&self, external: &External) -> Result<Option<Arc<DraftImage>>> {
+        let name = match self.request.named_contexts.get(&external.name).filter(|_| external.is_context) {
+            None => &external.name,
+            Some(ContextSource::Image(name)) => name,
+            Some(ContextSource::Built(built)) => return Ok(Some(built.draft())),
+            Some(_) => return Ok(None),
+        };
+        let step = self.reporter.start(&format!("[internal] load metadata for {name}")).await;
+        let image = step.run(Box::pin(self.find_or_pull(name, external.platform.as_ref(), &step))).await?;
+        Ok(Some(Arc::new(image)))
+    }
+
+    async fn hold_image(&self, name: &str) -> Result<Result<DraftImage, ImageError>> {
+        let (store, name) = (self.host.images.store().clone(), name.to_owned());
+        blocking(move || Ok(store.hold_image(&name))).await
+    }
+
+    async fn find_or_pull(&self, name: &str, platform: Option<&Platform>, step: &StepReporter) -> Result<DraftImage> {
+        let mut local_platform = None;
+        match self.hold_image(name).await? {
+            Ok(image) => {
+                local_platform = platform.map(|wanted| image.config.other_platform(wanted)).transpose()?.flatten();
+                if local_platform.is_none() && (!self.request.pull || name.starts_with("sha256:")) {
+                    return Ok(image);
+                }
+            }
+            Err(ImageError::NotFound { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let id = self.pull(name, platform, step).await.map_err(|error| match local_platform.zip(platform) {
+            Some((has, wanted)) => {
+                BuildError::failed(format!("the local image {name} is for {has}, not {wanted}; {error}"))
+            }
+            None => error,
+        })?;
+        Ok(self.hold_image(&id).await??)
+    }
+
+    /// Pulls an image and returns its id.
+    async fn pull(&self, name: &str, platform: Option<&Platform>, step: &StepReporter) -> Result<String> {
+        let (registries, mut name) = (self.host.images.registries(), parse_reference(name)?);
+        let credentials = self.client.credentials(name.registry()).await;
+        if name.digest().is_none()
+            && platform.is_some_and(|wanted| Platform::of_this_processor().distance(wanted).is_none())
+        {
+            // A pull by tag would give the local name to an image that cannot run here.
+            let digest = registries.resolve(&name, credentials.as_ref()).await.map_err(BuildError::failed_to)?;
+            name = parse_reference(&format!("{}@{digest}", name.repository()))?;
+        }
+        let pull = registries.pull(PullRequest { name, platform: platform.cloned(), credentials });
+        let (mut progress, mut meter) = (pull.progress(), step.meter("pulling".to_owned()));
+        let mut pulling = Box::pin(pull.finish());
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = progress.changed() => show_pull(&progress.borrow().layers, &mut meter),
+                pulled = &mut pulling => return Ok(pulled.map_err(BuildError::failed_to)?.image.id),
+            }
+        }
+    }
+
+    /// Loads the parts of the contexts that the steps read.
+    pub(super) async fn load_contexts(&self, planned: &mut PlannedBuild) -> Result<()> {
+        if let Some(paths) = planned.plan.paths_in(&FileSource::Context) {
+            let ignore = planned.dockerfile.ignore.take();
+            let files = match planned.whole_context.take() {
+                Some(whole) => without_ignored(whole, ignore).await?,
+                None => self.load_context(&self.request.context, "[internal]", paths, ignore).await?,
+            };
+            planned.sources.insert(FileSource::Context, SourceFiles::Context(Arc::new(files)));
+        }
+        for external in &planned.contexts {
+            let (source, name) = (FileSource::External(external.clone()), &external.name);
+            let Some(paths) = planned.plan.paths_in(&source) else { continue };
+            let files = self
+                .load_context(&self.request.named_contexts[name], &format!("[context {name}]"), paths, None)
+                .await?;
+            planned.sources.insert(source, SourceFiles::Context(Arc::new(files)));
+        }
+        Ok(())
+    }
+
+    async fn load_context(
+        &self,
+        source: &ContextSource,
+        prefix: &str,
+        paths: Vec<String>,
+        mut ignore: Option<Vec<u8>>,
+    ) -> Result<ContextFiles> {
+        let title = format!("{prefix} load build context");
+        let ContextSource::Folder(name) = source else {
+            return without_ignored(self.load_whole(source, &title).await?, ignore).await;
+        };
+        let (cache, client) = (&self.host.cache, &*self.client);
+        if ignore.is_none() {
+            let step = self.reporter.start(&format!("{prefix} load {IGNORE_FILE}")).await;
+            let query = FolderQuery { name: name.clone(), excludes: Vec::new(), paths: vec![IGNORE_FILE.to_owned()] };
+            ignore = step.run(receive_folder(cache, client, query, &step, false)).await?.tree.read(IGNORE_FILE)?;
+        }
+        let excludes = ignore_patterns(&ignore.unwrap_or_default());
+        ignore_filter(&excludes)?;
+        let step = self.reporter.start(&title).await;
+        let query = FolderQuery { name: name.clone(), excludes, paths };
+        step.run(receive_folder(cache, client, query, &step, self.request.no_cache == NoCache::None)).await
+    }
+
+    /// Loads a context that is no folder of the client.
+    pub(super) async fn load_whole(&self, source: &ContextSource, title: &str) -> Result<ContextFiles> {
+        let step = self.reporter.start(title).await;
+        step.run(Box::pin(self.fetch_whole(source, &step))).await
+    }
+
+    async fn fetch_whole(&self, source: &ContextSource, step: &StepReporter) -> Result<ContextFiles> {
+        let (folder, cancel) = (self.host.cache.new_folder()?, self.cancel.clone());
+        let input: Box<dyn Read + Send> = match source {
+            ContextSource::Upload(name) => {
+                let (chunks, meter) =
+                    (self.client.open_upload(name).await?, step.meter("transferring context".to_owned()));
+                Box::new(UploadReader { chunks, rest: Bytes::new(), meter, cancel: cancel.clone() })
+            }
+            ContextSource::Url(url) => {
+                if let Some(repository) = GitSource::parse(url).map_err(BuildError::failed_to)? {
+                    return self.checkout(&repository).await;
+                }
+                let file = folder.path.join("download");
+                download(url, None, &file).await.map_err(BuildError::failed_to)?;
+                Box::new(File::open(file)?)
+            }
+            ContextSource::Empty => return Ok(ContextFiles::new(FileTree::empty(), None)),
+            _ => {
+                return Err(BuildError::invalid(
+                    "an image cannot be the main context; give it a name with --build-context",
+                ));
+            }
+        };
+        blocking(move || read_upload(input, folder, &cancel)).await
+    }
+
+    /// Fetches a git repository with the client's SSH agent or token.
+    pub(super) async fn checkout(&self, repository: &GitSource) -> Result<ContextFiles> {
+        let (mut access, mut secrets) = (GitAccess::default(), SecretFiles::new(self.host.runtime.run_dir()));
+        if repository.uses_ssh() && self.client.has_ssh_agent("default").await {
+            access.ssh_socket =
+                Some(secrets.add_agent(&self.client, "default", MountAccess { uid: 0, gid: 0, mode: 0o600 })?);
+        }
+        for (id, value) in [("GIT_AUTH_TOKEN", &mut access.token), ("GIT_AUTH_HEADER", &mut access.header)] {
+            *value = self.client.secret(id).await?.map(|secret| String::from_utf8_lossy(&secret).trim().to_owned());
+        }
+        let folder = self.host.cache.new_folder()?;
+        let dir = folder.path.join("git");
+        fs::create_dir(&dir)?;
+        let root = checkout(repository, &dir, &access).await.map_err(BuildError::failed_to)?.root;
+        Ok(ContextFiles::new(FileTree::of_layers(vec![root]), Some(folder)))
+    }
+}
+
+fn show_pull(layers: &[LayerProgress], meter: &mut ByteMeter) {
+    let received = |layer: &LayerProgress| match layer.state {
+        LayerState::Waiting => 0,
+        LayerState::Downloading(bytes) => bytes,
+        _ => layer.size_bytes,
+    };
+    let total_bytes = layers.iter().map(|layer| layer.size_bytes).fold(0, u64::saturating_add);
+    meter.set(layers.iter().map(received).fold(0, u64::saturating_add), total_bytes);
+}
+
+fn ignore_filter(patterns: &[String]) -> Result<PathFilter> {
+    PathFilter::new(patterns).map_err(|error| BuildError::invalid(format!("{IGNORE_FILE}: {error}")))
+}
+
+/// Applies `ignore`, or else the `.dockerignore` of the context.
+async fn without_ignored(mut context: ContextFiles, ignore: Option<Vec<u8>>) -> Result<ContextFiles> {
+    blocking(move || {
+        let text = ignore.or(context.tree.read(IGNORE_FILE)?).unwrap_or_default();
+        let files = context.tree.walk_filtered(Path::new(""), &ignore_filter(&ignore_patterns(&text))?)?;
+        context.tree = FileTree::Listed(files.into_iter().collect());
+        Ok(context)
+    })
+    .await
+}
+
+/// Reads an upload on a thread that may block.
+struct UploadReader {
+    chunks: mpsc::Receiver<io::Result<Bytes>>,
+    rest: Bytes,
+    meter: ByteMeter,
+    cancel: CancellationToken,
+}
+
+impl Read for UploadReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.rest.is_empty() {
+            let next = tokio::runtime::Handle::current().block_on(unless_cancelled(&self.cancel, self.chunks.recv()));
+            let Some(chunk) = next.map_err(io::Error::other)? else { return Ok(0) };
+            self.rest = chunk?;
+            self.meter.add(self.rest.len() as u64);
+        }
+        (&mut self.rest).reader().read(buffer)
+    }
+}
