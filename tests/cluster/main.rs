@@ -6,6 +6,8 @@ mod support;
 
 mod api;
 mod attacks;
+mod build_clients;
+mod build_steps;
 mod certificates;
 mod dashboard;
 mod data;
