@@ -9,6 +9,7 @@ use anyhow::{Context, bail};
 use skep_agent::executor::units::NodeUnits;
 use skep_agent::executor::{TaskSettings, remove_task_files};
 use skep_agent::network::NodeNetworks;
+use skep_builder::Builder;
 use skep_docker::{ApiConfig, DaemonSettings, DockerApi};
 use skep_engine::container::{Containers, ContainersConfig};
 use skep_engine::event::Events;
@@ -175,7 +176,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     }
     tracing::info!("the node is stopping; its containers continue to run");
     docker.close().await;
-    engine.containers.close().await;
+    engine.close().await;
     reporter.finish().await;
     stop_all(&membership, &stop).await;
     serving.abort();
@@ -208,6 +209,7 @@ struct LocalResources {
     images: Images,
     volumes: Volumes,
     events: Events,
+    builder: Builder,
     _garbage_collection: AbortOnDropHandle<()>,
 }
 
@@ -225,10 +227,18 @@ impl LocalResources {
             events: events.clone(),
         };
         let containers = Containers::open(config).await.context("open the containers")?;
+        let networks = containers.networks().clone();
+        let builder = Builder::open(&options.data_dir, Arc::clone(runtime), images.clone(), networks).await;
+        let builder = builder.context("open the build cache")?;
         let collected = images.clone();
         let collection = tokio::spawn(async move { collected.collect_garbage(DiskWatermarks::default()).await });
         let _garbage_collection = AbortOnDropHandle::new(collection);
-        Ok(Self { containers, images, volumes, events, _garbage_collection })
+        Ok(Self { containers, images, volumes, events, builder, _garbage_collection })
+    }
+
+    async fn close(&self) {
+        self.builder.close().await;
+        self.containers.close().await;
     }
 
     fn api(&self, options: &DaemonOptions, runtime: &Runtime, node: Arc<SwarmInfo>) -> anyhow::Result<DockerApi> {
@@ -244,14 +254,16 @@ impl LocalResources {
             registry_mirrors: options.registry_mirror.clone(),
             insecure_registries: options.insecure_registry.clone(),
         };
-        Ok(DockerApi::new(ApiConfig {
+        let api = DockerApi::new(ApiConfig {
             containers: self.containers.clone(),
             images: self.images.clone(),
             volumes: self.volumes.clone(),
             events: self.events.clone(),
             node,
             settings,
-        }))
+        });
+        api.set_builder(self.builder.clone());
+        Ok(api)
     }
 }
 

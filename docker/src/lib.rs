@@ -15,6 +15,7 @@
 //! - [`model`] has the JSON bodies of requests and responses. The `skep` command uses them too.
 //! - `call` has the input and the output of a handler: bodies, streams and hijacked connections.
 //! - `endpoint` has one function for each call, and the table of all paths.
+//! - [`build`] has the protocols of builds.
 //! - `server` serves the connections, and passes each request to its endpoint.
 //! - `status.rs` is the only place that chooses HTTP statuses and messages for errors of the
 //!   engine.
@@ -26,6 +27,7 @@
 //!
 //! Read next: `endpoint/mod.rs` for the paths, and `server/mod.rs` for the life of a request.
 
+pub mod build;
 mod call;
 mod endpoint;
 mod error;

@@ -51,6 +51,11 @@ impl RequestBody {
 
     /// Returns a reader for the body. The reader must be used on a blocking thread.
     pub(super) fn reader(&mut self) -> ArchiveReader {
+        ArchiveReader { pieces: self.pieces(), piece: Bytes::new() }
+    }
+
+    /// Returns the pieces of the body as they arrive.
+    pub(crate) fn pieces(&mut self) -> mpsc::Receiver<io::Result<Bytes>> {
         let (sender, pieces) = mpsc::channel(CHUNKS_MAX);
         let mut body = Self { incoming: self.incoming.take(), tasks: self.tasks.clone() };
         self.tasks.spawn(async move {
@@ -61,7 +66,7 @@ impl RequestBody {
                 }
             }
         });
-        ArchiveReader { pieces, piece: Bytes::new() }
+        pieces
     }
 
     async fn next_piece(&mut self) -> Option<io::Result<Bytes>> {

@@ -1,7 +1,8 @@
 //! The state that all calls share.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use skep_builder::Builder;
 use skep_engine::container::Containers;
 use skep_engine::event::Events;
 use skep_engine::image::Images;
@@ -9,6 +10,8 @@ use skep_engine::volume::Volumes;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::build::Rendezvous;
+use crate::build::rpc::RpcCaller;
 use crate::model::swarm::log_sources::RecentLogSources;
 use crate::node::{DaemonSettings, NodeInfo};
 
@@ -33,6 +36,9 @@ pub struct ApiConfig {
 #[derive(Debug)]
 pub(crate) struct ApiState {
     pub(crate) config: ApiConfig,
+    pub(crate) builder: OnceLock<Builder>,
+    /// The connections on which the clients of builds offer their files.
+    pub(crate) build_sessions: Rendezvous<RpcCaller>,
     /// Start time of the API in Unix nanoseconds.
     pub(crate) started_ns: u64,
     /// Cancelled when the API closes. All streams end then.

@@ -1,25 +1,50 @@
-//! API endpoints for building images.
-//!
-//! `/session` and `/grpc` are deliberately not routed. This tells `docker buildx` that the daemon
-//! has no BuildKit, so `buildx` runs BuildKit in a container.
+//! API endpoints for building images. [`crate::build`] has their protocols.
+
+use serde_json::Value;
+use skep_proto::model::ApiRole;
 
 use super::Answer;
+use crate::build::{NativeBuild, cache, classic, control, session};
 use crate::call::{Call, Reply};
 use crate::error::HttpError;
-use crate::model::CachesPruned;
 
 routes! {
-    POST "/build" => build,
-    POST "/build/prune" => prune,
+    POST "/build" => classic::build,
+    POST "/build/prune" => cache::prune,
+    POST "/grpc" => grpc,
+    POST "/session" => open_session,
+    POST "/skep/build" => native,
 }
 
-async fn build(_: Call) -> Answer {
-    Err(HttpError::unsupported(
-        "this version of Skep does not build images by itself; use docker buildx, which runs BuildKit in a container",
-    ))
+/// Returns the head of the response that switches a connection to HTTP/2.
+fn switch_to_http2(call: &Call) -> Result<String, HttpError> {
+    if call.upgrade() != Some("h2c") {
+        return Err(HttpError::invalid("this call needs the headers Connection: Upgrade and Upgrade: h2c"));
+    }
+    Ok("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n".to_owned())
 }
 
-/// Skep has no build cache, so this call removes nothing.
-async fn prune(_: Call) -> Answer {
-    Ok(Reply::json(&CachesPruned::default()))
+async fn grpc(call: Call) -> Answer {
+    Ok(Reply::take_over(switch_to_http2(&call)?, |connection| control::serve(call.api, Box::new(connection))))
+}
+
+async fn open_session(call: Call) -> Answer {
+    let (head, id) = (switch_to_http2(&call)?, call.header(control::SESSION_KEY).to_owned());
+    let api = call.api;
+    Ok(Reply::take_over(head, |connection| async move { session::hold(&api, &id, Box::new(connection)).await }))
+}
+
+async fn native(mut call: Call) -> Answer {
+    let build: NativeBuild = serde_json::from_value(call.json::<Value>().await?)
+        .map_err(|error| HttpError::invalid(format!("failed to read the options of the build: {error}")))?;
+    if !call.client.has_role(ApiRole::Admin) {
+        build.check_restricted()?;
+    }
+    let (api, revoked) = (call.api.clone(), call.client.revoked(&call.api.config.node));
+    Ok(call.hijack(false, |connection| async move {
+        tokio::select! {
+            () = build.serve(api, Box::new(connection)) => {}
+            _ = revoked => {}
+        }
+    }))
 }

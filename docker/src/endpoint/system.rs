@@ -97,7 +97,9 @@ async fn disk_usage(call: Call) -> Answer {
     if wants("volume") {
         usage.volumes = Some(volume::disk_usage(&call).await);
     }
-    usage.build_cache = wants("build-cache").then_some([]);
+    if wants("build-cache") {
+        usage.build_cache = Some(crate::build::cache::disk_usage(&call).await);
+    }
     Ok(Reply::json(&usage))
 }
 

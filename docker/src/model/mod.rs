@@ -37,8 +37,8 @@ pub use container::{
 };
 pub(crate) use container::{
     CONTAINER_FILTERS, ContainerFilter, CreateContext, FilterContext, PRIVATE_NETWORK, StatsSample, StoredRequest,
-    TopContext, check_name, container_config, created_sources, log_details, log_text, resources, restart_policy,
-    stop_timeout,
+    TopContext, check_name, container_config, created_sources, host_line, log_details, log_text, resources,
+    restart_policy, stop_timeout,
 };
 pub use event::EventMessage;
 pub(crate) use event::wants_event;
@@ -53,8 +53,8 @@ pub use network_create::{Ipam, IpamConfig, NetworkCreate, NetworkCreated};
 pub(crate) use progress::{Direction, LayerLines, PushedLine, StreamLine};
 pub use progress::{ErrorLine, ProgressLine};
 use serde::{Deserialize, Deserializer};
-pub use system::DiskUsage;
 pub(crate) use system::{AuthReply, Info, MachineSummary, ObjectCounts, VersionSummary, node_plugins};
+pub use system::{BuildCacheItem, DiskUsage};
 pub(crate) use volume::{VOLUME_FILTERS, is_prunable, wants_volume};
 pub use volume::{Volume, VolumeCreate, VolumeList, VolumeUsage, VolumesPruned};
 

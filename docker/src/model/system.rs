@@ -363,7 +363,24 @@ pub struct DiskUsage {
     pub images: Option<Vec<ImageSummary>>,
     pub containers: Option<Vec<ContainerSummary>>,
     pub volumes: Option<Vec<Volume>>,
-    pub(crate) build_cache: Option<[(); 0]>,
+    pub build_cache: Option<Vec<BuildCacheItem>>,
+}
+
+/// A record of the build cache.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BuildCacheItem {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub r#type: String,
+    pub description: String,
+    pub in_use: bool,
+    pub shared: bool,
+    pub size: u64,
+    pub created_at: String,
+    #[serde(deserialize_with = "super::null_as_default")]
+    pub last_used_at: String,
+    pub usage_count: u64,
 }
 
 /// The response body of `/auth`.

@@ -25,6 +25,6 @@ pub(crate) use path::match_path;
 pub(crate) use pattern::Pattern;
 pub(crate) use query::Query;
 pub use registry_auth::AuthConfig;
-pub(crate) use registry_auth::registry_credentials;
+pub(crate) use registry_auth::{registry_credentials, registry_logins};
 pub(crate) use time::{parse_event_time, parse_moment, rfc3339_fixed, rfc3339_ns, rfc3339_s};
 pub(crate) use version::{ApiVersion, NEWEST, OLDEST, split_version};

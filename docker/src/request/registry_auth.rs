@@ -1,10 +1,12 @@
 //! Reads the credentials in the header `X-Registry-Auth`.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::{Deserialize, Serialize};
-use skep_image::registry::Credentials;
+use skep_image::registry::{Credentials, registry_name};
 
 use super::parse_json;
 
@@ -58,6 +60,13 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 /// credentials". A registry that needs credentials then refuses the request.
 pub(crate) fn registry_credentials(header: &str) -> Option<Credentials> {
     parse_json::<AuthConfig>(&decode(header)?).ok()?.credentials()
+}
+
+/// Parses the header `X-Registry-Config` of a build, which has the credentials for each registry.
+pub(crate) fn registry_logins(header: &str) -> BTreeMap<String, Credentials> {
+    let logins = decode(header).and_then(|text| parse_json::<BTreeMap<String, AuthConfig>>(&text).ok());
+    let logins = logins.into_iter().flatten();
+    logins.filter_map(|(server, login)| Some((registry_name(&server).ok()?, login.credentials()?))).collect()
 }
 
 #[cfg(test)]

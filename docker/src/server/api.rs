@@ -28,12 +28,19 @@ impl DockerApi {
     pub fn new(config: ApiConfig) -> Self {
         let state = ApiState {
             config,
+            builder: Default::default(),
+            build_sessions: Default::default(),
             started_ns: now_ns(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
             log_sources: RecentLogSources::default(),
         };
         Self { state: Arc::new(state) }
+    }
+
+    /// Lets clients build images. Only the first call has an effect.
+    pub fn set_builder(&self, builder: skep_builder::Builder) {
+        self.state.builder.get_or_init(|| builder);
     }
 
     /// Serves one client until it disconnects or the API closes. A client can control the whole

@@ -220,7 +220,7 @@ fn capabilities(field: &str, names: Option<&[String]>) -> Result<Vec<String>, Ht
 
 /// Returns the line of `/etc/hosts` for `NAME:ADDRESS`. The address `host-gateway` means this
 /// machine.
-fn host_line(text: &str, gateway: Ipv4Addr) -> Result<String, HttpError> {
+pub(crate) fn host_line(text: &str, gateway: Ipv4Addr) -> Result<String, HttpError> {
     let Some((name, address)) = text.split_once(':').filter(|(name, _)| !name.is_empty()) else {
         return Err(HttpError::invalid(format!("bad format for add-host: {text:?}")));
     };

@@ -37,7 +37,7 @@ pub use body::{
     ContainerBody, ContainerCreated, ContainersPruned, Empty, EndpointAddresses, EndpointConfig, NetworkingConfig,
     TextSet, Updated, Waited,
 };
-pub(crate) use create::{CreateContext, check_name, container_config, stop_timeout};
+pub(crate) use create::{CreateContext, check_name, container_config, host_line, stop_timeout};
 pub(crate) use endpoint_config::{PRIVATE_NETWORK, mac_text, optional};
 pub(crate) use filter::{CONTAINER_FILTERS, ContainerFilter, FilterContext};
 pub use host_config::{

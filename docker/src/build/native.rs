@@ -1,0 +1,138 @@
+//! The protocol of `skep build`. One request describes the build, and its connection becomes the
+//! session. So a remote client needs one SSH or TLS handshake, and one check of its rights.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bollard_buildkit_proto::moby::buildkit::v1::StatusResponse;
+use serde::{Deserialize, Serialize};
+use skep_builder::{BuildEvent, DockerfileSource, ErrorLocation};
+use tokio::sync::mpsc;
+
+use super::job::{BuildFailure, BuildOutput, ClientBuild, event_queue};
+use super::options::FrontendOptions;
+use super::progress::Vertexes;
+use super::rpc::{RpcCaller, Transport};
+use super::session::{REPORT, SessionClient};
+use crate::call::ApiState;
+use crate::error::HttpError;
+
+/// The body of `POST /skep/build`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NativeBuild {
+    /// The options of BuildKit's Dockerfile frontend, such as `target` or `build-arg:NAME`.
+    pub options: HashMap<String, String>,
+    /// The values of `--allow`.
+    pub entitlements: Vec<String>,
+    /// The Dockerfile, unless it is in an archive or a repository.
+    pub dockerfile: Option<ClientDockerfile>,
+    /// The places for the result.
+    pub outputs: Vec<BuildOutput>,
+    /// Whether the daemon only checks the Dockerfile.
+    pub only_checks: bool,
+}
+
+/// A Dockerfile that the client has read.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ClientDockerfile {
+    /// The name for error messages.
+    pub name: String,
+    /// The content.
+    pub text: Vec<u8>,
+    /// The content of the ignore file. With `None`, the daemon looks for it in the context.
+    pub ignore: Option<Vec<u8>>,
+}
+
+/// A message to the client. The last one has `image_id` or `error`.
+#[derive(prost::Message)]
+pub struct BuildReport {
+    /// An event.
+    #[prost(message, optional, tag = 1)]
+    pub progress: Option<StatusResponse>,
+    /// The id of the built image. It is empty after a check.
+    #[prost(string, optional, tag = 2)]
+    pub image_id: Option<String>,
+    /// The reason why the build has failed.
+    #[prost(string, optional, tag = 3)]
+    pub error: Option<String>,
+    /// The lines of the Dockerfile that caused the error, with their numbers.
+    #[prost(string, tag = 4)]
+    pub excerpt: String,
+}
+
+impl NativeBuild {
+    /// Refuses everything that a client may do only if it controls the whole machine.
+    pub(crate) fn check_restricted(&self) -> Result<(), HttpError> {
+        let network = self.options.get("force-network-mode").map_or("", String::as_str);
+        if !self.entitlements.is_empty() || !["", "default", "none"].contains(&network) {
+            return Err(HttpError::forbidden(
+                "only an admin may build in another network; leave out --network and --allow",
+            ));
+        }
+        if self.outputs.iter().any(|output| matches!(output, BuildOutput::Image { tags, .. } if !tags.is_empty())) {
+            return Err(HttpError::forbidden(
+                "only an admin may name an image on a node; use `skep stack deploy --build`",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Runs the build until it ends or the client disconnects.
+    pub(crate) async fn serve(self, api: Arc<ApiState>, connection: Box<dyn Transport>) {
+        let Some((session, driver)) = RpcCaller::connect(connection).await else { return };
+        let reports = session.call(REPORT, &[]);
+        let work = async {
+            let ((events, mut progress), output) = (event_queue(), &reports.output);
+            // A send fails only if the client has disconnected. Then the driver ends.
+            let forward = async {
+                let mut vertexes = Vertexes::new("");
+                while let Some(event) = progress.recv().await {
+                    let _ = output
+                        .send(&BuildReport { progress: Some(vertexes.translate(event)), ..Default::default() })
+                        .await;
+                }
+            };
+            let last = match tokio::join!(self.run(&api, session.clone(), events), forward).0 {
+                Ok(id) => BuildReport { image_id: Some(id), ..Default::default() },
+                Err(failure) => {
+                    let excerpt = failure.location().map(excerpt).unwrap_or_default();
+                    BuildReport { error: Some(failure.to_string()), excerpt, ..Default::default() }
+                }
+            };
+            let _ = output.send(&last).await;
+            let _ = reports.finish().await;
+        };
+        tokio::select! {
+            () = work => {}
+            _ = driver => {}
+        }
+    }
+
+    async fn run(
+        self,
+        api: &Arc<ApiState>,
+        session: RpcCaller,
+        events: mpsc::Sender<BuildEvent>,
+    ) -> Result<String, BuildFailure> {
+        let client = SessionClient { session: Some(session), ..SessionClient::default() };
+        let build = ClientBuild::new(api, client, self.outputs, events)?;
+        let options = FrontendOptions { values: self.options, entitlements: self.entitlements, ..Default::default() };
+        let mut request = build.request(&options)?;
+        request.client_command = None;
+        if let Some(ClientDockerfile { name, text, ignore }) = self.dockerfile {
+            request.dockerfile = DockerfileSource::Text { name, text, ignore };
+        }
+        if !self.only_checks {
+            return build.run(request).await;
+        }
+        let warnings = build.check(request).await?;
+        if warnings.is_empty() { Ok(String::new()) } else { Err(HttpError::invalid(warnings.join("\n")).into()) }
+    }
+}
+
+fn excerpt(place: &ErrorLocation) -> String {
+    let text = String::from_utf8_lossy(&place.text);
+    let lines = (1..).zip(text.lines()).filter(|(number, _)| (place.first_line..=place.last_line).contains(number));
+    lines.map(|(number, line)| format!("{number:>4} | {line}\n")).collect()
+}

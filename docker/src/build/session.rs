@@ -1,0 +1,132 @@
+//! The calls with which the daemon gets files, secrets and logins from the client of a build.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use async_trait::async_trait;
+use bollard_buildkit_proto::moby::buildkit::secrets::v1::{GetSecretRequest, GetSecretResponse};
+use bollard_buildkit_proto::moby::filesync::v1::{CredentialsRequest, CredentialsResponse};
+use bollard_buildkit_proto::moby::sshforward::v1::CheckAgentRequest;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use skep_builder::{BuildClient, ClientFolder, FolderQuery};
+use skep_image::registry::Credentials;
+use tokio::net::UnixStream;
+use tokio::sync::{Mutex, mpsc};
+use tonic::Code;
+
+use super::files::FolderReceiver;
+use super::rpc::{RpcCaller, RpcHead, Transport, io_error};
+use crate::call::ApiState;
+
+/// The call that transfers a folder to the daemon.
+pub const READ_FOLDER: &str = "/moby.filesync.v1.FileSync/DiffCopy";
+/// The call that transfers the standard input of the client.
+pub const READ_UPLOAD: &str = "/moby.upload.v1.Upload/Pull";
+/// The call that returns a secret.
+pub const READ_SECRET: &str = "/moby.buildkit.secrets.v1.Secrets/GetSecret";
+/// The call that returns the login for a registry.
+pub const READ_LOGIN: &str = "/moby.filesync.v1.Auth/Credentials";
+/// The call that succeeds if an SSH agent exists.
+pub const CHECK_AGENT: &str = "/moby.sshforward.v1.SSH/CheckAgent";
+/// The call that connects to an SSH agent.
+pub const FORWARD_AGENT: &str = "/moby.sshforward.v1.SSH/ForwardAgent";
+/// The call that transfers the files of the result to the client.
+pub const WRITE_OUTPUT: &str = "/moby.filesync.v1.FileSend/DiffCopy";
+/// The call that sends [`super::BuildReport`]s to `skep build`.
+pub const REPORT: &str = "/skep.build.Client/Report";
+
+/// The metadata of [`FORWARD_AGENT`] that names the agent.
+pub const AGENT_KEY: &str = "buildkit.ssh.id";
+/// The metadata of [`WRITE_OUTPUT`] with the position of the output in the request.
+pub const OUTPUT_KEY: &str = "buildkit-attachable-exporter-id";
+/// The start of the URL of a context that comes through [`READ_UPLOAD`].
+pub const UPLOAD_URL: &str = "http://buildkit-session/";
+
+/// Returns the query of a [`READ_FOLDER`] call.
+#[must_use]
+pub fn folder_query(head: &RpcHead) -> FolderQuery {
+    FolderQuery {
+        name: head.value("dir-name"),
+        excludes: head.values("exclude-patterns"),
+        paths: head.values("followpaths"),
+    }
+}
+
+/// Lets builds use a connection as the session `id`, until the client closes it.
+pub(crate) async fn hold(api: &ApiState, id: &str, connection: Box<dyn Transport>) {
+    let Some((caller, driver)) = RpcCaller::connect(connection).await else { return };
+    let _offered = api.build_sessions.offer(id, caller);
+    api.stop.run_until_cancelled(driver).await;
+}
+
+/// The client of a build. Without a session, it has only the things that came with its request.
+#[derive(Default)]
+pub(super) struct SessionClient {
+    pub(super) session: Option<RpcCaller>,
+    pub(super) body: Mutex<Option<mpsc::Receiver<io::Result<Bytes>>>>,
+    pub(super) logins: BTreeMap<String, Credentials>,
+}
+
+impl SessionClient {
+    pub(super) fn session(&self) -> io::Result<&RpcCaller> {
+        self.session.as_ref().ok_or_else(|| io::Error::other("the client has opened no session to transfer files"))
+    }
+}
+
+#[async_trait]
+impl BuildClient for SessionClient {
+    async fn open_folder(&self, query: FolderQuery) -> io::Result<Box<dyn ClientFolder>> {
+        let metadata: [(&str, &[String]); 3] =
+            [("dir-name", &[query.name]), ("exclude-patterns", &query.excludes), ("followpaths", &query.paths)];
+        Ok(Box::new(FolderReceiver(self.session()?.call(READ_FOLDER, &metadata))))
+    }
+
+    async fn open_upload(&self, name: &str) -> io::Result<mpsc::Receiver<io::Result<Bytes>>> {
+        if let Some(body) = self.body.lock().await.take() {
+            return Ok(body);
+        }
+        let (host, path) = (["buildkit-session".to_owned()], [format!("/{name}")]);
+        let mut chunks =
+            self.session()?.call(READ_UPLOAD, &[("urlhost", &host), ("urlpath", &path)]).input.into_bytes();
+        let (sender, receiver) = mpsc::channel(8);
+        tokio::spawn(async move {
+            while let Some(chunk) = chunks.next().await
+                && sender.send(chunk.map_err(io_error)).await.is_ok()
+            {}
+        });
+        Ok(receiver)
+    }
+
+    async fn secret(&self, id: &str) -> io::Result<Option<Vec<u8>>> {
+        let Some(session) = &self.session else { return Ok(None) };
+        match session.ask(READ_SECRET, &GetSecretRequest { id: id.to_owned(), ..Default::default() }).await {
+            Ok(GetSecretResponse { data }) => Ok(Some(data)),
+            Err(status) if matches!(status.code(), Code::NotFound | Code::Unimplemented) => Ok(None),
+            Err(status) => Err(io_error(status)),
+        }
+    }
+
+    async fn has_ssh_agent(&self, id: &str) -> bool {
+        let Some(session) = &self.session else { return false };
+        session.ask::<()>(CHECK_AGENT, &CheckAgentRequest { id: id.to_owned() }).await.is_ok()
+    }
+
+    async fn forward_ssh_agent(&self, id: &str, connection: UnixStream) -> io::Result<()> {
+        let rpc = self.session()?.call(FORWARD_AGENT, &[(AGENT_KEY, &[id.to_owned()])]);
+        rpc.bridge(Box::new(connection)).await.map_err(io_error)
+    }
+
+    async fn credentials(&self, registry: &str) -> Option<Credentials> {
+        if let Some(login) = self.logins.get(registry) {
+            return Some(login.clone());
+        }
+        let host = if registry == "docker.io" { "registry-1.docker.io" } else { registry }.to_owned();
+        let CredentialsResponse { username, secret } =
+            self.session.as_ref()?.ask(READ_LOGIN, &CredentialsRequest { host }).await.ok()?;
+        if username.is_empty() {
+            return (!secret.is_empty()).then_some(Credentials::IdentityToken(secret));
+        }
+        Some(Credentials::Password { username, password: secret })
+    }
+}
