@@ -8,6 +8,7 @@ use skep_proto::model::ObjectKind;
 use tokio::runtime::Builder;
 
 use super::backup::{self, BackupFlags, RestoreFlags};
+use super::build::{self, BuildFlags, BuilderCommand};
 use super::completion::{self, CompleteFlags, CompletionFlags};
 use super::connect::{Daemon, HOST_DEFAULT, docker_client};
 use super::container::{self, ContainerAction, ContainerCommand, ContainersFlags};
@@ -129,6 +130,11 @@ enum SystemGroup {
 enum DockerCommand {
     #[command(flatten)]
     Action(ContainerAction),
+    /// Build an image from a Dockerfile
+    Build(Deferred<BuildFlags>),
+    /// Manage builds
+    #[command(subcommand)]
+    Builder(Deferred<BuilderCommand>),
     /// List containers
     Ps(ContainersFlags),
     /// Manage containers
@@ -283,6 +289,8 @@ fn block_on(work: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<
 async fn call_docker(client: &DockerClient, host: &str, command: DockerCommand) -> anyhow::Result<Exit> {
     match command {
         DockerCommand::Action(action) => container::act(client, action).await,
+        DockerCommand::Build(flags) => build::run(client, &flags).await,
+        DockerCommand::Builder(command) => build::manage(client, command.into_inner()).await,
         DockerCommand::Ps(flags) => container::list(client, &flags).await,
         DockerCommand::Container(command) => container::run(client, command.into_inner()).await,
         DockerCommand::Volume(command) => volume::run(client, host, command.into_inner()).await,

@@ -26,6 +26,8 @@ impl Exit {
     pub const NOT_EXECUTABLE: Self = Self::Program(126);
     /// The program of a container does not exist.
     pub const NO_SUCH_PROGRAM: Self = Self::Program(127);
+    /// The user pressed Ctrl-C. Shells use the same code.
+    pub const INTERRUPTED: Self = Self::Program(130);
 
     /// Returns the exit code.
     #[must_use]

@@ -12,7 +12,10 @@ const GROUPS: [(&str, &str); 4] = [
         "container run ps logs exec attach commit cp create diff export kill pause port rename restart rm start \
          stats stop top unpause update wait",
     ),
-    ("Image Commands", "image images pull push search login logout history import load rmi save tag registry"),
+    (
+        "Image Commands",
+        "build builder image images pull push search login logout history import load rmi save tag registry",
+    ),
     ("Machine Commands", "up down daemon halt context system volume info inspect events version completion help"),
 ];
 

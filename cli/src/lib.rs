@@ -25,6 +25,7 @@
 pub(crate) mod args;
 mod audit;
 pub(crate) mod backup;
+pub(crate) mod build;
 pub(crate) mod completion;
 pub(crate) mod connect;
 pub(crate) mod container;

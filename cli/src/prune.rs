@@ -1,5 +1,5 @@
 //! The commands that remove unused objects: `container prune`, `image prune`, `network prune`,
-//! `volume prune` and `system prune`.
+//! `volume prune`, `builder prune` and `system prune`.
 
 use std::io;
 
@@ -10,12 +10,14 @@ use tokio::task::spawn_blocking;
 
 use super::docker::{ApiRequest, DockerClient};
 use super::format::filter::ListFilters;
-use super::format::units::decimal_size;
+use super::format::units::{decimal_size, parse_size};
 use super::output::{print, prompt};
 use crate::exit::Exit;
 
-/// Filters that all `prune` commands accept.
+/// Filters of the `prune` commands for objects with labels.
 const FILTERS: [&str; 3] = ["until", "label", "label!"];
+/// Filters of `builder prune`.
+const CACHE_FILTERS: [&str; 3] = ["until", "id", "type"];
 
 /// Flags of all `prune` commands.
 #[derive(Args, Clone, Debug)]
@@ -47,6 +49,19 @@ pub(crate) struct SystemPruneFlags {
     /// Prune anonymous volumes
     #[arg(long)]
     volumes: bool,
+    #[command(flatten)]
+    flags: PruneFlags,
+}
+
+/// Flags of `builder prune`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct BuilderPruneFlags {
+    /// Also remove the steps that are part of an image; the image stays
+    #[arg(short, long)]
+    all: bool,
+    /// Keep this much of the most recently used cache
+    #[arg(long, visible_alias = "reserved-space", alias = "max-used-space", value_name = "SIZE", value_parser = parse_size)]
+    keep_storage: Option<u64>,
     #[command(flatten)]
     flags: PruneFlags,
 }
@@ -88,7 +103,7 @@ enum PruneCall {
     Networks,
     Volumes { all: bool },
     Images { all: bool },
-    BuildCache,
+    BuildCache { all: bool, keep_bytes: u64 },
 }
 
 impl PruneCall {
@@ -113,8 +128,10 @@ impl PruneCall {
                 Pruned::new("Volumes", Some(reply.volumes_deleted), reply.space_reclaimed)
             }
             Self::Images { .. } => Pruned::images(client.json(request("/images/prune")).await?),
-            Self::BuildCache => {
-                let reply: CachesPruned = client.json(request("/build/prune")).await?;
+            Self::BuildCache { all, keep_bytes } => {
+                let request =
+                    request("/build/prune").with_flag("all", all).with("reserved-space", &keep_bytes.to_string());
+                let reply: CachesPruned = client.json(request).await?;
                 Pruned::new("build cache objects", reply.caches_deleted, reply.space_reclaimed)
             }
         })
@@ -157,6 +174,16 @@ pub(crate) async fn prune_volumes(client: &DockerClient, flags: &PruneAllFlags) 
     prune(client, &flags.flags, &[&what], &[PruneCall::Volumes { all: flags.all }]).await
 }
 
+/// Removes the build cache that no build uses.
+///
+/// # Errors
+/// Same as [`prune_containers`].
+pub(crate) async fn prune_build_cache(client: &DockerClient, flags: &BuilderPruneFlags) -> anyhow::Result<Exit> {
+    let what = if flags.all { "all build cache" } else { "all dangling build cache" };
+    let call = PruneCall::BuildCache { all: flags.all, keep_bytes: flags.keep_storage.unwrap_or_default() };
+    prune(client, &flags.flags, &[what], &[call]).await
+}
+
 /// Removes unused containers, networks, images and build cache. With `--volumes`, also removes
 /// unused volumes.
 ///
@@ -175,12 +202,13 @@ pub(crate) async fn prune_system(client: &DockerClient, flags: &SystemPruneFlags
         "all dangling images"
     });
     what.push("unused build cache");
-    calls.extend([PruneCall::Images { all: flags.all }, PruneCall::BuildCache]);
+    calls.extend([PruneCall::Images { all: flags.all }, PruneCall::BuildCache { all: flags.all, keep_bytes: 0 }]);
     prune(client, &flags.flags, &what, &calls).await
 }
 
 async fn prune(client: &DockerClient, flags: &PruneFlags, what: &[&str], calls: &[PruneCall]) -> anyhow::Result<Exit> {
-    let filters = ListFilters::parse(&flags.filters, &FILTERS)?;
+    let known = if matches!(calls, [PruneCall::BuildCache { .. }]) { CACHE_FILTERS } else { FILTERS };
+    let filters = ListFilters::parse(&flags.filters, &known)?;
     if !flags.force && !is_confirmed(what).await? {
         anyhow::bail!("remove anything: you did not confirm with y; scripts can use --force");
     }

@@ -25,7 +25,7 @@ const CHUNK_BYTES: usize = 32 * 1024;
 /// A connection to a program in a container.
 #[derive(Debug)]
 pub(crate) struct ProgramStream {
-    pub(super) connection: TokioIo<Upgraded>,
+    pub(crate) connection: TokioIo<Upgraded>,
     pub(super) has_frames: bool,
 }
 

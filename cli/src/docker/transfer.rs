@@ -1,6 +1,7 @@
 //! Transfers archives between this machine and the daemon. Archives are streamed, and never held in
 //! memory as a whole.
 
+use std::error::Error;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::Response;
-use hyper::body::{Frame, Incoming};
+use hyper::body::Frame;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,6 +25,14 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum number of chunks queued between the connection and the thread that packs or unpacks the
 /// archive. While the queue is full, the sender waits.
 const CHUNKS_MAX: usize = 4;
+
+/// An archive that arrives from the daemon.
+pub(crate) trait ReceivedArchive:
+    hyper::body::Body<Data = Bytes, Error: Error + Send + Sync + 'static> + Unpin
+{
+}
+
+impl<B: hyper::body::Body<Data = Bytes, Error: Error + Send + Sync + 'static> + Unpin> ReceivedArchive for B {}
 
 /// The thread that writes an archive into the body of a request.
 pub(crate) struct SentArchive(JoinHandle<io::Result<u64>>);
@@ -92,7 +101,7 @@ impl Write for ChunkWriter {
 /// # Errors
 /// If the connection breaks, or if `unpack` fails.
 pub(crate) async fn archive_reader(
-    mut body: Incoming,
+    mut body: impl ReceivedArchive,
     unpack: impl FnOnce(&mut dyn Read) -> anyhow::Result<()> + Send + 'static,
 ) -> anyhow::Result<u64> {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
@@ -153,7 +162,7 @@ pub(crate) fn check_output(path: Option<&Path>) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If the connection breaks, or if the file cannot be written.
-pub(crate) async fn save(answer: Response<Incoming>, path: Option<&Path>) -> anyhow::Result<u64> {
+pub(crate) async fn save(answer: Response<impl ReceivedArchive>, path: Option<&Path>) -> anyhow::Result<u64> {
     let Some(path) = path else { return copy(answer.into_body(), |data| write(Sink::Out, data)).await };
     let context = || format!("write the archive {}", path.display());
     let mut output = OutputFile::create(path).with_context(context)?;
@@ -201,7 +210,7 @@ impl Drop for OutputFile {
     }
 }
 
-async fn copy(mut body: Incoming, mut put: impl FnMut(&[u8]) -> anyhow::Result<()>) -> anyhow::Result<u64> {
+async fn copy(mut body: impl ReceivedArchive, mut put: impl FnMut(&[u8]) -> anyhow::Result<()>) -> anyhow::Result<u64> {
     let mut size = 0;
     while let Some(frame) = body.frame().await {
         let frame = frame.context("get the rest of the archive; does the daemon still run?")?;

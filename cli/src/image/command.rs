@@ -9,7 +9,9 @@ use super::{
     HistoryFlags, ImagesFlags, ImportFlags, LoadFlags, PullFlags, PushFlags, SaveFlags, history, import, list, load,
     pull, push, save,
 };
+use crate::build::{self, BuildFlags};
 use crate::connect::Daemon;
+use crate::deferred::Deferred;
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::{all, split_results};
 use crate::exit::Exit;
@@ -20,6 +22,8 @@ use crate::prune::{PruneAllFlags, prune_images};
 /// Manage images
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
+    /// Build an image from a Dockerfile
+    Build(Deferred<BuildFlags>),
     /// Show the history of an image
     History(HistoryFlags),
     /// Import the contents from a tarball to create a filesystem image
@@ -84,6 +88,7 @@ pub(crate) struct TagFlags {
 /// Returns the error of the subcommand.
 pub(crate) async fn run(daemon: &Daemon, command: ImageCommand) -> anyhow::Result<Exit> {
     match command {
+        ImageCommand::Build(flags) => build::run(daemon.docker(), &flags).await,
         ImageCommand::History(flags) => history(daemon.docker(), &flags).await,
         ImageCommand::Import(flags) => import(daemon, &flags).await,
         ImageCommand::Inspect(flags) => inspect_all(daemon.docker(), &flags).await,

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::json;
-use skep_docker::model::{ContainerSummary, DiskUsage, ImageSummary, Volume};
+use skep_docker::model::{BuildCacheItem, ContainerSummary, DiskUsage, ImageSummary, Volume};
 use skep_proto::model::Moment;
 
 use crate::container::summary_row;
@@ -11,7 +11,7 @@ use crate::error::usage;
 use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
-use crate::format::units::{ago, decimal_size, short_id};
+use crate::format::units::{ago, decimal_size, ellipsis, short_id};
 use crate::output::{now, print};
 use crate::volume::{row as volume_row, used_bytes};
 
@@ -60,6 +60,19 @@ const VOLUME_COLUMNS: [Column; 3] = [
     Column { header: "SIZE", field: "Size" },
 ];
 
+const CACHE_COLUMNS: [Column; 7] = [
+    Column { header: "CACHE ID", field: "ID" },
+    Column { header: "CACHE TYPE", field: "CacheType" },
+    Column { header: "SIZE", field: "Size" },
+    Column { header: "LAST USED", field: "LastUsedSince" },
+    Column { header: "USAGE", field: "UsageCount" },
+    Column { header: "SHARED", field: "Shared" },
+    Column { header: "DESCRIPTION", field: "Description" },
+];
+
+/// Maximum number of characters in the column `DESCRIPTION`. A longer text is cut.
+const DESCRIPTION_WIDTH: usize = 45;
+
 /// Returns the size of the layers that an image does not share with another image.
 fn unique_size(image: &ImageSummary) -> u64 {
     image.size.saturating_sub(u64::try_from(image.shared_size).unwrap_or_default())
@@ -92,6 +105,7 @@ fn summary(disk: &DiskUsage) -> [KindUsage; 4] {
     let (images, containers, volumes) = lists(disk);
     let used_images = || images.iter().filter(|image| image.containers > 0);
     let runs = |it: &&ContainerSummary| ["running", "paused", "restarting"].contains(&it.state.as_str());
+    let cache = || disk.build_cache.iter().flatten();
     let usages = || volumes.iter().map(|volume| volume.usage_data.unwrap_or_default());
     [
         KindUsage {
@@ -115,13 +129,18 @@ fn summary(disk: &DiskUsage) -> [KindUsage; 4] {
             size: usages().map(used_bytes).sum(),
             reclaimable: usages().filter(|usage| usage.ref_count == 0).map(used_bytes).sum(),
         },
-        // Skep has no build cache. The row exists because Docker prints it.
-        KindUsage { kind: "Build Cache", total: 0, active: 0, size: 0, reclaimable: 0 },
+        KindUsage {
+            kind: "Build Cache",
+            total: cache().count(),
+            active: cache().filter(|record| record.in_use).count(),
+            size: cache().filter(|record| !record.shared).map(|record| record.size).sum(),
+            reclaimable: cache().filter(|record| !record.shared && !record.in_use).map(|record| record.size).sum(),
+        },
     ]
 }
 
 /// Returns a table for each kind of objects.
-fn tables(disk: &DiskUsage, now: Moment) -> [(&'static str, Listing); 3] {
+fn tables(disk: &DiskUsage, now: Moment) -> [(&'static str, Listing); 4] {
     let (images, containers, volumes) = lists(disk);
     let listing = |columns: &'static [Column], rows| Listing { columns, rows, id_field: "ID" };
     let containers = containers.iter().map(|container| summary_row(container, false, now)).collect();
@@ -129,6 +148,10 @@ fn tables(disk: &DiskUsage, now: Moment) -> [(&'static str, Listing); 3] {
         ("Images", listing(&IMAGE_COLUMNS, images.iter().map(|image| image_row(image, now)).collect())),
         ("Containers", listing(&CONTAINER_COLUMNS, containers)),
         ("Local Volumes", listing(&VOLUME_COLUMNS, volumes.iter().map(volume_row).collect())),
+        (
+            "Build Cache",
+            listing(&CACHE_COLUMNS, disk.build_cache.iter().flatten().map(|it| cache_row(it, now)).collect()),
+        ),
     ]
 }
 
@@ -155,7 +178,20 @@ fn image_row(image: &ImageSummary, now: Moment) -> Row {
     }))
 }
 
-/// Shows the disk usage of images, containers and volumes.
+fn cache_row(record: &BuildCacheItem, now: Moment) -> Row {
+    let used_ms = record.last_used_at.parse::<jiff::Timestamp>().unwrap_or_default().as_millisecond();
+    Row::new(json!({
+        "ID": short_id(&record.id),
+        "CacheType": record.r#type,
+        "Size": decimal_size(record.size),
+        "LastUsedSince": ago(now.since(Moment(u64::try_from(used_ms).unwrap_or_default()))),
+        "UsageCount": record.usage_count.to_string(),
+        "Shared": record.shared.to_string(),
+        "Description": ellipsis(&record.description, DESCRIPTION_WIDTH),
+    }))
+}
+
+/// Shows the disk usage of images, containers, volumes and the build cache.
 ///
 /// # Errors
 /// If the format is invalid or the daemon returns an error.

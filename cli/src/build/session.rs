@@ -1,0 +1,170 @@
+//! Answers the calls that the daemon makes during a build.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{env, fs};
+
+use anyhow::{Context, anyhow};
+use bollard_buildkit_proto::moby::buildkit::secrets::v1::{GetSecretRequest, GetSecretResponse};
+use bollard_buildkit_proto::moby::filesync::v1::{CredentialsRequest, CredentialsResponse};
+use bollard_buildkit_proto::moby::sshforward::v1::CheckAgentRequest;
+use futures_util::TryStreamExt;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use skep_builder::{FolderEntry, FolderQuery, list_folder};
+use skep_docker::build::rpc::{self, Rpc, RpcHead, RpcInput, Transport};
+use skep_docker::build::{BuildReport, send_files, session as calls};
+use skep_image::registry::registry_name;
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tonic::Status;
+
+use super::agent::SshAgent;
+use super::job::{BuildJob, FileOutput, SecretSource};
+use super::progress::BuildProgress;
+use crate::docker::transfer::{archive_reader, save};
+use crate::error::CommandError;
+use crate::exit::Exit;
+use crate::login::credentials_for;
+use crate::output::prompt;
+
+/// The things that the daemon may use.
+pub(super) struct BuildSession {
+    folders: BTreeMap<String, PathBuf>,
+    offers_stdin: bool,
+    secrets: BTreeMap<String, Vec<u8>>,
+    agents: BTreeMap<String, SshAgent>,
+    outputs: Vec<FileOutput>,
+}
+
+impl BuildSession {
+    /// Reads the secrets and finds the agents, so that a mistake shows before the first step.
+    pub(super) fn new(job: &BuildJob, folders: BTreeMap<String, PathBuf>) -> anyhow::Result<Self> {
+        let secrets = job.secrets.iter().map(|(id, source)| Ok((id.clone(), read_secret(id, source)?)));
+        Ok(Self {
+            folders,
+            offers_stdin: job.context == "-",
+            secrets: secrets.collect::<anyhow::Result<_>>()?,
+            agents: job.ssh.iter().map(|text| SshAgent::open(text)).collect::<anyhow::Result<_>>()?,
+            outputs: job.files.clone(),
+        })
+    }
+
+    /// Answers calls until the daemon reports the result. Returns the id of the image.
+    pub(super) async fn serve(
+        self,
+        connection: Box<dyn Transport>,
+        mut progress: BuildProgress,
+    ) -> anyhow::Result<String> {
+        let (session, (report_calls, mut reports)) = (Arc::new(self), mpsc::channel(1));
+        let handler: rpc::RpcHandler =
+            Box::new(move |head, rpc| Box::pin(Arc::clone(&session).answer(head, rpc, report_calls.clone())));
+        let serving = async {
+            rpc::serve(connection, handler).await;
+            // The reports that have already arrived must still be read.
+            std::future::pending().await
+        };
+        let following = async {
+            let lost = || anyhow!("finish the build: the connection to the daemon broke; check whether it still runs");
+            let mut call = reports.recv().await.ok_or_else(lost)?;
+            loop {
+                let report: BuildReport = call.input.one().await.map_err(|_| lost())?;
+                prompt(&(progress.lines(report.progress.unwrap_or_default()) + &report.excerpt))?;
+                if let Some(message) = report.error {
+                    return Err(CommandError { exit: Exit::Failed, message }.into());
+                }
+                if let Some(id) = report.image_id {
+                    return Ok(id);
+                }
+            }
+        };
+        tokio::select! {
+            result = following => result,
+            result = serving => result,
+        }
+    }
+
+    async fn answer(self: Arc<Self>, head: RpcHead, mut rpc: Rpc, reports: mpsc::Sender<Rpc>) -> Result<(), Status> {
+        let unknown = || Status::not_found("the user has not offered it");
+        match head.path.as_str() {
+            calls::REPORT => reports.try_send(rpc).map_err(|_| unknown()),
+            calls::READ_FOLDER => {
+                let query = calls::folder_query(&head);
+                let root = self.folders.get(&query.name).ok_or_else(unknown)?.clone();
+                send_files(rpc, blocking(move || list(root, &query)).await?).await.map(drop)
+            }
+            calls::READ_UPLOAD if self.offers_stdin => rpc.output.send_all(tokio::io::stdin()).await,
+            calls::READ_SECRET => {
+                let GetSecretRequest { id, .. } = rpc.input.one().await?;
+                rpc.output.send(&GetSecretResponse { data: self.secrets.get(&id).ok_or_else(unknown)?.clone() }).await
+            }
+            calls::READ_LOGIN => {
+                let CredentialsRequest { host } = rpc.input.one().await?;
+                rpc.output.send(&blocking(move || login(&host)).await?).await
+            }
+            calls::CHECK_AGENT => {
+                let CheckAgentRequest { id } = rpc.input.one().await?;
+                self.agents.get(&id).ok_or_else(unknown)?;
+                rpc.output.send(&()).await
+            }
+            calls::FORWARD_AGENT => {
+                let agent = self.agents.get(&head.value(calls::AGENT_KEY)).ok_or_else(unknown)?;
+                rpc.bridge(Box::new(UnixStream::connect(&agent.socket).await?)).await
+            }
+            calls::WRITE_OUTPUT => {
+                let output = head.value(calls::OUTPUT_KEY).parse().ok().and_then(|at: usize| self.outputs.get(at));
+                write_output(rpc.input, output.ok_or_else(unknown)?.clone()).await.map(drop).map_err(status)
+            }
+            _ => Err(Status::unimplemented("the client does not have this call; upgrade it")),
+        }
+    }
+}
+
+fn status(error: anyhow::Error) -> Status {
+    Status::unknown(format!("{error:#}"))
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + Send + 'static) -> Result<T, Status> {
+    spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into())).map_err(status)
+}
+
+fn read_secret(id: &str, source: &SecretSource) -> anyhow::Result<Vec<u8>> {
+    match source {
+        SecretSource::File(path) => {
+            fs::read(path).with_context(|| format!("read the secret {id} from {}", path.display()))
+        }
+        SecretSource::Variable(name) => {
+            let value =
+                env::var_os(name).with_context(|| format!("read the secret {id}: the variable {name} is not set"));
+            value.map(OsStringExt::into_vec)
+        }
+    }
+}
+
+fn list(root: PathBuf, query: &FolderQuery) -> anyhow::Result<Vec<(FolderEntry, PathBuf)>> {
+    let with_path = |entry: FolderEntry| {
+        let path = root.join(OsStr::from_bytes(&entry.path));
+        (entry, path)
+    };
+    Ok(list_folder(&root, query)?.into_iter().map(with_path).collect())
+}
+
+fn login(host: &str) -> anyhow::Result<CredentialsResponse> {
+    let login = credentials_for(&registry_name(host)?)?.unwrap_or_default();
+    let secret = if login.username.is_empty() { login.identity_token } else { login.password };
+    Ok(CredentialsResponse { username: login.username, secret })
+}
+
+async fn write_output(archive: RpcInput, output: FileOutput) -> anyhow::Result<u64> {
+    let body = StreamBody::new(archive.into_bytes().map_ok(Frame::data));
+    match output {
+        FileOutput::Archive(path) => save(hyper::Response::new(body), path.as_deref()).await,
+        FileOutput::Folder(path) => {
+            archive_reader(body, move |archive| Ok(tar::Archive::new(archive).unpack(path)?)).await
+        }
+    }
+}
