@@ -9,7 +9,7 @@ use crate::support::disk::Disk;
 use crate::support::{Machine, SKEP, SOON, TestNetwork, busybox_tar, can_run, wait_for};
 
 /// Address of the registry in the network between the machines.
-const REGISTRY: &str = "10.99.0.1:5000";
+pub(crate) const REGISTRY: &str = "10.99.0.1:5000";
 
 /// User name and password for a private registry. `USERS` is the matching line in the registry's
 /// password file.
@@ -17,7 +17,7 @@ const LOGIN: &str = "me:hunter2";
 const USERS: &str = "me:$2b$04$abcdefghijklmnopqrstuuV3duMsC0HpUex6N9qapiuOHHWkwRXVm\n";
 
 /// Returns whether the test runs as root and the programs for the registry are installed.
-fn can_run_registry() -> bool {
+pub(crate) fn can_run_registry() -> bool {
     let has = |name: &str| Path::new("/usr/bin").join(name).exists();
     let has_tools = has("docker-registry") && has("skopeo");
     if !has_tools {
@@ -28,7 +28,7 @@ fn can_run_registry() -> bool {
 }
 
 /// A running registry. It ends with the test.
-struct Registry {
+pub(crate) struct Registry {
     process: Child,
     _files: tempfile::TempDir,
 }
@@ -40,7 +40,7 @@ impl Registry {
     }
 
     /// Like [`Self::start`], but if `is_private` is set, the registry accepts only [`LOGIN`].
-    fn start_with(network: &TestNetwork, is_private: bool) -> Self {
+    pub(crate) fn start_with(network: &TestNetwork, is_private: bool) -> Self {
         let files = tempfile::tempdir().expect("make a directory");
         let config = files.path().join("config.yml");
         let storage = files.path().join("storage");
@@ -100,7 +100,7 @@ impl Drop for Registry {
 }
 
 /// Starts a machine that accepts the unencrypted registry.
-fn machine(network: &TestNetwork) -> Machine {
+pub(crate) fn machine(network: &TestNetwork) -> Machine {
     network.machine_with(|machine| machine.options = ["--insecure-registry", REGISTRY].map(str::to_owned).to_vec())
 }
 
