@@ -20,6 +20,7 @@ use skep_proto::sys::essential;
 use skep_runtime::keeper::Keeper;
 use skep_runtime::{Runtime, RuntimeConfig};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -114,31 +115,9 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let docker = options.docker.listen(&options.run_dir, &keeper, groups.docker).await?;
     let engine = LocalResources::open(options, &runtime, registries.clone()).await?;
     let gate = Gate::closed("this daemon is starting");
-    let (publish_api, api) = guest_api(runtime.mesh().clone());
-    let networks = NodeNetworks::new(Arc::clone(&runtime), options.run_dir.join("swarm-networks"));
     engine.containers.set_default_log(default_log);
-    engine.containers.set_cluster_networks(Arc::new(networks.clone()));
-    let config = MembershipConfig {
-        tasks: TaskSettings {
-            dir: options.run_dir.join(TASKS_DIR),
-            gateway: runtime.network().bridge_address().addr(),
-            api,
-            networks: networks.clone(),
-            units,
-        },
-        data_dir: options.data_dir.clone(),
-        run_dir: options.run_dir.clone(),
-        hostname: options.node_name()?,
-        newest_level: options.newest_level()?,
-        labels: options.labels()?,
-        runtime: Arc::clone(&runtime),
-        containers: engine.containers.clone(),
-        registries: registries.clone(),
-        advertise: options.advertise_addr.clone(),
-        managers: options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?,
-        keeper: keeper.clone(),
-        task_sockets: TaskSockets::take_over(&keeper, publish_api.subscribe()).into(),
-    };
+    let (config, publish_api) = membership_config(options, &engine, &runtime, &keeper, units)?;
+    let networks = config.tasks.networks.clone();
     let socket = listen(&options.run_dir.join("skep.sock"))?;
     admit_to_socket(&options.run_dir.join("skep.sock"), groups.main)?;
     let stop = CancellationToken::new();
@@ -157,14 +136,8 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let local = LocalService { runtime, containers, registries, membership: Arc::clone(&membership), networks, audit };
     let router = Router::new(local, gate);
     let _remote = remote.map(|port| {
-        port.serve(
-            Routes {
-                dashboard: crate::remote::dashboard::create(&options.run_dir),
-                grpc: router.clone(),
-                docker: api.clone(),
-            },
-            node,
-        )
+        let dashboard = crate::remote::dashboard::create(&options.run_dir);
+        port.serve(Routes { grpc: router.clone(), docker: api.clone(), dashboard }, node)
     });
     let mut serving = tokio::spawn(essential("the local socket", serve(socket, router, api, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
@@ -184,6 +157,41 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
         metrics.abort();
     }
     close_sockets(options, &keeper)
+}
+
+/// Returns the parts that the node needs in a swarm, and the channel that gives them the Docker API.
+fn membership_config(
+    options: &DaemonOptions,
+    engine: &LocalResources,
+    runtime: &Arc<Runtime>,
+    keeper: &Keeper,
+    units: Arc<NodeUnits>,
+) -> anyhow::Result<(MembershipConfig, watch::Sender<Option<DockerApi>>)> {
+    let (publish_api, api) = guest_api(runtime.mesh().clone());
+    let networks = NodeNetworks::new(Arc::clone(runtime), options.run_dir.join("swarm-networks"));
+    engine.containers.set_cluster_networks(Arc::new(networks.clone()));
+    let config = MembershipConfig {
+        tasks: TaskSettings {
+            dir: options.run_dir.join(TASKS_DIR),
+            gateway: runtime.network().bridge_address().addr(),
+            api,
+            networks,
+            units,
+        },
+        data_dir: options.data_dir.clone(),
+        run_dir: options.run_dir.clone(),
+        hostname: options.node_name()?,
+        newest_level: options.newest_level()?,
+        labels: options.labels()?,
+        runtime: Arc::clone(runtime),
+        containers: engine.containers.clone(),
+        registries: engine.images.registries().clone(),
+        advertise: options.advertise_addr.clone(),
+        managers: options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?,
+        keeper: keeper.clone(),
+        task_sockets: TaskSockets::take_over(keeper, publish_api.subscribe()).into(),
+    };
+    Ok((config, publish_api))
 }
 
 /// Locks the run directory, and lets the group of the sockets enter it.
