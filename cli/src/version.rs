@@ -65,7 +65,9 @@ fn page(versions: &Value) -> String {
         page.push_str("\nServer:\n");
         page.push_str(&line("Version", text(&server["Version"])));
         page.push_str(&line("OS/Arch", os(server)));
-        page.push_str(&line("Kernel", text(&server["KernelVersion"])));
+        if server["KernelVersion"] != "" {
+            page.push_str(&line("Kernel", text(&server["KernelVersion"])));
+        }
     }
     page
 }

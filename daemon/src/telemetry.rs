@@ -18,7 +18,8 @@ pub(crate) enum LogFormat {
 /// Sets up logging for the whole process. The environment variable `SKEP_LOG` sets the filter, for
 /// example `skep_manager=debug`. The default is `info`.
 pub(crate) fn install(format: LogFormat) {
-    let filter = EnvFilter::try_from_env("SKEP_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
+    // rustls warns about harmless habits of clients, so any stranger could fill the log.
+    let filter = EnvFilter::try_from_env("SKEP_LOG").unwrap_or_else(|_| EnvFilter::new("info,rustls=error"));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| EscapedEvents(io::stderr()));
     match format {
         LogFormat::Text => builder.with_ansi(false).init(),

@@ -35,7 +35,10 @@ impl JsonLines {
             }
             match self.body.frame().await {
                 Some(frame) => {
-                    let frame = frame.context("get the rest of the daemon's answer; does the daemon still run?")?;
+                    let frame = frame.context(match crate::context::token() {
+                        Some(_) => "get the rest of the answer; is the token still valid, and does the manager run?",
+                        None => "get the rest of the daemon's answer; does the daemon still run?",
+                    })?;
                     self.buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
                 }
                 None if self.buffer.iter().all(u8::is_ascii_whitespace) => return Ok(None),

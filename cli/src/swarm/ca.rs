@@ -61,7 +61,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &CaFlags) -> anyhow::Result<()> 
         let reply = daemon.control().get_cluster(pb::Empty {}).await?.into_inner();
         let cluster = reply.cluster.context(NO_CLUSTER)?;
         print(&cluster.root_certificate)?;
-        return if flags.quiet { Ok(()) } else { print_rotation_progress(daemon).await };
+        return if flags.quiet || !is_admin(daemon).await? { Ok(()) } else { print_rotation_progress(daemon).await };
     }
     if flags.rotate {
         daemon.authority().rotate_root(flags.request()?).await?;
@@ -78,6 +78,15 @@ pub(super) async fn run(daemon: &Daemon, flags: &CaFlags) -> anyhow::Result<()> 
     }
     let root = follow(daemon, flags.quiet).await?;
     if flags.quiet { Ok(()) } else { print(&root) }
+}
+
+/// Returns whether this user may see the progress of a rotation.
+async fn is_admin(daemon: &Daemon) -> anyhow::Result<bool> {
+    if crate::context::token().is_none() {
+        return Ok(true);
+    }
+    let caller = daemon.rights().get_caller(pb::GetCallerRequest {}).await?.into_inner();
+    Ok(caller.rights.is_some_and(|rights| rights.role() == pb::ApiRole::Admin))
 }
 
 impl CaFlags {
