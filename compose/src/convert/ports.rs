@@ -19,6 +19,7 @@ pub(super) type PortPlaces = BTreeMap<(i32, u32), Place>;
 
 pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<(Vec<pb::PortConfig>, PortPlaces)> {
     let (mut all, mut places) = (Vec::new(), PortPlaces::new());
+    let mut listed = 0;
     for item in field.items()? {
         for port in entry(item, remarks)? {
             if port.published == 0 {
@@ -30,7 +31,8 @@ pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<(Vec<pb::
             if !all.contains(&port) {
                 all.push(port);
             }
-            if all.len() > PORTS_MAX {
+            listed += 1;
+            if all.len() > PORTS_MAX || listed > 8 * PORTS_MAX {
                 return Err(item.error(format!("has more than {PORTS_MAX} ports; use \"network_mode: host\" instead")));
             }
         }

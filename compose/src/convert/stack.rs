@@ -77,7 +77,7 @@ impl<'a> Converter<'a> {
             machine,
             remarks: project.remarks.clone(),
             declared: Declarations::default(),
-            budget: MemoryBudget::default(),
+            budget: MemoryBudget::until(machine.deadline()),
             service_keys: BTreeSet::new(),
             places: BTreeMap::new(),
             port_places: BTreeMap::new(),

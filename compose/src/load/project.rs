@@ -39,6 +39,11 @@ pub trait ProjectFiles {
     /// # Errors
     /// If the time zone is unknown. The caller puts "failed to" before the error text.
     fn time_zone_rule(&self, name: &str) -> std::result::Result<String, String>;
+
+    /// Returns the time after which reading fails. A server limits the work for a client with it.
+    fn deadline(&self) -> Option<std::time::Instant> {
+        None
+    }
 }
 
 /// The options for loading a project.
@@ -97,7 +102,7 @@ pub fn load(options: &LoadOptions, machine: &dyn ProjectFiles) -> std::result::R
         options,
         machine,
         remarks: Remarks::default(),
-        budget: MemoryBudget::default(),
+        budget: MemoryBudget::until(machine.deadline()),
         including: Vec::new(),
         scopes: VariableScopes::default(),
         read_ahead: BTreeMap::new(),

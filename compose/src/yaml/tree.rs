@@ -1,6 +1,7 @@
 //! The tree of a YAML document, and the memory limit for such trees.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use crate::remark::{Place, Result};
 
@@ -130,15 +131,24 @@ impl YamlNode {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemoryBudget {
     used: usize,
+    deadline: Option<Instant>,
 }
 
 impl MemoryBudget {
+    /// Returns a budget that also ends at the deadline. Some small files need much time instead of memory.
+    pub(crate) fn until(deadline: Option<Instant>) -> Self {
+        Self { used: 0, deadline }
+    }
+
     pub(super) fn used(&self) -> usize {
         self.used
     }
 
     /// Adds `bytes` to the used memory. Fails if the project becomes too large.
     pub(crate) fn spend(&mut self, bytes: usize, place: &Place) -> Result<()> {
+        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Err(place.error("reading the files takes too long; use shorter lists, or split the stack"));
+        }
         self.used = self.used.saturating_add(bytes);
         if self.used > PROJECT_BYTES_MAX {
             let max = PROJECT_BYTES_MAX >> 20;

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
+use std::time::{Duration, Instant};
 
 use skep_compose::{LoadOptions, ProjectFiles, Stack, absolute_path};
 use skep_proto::model::ServiceName;
@@ -16,10 +17,13 @@ const MAIN_FILE: &str = "compose.yaml";
 
 /// Maximum sum of all reads in bytes. A project can name the same large file many times.
 const READ_BYTES_MAX: usize = 64 << 20;
+/// A project that takes longer is refused, because other calls wait for the parser.
+const READ_TIME_MAX: Duration = Duration::from_secs(20);
 
 struct SentFiles<'a> {
     files: BTreeMap<String, &'a [u8]>,
     read_bytes: Cell<usize>,
+    deadline: Instant,
 }
 
 impl ProjectFiles for SentFiles<'_> {
@@ -33,6 +37,10 @@ impl ProjectFiles for SentFiles<'_> {
         Ok(content.to_vec())
     }
 
+    fn deadline(&self) -> Option<Instant> {
+        Some(self.deadline)
+    }
+
     fn time_zone_rule(&self, name: &str) -> Result<String, String> {
         // A name without a dot cannot leave the time zone database.
         let zone = if name.contains('.') { None } else { skep_proto::sys::time_zone(name).ok() };
@@ -44,11 +52,14 @@ impl ProjectFiles for SentFiles<'_> {
 
 /// Converts the files of the request to a stack. The error completes "failed to".
 pub(super) fn read(request: &pb::DeployComposeRequest) -> Result<Stack, String> {
-    ServiceName::new(&request.name).map_err(|error| format!("name the stack: failed to {error}"))?;
+    if ServiceName::new(&request.name).is_err() {
+        let rule = "a name has 1 to 63 letters, digits, '-' or '_', and begins and ends with a letter or digit";
+        return Err(format!("use {:?} as the name of a stack: {rule}", request.name));
+    }
     let mut files: BTreeMap<_, _> =
         request.files.iter().map(|(path, content)| (absolute_path(FOLDER, path), content.as_slice())).collect();
     files.insert(absolute_path(FOLDER, MAIN_FILE), request.compose.as_bytes());
-    let files = SentFiles { files, read_bytes: Cell::default() };
+    let files = SentFiles { files, read_bytes: Cell::default(), deadline: Instant::now() + READ_TIME_MAX };
     let options = LoadOptions {
         name: Some(request.name.clone()),
         files: [MAIN_FILE.to_owned()].into_iter().chain(request.overrides.iter().cloned()).collect(),
@@ -83,4 +94,21 @@ pub(super) fn with_client_paths(message: &str) -> String {
         folder = parent;
     }
     message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn project_is_refused_after_the_deadline() {
+        let files = [("/compose.yaml".to_owned(), b"services: {web: {image: a}}".as_slice())].into();
+        let mut files = SentFiles { files, read_bytes: Cell::default(), deadline: Instant::now() + READ_TIME_MAX };
+        let options = LoadOptions::default();
+        let project = skep_compose::load(&options, &files).unwrap();
+        files.deadline = Instant::now();
+        for error in [project.stack(&files).unwrap_err(), skep_compose::load(&options, &files).unwrap_err()] {
+            assert!(error.message.contains("takes too long"), "{error}");
+        }
+    }
 }
