@@ -63,7 +63,11 @@ fn stock_clients_automate_a_swarm() {
     let mut swarm = Swarm::with(3, 0, |it| it.options.push(format!("--api-addr={}:{API_PORT}", it.address)));
     let machine = &swarm.machines[1];
     let local = Client { swarm: &swarm, machine, token: None };
-    let tools = format!("type grpcurl jq grpc_python_plugin; {PYTHON} -c 'import grpc, google.protobuf'");
+    let grpcurl = env::var_os("SKEP_TEST_NO_GRPCURL").is_none().then_some("grpcurl");
+    let tools = format!(
+        "type {} jq grpc_python_plugin; {PYTHON} -c 'import grpc, google.protobuf'",
+        grpcurl.unwrap_or_default()
+    );
     if !local.command(&tools).output().unwrap().status.success() {
         assert!(env::var_os("SKEP_REQUIRE_ALL").is_none(), "grpcurl, jq or grpcio is missing");
         return eprintln!("SKIP: grpcurl, jq or grpcio is missing; tests/run installs them");
@@ -82,12 +86,16 @@ fn stock_clients_automate_a_swarm() {
     thread::scope(|scope| {
         scope.spawn(|| local.run(&check("services")));
         scope.spawn(|| ci.run(&check(&format!("compose {}", server_file.display()))));
-        for example in [format!("{PYTHON} deploy/examples/api/service.py"), "deploy/examples/api/service.sh".to_owned()]
-        {
-            scope.spawn(move || [local, remote].map(|client| run_example(client, &example)));
+        let script = grpcurl.map(|_| "deploy/examples/api/service.sh".to_owned());
+        for example in [format!("{PYTHON} deploy/examples/api/service.py")].into_iter().chain(script) {
+            for (client, example) in [(local, example.clone()), (remote, example)] {
+                scope.spawn(move || run_example(client, &example));
+            }
         }
     });
-    check_standard_services(local);
+    if grpcurl.is_some() {
+        check_standard_services(local);
+    }
     check_failover(&mut swarm);
 }
 

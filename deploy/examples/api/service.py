@@ -19,7 +19,7 @@ from pathlib import Path
 import grpc
 from skep.v1 import automation_pb2, automation_pb2_grpc, changes_pb2, control_pb2, control_pb2_grpc
 
-NAME = "python-example"
+NAME = f"python-example-{os.getpid()}"
 
 
 def connect(host, token):

@@ -18,7 +18,7 @@ wait_until() {
     jq -r --arg step "$1" '"\($step): \(.running // 0) running"'
 }
 
-id=$(call Control/CreateService '{"spec": {"name": "grpcurl-example", "task": {"container": {"image": "skep/hello"}}}}' |
+id=$(call Control/CreateService '{"spec": {"name": "grpcurl-example-'$$'", "task": {"container": {"image": "skep/hello"}}}}' |
   jq -r .meta.idText)
 wait_until created
 

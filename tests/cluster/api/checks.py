@@ -127,6 +127,7 @@ def compose(server_file):
             refused("INVALID_ARGUMENT", "it was not sent", lambda: deploy(text))
     refused("INVALID_ARGUMENT", "mount ./html", lambda: deploy(web("volumes: [./html:/html]")))
     refused("INVALID_ARGUMENT", "compose.yaml:1", lambda: deploy(web("? " + "ä" * 20_000 + " : 1")))
+    refused("INVALID_ARGUMENT", "1024 ports", lambda: deploy(web("ports: [%s]" % ("1-1000," * 2000))))
     for bomb in [
         "x-0: &a0 a\n" + "".join(f"x-{n + 1}: &a{n + 1} [{f'*a{n}, ' * 9}]\n" for n in range(12)) + web("command: *a12"),
         web("") + "secrets:\n" + "".join(f"  s{n}: {{environment: BIG}}\n" for n in range(500)),
@@ -139,7 +140,8 @@ def compose(server_file):
     refused("PERMISSION_DENIED", "", lambda: create("outside"))
     control.RemoveStack(c.RefRequest(ref="shop"))
     wait_for_shop(until_removed=True)
-    assert {change.stack for change in next(control.WatchChanges(w.WatchChangesRequest(recent=4000))).changes} == {"shop"}
+    recent = next(control.WatchChanges(w.WatchChangesRequest(recent=4000))).changes
+    assert {change.stack for change in recent if change.kind != w.CHANGE_KIND_NODE} == {"shop"}
     assert any((it.kind, it.action) == (w.CHANGE_KIND_STACK, w.CHANGE_ACTION_REMOVE) for it in changes(control, cursor))
 
 
