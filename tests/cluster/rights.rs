@@ -147,9 +147,8 @@ fn tokens_and_audit_log_survive_the_leader_and_a_restore() {
 
     let fresh = swarm.network.machine();
     let (file, key) = (fresh.scratch("backup"), fresh.scratch("key"));
-    fs::write(&key, "a passphrase for the test").unwrap();
     let flags = format!("--key-file {} {}", key.display(), file.display());
-    root(&swarm.machines[follower], &format!("backup {flags}"));
+    fs::write(&key, root(&swarm.machines[follower], &format!("backup -q {}", file.display()))).unwrap();
     swarm.machines.clear();
     root(&fresh, &format!("restore {flags}"));
     check(&fresh);

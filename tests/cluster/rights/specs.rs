@@ -46,7 +46,7 @@ fn deployer_stays_within_its_stack_unless_an_admin_allows_more() {
     let other = root(&machine, &format!("service create -d --name shop_eu_db {IN_SHOP}_eu --replicas 0 skep/hello"));
     let ci = User::new(&machine, "ci --role deployer --stack shop");
     let parts = "volumes: {a: , b: {name: 'shop_b-{{.Task.Slot}}'}}\nconfigs: {c: {content: text}}";
-    ci.skep(&ci.deploy("shop", &file("volumes: ['a:/a', 'b:/b', /c], ports: ['80:80'], configs: [c]", parts))).ok();
+    ci.skep(&ci.deploy("shop", &file("volumes: ['a:/a', 'b:/b', /d], ports: ['80:80'], configs: [c]", parts))).ok();
 
     for (service, others, needed) in BEYOND {
         ci.lacks(&ci.deploy("shop", &file(service, others)), &format!("--allow {needed}"));
