@@ -92,10 +92,10 @@ fn stock_clients_automate_a_swarm() {
                 scope.spawn(move || run_example(client, &example));
             }
         }
+        if grpcurl.is_some() {
+            check_standard_services(local);
+        }
     });
-    if grpcurl.is_some() {
-        check_standard_services(local);
-    }
     check_failover(&mut swarm);
 }
 

@@ -128,6 +128,8 @@ def compose(server_file):
     refused("INVALID_ARGUMENT", "mount ./html", lambda: deploy(web("volumes: [./html:/html]")))
     refused("INVALID_ARGUMENT", "compose.yaml:1", lambda: deploy(web("? " + "ä" * 20_000 + " : 1")))
     refused("INVALID_ARGUMENT", "1024 ports", lambda: deploy(web("ports: [%s]" % ("1-1000," * 2000))))
+    sent = "volumes: [{type: bind, source: /html, target: /html, read_only: true, x-skep: {send: true}}]"
+    refused("INVALID_ARGUMENT", "sends mounted files", lambda: deploy(web(sent)))
     for bomb in [
         "x-0: &a0 a\n" + "".join(f"x-{n + 1}: &a{n + 1} [{f'*a{n}, ' * 9}]\n" for n in range(12)) + web("command: *a12"),
         web("") + "secrets:\n" + "".join(f"  s{n}: {{environment: BIG}}\n" for n in range(500)),

@@ -71,6 +71,9 @@ pub(super) fn read(request: &pb::DeployComposeRequest) -> Result<Stack, String> 
     let stack = skep_compose::load(&options, &files).and_then(|project| project.stack(&files));
     let stack = stack.map_err(|error| error.to_string())?;
     stack.spec.services.iter().flat_map(|service| &service.spec).try_for_each(check_mounts)?;
+    if let Some(mount) = stack.project_mounts.first() {
+        return Err(format!("read {}: only `skep stack deploy` sends mounted files; use it, or a config", mount.place));
+    }
     Ok(stack)
 }
 
