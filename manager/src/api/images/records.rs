@@ -1,14 +1,14 @@
 //! Reads and changes the stored images.
 
-use skep_image_reference::{ImageReference, is_digest};
-use skep_proto::model::image::{ImageContent, digest_in};
+use skep_image_reference::is_digest;
+use skep_proto::model::image::ImageContent;
 use skep_proto::model::{
     ContainerSpec, Moment, NodeId, NodeState, Object, ObjectContent, ObjectId, ObjectKind, ObjectSpec,
 };
 use skep_proto::pb::{self, ImageOrigin};
 
 use super::ClusterImageError;
-use super::usage::{GRACE, users};
+use super::usage::{GRACE, keys_in, keys_of, users};
 use crate::limits::IMAGE_BLOBS_MAX;
 use crate::store::{Change, State};
 
@@ -43,12 +43,8 @@ pub fn pinned<'s>(state: &'s State, digest: &str) -> Option<&'s pb::ImageContent
 /// Returns the images whose repository and digest are in a spec. A digest alone gives no access.
 #[must_use]
 pub fn used_by<'s>(state: &'s State, container: &ContainerSpec) -> Vec<&'s pb::ImageContent> {
-    let names: Vec<_> = container.images().filter_map(|name| ImageReference::parse(name).ok()).collect();
-    let digests: Vec<&str> = container.images().filter_map(digest_in).collect();
-    let pinned = all(state).map(|(_, image)| image).filter(|image| image.pins().any(|pin| digests.contains(&pin)));
-    pinned
-        .filter(|it| names.iter().any(|name| it.repository == name.path() || it.repository == name.repository()))
-        .collect()
+    let keys = keys_in(container);
+    all(state).map(|(_, image)| image).filter(|image| keys_of(image).any(|key| keys.contains(&key))).collect()
 }
 
 /// Returns whether a node exists and is not down. A restart of its daemon loses no copy.
@@ -187,7 +183,7 @@ pub fn remove(state: &State, wanted: &pb::ImageSelector) -> Result<Vec<Change>, 
             .collect());
     }
     let mut users = users(state);
-    match image.pins().find_map(|pin| users.remove(pin)) {
+    match keys_of(image).find_map(|key| users.remove(&key)) {
         Some(user) => Err(ClusterImageError::InUse { name, user }),
         None => Ok(vec![removal(object)]),
     }

@@ -27,6 +27,7 @@ fn cleanup_keeps_pushed_tags_and_the_images_of_all_revisions() {
     put(&mut world, 3, "pushed", ImageOrigin::Build);
     (4..=8).for_each(|number| put(&mut world, number, "built", ImageOrigin::Build));
     let service = world.create(replicated(0));
+    world.update(service, |spec| spec.task.container.image = "manager:2378/web".into());
     (4..=6).for_each(|number| world.update(service, |spec| spec.task.container.image_digest = digest(number)));
     let mut spec = replicated(0);
     spec.task.container.image = format!("web@{}", digest(7));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prost::Message;
+use skep_image_reference::ImageReference;
 use skep_proto::model::image::digest_in;
 use skep_proto::model::{ContainerSpec, Moment, ObjectKind};
 use skep_proto::pb::{self, ImageOrigin};
@@ -14,13 +15,36 @@ use crate::store::{Change, State};
 /// An image stays this long without a user, because its service or its index is stored after it.
 pub const GRACE: Duration = Duration::from_secs(3_600);
 
-/// Returns each digest in a stored revision, with one service or stack that has such a revision.
+/// A repository and a digest.
+type ImageKey = (String, String);
+
+/// Returns the keys with which a spec refers to images. A name with a registry can mean the repository
+/// with or without it.
 #[must_use]
-pub fn users(state: &State) -> BTreeMap<String, String> {
+pub fn keys_in(container: &ContainerSpec) -> Vec<ImageKey> {
+    let mut keys = Vec::new();
+    for text in container.images() {
+        let Ok(name) = ImageReference::parse(text) else { continue };
+        let pinned = digest_in(&container.image_digest).filter(|_| text == container.image);
+        for digest in pinned.into_iter().chain(name.digest()) {
+            keys.extend([name.repository(), name.path().to_owned()].map(|name| (name, digest.to_owned())));
+        }
+    }
+    keys
+}
+
+/// Returns the keys that refer to an image.
+pub fn keys_of(image: &pb::ImageContent) -> impl Iterator<Item = ImageKey> {
+    image.pins().map(|pin| (image.repository.clone(), pin.to_owned()))
+}
+
+/// Returns each key in a stored revision, with one service or stack that has such a revision.
+#[must_use]
+pub fn users(state: &State) -> BTreeMap<ImageKey, String> {
     let mut users = BTreeMap::new();
     let mut add = |container: &ContainerSpec, kind: &str, name: &str| {
-        for digest in container.images().filter_map(digest_in) {
-            users.entry(digest.to_owned()).or_insert_with(|| format!("{kind} {name}"));
+        for key in keys_in(container) {
+            users.entry(key).or_insert_with(|| format!("{kind} {name}"));
         }
     };
     for service in state.services() {
@@ -49,7 +73,7 @@ pub fn garbage(state: &State, now: Moment) -> Vec<Change> {
         all(state).filter(|(_, it)| !is_named(it) && now.since(Moment(it.stored_at)) > GRACE).collect();
     if !old.is_empty() {
         let users = users(state);
-        old.retain(|(_, image)| !image.pins().any(|pin| users.contains_key(pin)));
+        old.retain(|(_, image)| !keys_of(image).any(|key| users.contains_key(&key)));
     }
     old.into_iter().map(|(object, _)| removal(object)).collect()
 }
