@@ -17,6 +17,7 @@ use skep_image::blobs::BlobSource;
 use skep_image::oci::{Document, INDEX_TYPES, MANIFEST_TYPES, OciIndex};
 use skep_proto::pb;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
+use tokio::sync::Semaphore;
 use tonic::Code;
 use tonic::body::Body;
 
@@ -26,6 +27,9 @@ use super::route::{CONTENT_DIGEST, ManifestName, RegistryReply, full, json_reply
 
 /// A blob is read in pieces of this size.
 const PIECE_BYTES: usize = 256 << 10;
+
+/// Limits the blobs that are verified during downloads. At the limit, only the client verifies.
+static SCRUBS: Semaphore = Semaphore::const_new(4);
 
 impl ClusterRegistry {
     /// Returns the size of a blob of a repository. First copies the blob to this node if necessary.
@@ -46,7 +50,7 @@ impl ClusterRegistry {
 
     pub(super) async fn document(&self, digest: &Digest) -> Result<Document, DistributionError> {
         let (mut blobs, digest) = (self.blobs.clone(), digest.clone());
-        on_disk(move || blobs.document(&digest)).await
+        on_disk(move || blobs.document(&digest).inspect_err(|_| blobs.scrub(&digest))).await
     }
 
     /// Like [`Self::fetch`]. For HEAD, a lost blob is a missing one, so that a push sends it again.
@@ -93,6 +97,14 @@ impl ClusterRegistry {
             return Ok(respond(status, headers, Body::empty()));
         }
         let mut file = tokio::fs::File::open(self.blobs.path(digest)).await?;
+        // Without this, each further attempt of the client would get the same damaged blob.
+        if let Some(permit) = SCRUBS.try_acquire().ok().filter(|_| end - start == size) {
+            let (blobs, digest) = (self.blobs.clone(), digest.clone());
+            tokio::task::spawn_blocking(move || {
+                blobs.scrub(&digest);
+                drop(permit);
+            });
+        }
         file.seek(SeekFrom::Start(start)).await?;
         let pieces = stream::try_unfold(file.take(end - start), |mut file| async move {
             let mut piece = BytesMut::with_capacity(PIECE_BYTES);

@@ -49,7 +49,7 @@ impl<'a> ManifestName<'a> {
 
 /// Returns whether the registry answers this path.
 pub(crate) fn is_registry_path(path: &str) -> bool {
-    path == "/v2" || path.starts_with("/v2/") || path == SEARCH_PATH
+    path == "/v2" || path.starts_with("/v2/") || path == "/v1/_ping" || path == SEARCH_PATH
 }
 
 /// Turns the password of a Basic login into a bearer token. The user name has no meaning.

@@ -53,7 +53,7 @@ impl<S: Read + Write> BlobSource for BlobPeer<S> {
         let asked = write_frame(&mut self.0, digest.to_string().as_bytes()).and_then(|()| self.0.flush());
         asked.and_then(|()| self.0.read_exact(&mut size)).map_err(ImageError::input)?;
         match u64::from_be_bytes(size) {
-            MISSING => Err(ImageError::input(io::Error::other(format!("the node has lost the blob {digest}")))),
+            MISSING => Err(ImageError::input(io::Error::other(format!("it has lost the blob {}", digest.short())))),
             size => Ok(Box::new(Read::take(&mut self.0, size))),
         }
     }
@@ -79,6 +79,15 @@ impl BlobStore {
             sent?;
         }
         Ok(())
+    }
+
+    /// Reads a blob, and removes it if it is damaged.
+    pub fn scrub(&self, digest: &Digest) {
+        let verified = File::open(self.path(digest)).map(|file| copy_verified(digest, file, |_| Ok(())));
+        if matches!(verified, Ok(Err(ImageError::WrongDigest { .. }))) {
+            tracing::warn!(%digest, "a blob is damaged; it will be replaced with the copy of another node");
+            self.remove_damaged(digest);
+        }
     }
 
     /// Removes a damaged blob, also from the image store if both names refer to the same file.

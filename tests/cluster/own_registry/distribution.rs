@@ -8,7 +8,7 @@ use skep_image::Digest;
 use super::{CREATE, expect_version, holders, import, skep};
 use crate::docker_swarm::docker;
 use crate::support::swarm::Swarm;
-use crate::support::{Machine, can_run};
+use crate::support::{Machine, SOON, can_run, wait_for};
 
 /// A client of the registry of one manager.
 struct RegistryUser<'a> {
@@ -98,6 +98,17 @@ fn uploads_are_verified(user: &RegistryUser<'_>) {
     user.ask("GET Shop/tags/list", "", 400);
 }
 
+fn damaged_blob_is_replaced(user: &RegistryUser<'_>, content: &str) {
+    let path = user.server.data_dir().join("images/cluster").join(digest(content).hex());
+    fs::write(&path, content.to_uppercase()).expect("damage the blob");
+    let request = format!("GET shop/web/blobs/{}", digest(content));
+    user.ask(&request, "", 200);
+    wait_for("the removal of the damaged blob", SOON, || {
+        fs::read_to_string(&path).ok().is_none_or(|it| it == content).then_some(())
+    });
+    assert_eq!(user.ask(&request, "", 200).1, content);
+}
+
 fn tokens_reach_only_their_repositories(server: &Machine, manifest: &str) {
     let blog = RegistryUser::new(server, "blog --role deployer --stack blog");
     let parsed: Value = serde_json::from_str(manifest).expect("a manifest");
@@ -134,6 +145,8 @@ fn pushed_image_is_served_by_every_manager_and_runs_on_every_node() {
     assert_eq!(holders(all[0], "shop/web").iter().map(|nodes| nodes.split(',').count()).collect::<Vec<_>>(), [2, 2]);
     tokens_reach_only_their_repositories(all[1], &one);
 
+    damaged_blob_is_replaced(&user, &one);
+
     import(all[0], "shop/web", "stale");
     let entry = |manifest: &str, architecture: &str| {
         let (kind, platform) =
@@ -151,6 +164,8 @@ fn pushed_image_is_served_by_every_manager_and_runs_on_every_node() {
     let (head, page) = user.ask("GET shop/web/tags/list?n=1&last=latest", "", 200);
     assert!(page.contains(r#"["one"]"#) && head.contains("last=one>"), "{head} {page}");
     user.ask(&format!("DELETE shop/web/manifests/{}", digest(&index)), "", 409);
+    user.skopeo_copy("docker://localhost:2378/shop/web", "docker://localhost:2378/shop/unused");
+    user.ask(&format!("DELETE shop/unused/manifests/{}", digest(&index)), "", 202);
     user.ask(&format!("DELETE shop/web/manifests/{}", digest(&one)), "", 202);
     user.ask("DELETE shop/web/manifests/two", "", 202);
     assert!(user.ask("GET shop/web/tags/list", "", 200).1.contains(r#"["latest"]"#));

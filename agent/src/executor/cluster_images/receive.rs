@@ -113,6 +113,10 @@ impl ImageExchange {
                         holders.push(holder)
                     }
                     Err(ExchangeError::Manager(status)) => reasons.push(status.message().to_owned()),
+                    Err(
+                        ExchangeError::Image(ImageError::Input { source })
+                        | ExchangeError::Search(SearchError::Document(ImageError::Input { source })),
+                    ) => reasons.push(format!("{}: {source}", holder.hostname)),
                     Err(error) if !error.is_final() => {
                         reasons.push(format!("{}: failed to {}", holder.hostname, chain(&error)))
                     }

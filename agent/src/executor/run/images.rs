@@ -24,7 +24,7 @@ impl RuntimeExecutor {
             Ok(false) => {}
             // In a cluster of several platforms, users load another image under this name on each.
             Err(ExchangeError::Search(SearchError::NoPlatform { .. })) if has_name => return Ok(()),
-            Err(error) if container.image_digest.contains('@') => {
+            Err(error) if may_be_in_registry(container, &error) => {
                 tracing::debug!(task.id = %task, %error, "the cluster has not sent the image; asking its registry");
             }
             Err(error) => {
@@ -96,6 +96,13 @@ impl RuntimeExecutor {
         let credentials = manager.login(task, name.registry()).await;
         pull(credentials).finish().await.map(drop)
     }
+}
+
+/// Returns whether a registry may have an image that the cluster has not sent. A digest in the name
+/// can be from either, and a manager that does not answer must not prevent a pull.
+fn may_be_in_registry(container: &ContainerSpec, error: &ExchangeError) -> bool {
+    let is_unanswered = matches!(error, ExchangeError::Manager(_) | ExchangeError::Connection(_));
+    container.image_digest.contains('@') || (container.image_digest.is_empty() && is_unanswered)
 }
 
 /// Returns the image to pull for a container, or `None` if no pull is needed. If the spec has a

@@ -21,8 +21,8 @@ pub enum ClusterImageError {
     Level,
     #[error("store the image: its list of blobs is invalid or has more than {max} entries")]
     Parts { max: usize },
-    #[error("store {name} on two nodes: {reasons}")]
-    Copies { name: String, reasons: String },
+    #[error("store {name} on two nodes: {reason}")]
+    Copies { name: String, reason: String },
     #[error("get the image from {node}: {reason}")]
     Node { node: String, reason: String },
     #[error("send the image: the node has no task and no order that needs it")]

@@ -91,8 +91,8 @@ impl ImageService {
         let (name, count) = (image.repository.clone(), copies.holders.len());
         if count < records::copies_wanted(&self.store.read()) {
             let silent = "the other nodes do not answer or have an older version; see `skep node ls`";
-            let reasons = if copies.failures.is_empty() { silent.to_owned() } else { copies.failures.join("; ") };
-            return Err(ClusterImageError::Copies { name, reasons });
+            let reason = copies.failures.pop().unwrap_or_else(|| silent.to_owned());
+            return Err(ClusterImageError::Copies { name, reason });
         }
         image.stored_at = sys::now().0;
         records::set_holders(&self.store.read(), &mut image, copies.holders);
