@@ -123,7 +123,9 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let membership = Membership::resume(config, gate.clone(), SwarmEvents::new(engine.events.clone())).await;
     let metrics = match options.metrics_addr {
-        Some(address) => Some(metrics::serve(address, Arc::clone(&membership), stop.clone()).await?),
+        Some(address) => {
+            Some(metrics::serve(address, membership.clone(), options.api.api_cert.clone(), stop.clone()).await?)
+        }
         None => None,
     };
     let audit = AuditQueue::default();

@@ -100,7 +100,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "A node needs a leader to renew its certificate. `skep swarm ca --rotate` replaces the root."
+          description: "node: connect it to a leader. root: run `skep swarm ca --rotate`. api: replace the file."
 
   - name: skep-managers
     rules:

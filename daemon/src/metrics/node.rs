@@ -1,6 +1,7 @@
 //! The metrics that every node has.
 
-use std::fmt;
+use std::path::PathBuf;
+use std::{fmt, fs};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
@@ -21,10 +22,11 @@ const CONTAINER_STATUSES: [(ContainerStatus, &str); 3] =
     [(ContainerStatus::Created, "created"), (ContainerStatus::Exited, "exited"), (ContainerStatus::Running, "running")];
 
 /// Returns all metrics of this daemon in the text format of Prometheus.
-pub(super) async fn page(membership: &Membership) -> String {
+pub(super) async fn page(membership: &Membership, api_certificate: Option<PathBuf>) -> String {
     let runtime = &membership.config().runtime;
     let containers = runtime.list().into_iter().map(|info| info.status).collect();
-    let node = NodeMetrics { containers, disk: disk_space(runtime).await, agent: membership.agent_view().await };
+    let (disk, agent) = (disk_space(runtime).await, membership.agent_view().await);
+    let node = NodeMetrics { containers, disk, agent, api_certificate };
     let mut registry = Registry::default();
     registry.register_collector(Box::new(node));
     if let Some(cluster) = membership.read_manager(ClusterMetrics::of).await {
@@ -48,6 +50,7 @@ struct NodeMetrics {
     disk: Option<pb::DiskSpace>,
     /// `None` if the node is locked or belongs to no swarm.
     agent: Option<AgentView>,
+    api_certificate: Option<PathBuf>,
 }
 
 impl Collector for NodeMetrics {
@@ -65,11 +68,12 @@ impl Collector for NodeMetrics {
         let Some(AgentView { identity, .. }) = &self.agent else { return Ok(()) };
         // During a rotation, the node trusts two roots, and the old one may expire.
         let root = validities(&identity.root).max_by_key(|(_, end)| *end);
-        let both = [("node", validities(&identity.certificate).next()), ("root", root)];
-        let both = both.into_iter().filter_map(|(name, validity)| Some(([("certificate", name)], validity?)));
-        let ends = both.clone().map(|(labels, (_, end))| (labels, end));
+        let api = self.api_certificate.as_ref().and_then(|path| validities(&fs::read_to_string(path).ok()?).next());
+        let all = [("node", validities(&identity.certificate).next()), ("root", root), ("api", api)];
+        let all = all.into_iter().filter_map(|(name, validity)| Some(([("certificate", name)], validity?)));
+        let ends = all.clone().map(|(labels, (_, end))| (labels, end));
         page.gauges("skep_certificate_expiry_timestamp_seconds", "Time at which a certificate expires.", ends)?;
-        let lives = both.map(|(labels, (start, end))| (labels, end - start));
+        let lives = all.map(|(labels, (start, end))| (labels, end - start));
         page.gauges("skep_certificate_lifetime_seconds", "Whole time for which a certificate is valid.", lives)
     }
 }

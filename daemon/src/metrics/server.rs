@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,13 +32,14 @@ const CONNECTIONS_MAX: usize = 8;
 /// Time after which a connection without a request is closed.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// Serves the page until `stop` is cancelled.
+/// Serves the page until `stop` is cancelled. `api_certificate` is the file of `--api-cert`.
 ///
 /// # Errors
 /// If the daemon cannot listen on the address.
 pub(crate) async fn serve(
     address: SocketAddr,
     membership: Arc<Membership>,
+    api_certificate: Option<PathBuf>,
     stop: CancellationToken,
 ) -> anyhow::Result<JoinHandle<()>> {
     let listener = TcpListener::bind(address).await.with_context(|| format!("serve metrics at {address}"))?;
@@ -51,20 +53,20 @@ pub(crate) async fn serve(
                 () = stop.cancelled() => return,
             };
             let Ok((stream, _)) = delay_after_error(accepted).await else { continue };
-            let membership = Arc::clone(&membership);
+            let (membership, api_certificate) = (Arc::clone(&membership), api_certificate.clone());
             tokio::spawn(async move {
-                answer(stream, membership).await;
+                answer(stream, membership, api_certificate).await;
                 drop(permit);
             });
         }
     })))
 }
 
-async fn answer(stream: TcpStream, membership: Arc<Membership>) {
+async fn answer(stream: TcpStream, membership: Arc<Membership>, api_certificate: Option<PathBuf>) {
     let service = service_fn(move |_| {
-        let membership = Arc::clone(&membership);
+        let (membership, api_certificate) = (Arc::clone(&membership), api_certificate.clone());
         async move {
-            let mut response = Response::new(Full::new(Bytes::from(node::page(&membership).await)));
+            let mut response = Response::new(Full::new(Bytes::from(node::page(&membership, api_certificate).await)));
             let kind = "text/plain; version=0.0.4".parse().expect("a constant header value");
             response.headers_mut().insert(CONTENT_TYPE, kind);
             Ok::<_, Infallible>(response)
