@@ -57,17 +57,13 @@ fn check_rights(machine: &Machine) {
         let reply = curl(machine, "", path);
         assert!(reply.contains(expected) && !reply.contains("hunter2") && !reply.contains("TKN-"), "{path}: {reply}");
     }
-    let refused = [
-        ("-X DELETE", "/services/edge_proxy"),
-        ("", "/services/edge_proxy/logs?stdout=1"),
-        ("", "/swarm/unlockkey"),
-        ("", "/containers/json"),
-    ];
+    let refused =
+        [("-X DELETE", "/services/edge_proxy"), ("", "/services/edge_proxy/logs?stdout=1"), ("", "/containers/json")];
     for (options, path) in refused {
         let reply = curl(machine, options, path);
         assert!(reply.starts_with("HTTP/1.1 403"), "{path}: {reply}");
     }
-    for method in ["Control/GetBackup", "TaskAccess/WatchFiles", "Local/Info"] {
+    for method in ["Control/GetBackup", "Control/GetUnlockKey", "TaskAccess/WatchFiles", "Local/Info"] {
         let reply = curl(machine, "--http2-prior-knowledge -X POST", &format!("/skep.v1.{method}"));
         assert!(reply.contains("grpc-status: 7"), "{method}: {reply}");
     }
