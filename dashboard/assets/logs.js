@@ -50,8 +50,10 @@ function connect() {
     if (batch.error) return (reason = batch.error);
     if (isFirst) log.replaceChildren();
     isFirst = false;
+    const begun = performance.now();
     show(batch);
-    requestAnimationFrame(askForMore);
+    // The pause leaves most of a slow device's time to its user.
+    requestAnimationFrame(() => setTimeout(askForMore, Math.min(2000, 4 * (performance.now() - begun))));
   };
   own.onclose = ({ code }) => {
     if (code === 1000) return;

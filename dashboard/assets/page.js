@@ -8,11 +8,11 @@ export const find = (selector, root = document) => root.querySelector(selector);
 const parse = (html) => new DOMParser().parseFromString(html, "text/html");
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const post = (url, fields) =>
-  fetch(url, { method: "POST", body: new URLSearchParams(fields), headers: { "skep-key": localStorage.key } });
+  fetch(url, { method: "POST", body: new URLSearchParams(fields), headers: { "dashboard-key": localStorage.sessionKey } });
 
 // A WebSocket cannot have own headers, so the key of the session travels as a subprotocol.
 export const openSocket = (path) =>
-  new WebSocket(location.origin.replace("http", "ws") + path, ["skep", localStorage.key]);
+  new WebSocket(location.origin.replace("http", "ws") + path, ["skep", localStorage.sessionKey]);
 
 // Changes only the nodes that differ, so that focus, selection and scroll positions stay.
 function morph(old, fresh) {
@@ -44,17 +44,17 @@ async function logIn(secret) {
   const text = await response.text();
   if (response.status === 401) sessionStorage.removeItem("token");
   if (!response.ok) throw new Error(text);
-  localStorage.key = text;
+  localStorage.sessionKey = text;
 }
 
 let version = "";
 async function refresh() {
   const url = location.href;
-  const headers = { "skep-refresh": "1", "if-none-match": version };
+  const headers = { "dashboard-refresh": "1", "if-none-match": version };
   const response = await fetch(url, { headers, signal: AbortSignal.timeout(ANSWER_TIME_MAX_MS) });
   if (response.status === 401) {
     // A manager forgets its sessions when it restarts.
-    return sessionStorage.token && localStorage.key ? logIn(sessionStorage.token) : location.reload();
+    return sessionStorage.token && localStorage.sessionKey ? logIn(sessionStorage.token) : location.reload();
   }
   if (response.status === 304 || url !== location.href) return;
   const page = parse(await response.text());
@@ -133,7 +133,7 @@ addEventListener("click", async (event) => {
     const next = (localStorage.theme || system) === "dark" ? "light" : "dark";
     document.documentElement.dataset.theme = localStorage.theme = next === system ? "" : next;
   } else if (control?.id === "logout") {
-    localStorage.removeItem("key");
+    localStorage.removeItem("sessionKey");
     sessionStorage.clear();
     await post("/ui/logout");
     location.assign("/");
@@ -152,7 +152,7 @@ addEventListener("keydown", (event) => {
 });
 
 if (find("[data-key]")) {
-  localStorage.key = find("[data-key]").dataset.key;
+  localStorage.sessionKey = find("[data-key]").dataset.key;
   location.replace("/");
 }
 const section = find(".sidebar [aria-current]");

@@ -7,7 +7,7 @@ use skep_proto::pb;
 
 use crate::html::{now_ms, size};
 
-const HOUR_MS: u64 = 3_600_000;
+const MINUTE_MS: u64 = 60_000;
 
 /// Shows the sum of these services.
 pub(crate) fn usage(services: &[pb::ServiceUsageReply]) -> Markup {
@@ -33,7 +33,10 @@ fn chart(name: &str, points: &[(u64, u64)], step_ms: u64, unit: fn(u64) -> Strin
     let (now, peak) = (now_ms(), points.iter().map(|point| point.1).max());
     // The lower bound keeps the noise of an idle service flat: 1% of a core, or 10 MB.
     let top = peak.unwrap_or_default().max(10_000_000);
-    let x = |at: u64| HOUR_MS.saturating_sub(now.saturating_sub(at)) / 10_000;
+    // A short history would be a dot on the scale of an hour.
+    let age_ms = points.first().map_or(0, |(at, _)| now.saturating_sub(*at));
+    let minutes = [10, 30].into_iter().find(|minutes| age_ms <= minutes * MINUTE_MS).unwrap_or(60);
+    let x = |at: u64| 360_u64.saturating_sub(now.saturating_sub(at) * 360 / (minutes * MINUTE_MS));
     let current = points.last().filter(|(at, _)| now.saturating_sub(*at) <= 3 * step_ms);
     html! {
         figure.card.padded.chart {
@@ -49,7 +52,7 @@ fn chart(name: &str, points: &[(u64, u64)], step_ms: u64, unit: fn(u64) -> Strin
                     path.curve d={ "M" (line) "h0" } {}
                 }
             }
-            small.row { span { "1 hour ago" } span { "30 minutes ago" } span { "now" } }
+            small.row { span { (minutes) " minutes ago" } span { (minutes / 2) " minutes ago" } span { "now" } }
         }
     }
 }

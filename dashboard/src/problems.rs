@@ -87,8 +87,11 @@ pub(crate) fn of_node(node: &NodeSummary) -> Option<Finding> {
     let problem = |tone, what: &str| Finding::new(tone, format!("Node {} {what}", node.name()), url("nodes", &node.id));
     let prune = "free space on the node; `skep system df` there shows what uses it";
     if node.status.state() != NodeState::Ready {
-        let since =
-            format!("no contact for {}: {}", duration(now_ms().saturating_sub(node.status.since)), node.status.message);
+        let since = format!(
+            "the contact ended {} ago: {}",
+            duration(now_ms().saturating_sub(node.status.since)),
+            node.status.message
+        );
         let advice = format!("check the machine at {}, its network and its daemon", node.status.address);
         let what = format!("is {}", state.1.to_lowercase());
         return state
@@ -177,13 +180,14 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
     if progress.converged && progress.done > 0 && service.job.is_none() {
         return None;
     }
-    let waiting = live.iter().find(|task| !task.runs() && (!task.status.error.is_empty() || task.entry.node_down));
+    let (lost, live): (Vec<_>, Vec<_>) = live.into_iter().partition(|task| task.entry.node_down);
+    let waiting = live.iter().find(|task| !task.runs() && !task.status.error.is_empty());
     // An old failure does not explain why another task is still starting.
     let starting = live.iter().find(|task| !task.runs());
     let failed = failed.first().filter(|failed| {
         starting.is_none() || live.iter().any(|task| !task.runs() && task.task.slot == failed.task.slot)
     });
-    let cause = waiting.or(failed);
+    let cause = waiting.or(failed).or(lost.first().filter(|_| starting.is_none() && service.ready < service.desired));
     let held = progress.slots.iter().map(|slot| &slot.error).find(|error| !error.is_empty());
     let mut problem = match (cause, held, starting) {
         (Some(task), ..) => Finding { tone: problem.tone.min(Tone::Warning), ..of_task(task, problem) },
@@ -219,12 +223,8 @@ fn of_task(task: &TaskSummary, problem: Finding) -> Finding {
         TaskState::Rejected => {
             (format!(" cannot start on {node}"), "correct the service, or give the node what is missing")
         }
-        // A reason that names a command contains its own advice.
-        _ if reason.contains('`') => (String::new(), ""),
-        TaskState::Pending => (
-            " waits".to_owned(),
-            "add or activate a suitable node, or change the service's constraints and reservations",
-        ),
+        // The scheduler's reasons contain their own advice.
+        TaskState::Pending => (String::new(), ""),
         _ => (format!(" waits on {node}"), "check this node"),
     };
     problem.because(&format!("task {name}{what}: {reason}"), advice)

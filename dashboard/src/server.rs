@@ -275,7 +275,7 @@ async fn page(
     uri: Uri,
     headers: HeaderMap,
 ) -> Response {
-    let is_refresh = headers.contains_key("skep-refresh");
+    let is_refresh = headers.contains_key("dashboard-refresh");
     let view = match ClusterView::open(&site, visitor.client, query, is_refresh).await {
         Ok(view) => view,
         Err(status) => {

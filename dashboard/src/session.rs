@@ -33,7 +33,7 @@ pub(crate) struct BrowserSession {
 impl BrowserSession {
     pub(crate) fn has_key_in(&self, headers: &HeaderMap) -> bool {
         let protocols = header(headers, "sec-websocket-protocol").split(',');
-        protocols.chain([header(headers, "skep-key")]).any(|key| is_same(key.trim(), &self.key))
+        protocols.chain([header(headers, "dashboard-key")]).any(|key| is_same(key.trim(), &self.key))
     }
 
     fn is_open(&self) -> bool {

@@ -170,8 +170,10 @@ impl TaskSummary {
     /// Returns why the task does not run and what happens next, or an empty text.
     pub(crate) fn reason(&self) -> String {
         let lost = if self.is_unreachable() { "the managers have no contact with its node" } else { "" };
-        let parts: Vec<&str> =
-            [lost, &self.status.error, &self.entry.next_step].into_iter().filter(|part| !part.is_empty()).collect();
+        let parts: Vec<&str> = [lost, self.status.error.trim_start_matches("task: "), &self.entry.next_step]
+            .into_iter()
+            .filter(|part| !part.is_empty())
+            .collect();
         parts.join("; ")
     }
 

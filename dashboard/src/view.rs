@@ -268,7 +268,11 @@ impl<'a> ClusterView<'a> {
             .volumes)
     }
 
+    /// Returns the images that the cluster stores, if the user may list them.
     pub(crate) async fn images(&self) -> Result<Vec<pb::ClusterImageEntry>, Status> {
+        if self.role() < pb::ApiRole::Deployer {
+            return Ok(Vec::new());
+        }
         let mut client = ClusterImagesClient::new(self.client.channel());
         self.read("images", whole(client.list_cluster_images(pb::ImageSelector::default()))).await
     }

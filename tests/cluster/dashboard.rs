@@ -58,9 +58,13 @@ fn browser_explains_and_changes_a_swarm_within_the_rights_of_its_user() {
 
     let remote = log_in(&browser, machine, "admin");
     let leader = Some(swarm.leader()).filter(|leader| *leader != own).unwrap_or((own + 1) % 3);
+    let flags =
+        format!("--name db --mount src=rows,dst=/data --constraint node.hostname=={}", swarm.machines[leader].hostname);
+    create(machine, &flags, "exec sleep 600");
     swarm.machines[leader].kill();
     browser.see("The quorum is at risk");
     browser.see(&format!("Node {} is down", swarm.machines[leader].hostname));
+    browser.see("which has volume rows");
     swarm.machines[3 - own - leader].kill();
     browser.see("The managers do not answer. This data is");
     browser.open(&format!("{remote}/ui/services"));
@@ -81,7 +85,7 @@ fn curl(network: &TestNetwork, arguments: &[&str]) -> String {
 /// Asks for seven replicas without a button. Returns the status and the text of the response.
 fn post_scale(browser: &Browser<'_>, key: &str) -> String {
     let options =
-        format!("{{method: 'POST', headers: {{'skep-key': {key}}}, body: new URLSearchParams('replicas=7')}}");
+        format!("{{method: 'POST', headers: {{'dashboard-key': {key}}}, body: new URLSearchParams('replicas=7')}}");
     browser
         .eval(&format!("fetch('/ui/actions/scale/web', {options}).then(async r => r.status + await r.text())"))
         .to_string()
@@ -108,7 +112,7 @@ fn overview_leads_to_the_reason_of_a_failure(browser: &Browser<'_>, machine: &Ma
         &format!("echo -e '{MARKUP}\\033[31m no database'; exit 3"),
     );
     create(machine, "-d --name picky --constraint node.labels.gpu==yes", "true");
-    for words in ["broken runs 0 of 1 replicas", "non-zero exit (3)", "picky.1 waits: no suitable node"] {
+    for words in ["broken runs 0 of 1 replicas", "non-zero exit (3)", "picky.1: no suitable node"] {
         browser.see(words);
     }
     browser.click("main", "Last logs");
@@ -191,12 +195,12 @@ fn viewer_is_refused(browser: &Browser<'_>, machine: &Machine) {
             text.contains(words) && !["Scale", "Terminal", "violet"].iter().any(|word| text.contains(word))
         });
     }
-    let refusal = post_scale(browser, "localStorage.key");
+    let refusal = post_scale(browser, "localStorage.sessionKey");
     assert!(refusal.contains("403") && refusal.contains("operator"), "{refusal}");
     assert_eq!(replicas(machine), "1");
     let refusal = browser.eval(
         "new Promise(done => {
-            const socket = new WebSocket(`wss://${location.host}/ui/sockets/terminal/noisy.1`, ['skep', localStorage.key]);
+            const socket = new WebSocket(`wss://${location.host}/ui/sockets/terminal/noisy.1`, ['skep', localStorage.sessionKey]);
             socket.onopen = () => socket.send(JSON.stringify({start: {size: {rows: 9, columns: 9}, command: ''}}));
             socket.onmessage = message => done(String(message.data));
         })",

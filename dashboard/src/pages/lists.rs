@@ -60,7 +60,10 @@ pub(super) async fn objects(view: &ClusterView<'_>, title: &str, kind: ObjectKin
         let id = id_text(&meta.id);
         let users = users(&services, |service| {
             let mut files = service.container.secrets.iter().chain(&service.container.configs);
-            files.any(|file| file.id == meta.id) || service.networks().any(|network| network == id)
+            let is_published = service.ports.iter().any(|port| port.mode() == pb::PublishMode::Ingress);
+            (network.ingress && is_published)
+                || files.any(|file| file.id == meta.id)
+                || service.networks().any(|network| network == id)
         });
         [
             spec.name.render(),
@@ -166,7 +169,8 @@ pub(super) async fn audit(view: &ClusterView<'_>) -> Result<WebPage, Status> {
             html! { (record.action) @if record.kind() == AuditKind::Refusal { " " (Badge(Tone::Warning, "Refusal")) } };
         let who =
             html! { (record.actor) " " small { @if record.peer.is_empty() { (record.node) } @else { (record.peer) } } };
-        let detail = html! { (shorten(&record.detail)) @if record.repeats > 0 { " (and " (record.repeats) " more)" } };
+        let detail =
+            html! { p { (shorten(&record.detail)) @if record.repeats > 0 { " (and " (record.repeats) " more)" } } };
         [action, record.object.render(), who, detail, time(record.at)]
     });
     Ok(WebPage::new("Audit log", html! { (listing) p.muted { code { "skep audit" } " also finds older records." } }))
