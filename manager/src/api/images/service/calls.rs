@@ -90,7 +90,18 @@ impl ImageService {
                 is_published: request.publishes,
                 ..self.blobs_of(&chosen.digest, owners.first().copied()).await?
             };
-            warnings.extend(self.keep(image, &owners).await?);
+            // Users who load an image on each node need no copy, and a node of a release cannot say
+            // whether it has the image.
+            let may_have_second = || match owners.first() {
+                Some(first) => owners.iter().any(|it| it != first) || self.board.lock().listening().len() < 2,
+                None => false,
+            };
+            warnings.extend(match self.keep(image, &owners).await {
+                Err(error @ ClusterImageError::Copies { .. }) if !request.publishes && may_have_second() => {
+                    Some(format!("only nodes that have the image can run it, because the swarm has failed to {error}"))
+                }
+                kept => kept?,
+            });
         }
         Ok(pb::ShareImageReply { digest: chosen.digest, warnings })
     }
