@@ -73,7 +73,7 @@ impl Gate {
     }
 
     fn set(&self, state: GateState) {
-        self.is_open.send_replace(matches!(state, GateState::Open(_)));
+        self.is_open.send_replace(matches!(state, GateState::Open(..)));
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
     }
 
