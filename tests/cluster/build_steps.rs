@@ -112,7 +112,7 @@ fn steps_make_the_same_files_as_in_docker() {
     );
 
     let flags = "FROM busybox\nRUN mkdir /t && ln -s t /link\nCOPY --link overlay /\nCOPY --parents dir/./**/*.md /t/\n\
-                 COPY --exclude=[a-e]* --exclude=[l-t]* --chmod=go-r dir /t/\nCMD [\"own\"]\nENTRYPOINT [\"env\"]";
+                 COPY --exclude=[a-e]* --exclude=[l-t]* --chmod=go-r dir /t/\nCMD [\"own\"]\nENTRYPOINT [\"busybox\"]";
     shop.build("", flags).ok();
     let found = shop.run("app", "cd /link; find . ! -type d | sort; stat -c %a file");
     assert_eq!(found, "./file ./sub/note.md ./through 600");
