@@ -5,6 +5,7 @@ use std::io;
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skep_image::Image;
 use skep_image::registry::Credentials;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -30,6 +31,29 @@ pub trait BuildClient: Send + Sync {
 
     /// Returns the user's login for a registry, such as `docker.io` or `localhost:5000`.
     async fn credentials(&self, registry: &str) -> Option<Credentials>;
+
+    /// Returns `None` if the user controls the whole machine.
+    fn limits(&self) -> Option<&dyn BuildLimits> {
+        None
+    }
+}
+
+/// The limits of a user who shares the machine with others.
+pub trait BuildLimits: Send + Sync {
+    /// Only builds with the same scope share steps, transferred files and cache mounts.
+    fn cache_scope(&self) -> String;
+
+    /// Returns whether the user may reach the machine's network, from which the builder downloads.
+    fn allows_host_network(&self) -> bool;
+
+    /// Returns whether the user may read an image of the machine.
+    fn allows_image(&self, image: &Image) -> bool;
+}
+
+impl dyn BuildClient + '_ {
+    pub(crate) fn cache_scope(&self) -> String {
+        self.limits().map(|limits| limits.cache_scope()).unwrap_or_default()
+    }
 }
 
 /// One transfer of a folder: first the list, then the files that the builder lacks.

@@ -12,19 +12,21 @@ mod cache;
 mod cancel;
 mod client;
 mod context;
+pub mod dockerfile;
 mod error;
 mod execute;
 mod files;
-mod progress;
-mod request;
-pub mod dockerfile;
 pub mod pattern;
 pub mod plan;
+mod progress;
 pub mod remote;
+mod request;
 
 pub use builder::Builder;
 pub use cache::{CacheKind, CacheRecord};
-pub use client::{BuildClient, ChangeStamp, ClientFolder, FileChunk, FolderEntry, FolderEntryKind, FolderQuery};
+pub use client::{
+    BuildClient, BuildLimits, ChangeStamp, ClientFolder, FileChunk, FolderEntry, FolderEntryKind, FolderQuery,
+};
 pub use context::list_folder;
 pub use error::{BuildError, BuildErrorKind, ErrorLocation};
 pub use execute::BuiltImage;

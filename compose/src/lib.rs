@@ -30,7 +30,7 @@ mod tests;
 mod text;
 mod yaml;
 
-pub use convert::{ServiceCheck, Stack};
+pub use convert::{BuildSection, ProjectMount, SERVICE_CONTEXT, ServiceBuild, ServiceCheck, Stack};
 pub use load::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, absolute as absolute_path, load};
 pub use remark::{ComposeError, Place, Remark, Remarks};
 pub use yaml::compose_text;

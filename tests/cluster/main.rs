@@ -43,6 +43,7 @@ mod returning_managers;
 mod rights;
 mod rollbacks;
 mod services;
+mod stack_sources;
 mod stacks;
 mod stalls;
 mod survival;

@@ -44,7 +44,7 @@ pub(super) struct PackWriter {
 }
 
 /// Returns a value that changes with the content of a file, if the entry proves that.
-fn version(entry: &FolderEntry, is_small_folder: bool) -> Option<FileHash> {
+fn version(entry: &FolderEntry, is_small_folder: bool, scope: &str) -> Option<FileHash> {
     let (inode, changed_ns) = match entry.stamp {
         ChangeStamp::Inode { number, changed_ns } => (number, changed_ns),
         // Archives and reproducible builds give different files the same whole second.
@@ -53,7 +53,7 @@ fn version(entry: &FolderEntry, is_small_folder: bool) -> Option<FileHash> {
     };
     let numbers = [inode, changed_ns.cast_unsigned(), entry.modified_ns.cast_unsigned(), entry.size_bytes];
     let mut hash = HashWriter::new();
-    hash.field(&entry.path).field(numbers.map(u64::to_le_bytes).as_flattened());
+    hash.field(scope.as_bytes()).field(&entry.path).field(numbers.map(u64::to_le_bytes).as_flattened());
     Some(hash.finish())
 }
 
@@ -65,7 +65,7 @@ fn parse_row(row: &[u8]) -> Option<(&FileHash, FileHash, u64)> {
 
 impl PackWriter {
     /// Finds the files that the cache has, and gives the others a place in a new pack.
-    pub(super) fn new(cache: &BuildCache, entries: Vec<FolderEntry>, trusts_times: bool) -> Result<Self> {
+    pub(super) fn new(cache: &BuildCache, entries: Vec<FolderEntry>, trusts_times: bool, scope: &str) -> Result<Self> {
         let folder = cache.new_folder()?;
         let empty =
             FileContent { hash: Some(HashWriter::new().finish()), ..FileContent::whole(&folder.path.join(CONTENT), 0) };
@@ -76,7 +76,7 @@ impl PackWriter {
         for (position, entry) in entries.iter().enumerate() {
             if entry.kind == FolderEntryKind::File && entry.size_bytes > 0 {
                 (contents[position].size_bytes, contents[position].hash) = (entry.size_bytes, None);
-                versions.extend(version(entry, is_small).map(|version| (version, position)));
+                versions.extend(version(entry, is_small, scope).map(|version| (version, position)));
             }
         }
         let mut writer =

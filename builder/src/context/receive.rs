@@ -47,10 +47,10 @@ pub(crate) async fn receive_folder(
     reporter: &StepReporter,
     trusts_times: bool,
 ) -> Result<ContextFiles> {
-    let name = query.name.clone();
+    let (name, scope) = (query.name.clone(), client.cache_scope());
     let mut folder = client.open_folder(query).await?;
     let (entries, shared) = (folder.list().await?, Arc::clone(cache));
-    let mut pack = blocking(move || PackWriter::new(&shared, entries, trusts_times)).await?;
+    let mut pack = blocking(move || PackWriter::new(&shared, entries, trusts_times, &scope)).await?;
     let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
     let mut meter = reporter.meter(format!("transferring {name}"));
     let fetching = folder.fetch(std::mem::take(&mut pack.wanted), sender);

@@ -36,7 +36,8 @@ impl ActiveStep {
         let mut by_key = BTreeMap::new();
         for mount in run.mounts.clone() {
             let RunMount::Cache { target, id, sharing, from, source, read_only, access } = mount else { continue };
-            let key = digest_of(&(&id, access, self.source(&from).state().map(|state| &state.key)));
+            let scope = self.build.client.cache_scope();
+            let key = digest_of(&(scope, &id, access, self.source(&from).state().map(|state| &state.key)));
             let (_, targets) =
                 by_key.entry(key).or_insert((WantedCache { id, sharing, from, source, access }, Vec::new()));
             targets.push((target, read_only));

@@ -77,6 +77,7 @@ impl ActiveStep {
         let folder = self.cache().new_folder()?;
         let (file, mut modified_s) = (folder.path.join("content"), None);
         if let CopySource::Url { url, checksum, .. } = source {
+            self.build.check_download()?;
             let done = download(url, checksum.as_deref(), &file).await.map_err(BuildError::failed_to)?;
             modified_s = done.modified_seconds.or(Some(0));
         } else if let CopySource::Inline { content, .. } = source {

@@ -41,8 +41,28 @@ impl Build {
     }
 
     async fn hold_image(&self, name: &str) -> Result<Result<DraftImage, ImageError>> {
-        let (store, name) = (self.host.images.store().clone(), name.to_owned());
-        blocking(move || Ok(store.hold_image(&name))).await
+        let (store, name, client) = (self.host.images.store().clone(), name.to_owned(), Arc::clone(&self.client));
+        blocking(move || {
+            let held = store.hold_image(&name);
+            if let (Ok(image), Some(limits)) = (&held, client.limits())
+                && !limits.allows_image(&store.get(&image.config.digest().to_string())?)
+            {
+                return Err(BuildError::invalid(format!(
+                    "the image {name} is outside the stacks of this token; use an image of a registry or of your stack"
+                )));
+            }
+            Ok(held)
+        })
+        .await
+    }
+
+    pub(super) fn check_download(&self) -> Result<()> {
+        if self.client.limits().is_none_or(|limits| limits.allows_host_network()) {
+            return Ok(());
+        }
+        Err(BuildError::invalid(
+            "a download uses the network of the node, which needs a token with --allow host-namespaces; download with RUN",
+        ))
     }
 
     async fn find_or_pull(&self, name: &str, platform: Option<&Platform>, step: &StepReporter) -> Result<DraftImage> {
@@ -152,6 +172,7 @@ impl Build {
                 if let Some(repository) = GitSource::parse(url).map_err(BuildError::failed_to)? {
                     return self.checkout(&repository).await;
                 }
+                self.check_download()?;
                 let file = folder.path.join("download");
                 download(url, None, &file).await.map_err(BuildError::failed_to)?;
                 Box::new(File::open(file)?)
@@ -168,6 +189,7 @@ impl Build {
 
     /// Fetches a git repository with the client's SSH agent or token.
     pub(super) async fn checkout(&self, repository: &GitSource) -> Result<ContextFiles> {
+        self.check_download()?;
         let (mut access, mut secrets) = (GitAccess::default(), SecretFiles::new(self.host.runtime.run_dir()));
         if repository.uses_ssh() && self.client.has_ssh_agent("default").await {
             access.ssh_socket =

@@ -72,10 +72,10 @@ impl ActiveStep {
     }
 
     fn recipe(&self) -> Recipe {
-        let parent = Some(self.before.key.clone());
+        let (parent, scope) = (Some(self.before.key.clone()), self.build.client.cache_scope());
         let StepAction::Run(run) = &self.step.action else {
             let is_linked = matches!(&self.step.action, StepAction::Copy(copy) if copy.link);
-            let instruction = digest_of(&self.step.action);
+            let instruction = digest_of(&(scope, &self.step.action));
             return Recipe { parent: parent.filter(|_| !is_linked), instruction, variables: BTreeMap::new() };
         };
         let sandbox = &self.build.request.sandbox;
@@ -84,7 +84,7 @@ impl ActiveStep {
         let variables = run.env.iter().filter_map(|variable| variable.split_once('='));
         Recipe {
             parent,
-            instruction: digest_of(&(command, &self.platform, &sandbox.network, &sandbox.hostname, hosts)),
+            instruction: digest_of(&(scope, command, &self.platform, &sandbox.network, &sandbox.hostname, hosts)),
             variables: variables.map(|(name, value)| (name.to_owned(), Digest::of(value.as_bytes()))).collect(),
         }
     }

@@ -59,6 +59,7 @@ pub(crate) struct BuildJob {
 pub(crate) enum SecretSource {
     File(PathBuf),
     Variable(String),
+    Content(Vec<u8>),
 }
 
 /// A place on this machine for the files of the result.

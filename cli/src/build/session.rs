@@ -134,6 +134,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + 
 
 fn read_secret(id: &str, source: &SecretSource) -> anyhow::Result<Vec<u8>> {
     match source {
+        SecretSource::Content(data) => Ok(data.clone()),
         SecretSource::File(path) => {
             fs::read(path).with_context(|| format!("read the secret {id} from {}", path.display()))
         }

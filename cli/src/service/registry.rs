@@ -1,6 +1,9 @@
 //! Resolves the image name of a service to a digest. Also finds the credentials that the nodes need
 //! to pull the image.
 
+use std::io::IsTerminal;
+use std::time::Duration;
+
 use clap::Args;
 use skep_image_reference::ImageReference;
 use skep_proto::pb;
@@ -8,6 +11,9 @@ use skep_proto::pb;
 use crate::connect::Daemon;
 use crate::login::{credentials_for, stored_credentials};
 use crate::output::print_to_stderr;
+
+/// After this time, a terminal shows for which image the command waits.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Flags for registries.
 #[derive(Args, Clone, Debug, Default)]
@@ -81,8 +87,35 @@ pub(crate) async fn pin_other_images(
     Ok(())
 }
 
+/// Like [`image_content`], for a name that no other registry has.
+///
+/// # Errors
+/// If the image cannot be copied to a second node.
+pub(crate) async fn content_on_nodes(daemon: &Daemon, image: &str, flags: &RegistryFlags) -> anyhow::Result<String> {
+    let request = pb::ResolveImageRequest { scope: pb::ImageScope::Nodes.into(), ..flags.request(image) };
+    Ok(resolve(daemon, request).await?.content)
+}
+
+/// Stores an image of the daemon's node in the cluster.
+///
+/// # Errors
+/// If the user may not use the name, or if the image cannot be copied to a second node.
+pub(crate) async fn publish_image(daemon: &Daemon, name: &str, id: &str) -> anyhow::Result<()> {
+    let request = pb::ResolveImageRequest { image_id: id.to_owned(), ..RegistryFlags::default().request(name) };
+    resolve(daemon, request).await.map(drop)
+}
+
 async fn resolve(daemon: &Daemon, request: pb::ResolveImageRequest) -> anyhow::Result<pb::ResolveImageReply> {
-    let reply = daemon.local().resolve_image(request).await?.into_inner();
+    let (name, mut client) = (request.reference.clone(), daemon.local());
+    let mut call = std::pin::pin!(client.resolve_image(request));
+    let early = tokio::time::timeout(SILENCE_MAX, &mut call).await;
+    if early.is_err() && std::io::stderr().is_terminal() {
+        print_to_stderr(&format!("Waiting for the image {name}: for its registry, or for its copy on a second node"))?;
+    }
+    let reply = match early {
+        Ok(reply) => reply?.into_inner(),
+        Err(_) => call.await?.into_inner(),
+    };
     if !reply.warning.is_empty() {
         print_to_stderr(&format!("WARNING: {}", reply.warning))?;
     }

@@ -6,7 +6,7 @@ use anyhow::{anyhow, ensure};
 use clap::{Args, ValueEnum};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
-use skep_compose::Stack;
+use skep_compose::{Remark, Stack};
 use skep_docker::DaemonChannel;
 use skep_manager::limits::{REQUEST_BYTES_MAX, STACK_PARTS_MAX};
 use skep_proto::model::stack::is_same_image_name;
@@ -14,7 +14,10 @@ use skep_proto::pb;
 use skep_proto::pb::control_client::ControlClient;
 use tonic::{Code, Status};
 
+use super::builds::{StackBuilds, name_images};
 use super::files::{FileFlags, refuse_remarks};
+use super::running::{RunningServices, container, image};
+use super::travel::{self, TravellingFiles};
 use super::{list, plan, wait};
 use crate::connect::Daemon;
 use crate::error;
@@ -22,7 +25,7 @@ use crate::exit::Exit;
 use crate::format::units::binary_size;
 use crate::output::{print, print_to_stderr};
 use crate::service::history::network_names;
-use crate::service::registry::{RegistryFlags, image_content, pin_other_images};
+use crate::service::registry::{RegistryFlags, content_on_nodes, image_content, pin_other_images};
 use crate::wait::WaitFlags;
 
 /// Maximum number of images that are looked up at the same time.
@@ -33,6 +36,9 @@ const LOOKUPS_MAX: usize = 16;
 struct RequestFlags {
     #[command(flatten)]
     files: FileFlags,
+    /// Build the images of the services that have a "build" section
+    #[arg(long)]
+    build: bool,
     /// Remove the services that are no longer in the files
     #[arg(long)]
     prune: bool,
@@ -90,31 +96,39 @@ pub(crate) struct StackRollbackFlags {
 }
 
 pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<Exit> {
-    let stack = flags.request.files.stack(Some(&flags.stack))?;
+    let (stack, running, mut files) = flags.request.read(daemon, Some(&flags.stack)).await?;
     refuse_remarks(&stack.remarks.missing)?;
-    let request = || pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
-    check_size("deploy", &request())?;
+    let builds = StackBuilds::of(&stack, &running)?;
+    let draft = flags.request.of(stack.spec.clone(), &files);
+    check_size("deploy", &draft)?;
     // The plan has all problems, with their line numbers. The user must see them before any registry
-    // is contacted. Without a registry, the plan is needed only to explain a refusal.
-    let asks_registry = flags.request.resolve_image != ResolveImage::Never;
-    if asks_registry {
-        check(daemon, &stack, request()).await?;
+    // is contacted or any image is made. Otherwise, the plan is needed only to explain a refusal.
+    let checks_first = flags.request.resolve_image != ResolveImage::Never || flags.request.build || !files.is_empty();
+    if checks_first {
+        check(daemon, &stack, draft.clone()).await?;
     }
-    let applied = send(daemon, flags, &stack, request()).await;
-    if !asks_registry && applied.as_ref().is_err_and(is_refusal) {
-        check(daemon, &stack, request()).await?;
+    let mut spec = stack.spec.clone();
+    builds.run(daemon, &mut spec, flags.wait.quiet).await?;
+    resolve_images(daemon, &mut spec, &builds, flags.request.resolve_image, false).await?;
+    refuse_remarks(&flags.request.unbuilt_images(&stack, &spec, &running))?;
+    for files in &mut files {
+        files.send(daemon, flags.wait.quiet).await?;
+    }
+    let request = pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(spec, &files) };
+    let applied = send(daemon, flags, &stack, request).await;
+    if !checks_first && applied.as_ref().is_err_and(is_refusal) {
+        check(daemon, &stack, draft).await?;
     }
     follow(daemon, ("deploy", &flags.stack), &applied?, &flags.wait).await
 }
 
-/// Adds the image digests and the registry logins to the request, and sends it to the managers.
+/// Adds the registry logins to the request, and sends it to the managers.
 async fn send(
     daemon: &Daemon,
     flags: &DeployFlags,
     stack: &Stack,
     mut request: pb::DeployStackRequest,
 ) -> anyhow::Result<pb::StackPlan> {
-    resolve_images(daemon, &mut request, flags.request.resolve_image, false).await?;
     let registry = RegistryFlags { with_registry_auth: flags.with_registry_auth, ..Default::default() };
     for service in &stack.spec.services {
         let login = registry.login(image(service.spec.as_ref()))?;
@@ -159,14 +173,18 @@ async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) 
 }
 
 pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
-    let stack = flags.request.files.stack(flags.stack.as_deref())?;
-    let mut request = flags.request.of(&stack);
-    resolve_images(daemon, &mut request, flags.request.resolve_image, true).await?;
+    let (mut stack, running, files) = flags.request.read(daemon, flags.stack.as_deref()).await?;
+    let (builds, mut spec) = (StackBuilds::of(&stack, &running)?, stack.spec.clone());
+    resolve_images(daemon, &mut spec, &builds, flags.request.resolve_image, true).await?;
+    let preparation = builds.plan_lines() + &files.iter().map(TravellingFiles::plan_line).collect::<String>();
+    let unbuilt = flags.request.unbuilt_images(&stack, &spec, &running);
+    stack.remarks.missing.extend(unbuilt);
+    let request = flags.request.of(spec, &files);
     check_size("plan", &request)?;
     let mut planned = control(daemon).get_stack_plan(request).await?.into_inner();
     refuse_problems("plan", &stack, planned.problems.iter().filter(|problem| !problem.missing))?;
     plan::name_networks(&mut planned, &stack.spec, &network_names(daemon).await?);
-    print(&plan::describe(&stack, &planned))?;
+    print(&(preparation + &plan::describe(&stack, &planned)))?;
     Ok(Exit::Done)
 }
 
@@ -177,8 +195,39 @@ pub(super) async fn rollback(daemon: &Daemon, flags: &StackRollbackFlags) -> any
 }
 
 impl RequestFlags {
-    fn of(&self, stack: &Stack) -> pb::DeployStackRequest {
-        pb::DeployStackRequest { spec: Some(stack.spec.clone()), prune: self.prune, ..Default::default() }
+    /// Reads the Compose files, and the files that travel with the stack.
+    async fn read(
+        &self,
+        daemon: &Daemon,
+        name: Option<&str>,
+    ) -> anyhow::Result<(Stack, RunningServices, Vec<TravellingFiles>)> {
+        let mut stack = self.files.stack(name, self.build)?;
+        let running = RunningServices::read(daemon, &stack).await?;
+        name_images(daemon, &mut stack, &running).await?;
+        let files = travel::select(&mut stack, &running)?;
+        Ok((stack, running, files))
+    }
+
+    fn of(&self, mut spec: pb::StackSpec, files: &[TravellingFiles]) -> pb::DeployStackRequest {
+        files.iter().for_each(|files| files.mount(&mut spec));
+        pb::DeployStackRequest { spec: Some(spec), prune: self.prune, ..Default::default() }
+    }
+
+    /// Returns a remark for each new service whose image was never built.
+    fn unbuilt_images(&self, stack: &Stack, resolved: &pb::StackSpec, running: &RunningServices) -> Vec<Remark> {
+        if self.build || self.resolve_image == ResolveImage::Never || !running.stores_images {
+            return Vec::new();
+        }
+        let lacks_image = |spec: &&pb::ServiceSpec| {
+            stack.unnamed_images.contains_key(&spec.name)
+                && running.service(&spec.name).is_none()
+                && container(spec).is_some_and(|container| container.image_digest.is_empty())
+        };
+        let remark = |spec: &pb::ServiceSpec| {
+            let message = format!("the image of {} was not built yet; add --build", spec.name);
+            Some(Remark { place: stack.places.get(&spec.name)?.clone(), message })
+        };
+        resolved.services.iter().flat_map(|service| &service.spec).filter(lacks_image).filter_map(remark).collect()
     }
 }
 
@@ -210,19 +259,15 @@ async fn follow(
     if flags.detach { Ok(Exit::Done) } else { wait::converge(daemon, (verb, name), applied, flags).await }
 }
 
-fn image(spec: Option<&pb::ServiceSpec>) -> &str {
-    spec.and_then(|spec| spec.task.as_ref()?.container.as_ref()).map_or("", |container| &container.image)
-}
-
 /// Resolves each image name to its current digest or id, and stores the result in the specs. If the
 /// lookup fails and the image name has not changed, the service keeps its previous digest.
 async fn resolve_images(
     daemon: &Daemon,
-    request: &mut pb::DeployStackRequest,
+    stack: &mut pb::StackSpec,
+    builds: &StackBuilds<'_>,
     when: ResolveImage,
     dry_run: bool,
 ) -> anyhow::Result<()> {
-    let Some(stack) = &mut request.spec else { return Ok(()) };
     let live = if when == ResolveImage::Always { Vec::new() } else { list::specs_of(daemon, &stack.name).await? };
     let is_unchanged = |spec: &pb::ServiceSpec| {
         let old = live.iter().find(|old| old.name == spec.name);
@@ -231,11 +276,17 @@ async fn resolve_images(
     let specs =
         stack.services.iter_mut().filter_map(|service| service.spec.as_mut()).filter(|spec| !is_unchanged(spec));
     let containers: Vec<&mut pb::ContainerSpec> =
-        specs.filter_map(|spec| spec.task.as_mut()?.container.as_mut()).collect();
+        specs.filter_map(|spec| spec.task.as_mut()?.container.as_mut()).filter(|it| !builds.makes(&it.image)).collect();
     let images: BTreeSet<String> = containers.iter().map(|container| container.image.clone()).collect();
     let flags = &RegistryFlags { with_registry_auth: false, no_resolve_image: when == ResolveImage::Never, dry_run };
-    let lookups = stream::iter(images)
-        .map(|image| async move { image_content(daemon, &image, flags).await.map(|content| (image.clone(), content)) });
+    let lookups = stream::iter(images).map(|image| async move {
+        let content = if builds.is_default_name(&image) && !flags.no_resolve_image {
+            content_on_nodes(daemon, &image, flags).await
+        } else {
+            image_content(daemon, &image, flags).await
+        };
+        content.map(|content| (image, content))
+    });
     let contents: BTreeMap<String, String> = lookups.buffer_unordered(LOOKUPS_MAX).try_collect().await?;
     for container in containers {
         container.image_digest = contents.get(&container.image).cloned().unwrap_or_default();

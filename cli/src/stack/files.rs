@@ -78,18 +78,18 @@ impl FileFlags {
     }
 
     /// Reads the stack from the Compose files, and prints any notices about them.
-    pub(super) fn stack(&self, name: Option<&str>) -> anyhow::Result<Stack> {
+    pub(super) fn stack(&self, name: Option<&str>, reads_builds: bool) -> anyhow::Result<Stack> {
         // Ignore invalid services here. The managers report them, together with the problems that
         // the client cannot detect.
-        let (stack, _) = convert(&self.project(name, false)?)?;
+        let (stack, _) = convert(&self.project(name, false)?, reads_builds)?;
         Ok(stack)
     }
 }
 
 /// Converts a Compose project to a stack, and prints any notices. Also returns the validation
 /// errors of its services.
-fn convert(project: &Project) -> anyhow::Result<(Stack, Vec<Remark>)> {
-    let mut stack = project.stack(&ThisMachine)?;
+fn convert(project: &Project, reads_builds: bool) -> anyhow::Result<(Stack, Vec<Remark>)> {
+    let mut stack = if reads_builds { project.stack_with_builds(&ThisMachine) } else { project.stack(&ThisMachine) }?;
     let problems = project.locate_problems(&ThisMachine, &mut stack, service_problem);
     stack.remarks.notices.iter().try_for_each(|notice| print_to_stderr(&format!("NOTICE: {notice}")))?;
     Ok((stack, problems))
@@ -106,7 +106,7 @@ pub(super) fn refuse_remarks(remarks: &[Remark]) -> anyhow::Result<()> {
 pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
     let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
     if !flags.skip_interpolation {
-        let (Stack { remarks, .. }, problems) = convert(&project)?;
+        let (Stack { remarks, .. }, problems) = convert(&project, false)?;
         if remarks.lacks_variable {
             refuse_remarks(&remarks.missing)?;
         }

@@ -72,7 +72,7 @@ pub(super) fn belongs_to(labels: &BTreeMap<String, String>, name: &str) -> bool 
     stack_of(labels).is_some_and(|stack| stack.eq_ignore_ascii_case(name))
 }
 
-async fn all_specs(daemon: &Daemon) -> anyhow::Result<impl Iterator<Item = pb::ServiceSpec>> {
+pub(super) async fn all_specs(daemon: &Daemon) -> anyhow::Result<impl Iterator<Item = pb::ServiceSpec>> {
     let entries =
         collect(daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner()).await?;
     Ok(entries.into_iter().filter_map(|entry| entry.service?.spec))

@@ -5,18 +5,23 @@
 //! [`deploy`] sends the parsed stack to the managers, which compare it with the cluster state.
 //! Because the managers do the comparison, it is the same for `plan` and `deploy`, and the client
 //! never receives secret data. The managers also finish or roll back a deploy. [`wait`] only shows
-//! their progress.
+//! their progress. Before a deploy, [`builds`] and [`travel`] store its images and files in the
+//! cluster.
 //!
 //! *Code without I/O*: [`plan`] describes a plan, and [`verdict`] interprets the progress.
 //!
 //! *Where to read next*: [`StackCommand`], then [`deploy`].
 
+mod archive;
+mod builds;
 mod command;
 mod deploy;
 mod files;
 mod list;
 mod plan;
 mod remove;
+mod running;
+mod travel;
 mod verdict;
 mod wait;
 

@@ -103,7 +103,6 @@ impl Converter<'_> {
     fn image(&mut self, service: &Fields<'_>) -> Result<String> {
         let (image, build) = (service.get("image"), service.get("build"));
         if image.is_set() {
-            self.no_effect(build, "a deploy builds no images; build and push the image first");
             return image.text();
         }
         if !build.is_set() {
@@ -117,9 +116,9 @@ impl Converter<'_> {
                 None => service.own.error("has no image; add \"image: NAME\""),
             });
         }
-        let name = format!("{}-{}", self.project.name, service.own.key).to_ascii_lowercase();
-        self.no_effect(build, &format!("a deploy builds no images; each node needs an image {name}, or set \"image\""));
-        Ok(name)
+        let key = service.own.key;
+        self.unnamed_images.insert(self.service_name(key), self.scoped(key).to_ascii_lowercase());
+        Ok(format!("{}-{key}", self.project.name).to_ascii_lowercase())
     }
 }
 
@@ -150,7 +149,7 @@ fn capabilities(field: Field<'_>) -> Result<Vec<String>> {
     Ok(names.map(|name| if name == "ALL" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") }).collect())
 }
 
-fn host(field: Field<'_>) -> Result<String> {
+pub(super) fn host(field: Field<'_>) -> Result<String> {
     let form = "NAME=ADDRESS, as in db=10.0.0.5";
     let line = field.parsed(form, |text| {
         let (name, address) = text.split_once('=').or_else(|| text.split_once(':'))?;
@@ -187,7 +186,7 @@ pub(super) fn unless_default<T: Default + PartialEq>(message: T) -> Option<T> {
     (message != T::default()).then_some(message)
 }
 
-fn ulimit((name, field): (&str, Field<'_>)) -> Result<pb::Ulimit> {
+pub(super) fn ulimit((name, field): (&str, Field<'_>)) -> Result<pb::Ulimit> {
     let (soft, hard) = if field.is_text() {
         (field.number()?, field.number()?)
     } else {

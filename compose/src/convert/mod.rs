@@ -8,6 +8,7 @@
 //! stacks. This module does not check the rules that apply to every service, such as valid
 //! capability names. The managers check them, and [`locate`] finds the line with the problem.
 
+mod build;
 mod container;
 mod dependencies;
 mod deploy;
@@ -24,5 +25,7 @@ mod resources;
 mod stack;
 mod volumes_from;
 
+pub use build::{BuildSection, SERVICE_CONTEXT, ServiceBuild};
 pub use locate::ServiceCheck;
+pub use mounts::ProjectMount;
 pub use stack::Stack;

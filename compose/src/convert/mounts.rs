@@ -1,20 +1,38 @@
 //! Converts the mounts of a service, and its references to secrets and configs.
 
+use std::path::Path;
+
 use skep_proto::pb;
 
 use super::container::unless_default;
 use super::stack::{Converter, memory_of};
 use crate::field::{Field, Fields};
-use crate::remark::Result;
+use crate::load::RELATIVE_KEY;
+use crate::remark::{Place, Result};
 
 /// The permissions of a secret or config, if the file sets none.
 const FILE_MODE_DEFAULT: u32 = 0o444;
+
+/// A read-only bind mount whose files should travel with the stack.
+#[derive(Clone, Debug)]
+pub struct ProjectMount {
+    /// The cluster-wide name of the service.
+    pub service: String,
+    /// The absolute path on the user's machine.
+    pub source: String,
+    /// The path in the container.
+    pub target: String,
+    /// Whether the mount has `send: true`.
+    pub is_required: bool,
+    /// The line of the mount.
+    pub place: Place,
+}
 
 impl Converter<'_> {
     pub(super) fn mounts(&mut self, service: &Fields<'_>) -> Result<Vec<pb::Mount>> {
         let mut mounts: Vec<pb::Mount> = Vec::new();
         for item in service.get("volumes").items()? {
-            let mount = self.mount(item)?;
+            let mount = self.mount(item, service.own.key)?;
             if let Some(earlier) = mounts.iter().position(|earlier| earlier.target == mount.target) {
                 self.remarks.notice(item.place, format!("this mount replaces the earlier one at {}", mount.target));
                 mounts.remove(earlier);
@@ -27,7 +45,7 @@ impl Converter<'_> {
         Ok(mounts)
     }
 
-    fn mount(&mut self, item: Field<'_>) -> Result<pb::Mount> {
+    fn mount(&mut self, item: Field<'_>, service_key: &str) -> Result<pb::Mount> {
         use pb::MountKind::{Bind, Image, Tmpfs, Volume};
         let fields = item.fields()?;
         let kinds = [("volume", Volume), ("bind", Bind), ("tmpfs", Tmpfs), ("image", Image)];
@@ -48,11 +66,16 @@ impl Converter<'_> {
                 field => self.no_effect(field, "the mount has another type"),
             }
         }
+        if kind == Bind {
+            let service = self.service_name(service_key);
+            let sent = self.project_mount(&fields, &mount, &service)?;
+            self.binds.entry((mount.source.clone(), mount.target.clone())).or_default().insert(service, sent);
+        }
         fields.finish()?;
         let settings = settings.unwrap_or(item).fields()?;
         self.no_effect(settings.get("selinux"), "tasks do not change the SELinux labels of a node's files");
         match kind {
-            Bind => self.bind(&settings, item, &mut mount)?,
+            Bind => Self::bind(&settings, &mut mount)?,
             Tmpfs => {
                 let (size_bytes, mode) =
                     (settings.get("size").bytes()?.unwrap_or(0), self.permissions(settings.get("mode"))?);
@@ -68,17 +91,53 @@ impl Converter<'_> {
         Ok(mount)
     }
 
-    fn bind(&mut self, settings: &Fields<'_>, item: Field<'_>, mount: &mut pb::Mount) -> Result<()> {
-        let folder = self.project.folder.trim_end_matches('/');
-        if !folder.is_empty()
-            && mount.source.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        {
+    /// Returns `None` if a bind mount means the path of the node.
+    fn project_mount(&mut self, fields: &Fields<'_>, mount: &pb::Mount, service: &str) -> Result<Option<ProjectMount>> {
+        let (extension, place) = (fields.get("x-skep").fields()?, fields.own.place);
+        let (send, is_relative) = (extension.get("send").optional_flag()?, fields.get(RELATIVE_KEY).is_set());
+        extension.finish()?;
+        let is_inside = self.project.folder != "/" && Path::new(&mount.source).starts_with(&self.project.folder);
+        let propagation = fields.get("bind").fields()?.get("propagation").text()?;
+        let follows_node = mount.source.contains("{{") || !["", "private", "rprivate"].contains(&propagation.as_str());
+        if send == Some(true) && !mount.read_only {
+            return Err(extension.get("send").error("needs a read-only mount; add \"read_only: true\""));
+        }
+        if send.unwrap_or(mount.read_only && is_relative && is_inside && !follows_node) {
+            let (service, source, target) = (service.to_owned(), mount.source.clone(), mount.target.clone());
+            return Ok(Some(ProjectMount {
+                service,
+                source,
+                target,
+                is_required: send.is_some(),
+                place: place.clone(),
+            }));
+        }
+        if send.is_none() && (is_inside || is_relative) {
             let message = format!(
-                "if {} exists, the tasks run only on nodes that have it; only configs and secrets are sent to the nodes",
+                "if {} exists, the tasks run only on nodes that have it; the nodes get only read-only mounts with a \
+                 relative path in the project folder",
                 mount.source
             );
-            self.remarks.notice(item.place, message);
+            self.remarks.notice(place, message);
         }
+        Ok(None)
+    }
+
+    /// Lists the mounts that travel, with their copies from `volumes_from` and in pre-start jobs.
+    pub(super) fn project_mounts(&self, stack: &pb::StackSpec) -> Vec<ProjectMount> {
+        let mut found = Vec::new();
+        for spec in stack.services.iter().flat_map(|service| &service.spec) {
+            let mounts = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
+            for mount in mounts.filter(|mount| mount.read_only) {
+                let Some(users) = self.binds.get(&(mount.source.clone(), mount.target.clone())) else { continue };
+                let written = users.get(&spec.name).or(users.values().min_by_key(|sent| sent.is_some()));
+                found.extend(written.cloned().flatten().map(|it| ProjectMount { service: spec.name.clone(), ..it }));
+            }
+        }
+        found
+    }
+
+    fn bind(settings: &Fields<'_>, mount: &mut pb::Mount) -> Result<()> {
         let recursion = ["enabled", "disabled", "writable", "readonly"].map(|word| (word, word));
         let recursion = settings.get("recursive").choice(&recursion)?;
         mount.bind = unless_default(pb::BindOptions {

@@ -1,7 +1,7 @@
 //! Converts the top-level networks, volumes, secrets and configs. A stack creates such an object
 //! only if a service uses it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use skep_proto::model::object::{CONFIG_BYTES_MAX, SECRET_BYTES_MAX};
@@ -24,6 +24,8 @@ pub(super) struct Declarations {
     pub(super) volumes: BTreeMap<String, (String, pb::VolumeOptions)>,
     /// Networks, secrets and configs, by their section and key.
     objects: BTreeMap<(String, String), Declaration>,
+    /// The keys of the secrets that builds use.
+    build_secrets: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -74,6 +76,19 @@ impl Converter<'_> {
         Ok(declaration.spec.name.clone())
     }
 
+    /// Returns the content of a secret. The cluster gets the secret only if a task uses it too.
+    pub(super) fn secret_for_build(&mut self, key: &str, user: Field<'_>) -> Result<Vec<u8>> {
+        let declared = self.declared.objects.get(&("secrets".to_owned(), key.to_owned()));
+        let Some((Some(Content::Secret(secret)), remarks)) = declared.map(|it| (&it.spec.content, &it.remarks)) else {
+            let advice = "declare it in the top-level \"secrets\" with \"file\" or \"environment\"";
+            return Err(user.place.error(format!("a build cannot read the secret {key:?}; {advice}")));
+        };
+        self.budget.spend(secret.data.len(), user.place)?;
+        self.remarks.missing.extend_from_slice(&remarks.missing);
+        self.declared.build_secrets.insert(key.to_owned());
+        Ok(secret.data.clone())
+    }
+
     /// Returns whether the stack uses an object that it does not create.
     pub(super) fn is_external(&self, section: &str, key: &str) -> bool {
         let declaration = self.declared.objects.get(&(section.to_owned(), key.to_owned()));
@@ -87,7 +102,9 @@ impl Converter<'_> {
             std::mem::take(&mut self.declared.objects)
         {
             if !is_used {
-                self.remarks.notice(&place, format!("{key:?} has no effect: no service uses it"));
+                if section != "secrets" || !self.declared.build_secrets.contains(&key) {
+                    self.remarks.notice(&place, format!("{key:?} has no effect: no service uses it"));
+                }
                 continue;
             }
             self.remarks.notices.extend(remarks.notices);

@@ -8,7 +8,7 @@ use skep_proto::pb;
 
 use super::objects::Declarations;
 use super::ports::PortPlaces;
-use super::{dependencies, extension, ports};
+use super::{ProjectMount, ServiceBuild, dependencies, extension, ports};
 use crate::field::{Field, Fields};
 use crate::load::{Project, ProjectFiles};
 use crate::remark::{ComposeError, Place, Remarks, Result};
@@ -25,6 +25,14 @@ pub struct Stack {
     pub places: BTreeMap<String, Place>,
     /// All remarks about the project.
     pub remarks: Remarks,
+    /// The absolute path of the project folder.
+    pub folder: String,
+    /// The builds. Only [`Project::stack_with_builds`] reads them.
+    pub builds: Vec<ServiceBuild>,
+    /// The services that have `build` but no `image`, each with the name for a build by Skep.
+    pub unnamed_images: BTreeMap<String, String>,
+    /// The bind mounts whose files the caller should send to the nodes.
+    pub project_mounts: Vec<ProjectMount>,
     /// The source line of each port, by service name.
     port_places: BTreeMap<String, PortPlaces>,
 }
@@ -45,10 +53,23 @@ impl Project {
     /// # Errors
     /// If a key is unknown, has an invalid value, or is not supported.
     pub fn stack(&self, machine: &dyn ProjectFiles) -> std::result::Result<Stack, ComposeError> {
-        let mut converter = Converter::new(self, machine);
+        self.convert(Converter::new(self, machine))
+    }
+
+    /// Like [`Self::stack`], but also reads the `build` sections.
+    ///
+    /// # Errors
+    /// If a key is unknown, has an invalid value, or is not supported.
+    pub fn stack_with_builds(&self, machine: &dyn ProjectFiles) -> std::result::Result<Stack, ComposeError> {
+        self.convert(Converter { reads_builds: true, ..Converter::new(self, machine) })
+    }
+
+    fn convert(&self, mut converter: Converter<'_>) -> Result<Stack> {
         let spec = converter.stack().map_err(|error| self.remarks.explain(error))?;
         converter.remarks.tidy();
-        Ok(Stack { spec, places: converter.places, remarks: converter.remarks, port_places: converter.port_places })
+        let (folder, project_mounts) = (self.folder.clone(), converter.project_mounts(&spec));
+        let Converter { places, remarks, builds, unnamed_images, port_places, .. } = converter;
+        Ok(Stack { spec, places, remarks, folder, builds, unnamed_images, project_mounts, port_places })
     }
 }
 
@@ -67,6 +88,11 @@ pub(super) struct Converter<'a> {
     pub(super) budget: MemoryBudget,
     pub(super) service_keys: BTreeSet<&'a str>,
     pub(super) places: BTreeMap<String, Place>,
+    pub(super) reads_builds: bool,
+    pub(super) builds: Vec<ServiceBuild>,
+    pub(super) unnamed_images: BTreeMap<String, String>,
+    /// The bind mounts by source and target, and then by service. `None` is a path of the node.
+    pub(super) binds: BTreeMap<(String, String), BTreeMap<String, Option<ProjectMount>>>,
     port_places: BTreeMap<String, PortPlaces>,
 }
 
@@ -80,6 +106,10 @@ impl<'a> Converter<'a> {
             budget: MemoryBudget::until(machine.deadline()),
             service_keys: BTreeSet::new(),
             places: BTreeMap::new(),
+            reads_builds: false,
+            builds: Vec::new(),
+            unnamed_images: BTreeMap::new(),
+            binds: BTreeMap::new(),
             port_places: BTreeMap::new(),
         }
     }
@@ -166,6 +196,7 @@ impl<'a> Converter<'a> {
             return Err(service.own.error(format!("gets the name {name}, like the service in {other}; rename one")));
         }
         self.foreign_keys(service)?;
+        self.build(service)?;
         let deploy = service.get("deploy").fields()?;
         let mut task = pb::TaskSpec {
             container: Some(self.container(service)?),

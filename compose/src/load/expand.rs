@@ -6,6 +6,9 @@ use super::path::absolute;
 use crate::remark::{Place, Result};
 use crate::yaml::{MAP_BYTES, Map, Value, YamlNode};
 
+/// Marks a bind mount whose source was a relative path.
+pub(crate) const RELATIVE_KEY: &str = "x-skep-relative";
+
 /// Expands the values of one file.
 pub(super) struct Expander<'a> {
     /// Relative paths are relative to this folder.
@@ -67,8 +70,27 @@ impl Expander<'_> {
         }
         children(service, "env_file").into_iter().try_for_each(|file| self.path(file.get_mut("path")))?;
         children(service, "label_file").into_iter().try_for_each(|file| self.path(Some(file)))?;
-        let mut binds = children(service, "volumes").into_iter().filter(|mount| mount.text_of("type") == "bind");
-        binds.try_for_each(|bind| self.path(bind.get_mut("source")))
+        for bind in children(service, "volumes").into_iter().filter(|mount| mount.text_of("type") == "bind") {
+            if !bind.text_of("source").starts_with(['/', '~']) {
+                bind.insert(RELATIVE_KEY, YamlNode::from_text(&bind.place, "true"));
+            }
+            self.path(bind.get_mut("source"))?;
+        }
+        service.get_mut("build").map_or(Ok(()), |build| self.build(build))
+    }
+
+    fn build(&self, build: &mut YamlNode) -> Result<()> {
+        if let Some(context) = build.text().filter(|text| !text.is_empty()) {
+            build.value = YamlNode::from_pairs(&build.place, &[("context", context)]).value;
+        }
+        for key in ["args", "labels", "additional_contexts", "ssh"] {
+            pairs_to_map(build.get_mut(key))?;
+        }
+        hosts_to_list(build.get_mut("extra_hosts"));
+        self.items(build, "secrets", |text, place| Ok(YamlNode::from_pairs(place, &[("source", text)])))?;
+        children(build, "ssh").into_iter().try_for_each(|key| self.path(Some(key)))?;
+        children(build, "additional_contexts").into_iter().try_for_each(|it| self.path(Some(it).filter(is_folder)))?;
+        self.path(build.get_mut("context").filter(is_folder))
     }
 
     /// Expands each text item of a list. Other items stay unchanged.
@@ -97,6 +119,12 @@ impl Expander<'_> {
     fn final_text<'n>(&self, node: &'n YamlNode) -> Option<&'n str> {
         node.text().filter(|text| !(self.keeps_variables && text.contains('$')))
     }
+}
+
+/// Returns whether a build context is a path, and no URL, image or service.
+fn is_folder(context: &&mut YamlNode) -> bool {
+    let first = context.text().and_then(|text| text.split('/').next()).unwrap_or_default();
+    !first.contains(':') && first != "github.com"
 }
 
 fn children<'a>(node: &'a mut YamlNode, key: &str) -> Vec<&'a mut YamlNode> {

@@ -50,10 +50,11 @@ impl Loader<'_> {
             let own: Variables = own.filter_map(|(name, node)| Some((name.clone(), node.text()?.to_owned()))).collect();
             self.merge_files(service, ("env_file", "environment"), &[variables, &own])?;
             self.merge_files(service, ("label_file", "labels"), &[variables])?;
-            inherit_variables(service, variables, &mut self.budget)?;
+            inherit_variables(service.get_mut("environment"), variables, &mut self.budget)?;
+            inherit_variables(service.get_mut("build").and_then(|it| it.get_mut("args")), variables, &mut self.budget)?;
             for key in ["pre_start", "post_start", "pre_stop"] {
                 for hook in service.get_mut(key).map(YamlNode::children_mut).unwrap_or_default() {
-                    inherit_variables(hook, variables, &mut self.budget)?;
+                    inherit_variables(hook.get_mut("environment"), variables, &mut self.budget)?;
                 }
             }
         }
@@ -109,10 +110,10 @@ impl Loader<'_> {
     }
 }
 
-/// Completes the `environment` of a service or hook. If a variable has no value, its value is
+/// Completes an `environment`, or the `args` of a build. If a variable has no value, its value is
 /// copied from `variables`. If `variables` has no value either, the variable is removed.
-fn inherit_variables(owner: &mut YamlNode, variables: &Variables, budget: &mut MemoryBudget) -> Result<()> {
-    let Some(environment) = owner.get_mut("environment").and_then(YamlNode::map_mut) else { return Ok(()) };
+fn inherit_variables(values: Option<&mut YamlNode>, variables: &Variables, budget: &mut MemoryBudget) -> Result<()> {
+    let Some(environment) = values.and_then(YamlNode::map_mut) else { return Ok(()) };
     for (name, node) in environment.iter_mut() {
         if let (Value::Null, Some(value)) = (&node.value, variables.get(name)) {
             budget.spend(value.len(), &node.place)?;

@@ -78,7 +78,13 @@ impl Loader<'_> {
         }
         let folder = own_folder.unwrap_or_else(|| parent(first));
         let variables = self.variables(&env_files, &folder, outer)?;
-        let project = self.merged(&paths, &folder, &variables, Some(item.place))?;
+        let mut project = self.merged(&paths, &folder, &variables, Some(item.place))?;
+        for service in project.get_mut("services").map(YamlNode::children_mut).unwrap_or_default() {
+            if let Some(build) = service.get_mut("build").filter(|it| it.map().is_some() && it.get("context").is_none())
+            {
+                build.insert("context", YamlNode::from_text(&build.place, folder.as_str()));
+            }
+        }
         self.scopes.add(&project, variables);
         Ok(project)
     }

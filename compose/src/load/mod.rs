@@ -25,5 +25,6 @@ mod print;
 mod project;
 mod values;
 
+pub(crate) use expand::RELATIVE_KEY;
 pub use path::absolute;
 pub use project::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, load};

@@ -1,11 +1,15 @@
 //! Prepares a project for printing. `docker stack` knows only the short syntax of some keys, so
 //! these keys get it back where it can say the same.
 
+use super::RELATIVE_KEY;
 use crate::yaml::{Value, YamlNode};
 
 /// Replaces the long syntax by the short syntax where `docker stack` needs this.
 pub(super) fn shorten(document: &mut YamlNode) {
     for service in document.get_mut("services").map(YamlNode::children_mut).unwrap_or_default() {
+        for mount in service.get_mut("volumes").map(YamlNode::children_mut).unwrap_or_default() {
+            mount.remove(RELATIVE_KEY);
+        }
         items(service, "ports", &["target", "published", "host_ip", "protocol"], port);
         items(service, "devices", &["source", "target", "permissions"], device);
         items(service, "env_file", &["path"], |file| Some(file.get("path")?.text()?.to_owned()));

@@ -26,12 +26,14 @@ pub(crate) mod native;
 mod options;
 mod progress;
 mod rendezvous;
+mod rights;
 pub mod rpc;
 pub mod session;
 mod solve;
 
 pub use files::send_files;
 pub use job::BuildOutput;
-pub use native::{BuildReport, ClientDockerfile, NativeBuild};
+pub use native::{BuildReport, ClientDockerfile, NativeBuild, StoredFiles};
 pub use progress::CANCELLED;
 pub(crate) use rendezvous::Rendezvous;
+pub(crate) use rights::BuildRights;

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use super::job::{BuildFailure, BuildOutput, ClientBuild, event_queue};
 use super::options::FrontendOptions;
 use super::progress::Vertexes;
+use super::rights::BuildRights;
 use super::rpc::{RpcCaller, Transport};
 use super::session::{REPORT, SessionClient};
 use crate::call::ApiState;
@@ -61,25 +62,18 @@ pub struct BuildReport {
     pub excerpt: String,
 }
 
-impl NativeBuild {
-    /// Refuses everything that a client may do only if it controls the whole machine.
-    pub(crate) fn check_restricted(&self) -> Result<(), HttpError> {
-        let network = self.options.get("force-network-mode").map_or("", String::as_str);
-        if !self.entitlements.is_empty() || !["", "default", "none"].contains(&network) {
-            return Err(HttpError::forbidden(
-                "only an admin may build in another network; leave out --network and --allow",
-            ));
-        }
-        if self.outputs.iter().any(|output| matches!(output, BuildOutput::Image { tags, .. } if !tags.is_empty())) {
-            return Err(HttpError::forbidden(
-                "only an admin may name an image on a node; use `skep stack deploy --build`",
-            ));
-        }
-        Ok(())
-    }
+/// The answer of `POST /skep/files`, which stores the files of a stack as an image.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoredFiles {
+    /// The id of the image.
+    pub id: String,
+    /// A message for the user, or an empty text.
+    pub warning: String,
+}
 
+impl NativeBuild {
     /// Runs the build until it ends or the client disconnects.
-    pub(crate) async fn serve(self, api: Arc<ApiState>, connection: Box<dyn Transport>) {
+    pub(crate) async fn serve(self, api: Arc<ApiState>, connection: Box<dyn Transport>, rights: Option<BuildRights>) {
         let Some((session, driver)) = RpcCaller::connect(connection).await else { return };
         let reports = session.call(REPORT, &[]);
         let work = async {
@@ -93,7 +87,7 @@ impl NativeBuild {
                         .await;
                 }
             };
-            let last = match tokio::join!(self.run(&api, session.clone(), events), forward).0 {
+            let last = match tokio::join!(self.run(&api, session.clone(), rights, events), forward).0 {
                 Ok(id) => BuildReport { image_id: Some(id), ..Default::default() },
                 Err(failure) => {
                     let excerpt = failure.location().map(excerpt).unwrap_or_default();
@@ -113,9 +107,10 @@ impl NativeBuild {
         self,
         api: &Arc<ApiState>,
         session: RpcCaller,
+        rights: Option<BuildRights>,
         events: mpsc::Sender<BuildEvent>,
     ) -> Result<String, BuildFailure> {
-        let client = SessionClient { session: Some(session), ..SessionClient::default() };
+        let client = SessionClient { session: Some(session), rights, ..SessionClient::default() };
         let build = ClientBuild::new(api, client, self.outputs, events)?;
         let options = FrontendOptions { values: self.options, entitlements: self.entitlements, ..Default::default() };
         let mut request = build.request(&options)?;

@@ -9,13 +9,14 @@ use bollard_buildkit_proto::moby::filesync::v1::{CredentialsRequest, Credentials
 use bollard_buildkit_proto::moby::sshforward::v1::CheckAgentRequest;
 use bytes::Bytes;
 use futures_util::StreamExt;
-use skep_builder::{BuildClient, ClientFolder, FolderQuery};
+use skep_builder::{BuildClient, BuildLimits, ClientFolder, FolderQuery};
 use skep_image::registry::Credentials;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc};
 use tonic::Code;
 
 use super::files::FolderReceiver;
+use super::rights::BuildRights;
 use super::rpc::{RpcCaller, RpcHead, Transport, io_error};
 use crate::call::ApiState;
 
@@ -66,6 +67,7 @@ pub(super) struct SessionClient {
     pub(super) session: Option<RpcCaller>,
     pub(super) body: Mutex<Option<mpsc::Receiver<io::Result<Bytes>>>>,
     pub(super) logins: BTreeMap<String, Credentials>,
+    pub(super) rights: Option<BuildRights>,
 }
 
 impl SessionClient {
@@ -76,6 +78,10 @@ impl SessionClient {
 
 #[async_trait]
 impl BuildClient for SessionClient {
+    fn limits(&self) -> Option<&dyn BuildLimits> {
+        Some(self.rights.as_ref()?)
+    }
+
     async fn open_folder(&self, query: FolderQuery) -> io::Result<Box<dyn ClientFolder>> {
         let metadata: [(&str, &[String]); 3] =
             [("dir-name", &[query.name]), ("exclude-patterns", &query.excludes), ("followpaths", &query.paths)];

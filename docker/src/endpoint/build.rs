@@ -1,9 +1,9 @@
 //! API endpoints for building images. [`crate::build`] has their protocols.
 
 use serde_json::Value;
-use skep_proto::model::ApiRole;
 
 use super::Answer;
+use super::swarm::stack::build_rights;
 use crate::build::{NativeBuild, cache, classic, control, session};
 use crate::call::{Call, Reply};
 use crate::error::HttpError;
@@ -37,13 +37,12 @@ async fn open_session(call: Call) -> Answer {
 async fn native(mut call: Call) -> Answer {
     let build: NativeBuild = serde_json::from_value(call.json::<Value>().await?)
         .map_err(|error| HttpError::invalid(format!("failed to read the options of the build: {error}")))?;
-    if !call.client.has_role(ApiRole::Admin) {
-        build.check_restricted()?;
-    }
+    let rights = build_rights(&call).await?;
+    rights.iter().try_for_each(|rights| rights.check(&build))?;
     let (api, revoked) = (call.api.clone(), call.client.revoked(&call.api.config.node));
     Ok(call.hijack(false, |connection| async move {
         tokio::select! {
-            () = build.serve(api, Box::new(connection)) => {}
+            () = build.serve(api, Box::new(connection), rights) => {}
             _ = revoked => {}
         }
     }))

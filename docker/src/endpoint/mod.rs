@@ -84,6 +84,7 @@ const TABLES: &[&[Route]] = &[
     swarm::task::ROUTES,
     swarm::ready::ROUTES,
     swarm::service::ROUTES,
+    swarm::stack::ROUTES,
     #[cfg(test)]
     crate::tests::ROUTES,
 ];

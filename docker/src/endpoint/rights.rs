@@ -18,7 +18,7 @@ pub(crate) enum RouteRule {
 /// The rules with their routes. A path without a method stands for all routes that begin with it.
 const RULES: [(RouteRule, &str); 4] = [
     (RouteRule::From(ApiRole::Viewer), "GET /_ping, HEAD /_ping, GET /version, GET /info, GET /events"),
-    (RouteRule::From(ApiRole::Deployer), "POST /auth, POST /skep/build, GET /distribution/{}/json"),
+    (RouteRule::From(ApiRole::Deployer), "POST /auth, POST /skep/build, POST /skep/files, GET /distribution/{}/json"),
     (
         RouteRule::Leader,
         "GET /swarm, GET /swarm/unlockkey, POST /swarm/update, \
@@ -87,7 +87,7 @@ mod tests {
             let expected = match words[..] {
                 [first, ..] if shared.contains(&first) => [true; 4],
                 ["swarm" | "networks"] | ["swarm", "update" | "unlockkey"] | ["networks", _] => [true; 4],
-                ["auth" | "distribution", ..] | ["skep", "build"] => [false, false, true, true],
+                ["auth" | "distribution", ..] | ["skep", "build" | "files"] => [false, false, true, true],
                 _ => [false; 4],
             };
             assert_eq!(ApiRole::ALL.map(|role| route.admit(role).is_ok()), expected, "{}", route.title());

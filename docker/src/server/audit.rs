@@ -21,6 +21,7 @@ fn classify(route: &Route) -> Option<(AuditKind, &'static str, &'static str)> {
         // These routes become gRPC calls, which have their own records.
         _ if words[0] == "swarm" || route.rule() == Some(RouteRule::Leader) => None,
         (_, ["images", "create"]) => change("pull", "image"),
+        (_, ["skep", "files"]) => change("import", "image"),
         (_, ["commit"]) => change("commit", "container"),
         (_, [.., "build" | "grpc"]) => change("build", "image"),
         ("DELETE", [kinds, ..]) => change("remove", kinds),

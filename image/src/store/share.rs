@@ -12,7 +12,7 @@ use crate::oci::{Document, Platform};
 use crate::registry::SearchError;
 use crate::registry::search::{ManifestSearch, SearchStep};
 use crate::removal::repository;
-use crate::{Digest, ImageError, hello, parse_reference};
+use crate::{Digest, Image, ImageError, hello, parse_reference};
 
 /// The registry in the names of images from the cluster. Without it, they would seem to be from
 /// Docker Hub.
@@ -27,6 +27,14 @@ pub struct OwnImage {
     pub named_ms: u64,
     /// False if an old version has stored a layer, whose archive cannot be rebuilt.
     pub can_export: bool,
+}
+
+impl Image {
+    /// Returns whether a registry other than the cluster's is known to have this image.
+    #[must_use]
+    pub fn is_from_outside(&self) -> bool {
+        self.repo_digests.iter().any(|name| !name.starts_with(CLUSTER_REGISTRY))
+    }
 }
 
 impl ImageStore {

@@ -3,16 +3,18 @@
 use serde_json::Value;
 use skep_proto::chain::chain;
 use skep_proto::pb::authority_client::AuthorityClient;
+use skep_proto::pb::cluster_images_client::ClusterImagesClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
+use skep_proto::pb::rights_client::RightsClient;
 use tokio::net::UnixStream;
 use tonic::Streaming;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
-use crate::metadata::DaemonChannel;
+use crate::metadata::{CallMetadata, DaemonChannel};
 use crate::model::swarm::without_nulls;
 use crate::node::SwarmState;
 
@@ -38,6 +40,15 @@ impl DaemonConnection {
             let unconnected = "failed to ask the managers: this node has no connection to them; try again later";
             return source().map(named).ok_or_else(|| HttpError::unavailable(unconnected));
         }
+        Self::connect(call).await.map(named)
+    }
+
+    /// Connects without the client's token, to check its rights. The client must not get the answers.
+    pub(super) async fn with_all_rights(call: &Call) -> Result<Self, HttpError> {
+        Ok(Self(CallMetadata::default().on(Self::connect(call).await?)))
+    }
+
+    async fn connect(call: &Call) -> Result<Channel, HttpError> {
         let path = call.api.config.node.control_socket();
         let connector = tower::service_fn(move |_| {
             let path = path.clone();
@@ -46,7 +57,7 @@ impl DaemonConnection {
         // tonic requires an address, but the connector ignores it.
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
         let closed = |error| HttpError::unavailable(format!("failed to reach the daemon's socket: {}", chain(&error)));
-        channel.map(named).map_err(closed)
+        channel.map_err(closed)
     }
 
     /// Connects to the manager of this node.
@@ -63,6 +74,14 @@ impl DaemonConnection {
 
     pub(super) fn authority(&self) -> AuthorityClient<DaemonChannel> {
         AuthorityClient::new(self.0.clone())
+    }
+
+    pub(super) fn rights(&self) -> RightsClient<DaemonChannel> {
+        RightsClient::new(self.0.clone())
+    }
+
+    pub(super) fn images(&self) -> ClusterImagesClient<DaemonChannel> {
+        ClusterImagesClient::new(self.0.clone())
     }
 
     pub(super) fn local(&self) -> LocalClient<DaemonChannel> {

@@ -19,4 +19,5 @@ pub(super) mod node;
 pub(super) mod object;
 pub(super) mod ready;
 pub(super) mod service;
+pub(super) mod stack;
 pub(super) mod task;

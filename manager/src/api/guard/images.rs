@@ -1,12 +1,15 @@
 //! Limits a caller to the repositories of its stacks: `STACK`, `STACK/…` and `STACK_…`.
 
-use skep_image_reference::ImageReference;
+use skep_image_reference::{ImageReference, is_hex};
 use skep_proto::model::ServiceSpec;
 use skep_proto::pb;
 
 use super::GuardError;
 use super::scope::{Decision, Passage, Scope};
 use crate::api::images::records;
+
+/// A node reads a name with this many hex digits as the start of an image id.
+const ID_DIGITS_MIN: usize = 2;
 
 impl Scope<'_> {
     fn stack_of_repository(&self, repository: &str) -> Option<String> {
@@ -25,7 +28,34 @@ impl Scope<'_> {
         let granted = live.map(|live| records::used_by(self.state, &live.task.container)).unwrap_or_default();
         let added = records::used_by(self.state, &spec.task.container).into_iter().filter(|it| !granted.contains(it));
         let mut owned = added.filter(|it| it.is_published || self.stack_of_repository(&it.repository).is_some());
-        owned.try_for_each(|image| self.require_repository(&image.repository).map(drop))
+        owned.try_for_each(|image| self.require_repository(&image.repository).map(drop))?;
+        let is_new = |name: &&str| live.is_none_or(|live| live.task.container.images().all(|old| old != *name));
+        spec.task.container.images().filter(is_new).try_for_each(|name| self.require_image_of_node(name))
+    }
+
+    /// Checks a name that a node can find in its own store, which has the builds and the files of all
+    /// stacks.
+    fn require_image_of_node(&self, name: &str) -> Result<(), GuardError> {
+        let digits = name.rsplit('@').next().unwrap_or(name).trim_start_matches("sha256:");
+        if (ID_DIGITS_MIN..64).contains(&digits.len()) && is_hex(digits) {
+            return self.require_stack(None, "image", name);
+        }
+        let repository = ImageReference::parse(name).map(|name| name.repository()).ok();
+        let is_meant = |image: &&pb::ImageContent| {
+            let is_from_node = image.parts.as_ref().is_some_and(|parts| !parts.image_id.is_empty());
+            let has_digest = image.pins().any(|pin| pin.strip_prefix("sha256:") == Some(digits));
+            is_from_node && (has_digest || (!name.contains('@') && repository.as_ref() == Some(&image.repository)))
+        };
+        let check = |image: &pb::ImageContent| {
+            if image.is_published { self.require_repository(&image.repository).map(drop) } else { Ok(()) }
+        };
+        // Several repositories can have the same image, and the right to one of them is enough.
+        records::all(self.state)
+            .map(|(_, image)| image)
+            .filter(is_meant)
+            .map(check)
+            .reduce(Result::or)
+            .unwrap_or(Ok(()))
     }
 }
 

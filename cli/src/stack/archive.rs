@@ -1,0 +1,143 @@
+//! Packs a file or a folder of the project as a tar archive.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use ring::digest::{Context, SHA256};
+use tar::{Builder, EntryType, Header};
+
+use crate::format::units::binary_size;
+
+/// Limits of one mount. A larger one is refused, because it is probably the data of a program.
+const BYTES_MAX: u64 = 1 << 30;
+const ENTRIES_MAX: usize = 200_000;
+
+/// The files of one mount.
+#[derive(Clone, Debug)]
+pub(super) struct MountedFiles {
+    /// The source itself, and then all entries below it in a fixed order.
+    entries: Vec<(PathBuf, Metadata)>,
+    bytes: u64,
+}
+
+struct Hashing(Context);
+
+impl Write for Hashing {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+impl MountedFiles {
+    /// Lists `source` without `left_out`. Follows no symbolic link.
+    pub(super) fn list(source: &Path, left_out: &Path) -> io::Result<Self> {
+        let (mut files, mut open) = (Self { entries: Vec::new(), bytes: 0 }, vec![source.to_owned()]);
+        while let Some(path) = open.pop() {
+            let metadata = fs::symlink_metadata(&path).map_err(with_path(&path))?;
+            if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
+                return Err(with_path(&path)(io::Error::other("no name in an image can begin with .wh.")));
+            }
+            if metadata.is_dir() {
+                let children = fs::read_dir(&path).map_err(with_path(&path))?.map(|entry| Ok(entry?.path()));
+                let mut children = children.collect::<io::Result<Vec<_>>>()?;
+                children.sort();
+                open.extend(children.into_iter().rev().filter(|child| child != left_out));
+            } else if metadata.is_file() {
+                files.bytes += metadata.len();
+            }
+            files.entries.push((path, metadata));
+            if files.bytes > BYTES_MAX || files.entries.len() > ENTRIES_MAX {
+                let limit = binary_size(BYTES_MAX);
+                return Err(io::Error::other(format!("it exceeds the limit of {limit} or {ENTRIES_MAX} files")));
+            }
+        }
+        Ok(files)
+    }
+
+    /// Returns whether an entry is a socket, a pipe or a device.
+    pub(super) fn has_special_file(&self) -> bool {
+        self.entries.iter().any(|(_, it)| !it.is_file() && !it.is_dir() && !it.is_symlink())
+    }
+
+    /// Returns the number and the size of the files, for the user.
+    pub(super) fn summary(&self) -> String {
+        let count = self.entries.iter().filter(|(_, it)| !it.is_dir()).count();
+        format!("{count} file{}, {}", if count == 1 { "" } else { "s" }, binary_size(self.bytes))
+    }
+
+    /// Returns a hash of the archive without its times, which is the same for each checkout.
+    pub(super) fn fingerprint(&self) -> io::Result<String> {
+        let mut hash = Hashing(Context::new(&SHA256));
+        self.pack("files", false, &mut hash)?;
+        Ok(hash.0.finish().as_ref()[..12].iter().map(|byte| format!("{byte:02x}")).collect())
+    }
+
+    /// Writes the archive, in which the source has the name `top`. The files keep their times,
+    /// because web servers tell browsers by the time that a file has changed.
+    pub(super) fn write(&self, top: &str, output: &mut dyn Write) -> io::Result<()> {
+        self.pack(top, true, output)
+    }
+
+    fn pack(&self, top: &str, has_times: bool, output: &mut dyn Write) -> io::Result<()> {
+        let (mut archive, depth) = (Builder::new(output), self.entries[0].0.iter().count());
+        for (path, metadata) in &self.entries {
+            let name: PathBuf = Path::new(top).iter().chain(path.iter().skip(depth)).collect();
+            let mut header = header(metadata);
+            header.set_mtime(if has_times { u64::try_from(metadata.mtime()).unwrap_or(0) } else { 0 });
+            append(&mut archive, header, &name, (path, metadata)).map_err(with_path(path))?;
+        }
+        archive.finish()
+    }
+}
+
+/// The owner and the umask of a checkout must not change the archive. But a private file keeps its
+/// owner and mode, because programs check them for keys.
+fn header(metadata: &Metadata) -> Header {
+    let (mode, user, group) = match metadata.mode() {
+        mode if mode & 0o004 == 0 => (mode & 0o777, metadata.uid(), metadata.gid()),
+        mode if mode & 0o100 == 0 => (0o644, 0, 0),
+        _ => (0o755, 0, 0),
+    };
+    let mut header = Header::new_gnu();
+    header.set_mode(mode);
+    header.set_uid(user.into());
+    header.set_gid(group.into());
+    header.set_size(if metadata.is_file() { metadata.len() } else { 0 });
+    header
+}
+
+fn append(
+    archive: &mut Builder<&mut dyn Write>,
+    mut header: Header,
+    name: &Path,
+    (path, listed): (&Path, &Metadata),
+) -> io::Result<()> {
+    if listed.is_symlink() {
+        header.set_entry_type(EntryType::Symlink);
+        return archive.append_link(&mut header, name, fs::read_link(path)?);
+    }
+    if listed.is_dir() {
+        header.set_entry_type(EntryType::Directory);
+        return archive.append_data(&mut header, name, io::empty());
+    }
+    let file = File::open(path)?;
+    header.set_entry_type(EntryType::Regular);
+    archive.append_data(&mut header, name, (&file).take(listed.len()))?;
+    let version = |it: &Metadata| (it.len(), it.ctime(), it.ctime_nsec());
+    if version(&file.metadata()?) != version(listed) {
+        return Err(io::Error::other("it has changed during the deploy; deploy again"));
+    }
+    Ok(())
+}

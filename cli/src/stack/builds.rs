@@ -1,0 +1,185 @@
+//! Names, builds and publishes the images of `stack deploy --build`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{bail, ensure};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use skep_compose::{SERVICE_CONTEXT, ServiceBuild, Stack};
+use skep_image_reference::ImageReference;
+use skep_proto::model::stack::IMAGE_LABEL;
+use skep_proto::pb;
+
+use super::running::{RunningServices, containers_mut, image};
+use crate::build::{BuildJob, SecretSource, build};
+use crate::connect::Daemon;
+use crate::error;
+use crate::service::registry::{RegistryFlags, image_content, publish_image};
+
+/// Maximum number of builds at the same time. Further ones wait.
+const BUILDS_MAX: usize = 4;
+
+/// The images of a stack, in groups. A build needs only images of earlier groups.
+pub(super) struct StackBuilds<'a> {
+    stack: &'a Stack,
+    groups: Vec<Vec<(String, &'a ServiceBuild)>>,
+}
+
+/// Returns the same text for all forms of an image name.
+fn familiar(name: &str) -> String {
+    ImageReference::parse(name).map_or_else(|_| name.to_owned(), |name| name.familiar())
+}
+
+fn image_of(stack: &Stack, service: &str) -> String {
+    familiar(image(stack.spec.services.iter().find(|it| it.name() == service).and_then(|it| it.spec.as_ref())))
+}
+
+/// Names the images of services without `image`. Skep builds `STACK_SERVICE`, because a token owns
+/// this name. A stack that Skep has never built keeps `STACK-SERVICE` of `docker compose build`.
+pub(super) async fn name_images(daemon: &Daemon, stack: &mut Stack, running: &RunningServices) -> anyhow::Result<()> {
+    let lookup = RegistryFlags { no_resolve_image: true, dry_run: true, ..Default::default() };
+    for (service, own) in &stack.unnamed_images {
+        let is_built = match running.service(service) {
+            _ if !stack.builds.is_empty() => true,
+            None => running.stores_images && !image_content(daemon, own, &lookup).await?.is_empty(),
+            spec => familiar(image(spec)) == familiar(own),
+        };
+        if is_built {
+            let old = image_of(stack, service);
+            stack.spec.services.iter_mut().flat_map(|it| &mut it.spec).for_each(|spec| rename(spec, &old, own));
+        }
+    }
+    Ok(())
+}
+
+fn rename(spec: &mut pb::ServiceSpec, old: &str, new: &str) {
+    let replace = |name: &mut String| {
+        if familiar(name) == old {
+            new.clone_into(name);
+        }
+    };
+    let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { return };
+    container.unpinned_images_mut().into_iter().chain(spec.labels.get_mut(IMAGE_LABEL)).for_each(replace);
+    replace(&mut container.image);
+}
+
+impl<'a> StackBuilds<'a> {
+    /// Orders the builds. Services with the same image share one build.
+    pub(super) fn of(stack: &'a Stack, running: &RunningServices) -> anyhow::Result<Self> {
+        ensure!(
+            running.stores_images || stack.builds.is_empty(),
+            "build stack {}: the swarm stores no images until all its managers are upgraded",
+            stack.spec.name
+        );
+        let mut open = BTreeMap::new();
+        for build in &stack.builds {
+            let (name, ServiceBuild { service, place, section }) = (image_of(stack, &build.service), build);
+            let first = *open.entry(name.clone()).or_insert(build);
+            ensure!(
+                first.section == *section,
+                "build {service} ({place}): {} builds another image with the name {name}; rename one",
+                first.service
+            );
+        }
+        let mut groups = Vec::new();
+        while let Some(ServiceBuild { service, place, .. }) = open.values().next().copied() {
+            let is_ready = |build: &ServiceBuild| {
+                let mut needed = build.section.contexts.values().filter_map(|it| it.strip_prefix(SERVICE_CONTEXT));
+                needed.all(|service| !open.contains_key(&image_of(stack, service)))
+            };
+            let ready: Vec<_> = open.clone().into_iter().filter(|(_, build)| is_ready(build)).collect();
+            if ready.is_empty() {
+                bail!("build {service} ({place}): the services in \"additional_contexts\" form a cycle; remove one");
+            }
+            open.retain(|name, _| ready.iter().all(|(done, _)| done != name));
+            groups.push(ready);
+        }
+        Ok(Self { stack, groups })
+    }
+
+    /// Returns the lines for `stack plan`.
+    pub(super) fn plan_lines(&self) -> String {
+        let line = |(name, build): &(String, &ServiceBuild)| {
+            format!("> build image {name} ({}); if it changes, its services are updated too\n", build.place)
+        };
+        self.groups.iter().flatten().map(line).collect()
+    }
+
+    /// Returns whether a build makes the image with this name.
+    pub(super) fn makes(&self, image: &str) -> bool {
+        let image = familiar(image);
+        self.groups.iter().flatten().any(|(name, _)| *name == image)
+    }
+
+    /// Returns whether this is the default name of a service without `image`.
+    pub(super) fn is_default_name(&self, image: &str) -> bool {
+        self.stack.unnamed_images.keys().any(|service| image_of(self.stack, service) == familiar(image))
+    }
+
+    /// Builds all images, then stores them in the cluster and pins them in `spec`.
+    pub(super) async fn run(&self, daemon: &Daemon, spec: &mut pb::StackSpec, is_quiet: bool) -> anyhow::Result<()> {
+        let mut ids = BTreeMap::new();
+        for group in &self.groups {
+            let jobs: Vec<_> = group.iter().map(|(name, build)| self.job(name, build, &ids, is_quiet)).collect();
+            let builds = stream::iter(jobs).map(|job| run_job(daemon, job));
+            ids.extend(builds.buffer_unordered(BUILDS_MAX).try_collect::<Vec<_>>().await?);
+        }
+        for (name, id) in &ids {
+            publish_image(daemon, name, id).await?;
+        }
+        for (_, container) in containers_mut(spec) {
+            if let Some(id) = ids.get(&familiar(&container.image)).filter(|_| !container.image.contains('@')) {
+                container.image_digest.clone_from(id);
+            }
+            for name in container.unpinned_images_mut() {
+                if let Some(id) = ids.get(&familiar(name)) {
+                    *name = format!("{name}@{id}");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn job(&self, name: &str, build: &ServiceBuild, ids: &BTreeMap<String, String>, quiet: bool) -> BuildJob {
+        let mut section = build.section.clone();
+        for source in section.contexts.values_mut() {
+            if let Some(image) = source.strip_prefix(SERVICE_CONTEXT).map(|service| image_of(self.stack, service)) {
+                *source = format!("docker-image://{}", ids.get(&image).unwrap_or(&image));
+            }
+        }
+        let folder = Path::new(if section.context.starts_with('/') { section.context.as_str() } else { "" });
+        let stages = Some(section.no_cache_filter.join(",")).filter(|stages| !stages.is_empty() && !section.no_cache);
+        BuildJob {
+            dockerfile: section.dockerfile.map(|path| folder.join(path)),
+            context: section.context,
+            dockerfile_inline: section.dockerfile_inline,
+            tags: [name.to_owned()].into_iter().chain(section.tags).collect(),
+            args: section.args,
+            labels: section.labels,
+            target: section.target,
+            platform: section.platform,
+            network: section.network,
+            no_cache: section.no_cache,
+            pull: section.pull,
+            contexts: section.contexts,
+            secrets: section.secrets.into_iter().map(|(id, data)| (id, SecretSource::Content(data))).collect(),
+            ssh: section.ssh,
+            extra_hosts: section.extra_hosts,
+            shm_size: section.shm_bytes,
+            ulimits: section.ulimits,
+            entitlements: section.entitlements,
+            more_options: vec![("no-cache", stages)],
+            title: build.service.clone(),
+            quiet,
+            ..BuildJob::default()
+        }
+    }
+}
+
+/// Returns the name and the id of the image. An error names the service.
+async fn run_job(daemon: &Daemon, mut job: BuildJob) -> anyhow::Result<(String, String)> {
+    match build(daemon.docker(), &job).await {
+        Ok(id) => Ok((job.tags.swap_remove(0), id)),
+        Err(failure) => bail!("build {}: {}", job.title, error::message(&failure)),
+    }
+}

@@ -1,0 +1,192 @@
+//! Decides which mounts from the project folder travel with the stack, and sends their files.
+//!
+//! Such a mount becomes a mount of the image `STACK/files:PATH`. Its subpath is the fingerprint of
+//! the files, so the spec of a running service shows whether they have changed.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::anyhow;
+use skep_compose::{ProjectMount, Remark, Stack};
+use skep_docker::build::StoredFiles;
+use skep_proto::pb::{self, MountKind};
+
+use super::archive::MountedFiles;
+use super::running::{RunningServices, container, containers_mut};
+use crate::connect::Daemon;
+use crate::docker::ApiRequest;
+use crate::docker::error::status;
+use crate::docker::transfer::archive_body;
+use crate::error::message;
+use crate::output::{print, print_to_stderr};
+
+const TO_KEEP: &str = "to mount the path of the node, write it as an absolute path";
+const TO_SEND: &str = "\"x-skep: {send: true}\" in the long syntax of the mount sends the files";
+
+/// The files of one source.
+pub(super) struct TravellingFiles {
+    /// The path, for messages.
+    title: String,
+    files: MountedFiles,
+    fingerprint: String,
+    image: String,
+    /// The image with its digest, if a service of the stack already has these files.
+    deployed: Option<String>,
+    /// The services and the targets of their mounts.
+    users: Vec<(String, String)>,
+}
+
+/// The reason why files do not travel.
+enum Obstacle {
+    /// The path of the node is the safer choice.
+    NodePath(String),
+    /// Without the files, the task would start with an empty folder.
+    Unreadable(String),
+}
+
+/// Reads the files that travel. Prints a notice for each mount that stays a path of the node, and
+/// adds unreadable sources to the missing input of the stack.
+pub(super) fn select(stack: &mut Stack, running: &RunningServices) -> anyhow::Result<Vec<TravellingFiles>> {
+    let mut selected = BTreeMap::<String, TravellingFiles>::new();
+    for mount in &stack.project_mounts {
+        let title = match Path::new(&mount.source).strip_prefix(&stack.folder) {
+            Ok(rest) => format!("./{}", rest.display()),
+            Err(_) => mount.source.clone(),
+        };
+        let found = check(stack, running, mount).and_then(|()| match selected.remove(&mount.source) {
+            Some(known) => Ok(known),
+            None => read(stack, running, &mount.source, &title),
+        });
+        let prefix = image_name(&stack.spec.name, "");
+        let has_travelled = mounts(running.service(&mount.service))
+            .any(|old| old.target == mount.target && old.source.starts_with(&prefix));
+        match found {
+            Ok(mut files) => {
+                files.users.push((mount.service.clone(), mount.target.clone()));
+                selected.insert(mount.source.clone(), files);
+            }
+            Err(Obstacle::NodePath(why)) if !mount.is_required && !has_travelled => {
+                print_to_stderr(&format!("NOTICE: {}: {title} stays a path on the node: {why}", mount.place))?;
+            }
+            Err(Obstacle::NodePath(why) | Obstacle::Unreadable(why)) => {
+                let advice = if mount.is_required { "\"send: false\" mounts the path of the node" } else { TO_KEEP };
+                let message = format!("{title} cannot be sent to the nodes: {why}; {advice}");
+                stack.remarks.missing.push(Remark { place: mount.place.clone(), message });
+            }
+        }
+    }
+    Ok(selected.into_values().collect())
+}
+
+fn mounts(spec: Option<&pb::ServiceSpec>) -> impl Iterator<Item = &pb::Mount> {
+    spec.and_then(container).into_iter().flat_map(|container| &container.mounts)
+}
+
+fn real_path(path: &str) -> PathBuf {
+    fs::canonicalize(path).unwrap_or_else(|_| path.into())
+}
+
+/// Returns the path of the node that a mount uses.
+fn node_path(mount: &pb::Mount) -> Option<&String> {
+    if mount.kind() == MountKind::Bind {
+        Some(&mount.source)
+    } else {
+        mount.volume.as_ref()?.driver_options.get("device")
+    }
+}
+
+/// Fails if the nodes may have other files at this path than this machine.
+fn check(stack: &Stack, running: &RunningServices, mount: &ProjectMount) -> Result<(), Obstacle> {
+    if !running.stores_images {
+        return Err(Obstacle::NodePath("the swarm stores no files until all its managers are upgraded".to_owned()));
+    }
+    if mount.is_required {
+        return Ok(());
+    }
+    let (source, folder) = (real_path(&mount.source), real_path(&stack.folder));
+    // A tool that mounts the whole machine does not count as a writer.
+    let overlaps =
+        |path: PathBuf| path.starts_with(&source) || (source.starts_with(&path) && path.starts_with(&folder));
+    let writes = |other: &pb::Mount| !other.read_only && node_path(other).is_some_and(|path| overlaps(real_path(path)));
+    let mut all = stack.spec.services.iter().flat_map(|service| &service.spec).chain(&running.all);
+    let why = if let Some(writer) = all.find(|spec| mounts(Some(*spec)).any(writes)) {
+        format!("the service {} writes there", writer.name)
+    } else if mounts(running.service(&mount.service)).any(|old| node_path(old) == Some(&mount.source)) {
+        format!("the service {} already uses the files there", mount.service)
+    } else if source.exists() && !source.starts_with(&folder) {
+        "a symbolic link leads out of the project folder".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Obstacle::NodePath(format!("{why}; {TO_SEND}")))
+}
+
+fn read(stack: &Stack, running: &RunningServices, source: &str, title: &str) -> Result<TravellingFiles, Obstacle> {
+    let unreadable = |error: std::io::Error| Obstacle::Unreadable(error.to_string());
+    let source = fs::canonicalize(source).map_err(unreadable)?;
+    let files = MountedFiles::list(&source, &real_path(&stack.folder).join(".git")).map_err(unreadable)?;
+    if files.has_special_file() {
+        return Err(Obstacle::NodePath("a socket, a pipe or a device works only on its machine".to_owned()));
+    }
+    let (fingerprint, image) = (files.fingerprint().map_err(unreadable)?, image_name(&stack.spec.name, &tag(title)));
+    let is_same = |old: &&pb::Mount| old.subpath == fingerprint && old.source.starts_with(&format!("{image}@"));
+    let deployed = running.all.iter().flat_map(|spec| mounts(Some(spec))).find(is_same).map(|old| old.source.clone());
+    Ok(TravellingFiles { title: title.to_owned(), files, fingerprint, image, deployed, users: Vec::new() })
+}
+
+fn image_name(stack: &str, tag: &str) -> String {
+    format!("{}/files:{tag}", stack.to_ascii_lowercase())
+}
+
+/// Returns a tag that reminds of a path.
+fn tag(path: &str) -> String {
+    let words: Vec<&str> = path.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty()).collect();
+    if words.is_empty() { "project".to_owned() } else { format!("{:.100}", words.join("-")) }
+}
+
+impl TravellingFiles {
+    /// Returns the line for `stack plan`.
+    pub(super) fn plan_line(&self) -> String {
+        let verb = if self.deployed.is_some() { "  keep" } else { "> send" };
+        let users: Vec<String> = self.users.iter().map(|(service, target)| format!("{service}:{target}")).collect();
+        format!("{verb} {} ({}) for {}\n", self.title, self.files.summary(), users.join(", "))
+    }
+
+    /// Replaces the bind mounts. The image has no digest until the cluster has the files.
+    pub(super) fn mount(&self, stack: &mut pb::StackSpec) {
+        for (name, container) in containers_mut(stack) {
+            let is_user = |mount: &&mut pb::Mount| self.users.iter().any(|it| it.0 == *name && it.1 == mount.target);
+            for mount in container.mounts.iter_mut().filter(is_user) {
+                mount.set_kind(MountKind::Image);
+                mount.source.clone_from(self.deployed.as_ref().unwrap_or(&self.image));
+                mount.subpath.clone_from(&self.fingerprint);
+                mount.bind = None;
+            }
+        }
+    }
+
+    /// Sends the files, unless the cluster still has them.
+    pub(super) async fn send(&mut self, daemon: &Daemon, is_quiet: bool) -> anyhow::Result<()> {
+        if let Some(reference) = self.deployed.clone() {
+            let request = pb::ResolveImageRequest { reference, local_only: true, ..Default::default() };
+            if daemon.local().resolve_image(request).await.is_ok_and(|reply| reply.get_ref().is_shared) {
+                return Ok(());
+            }
+        }
+        if !is_quiet {
+            print(&format!("Sending {} ({})\n", self.title, self.files.summary()))?;
+        }
+        let (files, top) = (self.files.clone(), self.fingerprint.clone());
+        let (body, sent) = archive_body(move |output| files.write(&top, output));
+        let request = ApiRequest::post("/skep/files", "").with("name", &self.image).body("application/x-tar", body);
+        let stored = match daemon.docker().json::<StoredFiles>(request).await {
+            Err(error) if status(&error).is_some() => Err(error),
+            stored => sent.finish().await.and(stored),
+        };
+        let StoredFiles { id, warning } =
+            stored.map_err(|error| anyhow!("send {}: {}", self.title, message(&error)))?;
+        self.deployed = Some(format!("{}@{id}", self.image));
+        if warning.is_empty() { Ok(()) } else { print_to_stderr(&format!("WARNING: {warning}")) }
+    }
+}

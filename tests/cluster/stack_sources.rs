@@ -1,0 +1,209 @@
+//! Tests stacks that bring their own builds and files.
+
+use std::fs;
+use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::support::swarm::Swarm;
+use crate::support::{CommandResult, SKEP, can_run, wait_for_value};
+
+const IDLE: &str = "command: sleep 1000, stop_grace_period: 1ms, deploy: {update_config: {monitor: 1ms}}";
+
+/// A project folder, and a user who reaches the first manager from another machine.
+struct Checkout<'a> {
+    swarm: &'a Swarm,
+    folder: PathBuf,
+    token: String,
+}
+
+impl<'a> Checkout<'a> {
+    fn new(swarm: &'a Swarm, name: &str, rights: &str) -> Self {
+        let (manager, line) = (&swarm.machines[0], format!("token create -q {rights} {name}"));
+        let token = manager.skep(&line.split(' ').collect::<Vec<_>>()).ok().trim().to_owned();
+        fs::create_dir(manager.scratch(name)).unwrap();
+        Self { swarm, folder: manager.scratch(name), token }
+    }
+
+    fn skep(&self, line: &str) -> CommandResult {
+        let host = format!("tcp://{}:2378", self.swarm.machines[0].address);
+        let mut command = self.swarm.network.command(&["timeout", "200", SKEP, "-H", &host]);
+        command.args(line.split(' ')).current_dir(&self.folder);
+        CommandResult::of(command.env("SKEP_TOKEN", &self.token).env("SKEP_CONFIG", &self.folder).output().unwrap())
+    }
+
+    fn shell(&self, script: &str) {
+        let mut command = Command::new("sh");
+        command.env("EXAMPLE", concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/examples/website"));
+        assert!(
+            command
+                .args(["-ec", &format!("umask 022; {script}")])
+                .current_dir(&self.folder)
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+
+    fn write(&self, path: &str, text: &str) {
+        fs::write(self.folder.join(path), text).unwrap();
+    }
+
+    fn mount(&self, volumes: &str) {
+        self.write("compose.yaml", &format!("services:\n  app: {{image: busybox, {IDLE}, volumes: [{volumes}]}}"));
+    }
+}
+
+fn swarm(workers: usize) -> Swarm {
+    let swarm = Swarm::with(1, workers, |machine| machine.options = vec!["--api-addr=0.0.0.0:2378".into()]);
+    swarm.machines[0].import_busybox("busybox");
+    swarm
+}
+
+#[track_caller]
+fn has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in {text:?}");
+}
+
+/// Waits until a task on each node prints `expected`.
+#[track_caller]
+fn expect_output(swarm: &Swarm, service: &str, script: &str, expected: &str) {
+    for machine in &swarm.machines {
+        wait_for_value(&format!("{script} on {}", machine.hostname), expected, || {
+            let id = machine.skep(&["ps", "-q", "-f", &format!("label=com.docker.swarm.service.name={service}")]).out;
+            machine.skep(&["exec", id.trim(), "sh", "-c", script]).out.trim().to_owned()
+        });
+    }
+}
+
+#[test]
+fn example_runs_from_its_sources_on_three_nodes() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(2);
+    let [user, fresh] = ["user", "fresh"].map(|name| Checkout::new(&swarm, name, "--role deployer --stack website"));
+    let expect_page = |page| expect_output(&swarm, "website_web", "wget -qO- 127.0.0.1/site/", page);
+    user.shell("cp -r --no-preserve=mode \"$EXAMPLE\"/* .");
+    has(&user.skep("stack deploy website").refused(1), "add --build");
+    let plan = user.skep("stack plan --build website").ok();
+    has(&plan, "> build image website_web:latest");
+    has(&plan, "> send ./site (1 file, 21B) for website_web:/www/site");
+    assert_eq!(user.skep("registry ls -q").ok(), "");
+    user.skep("stack deploy --build website").ok();
+    expect_page("<h1>Fresh honey</h1>");
+    expect_output(&swarm, "website_web", "wget -qO- 127.0.0.1/cgi-bin/hello | head -c 5", "Hello");
+
+    fresh.shell("cp -r ../user/* .; chown -R 1000 .; chmod -R g+w site; touch -d 2001-01-01 */*");
+    for command in ["stack deploy --build website", "stack deploy website"] {
+        has(&fresh.skep(command).ok(), "Stack website is unchanged");
+    }
+    user.write("site/index.html", "Sold out");
+    let sent = user.skep("stack deploy website").ok();
+    assert!(sent.contains("Sending ./site") && !sent.contains("httpd.conf"), "{sent}");
+    expect_page("Sold out");
+    user.shell("rm -r site ../fresh/site");
+    has(&user.skep("stack deploy website").refused(1), "./site cannot be sent");
+    swarm.machines[1..].iter().for_each(|machine| drop(machine.skep(&["system", "prune", "-af"]).ok()));
+    user.skep("stack rollback website").ok();
+    expect_page("<h1>Fresh honey</h1>");
+
+    let other = Checkout::new(&swarm, "other", "--role deployer --stack blog");
+    other_stack_gets_no_images(&other);
+    other_stack_has_its_own_cache(&user, &other);
+}
+
+fn other_stack_gets_no_images(other: &Checkout<'_>) {
+    let template = "{{(index .Spec.TaskTemplate.ContainerSpec.Mounts 0).Source}}";
+    let files = other.swarm.machines[0].skep(&["service", "inspect", "-f", template, "website_web"]).ok();
+    let id = files.trim().split_once('@').unwrap().1;
+    for image in ["website_web", files.trim(), &format!("blog@{id}"), &id[7..19]] {
+        other.write("Dockerfile", &format!("FROM {image}"));
+        has(&other.skep("build .").refused(1), "outside the stacks of this token");
+        other.mount(&format!("{{type: image, source: '{image}', target: /x}}"));
+        has(&other.skep("stack deploy -d blog").refused(1), "token");
+    }
+    other.write("Dockerfile", "FROM busybox\nADD http://127.0.0.1:1/file /");
+    has(&other.skep("build -t website_web .").refused(1), "write blog/NAME");
+    has(&other.skep("build --network host .").refused(1), "build in the network of the node");
+    has(&other.skep("build .").refused(1), "a download uses the network of the node");
+}
+
+fn other_stack_has_its_own_cache(user: &Checkout<'_>, other: &Checkout<'_>) {
+    let step = "RUN --mount=type=cache,target=/c --mount=type=secret,id=s cat /run/secrets/s >>/c/f; cat /c/f >/seen";
+    for (checkout, secret) in [(user, "first"), (other, "second")] {
+        checkout.write("Dockerfile", &format!("FROM busybox\n{step}\nFROM scratch\nCOPY --from=0 /seen /"));
+        checkout.write("secret", secret);
+        checkout.skep("build --secret id=s,src=secret -o out .").ok();
+        assert_eq!(fs::read_to_string(checkout.folder.join("out/seen")).unwrap(), secret);
+    }
+}
+
+#[test]
+fn deploy_updates_only_the_services_whose_build_has_changed() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let user = Checkout::new(&swarm, "user", "--role deployer --stack shop");
+    let app = "dockerfile: App, target: app, args: [WORD], secrets: [key], additional_contexts: [base=service:base]";
+    let services = format!("  app: {{{IDLE}, build: {{{app}}}}}\n  base: {{{IDLE}, image: shop/base, build: base}}");
+    user.write("compose.yaml", &format!("services:\n{services}\nsecrets: {{key: {{environment: KEY}}}}"));
+    user.shell("mkdir base; printf 'FROM busybox\nENV BASE=base' >base/Dockerfile");
+    let step = "RUN --mount=type=secret,id=key echo $BASE $WORD $(cat /run/secrets/key) >/text; test $WORD != bad";
+    user.write("App", &format!("FROM base AS app\nARG WORD\n{step}\nFROM scratch"));
+    let deploy = |word: &str| {
+        user.write(".env", &format!("WORD={word}\nKEY=hidden"));
+        user.skep("stack deploy --build shop")
+    };
+    assert!(!deploy("one").ok().contains("secret"));
+    expect_output(&swarm, "shop_app", "cat /text", "base one hidden");
+    let updated = deploy("two").ok();
+    assert!(updated.contains("Updating service shop_app") && !updated.contains("service shop_base"), "{updated}");
+    has(&deploy("bad").refused(1), "failed to build shop_app");
+    expect_output(&swarm, "shop_app", "cat /text", "base two hidden");
+    user.shell("sed -i s/service:base/service:app/ compose.yaml");
+    has(&deploy("two").refused(1), "form a cycle");
+}
+
+#[test]
+fn files_travel_only_if_the_node_has_no_data_there() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let user = Checkout::new(&swarm, "user", "--role admin");
+    user.shell("mkdir data run; ln -s .. out; truncate -s 2G large; cd data; echo old >key; ln -s key link");
+    user.shell("cd data; touch tool; chown 7 key tool; chmod 600 key; chmod 775 tool; touch -d @1000 key tool");
+    let _socket = UnixListener::bind(user.folder.join("run/socket")).unwrap();
+    let long = |send| format!("{{type: bind, source: ./data, target: /a, read_only: true, x-skep: {{send: {send}}}}}");
+    for (volumes, reason) in [
+        ("./data:/a", "only read-only mounts"),
+        ("..:/a:ro", "in the project folder"),
+        (&format!("{}/data:/a:ro", user.folder.display()), "with a relative path"),
+        ("./data:/a:ro, ./data/uploads:/b", "shop_app writes there"),
+        ("./run:/a:ro", "a socket"),
+        ("./out:/a:ro", "a symbolic link"),
+        ("./large:/a:ro", "the limit of 1GiB"),
+        ("./missing:/a:ro", "No such file"),
+        (&long(false), "create service"),
+    ] {
+        user.mount(volumes);
+        let plan = user.skep("stack plan shop");
+        assert!(!plan.out.contains("> send"), "{volumes}");
+        has(&(plan.err + &plan.out), reason);
+    }
+    user.skep("stack deploy shop").ok();
+    user.mount("./data:/a:ro");
+    has(&user.skep("stack deploy shop").err, "already uses the files there");
+    user.shell("echo new >data/key; touch -d @1000 data/key");
+    expect_output(&swarm, "shop_app", "cat /a/key", "new");
+
+    user.mount(&long(true));
+    user.skep("stack deploy shop").ok();
+    user.write("data/key", "later");
+    let script = "cd /a; cat link; busybox stat -c '%a %u %Y' key tool";
+    expect_output(&swarm, "shop_app", script, "new\n600 7 1000\n755 0 1000");
+    user.mount("./run:/a:ro");
+    has(&user.skep("stack deploy shop").refused(1), "./run cannot be sent");
+}
