@@ -1,7 +1,7 @@
 //! Serves the dashboard on the address of the API. It is a client of the daemon's own socket.
 
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
 
 use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
@@ -21,9 +21,15 @@ use super::admission::RemotePeer;
 const CALL_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 1 << 30;
 
-/// Returns a dashboard that connects at its first use.
-pub(crate) fn create(run_dir: &Path) -> Dashboard {
+/// A dashboard that needs no memory before its first request.
+pub(crate) type LazyDashboard = LazyLock<Dashboard, Box<dyn FnOnce() -> Dashboard + Send>>;
+
+pub(crate) fn create(run_dir: &Path) -> LazyDashboard {
     let socket = run_dir.join("skep.sock");
+    LazyLock::new(Box::new(|| connect(socket)))
+}
+
+fn connect(socket: PathBuf) -> Dashboard {
     let connector = service_fn(move |_| UnixStream::connect(socket.clone()).map_ok(TokioIo::new));
     let endpoint = Endpoint::from_static("http://skep").initial_stream_window_size(CALL_WINDOW);
     let channel = endpoint.initial_connection_window_size(CONNECTION_WINDOW).connect_with_connector_lazy(connector);

@@ -28,7 +28,7 @@ const HEALTH_BYTES_MAX: usize = 1 << 10;
 pub(crate) struct Routes {
     pub grpc: Router,
     pub docker: DockerApi,
-    pub dashboard: Dashboard,
+    pub dashboard: dashboard::LazyDashboard,
 }
 
 impl Routes {
