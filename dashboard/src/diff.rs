@@ -1,15 +1,20 @@
 //! Shows the difference between two specs of a service.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use maud::{Markup, html};
 use serde_json::Value;
+use skep_common::duration::go_duration;
 use skep_proto::pb;
 
 use crate::html::shorten;
 
 /// Maximum number of lines of one difference. Further lines are only counted.
 const LINES_MAX: usize = 40;
+
+/// The endings of the fields that contain nanoseconds.
+const DURATIONS: [&str; 7] = ["Delay", "Monitor", "Window", "Interval", "Timeout", "StartPeriod", "GracePeriod"];
 
 /// Converts a spec to the JSON of `skep service inspect`, whose names users know. The crate with this
 /// conversion also contains the engine, so the dashboard does not depend on it.
@@ -38,7 +43,11 @@ fn collect(path: &str, value: &Value, fields: &mut BTreeSet<(String, String)>) {
     let field = |value: &Value| {
         let name =
             path.trim_start_matches(".TaskTemplate").trim_start_matches(".ContainerSpec").trim_start_matches('.');
-        (name.to_owned(), value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+        let text = match value.as_u64().filter(|_| DURATIONS.iter().any(|end| path.ends_with(end))) {
+            Some(nanos) => go_duration(Duration::from_nanos(nanos)),
+            None => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+        };
+        (name.to_owned(), text)
     };
     match value {
         Value::Null => {}

@@ -101,7 +101,7 @@ fn outage(view: &ClusterView<'_>) -> Markup {
                     @if let Some(at) = view.stale_since() { "This data is " (duration(now_ms().saturating_sub(at))) " old." }
                 }
                 (prose(&explain(status)))
-                p.muted { "This page reconnects by itself." }
+                p.muted { "More than half of them must run and reach each other. This page reconnects by itself." }
             }
         }
     }

@@ -155,6 +155,7 @@ fn symptom(service: &ServiceSummary, is_unstable: bool) -> Option<Finding> {
         Some(RunState::Failed) => (tone, format!("Job {name} failed")),
         Some(RunState::Running) => (tone, format!("Job {name} has completed {ready} of {desired} tasks")),
         Some(_) => return None,
+        None if service.is_done => return None,
         None if service.is_paused() => (tone, format!("The update of {name} is paused")),
         None if ready < desired => (tone, format!("{name} runs {ready} of {desired} replicas")),
         None if is_unstable => (Tone::Warning, format!("Tasks of {name} have failed repeatedly")),
@@ -177,9 +178,7 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
         view.progress(name),
     );
     let Ok((live, failed, progress)) = reads else { return Some(problem) };
-    if progress.converged && progress.done > 0 && service.job.is_none() {
-        return None;
-    }
+
     let (lost, live): (Vec<_>, Vec<_>) = live.into_iter().partition(|task| task.entry.node_down);
     let waiting = live.iter().find(|task| !task.runs() && !task.status.error.is_empty());
     // An old failure does not explain why another task is still starting.

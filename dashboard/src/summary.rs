@@ -37,6 +37,8 @@ pub(crate) struct ServiceSummary {
     /// Number of running tasks, or of the completed tasks of a job.
     pub ready: u32,
     pub desired: u32,
+    /// The missing replicas have succeeded, and the restart policy does not start them again.
+    pub is_done: bool,
     pub warnings: Vec<String>,
 }
 
@@ -55,6 +57,7 @@ impl From<pb::ServiceEntry> for ServiceSummary {
             ready: if run.is_some() { entry.completed } else { entry.running },
             desired: run.unwrap_or(entry.desired),
             warnings: entry.warnings,
+            is_done: false,
         }
     }
 }
@@ -81,6 +84,12 @@ impl ServiceSummary {
         }
     }
 
+    pub(crate) fn may_be_done(&self) -> bool {
+        let condition = self.spec.task.as_ref().and_then(|task| task.restart).unwrap_or_default().condition();
+        let may_end = matches!(condition, pb::RestartCondition::None | pb::RestartCondition::OnFailure);
+        may_end && self.job.is_none() && self.ready < self.desired
+    }
+
     pub(crate) fn last_run(&self) -> Option<&pb::JobRun> {
         self.job.as_ref()?.runs.last()
     }
@@ -96,6 +105,7 @@ impl ServiceSummary {
     pub(crate) fn state(&self) -> Badge {
         match self.ready {
             _ if self.job.is_some() => self.last_run().map_or(Badge(Tone::Idle, "Waiting"), run_state),
+            _ if self.is_done => Badge(Tone::Good, if self.ready == 0 { "Complete" } else { "Running" }),
             0 if self.desired == 0 => Badge(Tone::Idle, "Stopped"),
             0 => Badge(Tone::Bad, "Not running"),
             _ if self.is_paused() => Badge(Tone::Warning, "Update paused"),

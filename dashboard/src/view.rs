@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::{FutureExt, TryStreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -34,6 +34,9 @@ const RETRY_TIME_MAX: Duration = Duration::from_millis(150);
 
 /// Number of the newest events and audit records that a page searches.
 const RECORDS_MAX: u32 = 1_000;
+
+/// Number of services that a page checks for a successful end. Further ones appear as not running.
+const DONE_CHECKS_MAX: usize = 100;
 
 /// The parameters in the URL of a page.
 #[derive(Default, Deserialize)]
@@ -167,6 +170,7 @@ impl<'a> ClusterView<'a> {
             .read("services", whole(self.client.control().list_services(pb::ListServicesRequest::default())))
             .await?;
         let mut services: Vec<_> = entries.into_iter().map(ServiceSummary::from).collect();
+        self.mark_done(&mut services).await;
         services.sort_by_cached_key(|service| (service.state().0.rank(), service.spec.name.clone()));
         Ok(services)
     }
@@ -177,8 +181,23 @@ impl<'a> ClusterView<'a> {
             Err(status) if is_outage(&status) => {
                 self.services().await?.into_iter().find(|service| service.spec.name == name).ok_or(status)
             }
-            entry => Ok(entry?.into()),
+            entry => {
+                let mut service = entry?.into();
+                self.mark_done(std::slice::from_mut(&mut service)).await;
+                Ok(service)
+            }
         }
+    }
+
+    /// Tells finished services from broken ones, which look the same in the list.
+    async fn mark_done(&self, services: &mut [ServiceSummary]) {
+        let mut reads = Vec::new();
+        for service in services.iter_mut().filter(|service| service.may_be_done()).take(DONE_CHECKS_MAX) {
+            reads.push(async move {
+                service.is_done = self.progress(&service.spec.name).await.is_ok_and(|progress| progress.converged);
+            });
+        }
+        join_all(reads).await;
     }
 
     pub(crate) async fn progress(&self, name: &str) -> Result<pb::ServiceProgress, Status> {

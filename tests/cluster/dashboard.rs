@@ -48,6 +48,7 @@ fn browser_explains_and_changes_a_swarm_within_the_rights_of_its_user() {
     let own = (swarm.leader() + 1) % 3;
     let (machine, browser) = (&swarm.machines[own], Browser::start(&swarm.network));
     create(machine, &format!("--name web --env COLOUR=amber --label note={MARKUP}"), "exec sleep 600");
+    create(machine, "-d --name once --restart-condition on-failure", "true");
     let (server, link) = serve(&swarm.network, machine);
     link_logs_in_once(&browser, &swarm.network, &link);
     overview_leads_to_the_reason_of_a_failure(&browser, machine);

@@ -46,7 +46,7 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
 }
 
 fn totals(services: &[ServiceSummary], nodes: &[NodeSummary]) -> Markup {
-    let lasting = || services.iter().filter(|service| service.job.is_none());
+    let lasting = || services.iter().filter(|service| service.job.is_none() && !service.is_done);
     let replicas = |count: fn(&ServiceSummary) -> u32| lasting().map(|service| count(service) as usize).sum();
     let managers = || nodes.iter().filter(|node| node.is_manager);
     let complete = lasting().filter(|service| service.ready >= service.desired).count();

@@ -164,7 +164,11 @@ async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Ma
                 .row {
                     h3 { "Revision " (revision.number) }
                     (revision_state(revision))
-                    small { (time(revision.created_at)) }
+                    small {
+                        (time(revision.created_at))
+                        @if revision.restores > 0 { " · restores revision " (revision.restores) }
+                        @if revision.origin() == pb::StackOrigin::Found { " · records changes outside of deploys" }
+                    }
                     small.end { @if next.is_some() { (PageAction::RollbackStack.button_to(view, name, revision.number)) } @else { "Current" } }
                 }
                 (prose(&revision.summary))
