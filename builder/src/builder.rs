@@ -84,14 +84,14 @@ impl Builder {
         joined(task.await)
     }
 
-    /// Plans a build without running a step, and returns its warnings.
+    /// Plans a build without running a step.
     ///
     /// # Errors
     /// If the Dockerfile is wrong, or if a base image cannot be found.
-    pub async fn check(&self, request: BuildRequest, client: Arc<dyn BuildClient>) -> Result<Vec<String>> {
+    pub async fn check(&self, request: BuildRequest, client: Arc<dyn BuildClient>) -> Result<()> {
         let (events, _) = mpsc::channel(1);
         let build = Build::new(self.host.clone(), request, client, events, self.stop.child_token());
-        Box::pin(build.plan()).await.map(|_| Vec::new())
+        Box::pin(build.plan()).await.map(drop)
     }
 
     /// Adds a built image to the images of this machine, with all names or with none.

@@ -62,8 +62,6 @@ pub enum BuildEvent {
         /// Its result.
         outcome: StepOutcome,
     },
-    /// The Dockerfile or the request has a flaw that does not stop the build.
-    Warning(String),
 }
 
 /// The result of a step.

@@ -100,9 +100,6 @@ impl BuildProgress {
                 text += &step.take(self.is_quiet);
             }
         }
-        for warning in event.warnings {
-            text += &format!("{}WARNING: {}\n", self.title, String::from_utf8_lossy(&warning.short));
-        }
         text
     }
 

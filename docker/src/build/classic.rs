@@ -1,6 +1,6 @@
 //! The call `POST /build`. The body is the context, and the answer is a stream of JSON lines.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use prost::Message;
@@ -40,7 +40,7 @@ pub(crate) async fn build(mut call: Call) -> Answer {
     let mut lines = match (call.query.text("version"), call.query.flag("q")) {
         ("2", _) => BuildLines::Trace(Vertexes::new("")),
         (_, true) => BuildLines::Quiet,
-        (_, false) => BuildLines::Text(HashMap::new()),
+        (_, false) => BuildLines::Text(HashSet::new()),
     };
     if !matches!(lines, BuildLines::Trace(_)) {
         request.reports_all_instructions = true;
@@ -140,16 +140,20 @@ async fn has_no_cache_source(call: &Call) -> Result<bool, HttpError> {
     Ok(!names.is_empty() && blocking(move || names.iter().all(|name| images.get(name).is_err())).await)
 }
 
-/// Splits the name of a step, such as `[build 2/5] RUN make`, into `2/5` and `RUN make`.
-fn instruction(name: &str) -> Option<(&str, &str)> {
-    let (place, text) = name.strip_prefix('[')?.split_once("] ")?;
-    Some((place.rsplit(' ').next().filter(|position| position.contains('/'))?, text))
+/// Returns the line for a step such as `[build 2/5] RUN make`, or for a setting such as `ENV A=1`.
+/// Returns `None` for internal steps.
+fn instruction(name: &str) -> Option<String> {
+    let Some((place, text)) = name.strip_prefix('[').and_then(|name| name.split_once("] ")) else {
+        return name.starts_with(char::is_uppercase).then(|| format!("{name}\n"));
+    };
+    let position = place.rsplit(' ').next().filter(|position| position.contains('/'))?;
+    Some(format!("Step {position} : {text}\n"))
 }
 
 /// The form of the answer.
 enum BuildLines {
-    /// Text. The map has the running instructions, and for each whether it can use the cache.
-    Text(HashMap<StepNumber, bool>),
+    /// Text. The set has the running instructions.
+    Text(HashSet<StepNumber>),
     /// Only the id of the image.
     Quiet,
     /// BuildKit's progress messages, for `version=2`.
@@ -168,17 +172,16 @@ impl BuildLines {
         };
         let text = match event {
             BuildEvent::Started { step, name } => {
-                let (position, text) = instruction(&name)?;
-                running.insert(step, !text.starts_with("FROM "));
-                format!("Step {position} : {text}\n")
+                let line = instruction(&name)?;
+                running.insert(step);
+                line
             }
             BuildEvent::Output { is_stderr: false, data, .. } => String::from_utf8_lossy(&data).into_owned(),
             BuildEvent::Output { data, .. } => format!("\x1b[91m{}\x1b[0m", String::from_utf8_lossy(&data)),
             BuildEvent::Note { text, .. } => format!(" ---> {text}\n"),
-            BuildEvent::Finished { step, outcome } if running.remove(&step)? && outcome == StepOutcome::Cached => {
+            BuildEvent::Finished { step, outcome } if running.remove(&step) && outcome == StepOutcome::Cached => {
                 " ---> Using cache\n".to_owned()
             }
-            BuildEvent::Warning(text) => format!("[Warning] {text}\n"),
             _ => return None,
         };
         Some(json!({"stream": text}))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bollard_buildkit_proto::moby::buildkit::v1::apicaps::ApiCap;
-use bollard_buildkit_proto::moby::buildkit::v1::frontend::PongResponse;
+use bollard_buildkit_proto::moby::buildkit::v1::frontend::{PongResponse, ReadFileRequest, StatFileRequest};
 use bollard_buildkit_proto::moby::buildkit::v1::types::{BuildkitVersion, WorkerRecord};
 use bollard_buildkit_proto::moby::buildkit::v1::{DiskUsageResponse, InfoResponse, ListWorkersResponse};
 use bollard_buildkit_proto::pb;
@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::rpc::{self, CHUNK_BYTES, Rpc, RpcHead, Transport};
 use super::solve::Solver;
-use super::{cache, session};
+use super::{cache, remote_files, session};
 use crate::call::ApiState;
 
 /// The header and the metadata with the id of a session.
@@ -20,7 +20,7 @@ pub(crate) const SESSION_KEY: &str = "x-docker-expose-session-uuid";
 
 /// The features of `LLBBridge` that clients need for Dockerfiles and for linked targets.
 const BRIDGE_CAPABILITIES: &str = "solve.base return returnmap importcaches proto.refarray reference.output \
-    frontend.inputs gateway.evaluate gateway.solve.evaluate";
+    frontend.inputs gateway.evaluate gateway.solve.evaluate readfile statfile";
 
 /// Answers calls until the client disconnects or the API closes.
 pub(crate) async fn serve(api: Arc<ApiState>, connection: Box<dyn Transport>) {
@@ -56,10 +56,20 @@ async fn answer(solver: Arc<Solver>, head: RpcHead, mut rpc: Rpc) -> Result<(), 
             Ok(())
         }
         "frontend.LLBBridge/Ping" => {
-            let (frontend_api_caps, llb_caps) = (capabilities(BRIDGE_CAPABILITIES), capabilities("exporter.multiple"));
+            let frontend_api_caps = capabilities(BRIDGE_CAPABILITIES);
+            let llb_caps =
+                ["exporter.multiple gc.freespacefilter", remote_files::CAPABILITIES].map(capabilities).concat();
             output.send(&PongResponse { frontend_api_caps, llb_caps, workers: vec![worker(api)] }).await
         }
         "frontend.LLBBridge/Solve" => output.send(&solver.build(&build, input.one().await?).await?).await,
+        "frontend.LLBBridge/StatFile" => {
+            let request: StatFileRequest = input.one().await?;
+            output.send(&remote_files::stat(solver.result(&request.r#ref).await?, request.path).await?).await
+        }
+        "frontend.LLBBridge/ReadFile" => {
+            let request: ReadFileRequest = input.one().await?;
+            output.send(&remote_files::read(solver.result(&request.r#ref).await?, request).await?).await
+        }
         // The steps have already run in `Solve`.
         "frontend.LLBBridge/Evaluate" => output.send(&()).await,
         "frontend.LLBBridge/Return" => output.send(&solver.finish(&build, input.one().await?).await?).await,

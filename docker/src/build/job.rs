@@ -152,14 +152,19 @@ impl ClientBuild {
         options.request(self.api.config.settings.bridge_address.addr())
     }
 
-    /// Plans the build without running it, and returns the warnings.
-    pub(super) async fn check(&self, request: BuildRequest) -> Result<Vec<String>, BuildFailure> {
+    /// Plans the build without running it.
+    pub(super) async fn check(&self, request: BuildRequest) -> Result<(), BuildFailure> {
         Ok(self.builder.check(request, self.client.clone()).await?)
     }
 
     /// Runs the steps.
     pub(super) async fn build(&self, request: BuildRequest) -> Result<BuiltImage, BuildFailure> {
-        Ok(self.builder.build(request, self.client.clone(), self.events.clone(), self.api.stop.child_token()).await?)
+        match self.builder.build(request, self.client.clone(), self.events.clone(), self.api.stop.child_token()).await {
+            Err(_) if self.api.stop.is_cancelled() => {
+                Err(HttpError::unavailable("the daemon is stopping; build again after its start").into())
+            }
+            built => Ok(built?),
+        }
     }
 
     /// Runs the steps and delivers the result. Returns the id of the image.

@@ -15,7 +15,8 @@
 //! the first step runs.
 //!
 //! **Why no LLB**: Docker's clients never interpret the graph of a Dockerfile. They only pass it
-//! from one target to another, so a reference to the finished build can take its place.
+//! from one target to another, so a reference to the finished build can take its place. The
+//! graphs that they write themselves only download files (`remote_files.rs`).
 
 pub(crate) mod cache;
 pub(crate) mod classic;
@@ -25,6 +26,7 @@ mod job;
 pub(crate) mod native;
 mod options;
 mod progress;
+mod remote_files;
 mod rendezvous;
 mod rights;
 pub mod rpc;

@@ -16,7 +16,6 @@ use super::rights::BuildRights;
 use super::rpc::{RpcCaller, Transport};
 use super::session::{REPORT, SessionClient};
 use crate::call::ApiState;
-use crate::error::HttpError;
 
 /// The body of `POST /skep/build`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -118,11 +117,7 @@ impl NativeBuild {
         if let Some(ClientDockerfile { name, text, ignore }) = self.dockerfile {
             request.dockerfile = DockerfileSource::Text { name, text, ignore };
         }
-        if !self.only_checks {
-            return build.run(request).await;
-        }
-        let warnings = build.check(request).await?;
-        if warnings.is_empty() { Ok(String::new()) } else { Err(HttpError::invalid(warnings.join("\n")).into()) }
+        if self.only_checks { build.check(request).await.map(|()| String::new()) } else { build.run(request).await }
     }
 }
 

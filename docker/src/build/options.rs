@@ -138,7 +138,7 @@ impl FrontendOptions {
             allows_host_network: network == BuildNetwork::Host
                 || self.entitlements.iter().any(|it| it == "network.host"),
             network,
-            hosts: hosts.collect::<Result<_, _>>()?,
+            hosts: hosts.map(|line| line.map(|line| line.replacen(' ', "\t", 1))).collect::<Result<_, _>>()?,
             hostname: self.get("build-arg:BUILDKIT_SANDBOX_HOSTNAME").or(self.get("hostname")).map(str::to_owned),
             shm_bytes: self.number("shm-size")?,
             ulimits: self.list("ulimit").map(ulimit).collect::<Result<_, _>>()?,

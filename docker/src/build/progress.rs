@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bollard_buildkit_proto::google::protobuf::Timestamp;
-use bollard_buildkit_proto::moby::buildkit::v1::{StatusResponse, Vertex, VertexLog, VertexStatus, VertexWarning};
+use bollard_buildkit_proto::moby::buildkit::v1::{StatusResponse, Vertex, VertexLog, VertexStatus};
 use skep_builder::{BuildEvent, StepNumber, StepOutcome};
 use skep_image::Digest;
 
@@ -63,13 +63,6 @@ impl Vertexes {
                     ..it
                 }));
             }
-            // Docker's client shows only warnings that belong to a step.
-            BuildEvent::Warning(text) => status.warnings.push(VertexWarning {
-                vertex: self.digest(1),
-                level: 1,
-                short: text.into(),
-                ..VertexWarning::default()
-            }),
         }
         status
     }

@@ -14,7 +14,7 @@ use bollard_buildkit_proto::moby::buildkit::v1::{Exporter, SolveRequest, SolveRe
 use bollard_buildkit_proto::pb;
 use prost::Message;
 use serde_json::json;
-use skep_builder::{BuildEvent, BuiltImage};
+use skep_builder::{BuildEvent, BuiltImage, StepOutcome};
 use skep_image::Digest;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 use super::job::{BuildFailure, BuildOutput, ClientBuild, event_queue, full_name};
 use super::options::FrontendOptions;
 use super::progress::Vertexes;
+use super::remote_files;
 use super::rendezvous::{ARRIVAL_TIME_MAX, Offered, Rendezvous};
 use super::rpc::RpcOutput;
 use super::session::SessionClient;
@@ -64,9 +65,7 @@ impl Solver {
     pub(super) async fn solve(&self, mut request: SolveRequest) -> Result<SolveResponse, Status> {
         let (events, progress) = event_queue();
         self.keep_for_late_calls(self.progress.offer(&request.r#ref, Arc::new(Mutex::new(progress))));
-        if request.source_policy.is_some_and(|policy| !policy.rules.is_empty())
-            || !request.source_policy_session.is_empty()
-        {
+        if request.source_policy.is_some_and(|policy| !policy.rules.is_empty()) {
             return Err(Status::unknown("Skep's builder cannot enforce a source policy; build without the policy"));
         }
         if request.exporters.is_empty() && !request.exporter_deprecated.is_empty() {
@@ -76,11 +75,16 @@ impl Solver {
         }
         let outputs = request.exporters.iter().map(|it| BuildOutput::from_exporter(&it.r#type, &it.attrs));
         let outputs = outputs.collect::<Result<Vec<_>, _>>()?;
-        // A client that only reads the capabilities needs no session.
-        let has_session = !request.session.is_empty() && !request.internal;
+        let has_session = !request.session.is_empty();
         let session = if has_session { self.api.build_sessions.find(&request.session).await } else { None };
         let client = SessionClient { session, ..SessionClient::default() };
         let build = ClientBuild::new(&self.api, client, outputs.clone(), events)?;
+        // buildx offers a policy for every remote context, even if it has no rules. So this is no error.
+        if !request.source_policy_session.is_empty() {
+            let name = "[internal] this builder ignores policy files, such as Dockerfile.rego".to_owned();
+            build.report(BuildEvent::Started { step: 0, name }).await;
+            build.report(BuildEvent::Finished { step: 0, outcome: StepOutcome::Done }).await;
+        }
         let id = if request.frontend.is_empty() && request.definition.is_none() {
             self.follow_client(&request.r#ref, build, request.entitlements).await?
         } else {
@@ -148,9 +152,14 @@ impl Solver {
         call: frontend::SolveRequest,
     ) -> Result<frontend::SolveResponse, Status> {
         let open = self.builds.find(id).await.ok_or_else(|| unknown_build(id))?;
-        let options = self.options(&call.frontend, call.frontend_opt, call.frontend_inputs).await?;
-        let options = FrontendOptions { entitlements: open.entitlements.clone(), ..options };
-        let request = open.build.request(&options)?;
+        let (request, options) = match call.definition {
+            Some(graph) => (remote_files::request_for(&graph).ok_or_else(raw_graph)?, FrontendOptions::default()),
+            None => {
+                let options = self.options(&call.frontend, call.frontend_opt, call.frontend_inputs).await?;
+                let options = FrontendOptions { entitlements: open.entitlements.clone(), ..options };
+                (open.build.request(&options)?, options)
+            }
+        };
         let mut result = frontend::Result::default();
         match options.get("requestid") {
             None => {
@@ -161,7 +170,11 @@ impl Solver {
                 results.push(self.results.offer(&id, image));
                 result.result = Some(result::Result::Ref(frontend::Ref { def: Some(graph_of(&id)), id }));
             }
-            Some("frontend.lint") => result.metadata = lint_result(&open.build.check(request).await?),
+            Some("frontend.lint") => {
+                open.build.check(request).await?;
+                // The builder finds errors, but has no rules of style. So the report has no warnings.
+                result.metadata.insert("result.json".to_owned(), "{}".into());
+            }
             Some(other) => {
                 let name = other.trim_start_matches("frontend.");
                 return Err(Status::unknown(format!(
@@ -178,7 +191,7 @@ impl Solver {
         open.returns.try_send(request).map(|()| ReturnResponse {}).map_err(|_| unknown_build(id))
     }
 
-    async fn result(&self, id: &str) -> Result<BuiltImage, Status> {
+    pub(super) async fn result(&self, id: &str) -> Result<BuiltImage, Status> {
         self.results.find(id).await.ok_or_else(|| unknown_build(id))
     }
 
@@ -204,9 +217,7 @@ fn unknown_build(id: &str) -> Status {
 }
 
 fn raw_graph() -> Status {
-    Status::unknown(
-        "Skep builds Dockerfiles and no raw LLB; if the Dockerfile or the bake file is a URL, download it first",
-    )
+    Status::unknown("Skep builds Dockerfiles and no raw LLB; if the bake file is remote, download its project first")
 }
 
 /// Returns a graph that only refers to the result `id`. A client passes it on to linked targets.
@@ -225,14 +236,6 @@ fn result_in(graph: &pb::Definition) -> Option<String> {
     let [source, _] = graph.def.as_slice() else { return None };
     let pb::op::Op::Source(source) = pb::Op::decode(source.as_slice()).ok()?.op? else { return None };
     source.identifier.strip_prefix(RESULT_URL).map(str::to_owned)
-}
-
-/// Returns the answer to `docker build --check`.
-fn lint_result(warnings: &[String]) -> HashMap<String, Vec<u8>> {
-    let warning = |text| json!({"ruleName": "Dockerfile", "detail": text, "location": {"sourceIndex": -1}});
-    let report = json!({"warnings": warnings.iter().map(warning).collect::<Vec<_>>()});
-    let code = if warnings.is_empty() { "0" } else { "1" };
-    [("result.json".to_owned(), report.to_string().into()), ("result.statuscode".to_owned(), code.into())].into()
 }
 
 fn with_details(status: &google::rpc::Status) -> Status {
