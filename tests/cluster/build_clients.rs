@@ -65,6 +65,7 @@ impl Project {
             project.write(name, text);
         }
         fs::set_permissions(project.path("bin/tool"), fs::Permissions::from_mode(0o751)).unwrap();
+        fs::hard_link(project.path("bin/tool"), project.path("bin/twin")).unwrap();
         symlink("bin/tool", project.path("link")).unwrap();
         project
     }
@@ -125,6 +126,8 @@ fn all_clients_build_with_one_builder() {
         archive_on_standard_input_is_a_context(&project, client);
         errors_name_their_cause(&project, client);
     }
+    project.run(Client::Buildx, &format!("build --check {FLAGS} .")).ok();
+    dockerfile_and_context_come_from_urls(&project, &network);
     compose_builds_linked_services(&project);
     logins_come_from_the_client(&project, &network);
     cache_is_listed_and_pruned(&project);
@@ -153,7 +156,9 @@ fn changed_file_with_equal_size_and_time_is_sent(project: &Project) {
 
 fn files_of_the_result_reach_the_client(project: &Project, client: Client) {
     let outputs = format!("-o ../{client:?} -o type=tar,dest=../{client:?}.tar");
-    project.run(client, &format!("build --target files {outputs} {FLAGS} .")).ok();
+    for _ in 0..2 {
+        project.run(client, &format!("build --target files {outputs} {FLAGS} .")).ok();
+    }
     let unpacked = project.path(&format!("../{client:?}-unpacked"));
     tar::Archive::new(File::open(project.path(&format!("../{client:?}.tar"))).unwrap()).unpack(&unpacked).unwrap();
     for folder in [project.path(&format!("../{client:?}")), unpacked] {
@@ -212,6 +217,20 @@ fn errors_name_their_cause(project: &Project, client: Client) {
     let error =
         project.run_with(client, "build --build-arg BUILDKIT_SYNTAX=other/frontend -", "FROM busybox").refused(1);
     assert!(error.contains("other/frontend"), "{error}");
+}
+
+fn dockerfile_and_context_come_from_urls(project: &Project, network: &TestNetwork) {
+    const SERVER: &str = "10.99.0.1:8000";
+    let (folder, recipe) = (project.path("../packed"), format!("http://{SERVER}/deep/Recipe"));
+    project.write("../packed/word", "remote");
+    assert!(Command::new("tar").args(["cf", "all.tar", "word"]).current_dir(&folder).status().unwrap().success());
+    let mut server = network.command(&["timeout", "300", "busybox", "httpd", "-f", "-p", SERVER]);
+    let mut server = server.current_dir(folder).process_group(0).spawn().unwrap();
+    wait_for("the web server", SOON, || network.run(&["curl", "-sf", &recipe]).status.success().then_some(()));
+    let built = project.run(Client::Buildx, &format!("build -q -f {recipe} http://{SERVER}/all.tar"));
+    killpg(Pid::from_raw(server.id().cast_signed()), Signal::SIGTERM).unwrap();
+    server.wait().unwrap();
+    assert_eq!(project.output_of(&built.ok()), "remote");
 }
 
 fn compose_builds_linked_services(project: &Project) {

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{env, fs};
 
@@ -164,8 +165,32 @@ async fn write_output(archive: RpcInput, output: FileOutput) -> anyhow::Result<u
     let body = StreamBody::new(archive.into_bytes().map_ok(Frame::data));
     match output {
         FileOutput::Archive(path) => save(hyper::Response::new(body), path.as_deref()).await,
-        FileOutput::Folder(path) => {
-            archive_reader(body, move |archive| Ok(tar::Archive::new(archive).unpack(path)?)).await
+        FileOutput::Folder(path) => archive_reader(body, move |archive| unpack(archive, &path)).await,
+    }
+}
+
+/// Unpacks folders, files and links over the output of an earlier build.
+fn unpack(archive: &mut dyn Read, folder: &Path) -> anyhow::Result<()> {
+    let root = fs::create_dir_all(folder).and_then(|()| folder.canonicalize());
+    let root = root.with_context(|| format!("create {}", folder.display()))?;
+    let mut archive = tar::Archive::new(archive);
+    let mut directories = Vec::new();
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let (kind, path) = (entry.header().entry_type(), root.join(entry.path()?));
+        let is_inside = || path.parent().and_then(|it| it.canonicalize().ok()).is_some_and(|it| it.starts_with(&root));
+        if kind.is_hard_link() && path.symlink_metadata().is_ok() && is_inside() {
+            fs::remove_file(&path).with_context(|| format!("replace {}", path.display()))?;
+        }
+        if kind.is_dir() {
+            directories.push(entry);
+        } else if kind.is_file() || kind.is_symlink() || kind.is_hard_link() {
+            entry.unpack_in(&root)?;
         }
     }
+    // A directory gets its mode last, because the mode may forbid writing.
+    for mut directory in directories.into_iter().rev() {
+        directory.unpack_in(&root)?;
+    }
+    Ok(())
 }
