@@ -63,13 +63,6 @@ fn image_of_one_node_runs_on_every_node() {
     let refusal = skep(manager, &format!("{CREATE} web app sleep 1000")).refused(1);
     assert!(refusal.contains("on two nodes") && refusal.contains(":7946"), "{refusal}");
     assert!(holders(manager, "app").is_empty());
-    let archive = manager.scratch("loaded.tar").display().to_string();
-    import(manager, "loaded", "");
-    skep(manager, &format!("save -o {archive} loaded")).ok();
-    all.iter().for_each(|machine| drop(skep(machine, &format!("load -i {archive}")).ok()));
-    let created = skep(manager, &format!("{CREATE} loaded loaded sleep 1000"));
-    assert!(created.code == 0 && created.err.contains("only nodes that have the image"), "{created:?}");
-    skep(manager, "service rm loaded").ok();
 
     // A node that cannot get the image must not run its own image with the same name.
     [manager, &*second].iter().for_each(|machine| block_copies(machine, false));

@@ -22,6 +22,7 @@ fn put(world: &mut World, number: u128, tag: &str, origin: ImageOrigin) {
 #[test]
 fn cleanup_keeps_pushed_tags_and_the_images_of_all_revisions() {
     let mut world = World::new(1);
+    world.create_cluster(5);
     put(&mut world, 1, "pushed", ImageOrigin::Push);
     put(&mut world, 2, "pushed", ImageOrigin::Push);
     put(&mut world, 3, "pushed", ImageOrigin::Build);

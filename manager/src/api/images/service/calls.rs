@@ -90,12 +90,8 @@ impl ImageService {
                 is_published: request.publishes,
                 ..self.blobs_of(&chosen.digest, owners.first().copied()).await?
             };
-            // Users who load an image on each node need no copy, and a node of a release cannot say
-            // whether it has the image.
-            let may_have_second = || match owners.first() {
-                Some(first) => owners.iter().any(|it| it != first) || self.board.lock().listening().len() < 2,
-                None => false,
-            };
+            // A worker of a release takes no orders, but its user may have loaded the image there too.
+            let may_have_second = || !owners.is_empty() && self.board.lock().listening().len() < records::COPIES;
             warnings.extend(match self.keep(image, &owners).await {
                 Err(error @ ClusterImageError::Copies { .. }) if !request.publishes && may_have_second() => {
                     Some(format!("only nodes that have the image can run it, because the swarm has failed to {error}"))
