@@ -96,9 +96,9 @@ pub(crate) struct ImageRecord {
     /// Pulls and loads do not change this time.
     #[serde(default)]
     pub(crate) tagged_s: u64,
-    /// Time at which the image last got a name in any way, in Unix milliseconds, or 0 if it is unknown.
+    /// Time at which the image last got each of its names in any way, in Unix milliseconds.
     #[serde(default)]
-    pub(crate) named_ms: u64,
+    pub(crate) name_times_ms: BTreeMap<String, u64>,
 }
 
 /// Identifies the built-in image and the executable from which it was built.
@@ -157,7 +157,10 @@ impl Catalogue {
         entry.record.blobs.extend(record.blobs);
         entry.record.parent = entry.record.parent.take().or(record.parent);
         entry.record.tagged_s = entry.record.tagged_s.max(record.tagged_s);
-        entry.record.named_ms = entry.record.named_ms.max(record.named_ms);
+        // An old version has stored only one time for all names.
+        let time =
+            |name: &String| record.name_times_ms.get(name).copied().unwrap_or(record.tagged_s.saturating_mul(1000));
+        entry.record.name_times_ms.extend(record.references.iter().map(|name| (name.clone(), time(name))));
         self.manifests.extend(record.manifests.into_iter().map(|manifest| (manifest, id.clone())));
         for name in record.references {
             self.tag(name, id, 0);
@@ -177,11 +180,19 @@ impl Catalogue {
         }
     }
 
+    /// Records the time at which a name was given to its image.
+    pub(crate) fn set_name_time(&mut self, name: String, now_ms: u64) {
+        if let Some(entry) = self.names.get(&name).and_then(|id| self.images.get_mut(id)) {
+            entry.record.name_times_ms.insert(name, now_ms);
+        }
+    }
+
     /// Removes a name from its image.
     pub(crate) fn untag(&mut self, name: &str) {
         if let Some(id) = self.names.remove(name) {
             let entry = self.images.get_mut(&id).expect("every name belongs to an image");
             entry.record.references.remove(name);
+            entry.record.name_times_ms.remove(name);
             entry.record.registry_tags.get_or_insert_default().remove(name);
         }
     }

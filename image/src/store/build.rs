@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::{fmt, fs};
@@ -12,7 +13,7 @@ use std::{fmt, fs};
 use super::commit::{NewImage, StagedContent, StagedLayer};
 use super::commit_layer::EMPTY_TAR;
 use super::directory::StagedPaths;
-use super::image_store::{ContentLease, new_name, now_s};
+use super::image_store::{ContentLease, new_name, now_ms, now_s};
 use super::{ImageStore, LayerFiles};
 use crate::archive::Budget;
 use crate::catalogue::ImageRecord;
@@ -133,7 +134,7 @@ impl ImageStore {
         committed.map(drop)
     }
 
-    /// Adds an image with these names. Writes nothing if the image has all of them already.
+    /// Adds an image with these names. A name that it already has gets a new time.
     ///
     /// # Errors
     /// If a name or the configuration is invalid, or if the disk fails.
@@ -145,12 +146,33 @@ impl ImageStore {
             let registry_tags = Some(BTreeSet::new());
             let record = ImageRecord { references, registry_tags, tagged_s, ..ImageRecord::default() };
             let (bytes, oci_config) = (draft.config.bytes().to_vec(), draft.config.json()?);
-            self.inner.dir.sync_files()?;
+            if !draft.layers.iter().all(|layer| self.is_synced(&layer.diff_id)) {
+                self.inner.dir.sync_files()?;
+            }
             let new_image = NewImage { id: id.clone(), bytes, oci_config, record };
             self.add_images(&StagedContent::default(), vec![new_image], |_| ())?;
+        } else if !references.is_empty() {
+            self.commit(&StagedContent::default(), |catalogue| {
+                references.into_iter().for_each(|name| catalogue.set_name_time(name, now_ms()));
+                Ok(())
+            })?;
         }
         self.inner.dir.touch_config(id);
         self.checked_image(&self.catalogue(), id)
+    }
+
+    /// Returns whether a layer is known to be on the disk. The built-in image is never synced.
+    fn is_synced(&self, layer: &Digest) -> bool {
+        let catalogue = self.catalogue();
+        let mut synced =
+            catalogue.images.keys().filter(|id| catalogue.builtin.as_ref().is_none_or(|it| it.image != **id));
+        catalogue.cached_layers.contains(layer) || synced.any(|id| catalogue.diff_ids(id).any(|it| it == layer))
+    }
+
+    /// Returns whether [`Self::keep_layers`] also syncs the files at `path`.
+    #[must_use]
+    pub fn shares_filesystem(&self, path: &Path) -> bool {
+        matches!((path.metadata(), self.inner.dir.layers().metadata()), (Ok(other), Ok(own)) if other.dev() == own.dev())
     }
 
     /// Adds the image when a user first asks for its short id, if `draft` still exists then.

@@ -123,9 +123,8 @@ impl ImageStore {
         let committed = self.commit(staged, |catalogue| {
             catalogue.layers.extend(sizes);
             for mut new_image in new_images {
-                if !new_image.record.references.is_empty() {
-                    new_image.record.named_ms = super::image_store::now_ms();
-                }
+                let times = new_image.record.references.iter().map(|name| (name.clone(), super::image_store::now_ms()));
+                new_image.record.name_times_ms = times.collect();
                 self.inner.dir.place_config(&new_image.id, &new_image.bytes)?;
                 catalogue.insert(&new_image.id, Arc::new(new_image.oci_config), new_image.record);
             }

@@ -203,8 +203,8 @@ impl ImageStore {
         self.refresh_builtin(source)?;
         self.commit(&StagedContent::default(), |catalogue| {
             let id = catalogue.resolve(source)?;
-            catalogue.tag(name, &id, now_s());
-            catalogue.images.entry(id).and_modify(|entry| entry.record.named_ms = now_ms());
+            catalogue.tag(name.clone(), &id, now_s());
+            catalogue.set_name_time(name, now_ms());
             Ok(())
         })?;
         Ok(())

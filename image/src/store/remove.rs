@@ -1,7 +1,7 @@
 //! Removes images in three ways: one image by its name or id, all unused images, or enough unused
 //! images to free space on an almost full disk.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use super::ImageStore;
@@ -113,30 +113,32 @@ impl ImageStore {
         if used <= share(watermarks.high_percent) || self.inner.dir.is_removing() {
             return Ok(RemovedImages::default());
         }
-        let wanted_bytes = used.saturating_sub(share(watermarks.low_percent));
-        let cache = self.inner.state.lock().cache.clone();
-        let freed_bytes = cache.and_then(|cache| cache.upgrade()).map_or(0, |cache| cache.reclaim(wanted_bytes));
-        self.free_space(wanted_bytes.saturating_sub(freed_bytes), RECENT_USE)
+        self.free_space(used.saturating_sub(share(watermarks.low_percent)), RECENT_USE)
     }
 
     /// Removes unused images until at least `wanted_bytes` are freed, or until no removable image
     /// is left. Keeps images that were used within the duration `recent_use`.
-    pub(super) fn free_space(&self, wanted_bytes: u64, recent_use: Duration) -> Result<RemovedImages, ImageError> {
+    pub(super) fn free_space(&self, mut wanted_bytes: u64, recent_use: Duration) -> Result<RemovedImages, ImageError> {
         let users = self.inner.state.lock().users();
-        if self.garbage(&self.catalogue(), &users, recent_use).is_empty() {
-            return Ok(RemovedImages::default());
-        }
-        self.remove_with(|catalogue, users| {
-            let (before, mut removed) = (self.catalogue(), Vec::new());
-            for id in self.garbage(catalogue, users, recent_use) {
-                if self.bytes_not_in(&before, catalogue) >= wanted_bytes {
-                    break;
+        let cache = self.inner.state.lock().cache.as_ref().and_then(Weak::upgrade);
+        let (mut garbage, mut all) =
+            (self.garbage(&self.catalogue(), &users, recent_use).into_iter(), RemovedImages::default());
+        while wanted_bytes > 0 {
+            // The layers of a built image are free only when the cache has given them up too.
+            wanted_bytes = wanted_bytes.saturating_sub(cache.as_ref().map_or(0, |cache| cache.reclaim(wanted_bytes)));
+            let Some(id) = garbage.next().filter(|_| wanted_bytes > 0) else { break };
+            let removed = self.remove_with(|catalogue, users| {
+                let mut removed = Vec::new();
+                if self.garbage(catalogue, users, recent_use).contains(&id) {
+                    catalogue.remove_unused_image(&id, users, &mut removed);
                 }
-                catalogue.remove_unused_image(&id, users, &mut removed);
-                catalogue.remove_unused_content(&self.inner.state.lock().leases);
-            }
-            Ok(removed)
-        })
+                Ok(removed)
+            })?;
+            wanted_bytes = wanted_bytes.saturating_sub(removed.freed_bytes);
+            all.freed_bytes += removed.freed_bytes;
+            all.images.extend(removed.images);
+        }
+        Ok(all)
     }
 
     /// Returns the images that may be removed automatically, least recently used first.

@@ -23,7 +23,7 @@ const CLUSTER_REGISTRY: &str = "cluster.invalid";
 pub struct OwnImage {
     /// Id of the image.
     pub id: Digest,
-    /// Time at which the image last got a name, in Unix milliseconds.
+    /// Time at which the image last got this name, in Unix milliseconds.
     pub named_ms: u64,
     /// False if an old version has stored a layer, whose archive cannot be rebuilt.
     pub can_export: bool,
@@ -65,7 +65,8 @@ impl ImageStore {
         }
         let has_archive = |layer| self.dir().skeleton(layer).is_dir() || catalogue.packed(layer).next().is_some();
         let can_export = catalogue.diff_ids(&id).all(has_archive);
-        Some(OwnImage { id: id.clone(), named_ms: record.named_ms.max(record.tagged_s * 1000), can_export })
+        let named_ms = catalogue.resolved_name(reference).and_then(|name| record.name_times_ms.get(&name).copied());
+        Some(OwnImage { id: id.clone(), named_ms: named_ms.unwrap_or(0), can_export })
     }
 
     /// Stores all parts of an image as blobs of the cluster, and returns its manifest.
