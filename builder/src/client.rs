@@ -32,6 +32,11 @@ pub trait BuildClient: Send + Sync {
     /// Returns the user's login for a registry, such as `docker.io` or `localhost:5000`.
     async fn credentials(&self, registry: &str) -> Option<Credentials>;
 
+    /// Returns the client's name for its project. Only builds with the same name share transferred files.
+    fn project(&self) -> &str {
+        ""
+    }
+
     /// Returns `None` if the user controls the whole machine.
     fn limits(&self) -> Option<&dyn BuildLimits> {
         None

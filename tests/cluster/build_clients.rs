@@ -151,6 +151,11 @@ fn changed_file_with_equal_size_and_time_is_sent(project: &Project) {
         let hour_ago = file.metadata().unwrap().modified().unwrap() - std::time::Duration::from_secs(3600);
         file.set_modified(*modified.get_or_insert(hour_ago)).unwrap();
         assert_eq!(project.output_of(&project.run(Client::Skep, "build -q ../large").ok()), word);
+        // Docker's clients cannot show such a change, but two projects must not get each other's file.
+        assert!(
+            Command::new("cp").args(["-a", "large", word]).current_dir(project.path("..")).status().unwrap().success()
+        );
+        assert_eq!(project.output_of(&project.run(Client::Buildx, &format!("build -q ../{word}")).ok()), word);
     }
 }
 

@@ -164,6 +164,15 @@ fn cache_follows_the_content_and_explains_a_miss() {
     for word in ["first", "second"] {
         let log = shop.build("", &format!("FROM busybox\nRUN <<EOF\necho {word} >/f\nEOF\nCOPY --link dir /d")).ok();
         assert_eq!((shop.run("app", "cat /f").as_str(), log.contains("CACHED")), (word, word == "second"), "{log}");
+        shop.shell(&format!("mkdir -p ../seed/sub; echo {word} >../seed/sub/note.md"));
+        let mounts =
+            "--mount=type=cache,id=c,from=seed,target=/a --mount=type=cache,id=c,from=seed,source=sub,target=/b";
+        shop.build(
+            "--build-context seed=seed",
+            &format!("FROM busybox\nRUN {mounts} cat /a/sub/note.md /b/note.md >/f"),
+        )
+        .ok();
+        assert_eq!(shop.run("app", "cat /f"), format!("{word} {word}"));
     }
 }
 

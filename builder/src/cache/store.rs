@@ -216,8 +216,9 @@ impl BuildCache {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.root)?;
         if needs_sync {
             self.images.keep_layers(rows.iter().filter_map(|row| row.layer.clone()).collect())?;
-            // The images can be on another filesystem.
-            rustix::fs::syncfs(File::open(&self.root)?).map_err(io::Error::from)?;
+            if !self.images.shares_filesystem(&self.root) {
+                rustix::fs::syncfs(File::open(&self.root)?).map_err(io::Error::from)?;
+            }
         }
         let text = serde_json::to_vec(rows).expect("the index can be written as JSON");
         Ok(skep_common::disk::replace(&self.root.join("index.json"), &text, 0o600, true)?)

@@ -47,7 +47,7 @@ pub(crate) async fn receive_folder(
     reporter: &StepReporter,
     trusts_times: bool,
 ) -> Result<ContextFiles> {
-    let (name, scope) = (query.name.clone(), client.cache_scope());
+    let (name, scope) = (query.name.clone(), format!("{:?}", (client.cache_scope(), client.project(), &query.name)));
     let mut folder = client.open_folder(query).await?;
     let (entries, shared) = (folder.list().await?, Arc::clone(cache));
     let mut pack = blocking(move || PackWriter::new(&shared, entries, trusts_times, &scope)).await?;

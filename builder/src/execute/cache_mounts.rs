@@ -35,9 +35,11 @@ impl ActiveStep {
         // All steps take their locks in the order of the keys, so they cannot deadlock.
         let mut by_key = BTreeMap::new();
         for mount in run.mounts.clone() {
-            let RunMount::Cache { target, id, sharing, from, source, read_only, access } = mount else { continue };
-            let scope = self.build.client.cache_scope();
-            let key = digest_of(&(scope, &id, access, self.source(&from).state().map(|state| &state.key)));
+            let RunMount::Cache { target, id, sharing, from, source, read_only, access } = mount.clone() else {
+                continue;
+            };
+            let (scope, seed) = (self.build.client.cache_scope(), self.mounted_files(vec![mount]).await?);
+            let key = digest_of(&(scope, &id, access, &source, seed.digest()));
             let (_, targets) =
                 by_key.entry(key).or_insert((WantedCache { id, sharing, from, source, access }, Vec::new()));
             targets.push((target, read_only));

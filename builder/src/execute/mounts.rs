@@ -56,11 +56,15 @@ impl ActiveStep {
             .ok_or_else(|| Selection::missing(from.tree(), source))
     }
 
-    /// Returns the fingerprints of the sources of the bind mounts.
-    pub(super) async fn bound_files(self: &Arc<Self>, run: &RunStep) -> Result<Fingerprints> {
+    /// Returns the fingerprints of the sources of bind mounts and cache mounts.
+    pub(super) async fn mounted_files(self: &Arc<Self>, mounts: Vec<RunMount>) -> Result<Fingerprints> {
         let mut inputs = Fingerprints::default();
-        for mount in run.mounts.clone() {
-            let RunMount::Bind { from, source, .. } = mount else { continue };
+        for mount in mounts {
+            let (from, source) = match mount {
+                RunMount::Bind { from, source, .. } => (from, source),
+                RunMount::Cache { from, source, .. } if from != FileSource::Scratch => (from, source),
+                _ => continue,
+            };
             let adding = self.on_thread(move |step| {
                 let selection = step.select_mounted(&from, &source)?;
                 inputs.add(selection.files_at(&selection.path), &step.build.cancel)?;

@@ -55,7 +55,7 @@ fn can_execute(platform: &Platform) -> bool {
 
 impl ActiveStep {
     pub(super) async fn run(self: &Arc<Self>, run: &RunStep) -> Result<StepResult> {
-        let inputs = self.bound_files(run).await?;
+        let inputs = self.mounted_files(run.mounts.clone()).await?;
         let make = async {
             let mounts = unless_cancelled(&self.build.cancel, Box::pin(self.prepare_mounts(run))).await??;
             let id = ContainerId::new(uuid::Uuid::new_v4().simple().to_string()).expect("hex digits are an id");

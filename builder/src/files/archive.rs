@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -89,6 +89,8 @@ pub(crate) fn read_archive(input: impl Read, pack: &Path, cancel: &CancellationT
 pub(crate) fn write_archive(files: &FileList, output: &mut dyn Write) -> io::Result<()> {
     let mut output = BufWriter::with_capacity(BUFFER_BYTES, output);
     let mut first_names = BTreeMap::new();
+    // Most files of a context are in the same pack.
+    let mut last: Option<(&Arc<Path>, File)> = None;
     for (path, node) in files {
         let name = path.as_os_str().as_bytes();
         let kind = match &node.kind {
@@ -111,7 +113,11 @@ pub(crate) fn write_archive(files: &FileList, output: &mut dyn Write) -> io::Res
         )?;
         if let Some(content) = content {
             let size = content.size_bytes;
-            if io::copy(&mut content.open()?, &mut output)? != size {
+            let same = last.take().filter(|(path, _)| Arc::ptr_eq(path, &content.file));
+            let file = same.map_or_else(|| File::open(&content.file), |(_, file)| Ok(file))?;
+            let (_, file) = last.insert((&content.file, file));
+            file.seek(SeekFrom::Start(content.offset))?;
+            if io::copy(&mut file.take(size), &mut output)? != size {
                 return Err(io::Error::other(format!(
                     "the stored copy of {path:?} is damaged; run skep builder prune"
                 )));

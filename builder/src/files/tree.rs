@@ -85,6 +85,19 @@ impl LayerStack {
     }
 }
 
+/// One pass is enough, because the order of paths puts the content of a directory right after it.
+fn walk_list(files: &BTreeMap<PathBuf, Arc<FileNode>>, dir: &Path, enters: impl Fn(&Path) -> bool) -> FileList {
+    let (mut found, mut skipped) = (Vec::new(), None::<&Path>);
+    for (path, node) in files.range::<Path, _>((Bound::Excluded(dir), Bound::Unbounded)) {
+        let Ok(relative) = path.strip_prefix(dir) else { break };
+        if skipped.is_none_or(|skipped| !relative.starts_with(skipped)) {
+            skipped = (!node.is_dir() || !enters(relative)).then_some(relative);
+            found.push((relative.to_owned(), Arc::clone(node)));
+        }
+    }
+    found
+}
+
 fn examine(path: &Path) -> io::Result<Option<Metadata>> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -129,25 +142,19 @@ impl FileTree {
         Ok(Some(bytes))
     }
 
-    fn children(&self, dir: &Path) -> Result<FileList> {
-        let files = match self {
-            Self::Layers(layers) => return Ok(layers.children(dir)?),
-            Self::Listed(files) => files.range::<Path, _>((Bound::Excluded(dir), Bound::Unbounded)),
-        };
-        let below = files.take_while(|(path, _)| path.starts_with(dir));
-        let children = below.filter(|(path, _)| path.parent() == Some(dir));
-        Ok(children.map(|(path, node)| (path.clone(), Arc::clone(node))).collect())
-    }
-
     /// Returns the files below `dir`, with paths relative to it. `enters` selects the directories
     /// whose content is listed.
     pub(crate) fn walk(&self, dir: &Path, enters: impl Fn(&Path) -> bool) -> Result<FileList> {
-        let (mut found, mut pending) = (Vec::new(), self.children(dir)?);
+        let layers = match self {
+            Self::Listed(files) => return Ok(walk_list(files, dir, enters)),
+            Self::Layers(layers) => layers,
+        };
+        let (mut found, mut pending) = (Vec::new(), layers.children(dir)?);
         pending.reverse();
         while let Some((path, node)) = pending.pop() {
             let relative = path.strip_prefix(dir).unwrap_or(&path);
             if node.is_dir() && enters(relative) {
-                pending.extend(self.children(&path)?.into_iter().rev());
+                pending.extend(layers.children(&path)?.into_iter().rev());
             }
             found.push((relative.to_owned(), node));
         }

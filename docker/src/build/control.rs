@@ -17,6 +17,8 @@ use crate::call::ApiState;
 
 /// The header and the metadata with the id of a session.
 pub(crate) const SESSION_KEY: &str = "x-docker-expose-session-uuid";
+/// The header and the metadata with the name of the project of a session.
+pub(crate) const PROJECT_KEY: &str = "x-docker-expose-session-sharedkey";
 
 /// The features of `LLBBridge` that clients need for Dockerfiles and for linked targets.
 const BRIDGE_CAPABILITIES: &str = "solve.base return returnmap importcaches proto.refarray reference.output \
@@ -43,7 +45,7 @@ async fn answer(solver: Arc<Solver>, head: RpcHead, mut rpc: Rpc) -> Result<(), 
             let ((near, far), id) = (tokio::io::duplex(CHUNK_BYTES), head.value(SESSION_KEY));
             tokio::select! {
                 result = rpc.bridge(Box::new(far)) => result,
-                () = session::hold(api, &id, Box::new(near)) => Ok(()),
+                () = session::hold(api, &id, head.value(PROJECT_KEY), Box::new(near)) => Ok(()),
             }
         }
         "Control/DiskUsage" => {

@@ -236,7 +236,11 @@ fn channel() -> (RpcOutput, ReceiverStream<Result<Bytes, Status>>) {
 
 /// Makes calls on a connection.
 #[derive(Clone, Debug)]
-pub(crate) struct RpcCaller(SendRequest<Body>);
+pub(crate) struct RpcCaller {
+    sender: SendRequest<Body>,
+    /// The shared key of the session, with which a Docker client names its project.
+    pub(super) project: String,
+}
 
 impl RpcCaller {
     /// Returns the caller, and a future that must run until the connection ends.
@@ -246,7 +250,7 @@ impl RpcCaller {
         let mut client = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
         client.initial_stream_window_size(CALL_WINDOW_BYTES).initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let (sender, driver) = client.handshake(TokioIo::new(connection)).await.ok()?;
-        Some((Self(sender), Box::pin(driver)))
+        Some((Self { sender, project: String::new() }, Box::pin(driver)))
     }
 
     /// Begins a call. Does not wait for the server, which may need a message before it answers.
@@ -266,7 +270,7 @@ impl RpcCaller {
         }
         let (output, messages) = channel();
         let request = request.body(Body::new(EncodeBody::new_client(Unparsed, messages, None, None)));
-        let response = request.map(|request| self.0.clone().send_request(request));
+        let response = request.map(|request| self.sender.clone().send_request(request));
         let input = stream::once(async move {
             let response = response.map_err(|error| Status::invalid_argument(error.to_string()))?;
             let (head, body) = response.await.map_err(|_| disconnected())?.into_parts();

@@ -55,8 +55,9 @@ pub fn folder_query(head: &RpcHead) -> FolderQuery {
 }
 
 /// Lets builds use a connection as the session `id`, until the client closes it.
-pub(crate) async fn hold(api: &ApiState, id: &str, connection: Box<dyn Transport>) {
-    let Some((caller, driver)) = RpcCaller::connect(connection).await else { return };
+pub(crate) async fn hold(api: &ApiState, id: &str, project: String, connection: Box<dyn Transport>) {
+    let Some((mut caller, driver)) = RpcCaller::connect(connection).await else { return };
+    caller.project = project;
     let _offered = api.build_sessions.offer(id, caller);
     api.stop.run_until_cancelled(driver).await;
 }
@@ -78,6 +79,10 @@ impl SessionClient {
 
 #[async_trait]
 impl BuildClient for SessionClient {
+    fn project(&self) -> &str {
+        self.session.as_ref().map_or("", |session| &session.project)
+    }
+
     fn limits(&self) -> Option<&dyn BuildLimits> {
         Some(self.rights.as_ref()?)
     }

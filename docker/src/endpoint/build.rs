@@ -30,8 +30,11 @@ async fn grpc(call: Call) -> Answer {
 
 async fn open_session(call: Call) -> Answer {
     let (head, id) = (switch_to_http2(&call)?, call.header(control::SESSION_KEY).to_owned());
-    let api = call.api;
-    Ok(Reply::take_over(head, |connection| async move { session::hold(&api, &id, Box::new(connection)).await }))
+    let (project, api) = (call.header(control::PROJECT_KEY).to_owned(), call.api);
+    Ok(Reply::take_over(
+        head,
+        |connection| async move { session::hold(&api, &id, project, Box::new(connection)).await },
+    ))
 }
 
 async fn native(mut call: Call) -> Answer {
