@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_image::ImageStore;
 use skep_proto::model::disconnect::WATCHDOG_DELAY;
 use skep_proto::model::template::TemplateError;
 use skep_proto::model::{Resources, TaskSpec};
@@ -142,6 +143,12 @@ pub fn recovered(info: ContainerInfo) -> Recovered {
         ContainerStatus::Running => Recovered::Running(started(&info)),
         ContainerStatus::Exited => Recovered::Exited(info.exit.map(exited).unwrap_or_default()),
     }
+}
+
+/// Returns `NAME` instead of `NAME@DIGEST` if this node lacks the digest. After the images of a task
+/// were fetched, this means that the cluster has the image only for another platform.
+pub(super) fn pinned_or_own<'a>(images: &ImageStore, reference: &'a str) -> &'a str {
+    reference.split_once('@').filter(|_| !images.contains(reference)).map_or(reference, |(name, _)| name)
 }
 
 #[cfg(test)]

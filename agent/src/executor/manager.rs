@@ -130,6 +130,10 @@ impl ManagerLink {
         channel.expect("the link owns the sender")
     }
 
+    pub(super) fn current_channel(&self) -> Option<Channel> {
+        self.session.borrow().1.clone()
+    }
+
     pub(super) fn has_session(&self) -> bool {
         self.session.borrow().1.is_some()
     }

@@ -23,7 +23,7 @@ use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tonic::transport::Channel;
 
 use super::cluster_images::ImageExchange;
-use super::container::{container_id, exited, recovered, spec, started, task_id};
+use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
 use super::describe::{describe, machine_hostname, read_machine_facts};
 use super::image_copy::ImageReceiver;
 use super::inventory::Inventory;
@@ -104,7 +104,11 @@ impl RuntimeExecutor {
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &hostname)?;
         self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
-        let steps = pre_start::containers(order, &mut config, &hostname).map_err(|error| invalid(Box::new(error)))?;
+        let mut steps =
+            pre_start::containers(order, &mut config, &hostname).map_err(|error| invalid(Box::new(error)))?;
+        for image in steps.iter_mut().map(|step| &mut step.config.spec.image) {
+            *image = pinned_or_own(self.runtime.images(), image).to_owned();
+        }
         let choice = self.supervisor.settings.units.give_to(order, &self.runtime, &mut config.spec).await?;
         let request = NewContainer { name, id: Some(order.task.container_id()), config, is_transient: true };
         self.containers.create(request).await.map_err(|error| container_failed("create the container", error))?;

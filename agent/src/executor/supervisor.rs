@@ -19,7 +19,7 @@ use skep_runtime::container::{ExecSpec, STOP_GRACE_MAX, signal};
 use tokio::time::{Instant, timeout};
 
 use super::api_socket::ApiSocketMounts;
-use super::container::container_id;
+use super::container::{container_id, pinned_or_own};
 use super::manager::{ManagerLink, ReceivedFile};
 use super::options::{NodeFacts, add_options};
 use super::task_dir::{TaskDir, TaskMetadata, overwrite};
@@ -142,7 +142,8 @@ impl Supervisor {
                         .map_err(|why| fault(action, FaultKind::Node, why))?;
                 }
                 MountKind::Image => {
-                    let pinned = self.containers.runtime().images().pin(&mount.source, &mount_user(order.task));
+                    let store = self.containers.runtime().images();
+                    let pinned = store.pin(pinned_or_own(store, &mount.source), &mount_user(order.task));
                     let image = pinned.map_err(|error| fault(action, FaultKind::Node, error))?;
                     image_layers.insert(mount.source.clone(), image.layers);
                     images.push(image.id);

@@ -45,17 +45,20 @@ impl ExchangeError {
 
 impl ImageExchange {
     /// Adds the image with this digest to the image store. `path` is its name without the registry.
-    /// Returns false if the cluster does not store the image.
+    /// Returns false if the cluster does not store the image, or if there is no session and
+    /// `waits_for_manager` is false: a registry can answer while no manager does.
     pub(in crate::executor) async fn install(
         &self,
         manager: &ManagerLink,
         task: TaskId,
-        path: &str,
-        digest: &str,
+        (path, digest): (&str, &str),
+        waits_for_manager: bool,
     ) -> Result<bool, ExchangeError> {
         let (claim, mut attempts) = (pb::ImageClaim { task: task.to_bytes(), digest: digest.to_owned(), order: 0 }, 1);
         loop {
-            match self.install_once(ImageAgentClient::new(manager.channel().await), &claim, path).await {
+            let channel = if waits_for_manager { Some(manager.channel().await) } else { manager.current_channel() };
+            let Some(channel) = channel else { return Ok(false) };
+            match self.install_once(ImageAgentClient::new(channel), &claim, path).await {
                 Err(error) if !error.is_final() && attempts < ATTEMPTS_MAX => attempts += 1,
                 result => return result,
             }

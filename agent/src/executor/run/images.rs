@@ -9,6 +9,7 @@ use skep_proto::model::{ContainerSpec, TaskId};
 
 use super::RuntimeExecutor;
 use crate::executor::cluster_images::ExchangeError;
+use crate::executor::container::pinned_or_own;
 use crate::executor::image_copy::CopyError;
 use crate::order::FaultKind;
 use crate::sys::ExecError;
@@ -23,7 +24,11 @@ impl RuntimeExecutor {
             Ok(true) => return Ok(()),
             Ok(false) => {}
             // In a cluster of several platforms, users load another image under this name on each.
-            Err(ExchangeError::Search(SearchError::NoPlatform { .. })) if has_name => return Ok(()),
+            Err(ExchangeError::Search(SearchError::NoPlatform { .. }))
+                if has_name || images.contains(pinned_or_own(images, &container.image)) =>
+            {
+                return Ok(());
+            }
             Err(error) if may_be_in_registry(container, &error) => {
                 tracing::debug!(task.id = %task, %error, "the cluster has not sent the image; asking its registry");
             }
@@ -61,11 +66,8 @@ impl RuntimeExecutor {
         if images.contains(digest) {
             return Ok(true);
         }
-        // A registry can answer while no manager does.
-        if digest != container.image_digest && !manager.has_session() {
-            return Ok(false);
-        }
-        self.exchange.install(manager, task, name.path().trim_start_matches("library/"), digest).await
+        let path = name.path().trim_start_matches("library/");
+        self.exchange.install(manager, task, (path, digest), is_only_in_cluster(container)).await
     }
 
     /// Pulls an image. If the registry is unavailable, copies the image from another node. Copying
@@ -102,7 +104,15 @@ impl RuntimeExecutor {
 /// can be from either, and a manager that does not answer must not prevent a pull.
 fn may_be_in_registry(container: &ContainerSpec, error: &ExchangeError) -> bool {
     let is_unanswered = matches!(error, ExchangeError::Manager(_) | ExchangeError::Connection(_));
-    container.image_digest.contains('@') || (container.image_digest.is_empty() && is_unanswered)
+    container.image_digest.contains('@') || (is_unanswered && !is_only_in_cluster(container))
+}
+
+/// Returns whether the image is pinned by its id, or is `STACK/files` with the files of a stack.
+fn is_only_in_cluster(container: &ContainerSpec) -> bool {
+    match container.image_digest.as_str() {
+        "" => container.image.split_once('/').is_some_and(|(_, rest)| rest.starts_with("files:")),
+        content => !content.contains('@'),
+    }
 }
 
 /// Returns the image to pull for a container, or `None` if no pull is needed. If the spec has a
