@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use crate::docker_swarm::docker;
+use crate::registry::{REGISTRY, Registry, can_run_registry};
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SOON, busybox_tar, can_run, wait_for, wait_for_value};
 
@@ -102,4 +103,33 @@ fn image_of_one_node_runs_on_every_node() {
     wait_for("the repair and the sweep", SOON, || {
         (!unused.exists() && kept.iter().all(|it| it.exists())).then_some(())
     });
+}
+
+#[test]
+fn name_means_the_last_build_on_every_manager() {
+    if !can_run_registry() {
+        return;
+    }
+    let swarm = Swarm::with(2, 0, |machine| machine.options = vec![format!("--insecure-registry={REGISTRY}")]);
+    let _registry = Registry::start_with(&swarm.network, false);
+    let [first, second] = &swarm.machines[..] else { unreachable!() };
+    let folder = first.scratch("project").display().to_string();
+    fs::create_dir(&folder).unwrap();
+    fs::write(format!("{folder}/Dockerfile"), "FROM base\nENV VERSION=built").unwrap();
+    let service = format!("image: '{REGISTRY}/team/box:1', build: ., command: sleep 1000, stop_grace_period: 1ms");
+    let rest = "deploy: {update_config: {monitor: 1ms}}, volumes: [{type: image, source: tool, target: /t}]";
+    fs::write(format!("{folder}/compose.yaml"), format!("services:\n  web: {{{service}, {rest}}}")).unwrap();
+    let changes = |machine, flag: &str| {
+        !skep(machine, &format!("stack deploy -c {folder}/compose.yaml {flag} shop")).ok().contains("shop is unchanged")
+    };
+    import(first, "base", "");
+    skep(first, &format!("build -t tool {folder}")).ok();
+    import(second, "tool", "newer");
+    assert!(changes(first, "--build"));
+    assert!(!changes(second, "--prune"), "the registry has an older image");
+    skep(first, "tag tool tool:backup").ok();
+    assert!(!changes(first, "--prune"), "another name does not make an image newer");
+    skep(first, &format!("build -t tool {folder}")).ok();
+    assert!(!changes(first, "--resolve-image=changed") && !changes(first, "--resolve-image=never"));
+    assert!(changes(first, "--prune"), "a cached build gives the name again");
 }

@@ -7,8 +7,10 @@ use std::time::Duration;
 use clap::Args;
 use skep_image_reference::ImageReference;
 use skep_proto::pb;
+use tonic::Code;
 
 use crate::connect::Daemon;
+use crate::list::collect;
 use crate::login::{credentials_for, stored_credentials};
 use crate::output::print_to_stderr;
 
@@ -79,12 +81,49 @@ pub(crate) async fn pin_other_images(
 ) -> anyhow::Result<()> {
     let container = spec.task.as_mut().and_then(|task| task.container.as_mut());
     for name in container.map(pb::ContainerSpec::unpinned_images_mut).unwrap_or_default() {
-        let reply = resolve(daemon, flags.request(name)).await?;
-        if reply.is_shared {
-            *name = format!("{name}@{}", reply.content);
-        }
+        pin_image(daemon, name, flags).await?;
     }
     Ok(())
+}
+
+/// Like [`pin_other_images`], for one name.
+///
+/// # Errors
+/// If the image cannot be copied to a second node.
+pub(crate) async fn pin_image(daemon: &Daemon, name: &mut String, flags: &RegistryFlags) -> anyhow::Result<()> {
+    let reply = resolve(daemon, flags.request(name)).await?;
+    if reply.is_shared {
+        *name = format!("{name}@{}", reply.content);
+    }
+    Ok(())
+}
+
+/// Like [`image_content`], but prefers the image of `stack deploy --build` to that of a registry.
+///
+/// # Errors
+/// If the daemon does not answer.
+pub(crate) async fn built_content(daemon: &Daemon, image: &str, flags: &RegistryFlags) -> anyhow::Result<String> {
+    let content = image_content(daemon, image, flags).await?;
+    let is_outside = content.is_empty() || content.contains('@');
+    let Some(name) = ImageReference::parse(image).ok().filter(|name| is_outside && name.digest().is_none()) else {
+        return Ok(content);
+    };
+    let selector = pb::ImageSelector { repository: name.repository(), ..Default::default() };
+    let stored = match daemon.cluster_images().list_cluster_images(selector).await {
+        // The leader has an older version, or the name is outside the stacks of the token.
+        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Vec::new(),
+        reply => collect(reply?.into_inner()).await?,
+    };
+    let is_build =
+        |it: &pb::ImageContent| it.tags.get(name.tag()).is_some_and(|tag| tag.origin() == pb::ImageOrigin::Build);
+    let Some(built) = stored.into_iter().find_map(|entry| entry.image.filter(is_build)?.parts) else {
+        return Ok(content);
+    };
+    let name = name.familiar();
+    print_to_stderr(&format!(
+        "NOTICE: the tasks use the last build of {name}; to use its registry, run `skep registry rm {name}`"
+    ))?;
+    Ok(built.image_id)
 }
 
 /// Like [`image_content`], for a name that no other registry has.

@@ -66,11 +66,9 @@ fn rename(spec: &mut pb::ServiceSpec, old: &str, new: &str) {
 impl<'a> StackBuilds<'a> {
     /// Orders the builds. Services with the same image share one build.
     pub(super) fn of(stack: &'a Stack, running: &RunningServices) -> anyhow::Result<Self> {
-        ensure!(
-            running.stores_images || stack.builds.is_empty(),
-            "build stack {}: the swarm stores no images until all its managers are upgraded",
-            stack.spec.name
-        );
+        if let Some(why) = running.missing_upgrade("images").filter(|_| !stack.builds.is_empty()) {
+            bail!("build stack {}: {why}", stack.spec.name);
+        }
         let mut open = BTreeMap::new();
         for build in &stack.builds {
             let (name, ServiceBuild { service, place, section }) = (image_of(stack, &build.service), build);
@@ -114,6 +112,11 @@ impl<'a> StackBuilds<'a> {
     /// Returns whether this is the default name of a service without `image`.
     pub(super) fn is_default_name(&self, image: &str) -> bool {
         self.stack.unnamed_images.keys().any(|service| image_of(self.stack, service) == familiar(image))
+    }
+
+    /// Returns whether a service has this value in `image`, and also a `build` section.
+    pub(super) fn is_buildable(&self, image: &str) -> bool {
+        self.stack.named_builds.iter().any(|service| image_of(self.stack, service) == familiar(image))
     }
 
     /// Builds all images, then stores them in the cluster and pins them in `spec`.

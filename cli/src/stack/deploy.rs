@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 
 use super::builds::{StackBuilds, name_images};
 use super::files::{FileFlags, refuse_remarks};
-use super::running::{RunningServices, container, image};
+use super::running::{RunningServices, container, containers_mut, image};
 use super::travel::{self, TravellingFiles};
 use super::{list, plan, wait};
 use crate::connect::Daemon;
@@ -25,7 +25,7 @@ use crate::exit::Exit;
 use crate::format::units::binary_size;
 use crate::output::{print, print_to_stderr};
 use crate::service::history::network_names;
-use crate::service::registry::{RegistryFlags, content_on_nodes, image_content, pin_other_images};
+use crate::service::registry::{RegistryFlags, built_content, content_on_nodes, image_content, pin_image};
 use crate::wait::WaitFlags;
 
 /// Maximum number of images that are looked up at the same time.
@@ -282,6 +282,8 @@ async fn resolve_images(
     let lookups = stream::iter(images).map(|image| async move {
         let content = if builds.is_default_name(&image) && !flags.no_resolve_image {
             content_on_nodes(daemon, &image, flags).await
+        } else if builds.is_buildable(&image) {
+            built_content(daemon, &image, flags).await
         } else {
             image_content(daemon, &image, flags).await
         };
@@ -291,8 +293,19 @@ async fn resolve_images(
     for container in containers {
         container.image_digest = contents.get(&container.image).cloned().unwrap_or_default();
     }
-    for spec in stack.services.iter_mut().filter_map(|service| service.spec.as_mut()) {
-        pin_other_images(daemon, spec, flags).await?;
+    for (service, new) in containers_mut(stack) {
+        let old = live.iter().filter(|old| old.name == *service).filter_map(container);
+        let old = old.flat_map(|old| {
+            let mounted = old.mounts.iter().filter(|mount| mount.kind() == pb::MountKind::Image);
+            mounted.map(|mount| &mount.source).chain(old.pre_start.iter().map(|step| &step.image))
+        });
+        let old: Vec<&String> = old.collect();
+        for name in new.unpinned_images_mut() {
+            match old.iter().find(|old| old.split('@').next() == Some(name.as_str())) {
+                Some(old) => name.clone_from(old),
+                None => pin_image(daemon, name, flags).await?,
+            }
+        }
     }
     Ok(())
 }

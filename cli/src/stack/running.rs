@@ -6,6 +6,7 @@ use skep_proto::pb;
 
 use super::list;
 use crate::connect::Daemon;
+use crate::list::collect;
 
 /// The services before a deploy.
 #[derive(Default)]
@@ -14,6 +15,8 @@ pub(super) struct RunningServices {
     pub(super) all: Vec<pb::ServiceSpec>,
     /// Whether the feature level lets the cluster store images.
     pub(super) stores_images: bool,
+    /// The hostname of a node that runs tasks, but is too old to get images from the cluster.
+    old_node: Option<String>,
 }
 
 impl RunningServices {
@@ -24,7 +27,26 @@ impl RunningServices {
         }
         let all = list::all_specs(daemon).await?.collect();
         let level = daemon.local().info(pb::InfoRequest {}).await?.get_ref().feature_level;
-        Ok(Self { all, stores_images: level >= feature::LOCAL_DATA.0 })
+        let nodes = collect(daemon.control().list_nodes(pb::ListNodesRequest::default()).await?.into_inner()).await?;
+        let old_node = nodes.into_iter().find_map(|entry| {
+            let pb::Node { spec, status, description, .. } = entry.node?;
+            let runs_tasks = status?.state() != pb::NodeState::Down && spec?.availability() != pb::Availability::Drain;
+            // The versions that get images from the cluster also report their data.
+            description
+                .filter(|it| runs_tasks && it.data.is_none() && !it.engine_version.is_empty())
+                .map(|it| it.hostname)
+        });
+        Ok(Self { all, stores_images: level >= feature::LOCAL_DATA.0, old_node })
+    }
+
+    /// Returns the reason why some nodes cannot get these `things` from the cluster.
+    pub(super) fn missing_upgrade(&self, things: &str) -> Option<String> {
+        if !self.stores_images {
+            return Some(format!("the swarm stores no {things} until all its managers are upgraded"));
+        }
+        self.old_node
+            .as_ref()
+            .map(|name| format!("the node {name:?} is too old to get {things} from the swarm; upgrade or drain it"))
     }
 
     pub(super) fn service(&self, name: &str) -> Option<&pb::ServiceSpec> {

@@ -98,8 +98,8 @@ fn node_path(mount: &pb::Mount) -> Option<&String> {
 
 /// Fails if the nodes may have other files at this path than this machine.
 fn check(stack: &Stack, running: &RunningServices, mount: &ProjectMount) -> Result<(), Obstacle> {
-    if !running.stores_images {
-        return Err(Obstacle::NodePath("the swarm stores no files until all its managers are upgraded".to_owned()));
+    if let Some(why) = running.missing_upgrade("files") {
+        return Err(Obstacle::NodePath(why));
     }
     if mount.is_required {
         return Ok(());

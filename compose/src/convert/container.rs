@@ -103,6 +103,9 @@ impl Converter<'_> {
     fn image(&mut self, service: &Fields<'_>) -> Result<String> {
         let (image, build) = (service.get("image"), service.get("build"));
         if image.is_set() {
+            if build.is_set() {
+                self.named_builds.insert(self.service_name(service.own.key));
+            }
             return image.text();
         }
         if !build.is_set() {

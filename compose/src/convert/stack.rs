@@ -31,6 +31,8 @@ pub struct Stack {
     pub builds: Vec<ServiceBuild>,
     /// The services that have `build` but no `image`, each with the name for a build by Skep.
     pub unnamed_images: BTreeMap<String, String>,
+    /// The services that have both `build` and `image`.
+    pub named_builds: BTreeSet<String>,
     /// The bind mounts whose files the caller should send to the nodes.
     pub project_mounts: Vec<ProjectMount>,
     /// The source line of each port, by service name.
@@ -68,8 +70,8 @@ impl Project {
         let spec = converter.stack().map_err(|error| self.remarks.explain(error))?;
         converter.remarks.tidy();
         let (folder, project_mounts) = (self.folder.clone(), converter.project_mounts(&spec));
-        let Converter { places, remarks, builds, unnamed_images, port_places, .. } = converter;
-        Ok(Stack { spec, places, remarks, folder, builds, unnamed_images, project_mounts, port_places })
+        let Converter { places, remarks, builds, unnamed_images, named_builds, port_places, .. } = converter;
+        Ok(Stack { spec, places, remarks, folder, builds, unnamed_images, named_builds, project_mounts, port_places })
     }
 }
 
@@ -91,6 +93,7 @@ pub(super) struct Converter<'a> {
     pub(super) reads_builds: bool,
     pub(super) builds: Vec<ServiceBuild>,
     pub(super) unnamed_images: BTreeMap<String, String>,
+    pub(super) named_builds: BTreeSet<String>,
     /// The bind mounts by source and target, and then by service. `None` is a path of the node.
     pub(super) binds: BTreeMap<(String, String), BTreeMap<String, Option<ProjectMount>>>,
     port_places: BTreeMap<String, PortPlaces>,
@@ -109,6 +112,7 @@ impl<'a> Converter<'a> {
             reads_builds: false,
             builds: Vec::new(),
             unnamed_images: BTreeMap::new(),
+            named_builds: BTreeSet::new(),
             binds: BTreeMap::new(),
             port_places: BTreeMap::new(),
         }
