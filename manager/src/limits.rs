@@ -23,8 +23,8 @@ use std::time::Duration;
 /// Maximum number of API tokens. A further token is refused.
 pub const API_TOKENS_MAX: usize = 10_000;
 
-/// Maximum size of a user's request in bytes, as in tonic. A larger request is refused.
-pub const API_REQUEST_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of log readers, and of tunnels, of one token. A further one is refused.
+pub const TOKEN_STREAMS_MAX: usize = 64;
 
 /// Maximum number of records in one audit report of a node. Further records are ignored.
 pub const AUDIT_REPORT_RECORDS_MAX: usize = 4_096;

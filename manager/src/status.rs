@@ -155,7 +155,7 @@ impl From<GuardError> for Status {
         let code = match &error {
             GuardError::Shape(_) | GuardError::UnknownToken | GuardError::Expired(_) => Code::Unauthenticated,
             GuardError::Malformed => Code::InvalidArgument,
-            GuardError::TooLarge(_) => Code::ResourceExhausted,
+            GuardError::TooLarge(_) | GuardError::Streams(_) => Code::ResourceExhausted,
             _ => Code::PermissionDenied,
         };
         status(code, &error)

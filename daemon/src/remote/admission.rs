@@ -1,6 +1,7 @@
 //! Authenticates requests, and limits the connections and calls of strangers and of each token.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,14 +10,18 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Response};
-use hyper::body::{Frame, SizeHint};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use skep_manager::net::connection_permit::{ConnectionPermit, SharedConnectionTable};
 use skep_manager::net::connection_table::network;
 use skep_manager::net::handshake_limit::HandshakeLimit;
+use skep_proto::model::token::is_same_secret;
 use skep_proto::model::{ApiToken, ApiTokenId, BearerToken};
 use skep_proto::pb::{AuditKind, AuditRecord};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -35,6 +40,10 @@ const STRANGERS_MAX: usize = 512;
 const CONNECTIONS_MAX: usize = 2_048;
 /// Maximum number of open calls of one token. Further calls are refused.
 pub(super) const CALLS_MAX: u32 = 1_024;
+/// A request counts as one further call for this many bytes that it has sent.
+const CALL_BYTES: usize = 256 << 10;
+/// No request stays in memory beyond this size, so further bytes do not count.
+const COUNTED_BYTES_MAX: usize = 8 << 20;
 /// Time after which a connection without a valid token accepts no further requests.
 const STRANGER_TIME_MAX: Duration = Duration::from_secs(30);
 /// Number of refusals after which a connection accepts no further requests.
@@ -133,7 +142,11 @@ impl RemotePeer {
                     self.refused_often.notify_one();
                 }
                 sleep(SECOND_LOOK).await;
-                check().inspect_err(|refusal| self.record(None, action, refusal.message()))?
+                let stored = |it: &BearerToken| {
+                    gate.tokens().ok()?.find(it.id).filter(|stored| is_same_secret(stored.hash, it.hash()))
+                };
+                let expired = token.as_ref().ok().and_then(stored);
+                check().inspect_err(|refusal| self.record(expired.as_deref(), action, refusal.message()))?
             }
         };
         if self.permit.get().is_none() {
@@ -141,12 +154,12 @@ impl RemotePeer {
             self.authenticated.notify_one();
             handshakes.clear(self.network);
         }
-        let Some(_call) = self.admission.begin_call(token.id) else {
+        let Some(call) = self.admission.begin_call(token.id) else {
             let message = format!("failed to begin the call: its token has {CALLS_MAX} open calls; end some of them");
             self.record(Some(&stored), action, &message);
             return Err(Status::resource_exhausted(message));
         };
-        Ok(Pass { token, stored, gate: gate.clone(), _call })
+        Ok(Pass { token, stored, gate: gate.clone(), call })
     }
 
     /// Returns the hash of a token for the proof of the server.
@@ -178,7 +191,7 @@ pub(super) struct Pass {
     pub token: BearerToken,
     pub stored: Arc<ApiToken>,
     gate: Gate,
-    _call: OwnedSemaphorePermit,
+    call: OwnedSemaphorePermit,
 }
 
 /// Returns whether a request or a response belongs to gRPC.
@@ -187,6 +200,27 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 impl Pass {
+    /// Makes a long request fail when the token becomes invalid, or when its requests need too much memory.
+    pub(super) fn upload(&self, body: Incoming) -> BoxBody<Bytes, io::Error> {
+        if body.is_end_stream() {
+            return BoxBody::new(body.map_err(io::Error::other));
+        }
+        let (gate, token, calls) = (self.gate.clone(), self.token, Arc::clone(self.call.semaphore()));
+        let (mut bytes, mut permits) = (0, Vec::new());
+        BoxBody::new(StreamBody::new(BodyStream::new(body).map(move |frame| -> Result<_, io::Error> {
+            let frame = frame.map_err(io::Error::other)?;
+            bytes = COUNTED_BYTES_MAX.min(bytes + frame.data_ref().map_or(0, Bytes::len));
+            if bytes >= CALL_BYTES {
+                gate.authenticate(&token).map_err(|refusal| io::Error::other(refusal.message()))?;
+            }
+            while permits.len() < bytes / CALL_BYTES {
+                let busy = "failed to read the request: its token sends too much at once; try again later";
+                permits.push(Arc::clone(&calls).try_acquire_owned().map_err(|_| io::Error::other(busy))?);
+            }
+            Ok(frame)
+        })))
+    }
+
     /// Makes a response fail when the token becomes invalid.
     pub(super) fn watch(self, response: Response<Body>) -> Response<Body> {
         let (is_grpc, check_at) = (is_grpc(response.headers()), Instant::now() + CHECK_INTERVAL);

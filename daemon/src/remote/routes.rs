@@ -53,7 +53,7 @@ impl Routes {
     async fn call_grpc(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {
         let method = request.uri().path().rsplit('/').next().unwrap_or_default();
         let pass = peer.admit(bearer_token(request.headers()), method).await?;
-        let Ok(response) = self.grpc.call(request.map(Body::new)).await;
+        let Ok(response) = self.grpc.call(request.map(|body| Body::new(pass.upload(body)))).await;
         Ok(pass.watch(response))
     }
 
@@ -68,7 +68,8 @@ impl Routes {
         let pass = peer.admit(bearer_token(request.headers()), &action).await?;
         let registry = ClusterRegistry::open(&self.grpc.local, request.headers()).await;
         let registry = registry.ok_or_else(|| Status::unavailable("failed to answer: this node is not a manager"))?;
-        Ok(pass.watch(registry.answer(request.map(Body::new)).await?))
+        let request = request.map(|body| Body::new(pass.upload(body)));
+        Ok(pass.watch(registry.answer(request).await?))
     }
 
     async fn call_docker(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {
@@ -76,7 +77,7 @@ impl Routes {
         let pass = peer.admit(bearer_token(request.headers()), &action).await?;
         let client = LimitedClient::with_token(pass.token, &pass.stored, peer.origin.metadata());
         // A handler continues without its client, and must count as an open call until it ends.
-        let docker = self.docker.clone();
+        let (docker, request) = (self.docker.clone(), request.map(|body| pass.upload(body)));
         let call = tokio::spawn(async move { pass.watch(docker.answer(request, client).await) });
         call.await.map_err(|_| Status::unavailable("failed to finish the call: the daemon is stopping"))
     }

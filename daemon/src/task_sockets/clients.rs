@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::header::{CONTENT_TYPE, TE};
 use http::{HeaderValue, Request};
+use http_body_util::Limited;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -30,6 +31,8 @@ use crate::socket::{delay_after_error, speaks_http2};
 
 /// Maximum number of connections of one task. Further connections wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 128;
+/// Maximum size of a gRPC request in bytes. A larger request is refused.
+const REQUEST_BYTES_MAX: usize = 8 << 10;
 
 /// Time for which a new connection waits for a leader. Then its calls fail with an explanation.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -86,7 +89,9 @@ impl TaskClients {
 }
 
 async fn serve_grpc(stream: UnixStream, api: PublicApi) {
-    let answer = move |request: Request<Incoming>| with_deadline(request.map(Body::new), |request| api.call(request));
+    let answer = move |request: Request<Incoming>| {
+        with_deadline(request.map(|body| Body::new(Limited::new(body, REQUEST_BYTES_MAX))), |request| api.call(request))
+    };
     let (reader, writer) = stream.into_split();
     let stream = TokioIo::new(tokio::io::join(AnyAuthority::new(reader), writer));
     // Ignore errors: they concern only this client.

@@ -4,8 +4,9 @@ use std::io::{self, Read};
 
 use bytes::{Buf, Bytes};
 use http::StatusCode;
+use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Limited};
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 
@@ -23,12 +24,12 @@ const IGNORED_BYTES_MAX: usize = 1 << 30;
 /// The body of a request. If this value is dropped early, the server reads and ignores the rest of
 /// the body.
 pub(crate) struct RequestBody {
-    incoming: Option<Incoming>,
+    incoming: Option<BoxBody<Bytes, io::Error>>,
     tasks: TaskTracker,
 }
 
 impl RequestBody {
-    pub(crate) fn new(incoming: Incoming, tasks: TaskTracker) -> Self {
+    pub(crate) fn new(incoming: BoxBody<Bytes, io::Error>, tasks: TaskTracker) -> Self {
         Self { incoming: Some(incoming), tasks }
     }
 
@@ -72,7 +73,7 @@ impl RequestBody {
     async fn next_piece(&mut self) -> Option<io::Result<Bytes>> {
         loop {
             match self.incoming.as_mut()?.frame().await? {
-                Err(error) => return Some(Err(io::Error::other(error))),
+                Err(error) => return Some(Err(error)),
                 Ok(frame) => match frame.into_data() {
                     Ok(data) => return Some(Ok(data)),
                     // Ignore HTTP trailers.

@@ -5,10 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use skep_proto::model::ApiRole;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
@@ -17,6 +20,9 @@ use super::raw_quotes::QuoteEncoder;
 use crate::call::{
     ApiState, ClientConnection, ClientIdentity, ClientStream, Hijack, Reply, ReplyBody, RestrictedClient, hang_up,
 };
+
+/// Maximum size of a request on a read-only socket in bytes. A larger request is refused.
+const VIEWER_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum time to wait for the head of the next request. As in Docker, an idle connection is
 /// closed after this time. Clients then reconnect automatically.
@@ -77,7 +83,10 @@ async fn answer(
         guest.as_ref().map(|guest| guest.admit(&api.config.containers, request.method(), request.uri().path()));
     let reply = match admitted {
         Some(Err(error)) => Reply::error(&error),
-        Some(Ok(())) | None => dispatch(&api, request, guest, client).await,
+        Some(Ok(())) | None => {
+            let bytes_max = if client.has_role(ApiRole::Operator) { usize::MAX } else { VIEWER_BYTES_MAX };
+            dispatch(&api, request.map(|body| limited(body, bytes_max)), guest, client).await
+        }
     };
     match reply.into_response() {
         Ok(response) => Ok(response),
@@ -87,6 +96,10 @@ async fn answer(
             std::future::pending().await
         }
     }
+}
+
+fn limited(body: Incoming, bytes_max: usize) -> BoxBody<bytes::Bytes, std::io::Error> {
+    BoxBody::new(Limited::new(body, bytes_max).map_err(std::io::Error::other))
 }
 
 async fn hand_over(mut connection: ClientConnection, takeover: Hijack) {

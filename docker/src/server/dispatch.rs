@@ -1,10 +1,12 @@
 //! Routes each request to its handler.
 
+use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Request};
-use hyper::body::Incoming;
+use http_body_util::combinators::BoxBody;
 use skep_proto::model::BearerToken;
 use skep_proto::pb::{AuditKind, AuditRecord};
 
@@ -21,7 +23,7 @@ const SERVER: &str = concat!("Skep/", env!("CARGO_PKG_VERSION"), " (linux)");
 /// Answers a request.
 pub(super) async fn dispatch(
     api: &Arc<ApiState>,
-    request: Request<Incoming>,
+    request: Request<BoxBody<Bytes, io::Error>>,
     guest: Option<RestrictedClient>,
     mut client: ClientIdentity,
 ) -> Reply {
@@ -38,8 +40,10 @@ pub(super) async fn dispatch(
     if guest.is_none()
         && let Err(error) = admit(api, route, &head.headers, &mut client)
     {
-        let record = client.record(AuditKind::Refusal, &route.title());
-        api.config.node.audit(AuditRecord { detail: error.message.clone(), ..record });
+        if !(client.is_limited() && audit::is_probe(route)) {
+            let record = client.record(AuditKind::Refusal, &route.title());
+            api.config.node.audit(AuditRecord { detail: error.message.clone(), ..record });
+        }
         return with_headers(Reply::error(&error));
     }
     let name = match &guest {

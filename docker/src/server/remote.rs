@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderValue, Request, Response, StatusCode};
-use hyper::body::Incoming;
+use http_body_util::combinators::BoxBody;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
@@ -20,7 +20,11 @@ use crate::call::{ClientConnection, ClientIdentity, Hijack, LimitedClient, Reply
 
 impl DockerApi {
     /// Answers one request of a limited client.
-    pub async fn answer(&self, mut request: Request<Incoming>, client: LimitedClient) -> Response<Body> {
+    pub async fn answer(
+        &self,
+        mut request: Request<BoxBody<Bytes, io::Error>>,
+        client: LimitedClient,
+    ) -> Response<Body> {
         let (client, upgrade) = (ClientIdentity::from(client), hyper::upgrade::on(&mut request));
         let revoked = client.revoked(&self.state.config.node);
         let takeover = match dispatch(&self.state, request, None, client).await.into_response() {

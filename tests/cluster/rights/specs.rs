@@ -61,12 +61,17 @@ fn deployer_stays_within_its_stack_unless_an_admin_allows_more() {
         (&format!("service create -d --name shop_eu_web {IN_SHOP} skep/hello"), "--stack shop_eu"),
         (&format!("service rm {}", other.trim()), "--stack shop_eu"),
         ("service logs shop_eu_db", "--stack shop_eu"),
+        ("service inspect shop_eu_db", "--stack shop_eu"),
         ("stack rm shop_eu", "--stack shop_eu"),
         (&format!("secret rm {key}"), "without `--stack`"),
     ] {
         ci.lacks(line, needed);
     }
     assert_eq!(machine.column(&["audit", "-f", "actor=ci", "-f", "kind=change"], "{{.Object}}"), ["stack shop"]);
+
+    ci.skep("network create -d overlay --label skep.owner=shop lasting").ok();
+    let parts = "networks: {lasting: {external: true}}\nconfigs: {shop_c: {external: true}}";
+    ci.skep(&ci.deploy("shop", &file("networks: [lasting], configs: [shop_c]", parts))).ok();
 
     let trusted =
         User::new(&machine, "trusted --role deployer --stack shop --allow network=proxy,secret=key,bind=/etc");

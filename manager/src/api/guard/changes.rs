@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
-use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ApiRole, Object, ObjectId, ObjectKind, ObjectSpec, Service, ServiceSpec};
 use skep_proto::pb;
 
 use super::GuardError;
 use super::scope::Scope;
+use crate::api::stack::objects::owner_of;
 use crate::store::{Change, State};
 
 /// Checks all changes. `restores` says that the call can only return to stored specs.
@@ -30,6 +30,11 @@ pub(super) fn with_scale_of(spec: &ServiceSpec, other: &ServiceSpec) -> ServiceS
 
 pub(super) fn any_object(state: &State, id: ObjectId) -> Option<&Object> {
     ObjectKind::STORED.into_iter().find_map(|kind| state.object(kind, id)).map(AsRef::as_ref)
+}
+
+fn specs_of(revision: &pb::StackRevision) -> Result<Vec<ServiceSpec>, GuardError> {
+    let specs = pb::StackSnapshot::decode(revision.snapshot.clone()).map_err(|_| GuardError::Malformed)?.services;
+    specs.into_iter().map(|spec| spec.try_into().map_err(|_| GuardError::Malformed)).collect()
 }
 
 struct ChangeCheck<'a> {
@@ -123,25 +128,41 @@ impl ChangeCheck<'_> {
     /// A label proves ownership only because a caller must own the object before and after.
     fn labels(&self, object: &Object, labels: &BTreeMap<String, String>) -> Result<(), GuardError> {
         self.object(&object.spec)?;
-        self.scope.require_stack(stack_of(labels), object.kind().word(), &object.spec.name)
+        self.scope.require_stack(owner_of(labels), object.kind().word(), &object.spec.name)
     }
 
-    /// New content can be a program, so it changes each service that uses it.
+    /// New content can be a program, so it changes each spec that uses it. That includes the specs
+    /// to which the leader may still return by itself.
     fn content(&self, object: &Object) -> Result<(), GuardError> {
         self.object(&object.spec)?;
-        self.scope.state.file_users(object.id).into_iter().try_for_each(|(user, _)| self.spec(&user.spec, None))
+        let state = self.scope.state;
+        let mut specs = Vec::new();
+        for service in state.services().filter(|service| !service.removing) {
+            let is_updating = service.update_status.as_ref().is_some_and(|status| status.completed_at.is_none());
+            let good = service.last_good_version().and_then(|version| service.past_spec(version));
+            let earlier = good.into_iter().chain(service.previous_spec.as_deref()).filter(|_| is_updating);
+            specs.extend(earlier.chain([&service.spec]));
+        }
+        let stack = owner_of(&object.spec.labels).and_then(|name| Some(state.stack(name)?.1));
+        let target =
+            stack.filter(|it| it.state() != Some(pb::StackState::Completed)).and_then(|it| it.rollback_target());
+        let stored = target.map(specs_of).transpose()?.unwrap_or_default();
+        let uses = |spec: &&ServiceSpec| spec.task.container.files().any(|(_, file)| file.id == Some(object.id));
+        specs.into_iter().chain(&stored).filter(uses).try_for_each(|spec| {
+            self.scope.require_service(spec).and_then(|()| self.scope.require_needs(spec, None, self.changes))
+        })
     }
 
     /// The leader applies a spec of the new revision later if a pre-start job must run first.
     fn stack(&self, change: &pb::StackChange) -> Result<(), GuardError> {
         self.scope.require_stack(Some(&change.name), "stack", &change.name)?;
         self.deployer(format_args!("change stack {}", change.name))?;
-        let Some(newest) = change.added.last() else { return Ok(()) };
         let deferred = change.rollout.as_ref().map_or(&[][..], |rollout| &rollout.deferred);
-        for spec in pb::StackSnapshot::decode(newest.snapshot.clone()).map_err(|_| GuardError::Malformed)?.services {
-            let live = self.scope.state.service_by_name(&spec.name);
-            if live.is_some_and(|live| deferred.iter().any(|it| it.id == live.id.to_bytes())) {
-                self.spec(&spec.try_into().map_err(|_| GuardError::Malformed)?, None)?;
+        let Some(newest) = change.added.last().filter(|_| !deferred.is_empty()) else { return Ok(()) };
+        for spec in specs_of(newest)? {
+            let live = self.scope.state.service_by_name(spec.name.as_str());
+            if let Some(live) = live.filter(|live| deferred.iter().any(|it| it.id == live.id.to_bytes())) {
+                self.spec(&spec, Some(&live.spec))?;
             }
         }
         Ok(())

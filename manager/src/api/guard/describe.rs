@@ -66,6 +66,9 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
             ),
             None => of_object(spec, "created"),
         }),
+        Change::SetObjectLabels { id, labels, .. } if any_object(state, *id)?.spec.labels == *labels => {
+            object(*id, "unchanged")
+        }
         Change::SetObjectLabels { id, .. } => object(*id, "labels"),
         Change::AddObjectVersion { id, .. } => object(*id, "new version"),
         Change::RemoveObject { id, .. } => object(*id, "removed"),
@@ -88,9 +91,10 @@ fn node_settings(spec: &NodeSpec) -> String {
     format!("{:?}, {:?}", spec.role, spec.availability).to_lowercase() + &labels
 }
 
-fn token_flags(ApiToken { rights, .. }: &ApiToken) -> String {
+fn token_flags(ApiToken { rights, created_at, expires_at, .. }: &ApiToken) -> String {
     let stacks = rights.stacks.iter().map(|stack| format!(" --stack {stack}"));
-    let flags: String = stacks.chain(rights.allowed.iter().map(|it| format!(" --allow {it}"))).collect();
+    let expiry = expires_at.map(|end| format!(" --expires {}s", end.since(*created_at).as_secs()));
+    let flags: String = stacks.chain(expiry).chain(rights.allowed.iter().map(|it| format!(" --allow {it}"))).collect();
     format!("created with --role {}{flags}{}", rights.role, if rights.exec { " --allow-exec" } else { "" })
 }
 

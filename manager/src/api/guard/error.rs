@@ -3,6 +3,8 @@
 use skep_proto::model::api_token::BearerTokenError;
 use skep_proto::model::{Allowance, ApiRole};
 
+use crate::limits::TOKEN_STREAMS_MAX;
+
 /// A refusal. Each text names the missing right.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum GuardError {
@@ -23,6 +25,10 @@ pub(crate) enum GuardError {
     #[error("use {object}: the token is limited to the stack {own}; this needs a token {}",
         stack.as_ref().map_or("without `--stack`".to_owned(), |stack| format!("with `--stack {stack}`")))]
     Stack { object: String, stack: Option<String>, own: String },
+    #[error("use {object}: it is outside of the token's stacks; this needs a token with `--allow {needed}`")]
+    Foreign { object: String, needed: Allowance },
+    #[error("call {0}: the token has {TOKEN_STREAMS_MAX} such calls open; end some of them")]
+    Streams(String),
     #[error("connect to a task: this needs a token with `--allow-exec`")]
     Exec,
     #[error("use service {service}: it reaches beyond its stack; this needs a token with `{}`",

@@ -3,7 +3,7 @@
 use skep_proto::pb;
 
 /// The text in place of a value.
-const HIDDEN: &str = "<hidden>";
+pub(super) const HIDDEN: &str = "<hidden>";
 
 pub(super) fn hide_service(spec: &mut pb::ServiceSpec) {
     spec.task.iter_mut().for_each(hide_task);

@@ -29,8 +29,8 @@ impl Scope<'_> {
         let added = records::used_by(self.state, &spec.task.container).into_iter().filter(|it| !granted.contains(it));
         let mut owned = added.filter(|it| it.is_published || self.stack_of_repository(&it.repository).is_some());
         owned.try_for_each(|image| self.require_repository(&image.repository).map(drop))?;
-        let is_new = |name: &&str| live.is_none_or(|live| live.task.container.images().all(|old| old != *name));
-        spec.task.container.images().filter(is_new).try_for_each(|name| self.require_image_of_node(name))
+        let is_new = |name: &&str| live.is_none_or(|live| image_names(live).all(|old| old != *name));
+        image_names(spec).filter(is_new).try_for_each(|name| self.require_image_of_node(name))
     }
 
     /// Checks a name that a node can find in its own store, which has the builds and the files of all
@@ -40,15 +40,13 @@ impl Scope<'_> {
         if (ID_DIGITS_MIN..64).contains(&digits.len()) && is_hex(digits) {
             return self.require_stack(None, "image", name);
         }
-        let repository = ImageReference::parse(name).map(|name| name.repository()).ok();
+        let repository = ImageReference::parse(name).ok().filter(|it| it.digest().is_none()).map(|it| it.repository());
+        let digest = format!("sha256:{digits}");
         let is_meant = |image: &&pb::ImageContent| {
-            let is_from_node = image.parts.as_ref().is_some_and(|parts| !parts.image_id.is_empty());
-            let has_digest = image.pins().any(|pin| pin.strip_prefix("sha256:") == Some(digits));
-            is_from_node && (has_digest || (!name.contains('@') && repository.as_ref() == Some(&image.repository)))
+            let has_digest = image.pins().any(|pin| pin == digest) || image.has_blob(&digest);
+            image.is_published && (has_digest || repository.as_ref() == Some(&image.repository))
         };
-        let check = |image: &pb::ImageContent| {
-            if image.is_published { self.require_repository(&image.repository).map(drop) } else { Ok(()) }
-        };
+        let check = |image: &pb::ImageContent| self.require_repository(&image.repository).map(drop);
         // Several repositories can have the same image, and the right to one of them is enough.
         records::all(self.state)
             .map(|(_, image)| image)
@@ -57,6 +55,12 @@ impl Scope<'_> {
             .reduce(Result::or)
             .unwrap_or(Ok(()))
     }
+}
+
+/// Returns each name under which a node may look for an image of the spec.
+fn image_names(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let bare = spec.task.container.images().filter_map(|name| Some(name.split_once('@')?.0));
+    spec.task.container.images().chain(bare)
 }
 
 /// Checks a request whose first field names a repository. Only a list works without one.

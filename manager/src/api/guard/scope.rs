@@ -14,9 +14,10 @@ use skep_proto::pb::object_spec::Content;
 
 use super::GuardError;
 use super::changes::with_scale_of;
-use super::hide::{hide_service, hide_task};
+use super::hide::{HIDDEN, hide_service, hide_task};
 pub(super) use super::images::{listed_image, repository, shared_image};
 use crate::api::lookup;
+use crate::api::stack::objects::owner_of;
 use crate::store::State;
 
 /// The rights of a caller, and the state in which they are checked.
@@ -78,7 +79,7 @@ impl Scope<'_> {
 
     pub(super) fn require_object(&self, spec: &ObjectSpec) -> Result<(), GuardError> {
         let kind = spec.content.kind();
-        let stack = if kind == ObjectKind::Stack { Some(spec.name.as_str()) } else { stack_of(&spec.labels) };
+        let stack = if kind == ObjectKind::Stack { Some(spec.name.as_str()) } else { owner_of(&spec.labels) };
         self.require_stack(stack, kind.word(), &spec.name)
     }
 
@@ -88,7 +89,9 @@ impl Scope<'_> {
         if let Some((task, service)) = task.and_then(|task| Some((task, self.state.service(task.service)?))) {
             self.require_service(&service.spec)?;
             let spec = service.revision_of(task).map_or(&service.spec.task, |revision| &revision.task);
-            let spec = ServiceSpec { task: spec.clone(), ports: Vec::new(), ..service.spec.clone() };
+            let mut spec = ServiceSpec { task: spec.clone(), ports: Vec::new(), ..service.spec.clone() };
+            // Most tasks share a network with a proxy, which reveals no data by itself.
+            spec.task.networks.retain(|network| network.is_local());
             self.require_needs(&spec, None, &[])?;
         }
         Ok(Passage::Unchanged)
@@ -225,6 +228,9 @@ pub(super) fn task(scope: &Scope<'_>, entry: &mut pb::TaskEntry) -> Decision {
 
 /// Selects the caller's services for a page, which the tasks of others would fill.
 pub(super) fn task_page(scope: &Scope<'_>, request: &mut pb::ListTasksRequest) -> Decision {
+    for service in request.services.iter().filter_map(|word| lookup::service(scope.state, word).ok()) {
+        scope.require_service(&service.spec)?;
+    }
     if request.limit != 0 && request.services.is_empty() {
         let own = scope.rights.stacks.iter().flat_map(|stack| scope.state.services_of_stack(stack));
         request.services = own.filter(|service| !service.removing).map(|service| service.id.to_string()).collect();
@@ -240,19 +246,22 @@ pub(super) fn object(scope: &Scope<'_>, reply: &mut pb::ObjectReply) -> Decision
     let spec = reply.object.as_mut().and_then(|object| object.spec.as_mut()).ok_or(GuardError::Malformed)?;
     let (kind, stack) = match spec.content.as_mut().ok_or(GuardError::Malformed)? {
         Content::Network(network) if network.ingress => return Ok(Passage::Unchanged),
-        Content::Network(_) => (ObjectKind::Network, stack_of(&spec.labels)),
-        Content::Secret(_) => (ObjectKind::Secret, stack_of(&spec.labels)),
+        Content::Network(_) => (ObjectKind::Network, owner_of(&spec.labels)),
+        Content::Secret(_) => (ObjectKind::Secret, owner_of(&spec.labels)),
         Content::Stack(_) => (ObjectKind::Stack, Some(spec.name.as_str())),
         Content::Image(_) => (ObjectKind::Image, None),
         Content::Config(file) => {
             if scope.hides_values() {
-                file.data.clear();
+                file.data = if file.data.is_empty() { Vec::new() } else { HIDDEN.into() };
             }
-            (ObjectKind::Config, stack_of(&spec.labels))
+            (ObjectKind::Config, owner_of(&spec.labels))
         }
     };
-    if !scope.rights.allows(&Allowance::Object(kind, spec.name.to_ascii_lowercase())) {
+    let needed = Allowance::Object(kind, spec.name.to_ascii_lowercase());
+    if matches!(kind, ObjectKind::Stack | ObjectKind::Image) {
         scope.require_stack(stack, kind.word(), &spec.name)?;
+    } else if !scope.rights.covers(stack) && !scope.rights.allows(&needed) {
+        return Err(GuardError::Foreign { object: format!("{kind} {}", spec.name), needed });
     }
     Ok(Passage::Edited)
 }

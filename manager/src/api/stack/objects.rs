@@ -16,6 +16,14 @@ use crate::store::{Change, State};
 /// changes, the secret gets a new name in the cluster, but this label stays the same.
 pub(super) const NAME_LABEL: &str = "skep.stack.name";
 
+/// The label of an object that the tokens of a stack may use and change, but that outlives the stack.
+const OWNER_LABEL: &str = "skep.owner";
+
+/// Returns the stack whose tokens have the rights to an object.
+pub(in crate::api) fn owner_of(labels: &BTreeMap<String, String>) -> Option<&str> {
+    stack_of(labels).or_else(|| labels.get(OWNER_LABEL).map(String::as_str))
+}
+
 /// The kinds of objects that a stack can have.
 pub(super) const KINDS: [ObjectKind; 3] = [ObjectKind::Network, ObjectKind::Secret, ObjectKind::Config];
 
@@ -189,6 +197,7 @@ impl StackDraft<'_> {
         if belongs_to(&object.spec.labels, self.name) {
             let mut labels = object.spec.labels.clone();
             labels.retain(|key, _| key != NAMESPACE_LABEL && key != NAME_LABEL);
+            labels.insert(OWNER_LABEL.to_owned(), self.name.to_owned());
             self.add(
                 Stage::Objects,
                 Change::SetObjectLabels { id: object.id, if_version: object.meta.version, labels },

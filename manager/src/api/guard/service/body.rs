@@ -15,7 +15,7 @@ use super::calls::UserCall;
 use super::tokens::until_refused;
 use crate::api::guard::GuardError;
 use crate::api::guard::scope::Filter;
-use crate::limits::API_REQUEST_BYTES_MAX;
+use crate::limits::REQUEST_BYTES_MAX;
 
 /// Each message follows a compression flag and its length.
 const PREFIX_LEN: usize = 5;
@@ -53,8 +53,8 @@ impl GuardedBody {
             if compression != 0 {
                 return Err(GuardError::Malformed);
             }
-            if self.side == BodySide::Request && length > API_REQUEST_BYTES_MAX {
-                return Err(GuardError::TooLarge(API_REQUEST_BYTES_MAX));
+            if self.side == BodySide::Request && length > REQUEST_BYTES_MAX {
+                return Err(GuardError::TooLarge(REQUEST_BYTES_MAX));
             }
             if self.buffer.len() < PREFIX_LEN + length {
                 break;

@@ -1,7 +1,7 @@
 //! Applies the rules to each call, and writes the backlog of the audit log.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use crate::api::guard::rules::{self, Right};
 use crate::api::guard::scope::{Filter, Scope};
 use crate::api::guard::{GuardError, changes};
 use crate::caller::{ApiUser, Caller, ForwardedBy, PeerAddress, has_limited_rights};
+use crate::limits::TOKEN_STREAMS_MAX;
 use crate::store::run::review::{Reviewer, reviewed};
 use crate::store::{Change, ProposeError, State, Store, Transaction};
 use crate::{feature, sys};
@@ -39,6 +40,8 @@ pub(crate) struct Guard {
     own: NodeId,
     /// Lock it after the state.
     pub(super) backlog: Arc<Mutex<AuditBacklog>>,
+    /// The log readers and tunnels of tokens.
+    streams: Arc<Mutex<Vec<Weak<UserCall>>>>,
 }
 
 /// One call of a user.
@@ -53,7 +56,7 @@ pub(super) struct UserCall {
 
 impl Guard {
     pub(crate) fn new(store: Store, own: NodeId) -> Self {
-        Self { store, own, backlog: Arc::default() }
+        Self { store, own, backlog: Arc::default(), streams: Arc::default() }
     }
 
     /// Refuses a call, or passes it to `serve` with the rights of its user.
@@ -66,8 +69,8 @@ impl Guard {
         if rule.is_none() && !is_limited && !rules::is_audited_for_nodes(request.uri().path()) {
             return serve(request);
         }
-        let call = match self.admit(&request, rule.map(|rule| rule.right)) {
-            Ok(call) => Arc::new(call),
+        let call = match self.admit(&request, rule.map(|rule| rule.right)).and_then(|call| self.counted(call)) {
+            Ok(call) => call,
             Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
         };
         let is_admin = call.actor.rights().role == ApiRole::Admin;
@@ -116,6 +119,21 @@ impl Guard {
         Ok(call)
     }
 
+    /// Keeps one token from taking all log readers or tunnels of the swarm.
+    fn counted(&self, call: UserCall) -> Result<Arc<UserCall>, Status> {
+        let call = Arc::new(call);
+        if let (Actor::Token(_), Some(Right::Logs | Right::Exec)) = (&call.actor, call.right) {
+            let (mut streams, key) = (self.streams.lock(), (call.right, call.actor.name()));
+            streams.retain(|other| other.strong_count() > 0);
+            let own = streams.iter().filter_map(Weak::upgrade).filter(|it| (it.right, it.actor.name()) == key);
+            if own.count() >= TOKEN_STREAMS_MAX {
+                return Err(call.refuse(GuardError::Streams(call.action.clone())));
+            }
+            streams.push(Arc::downgrade(&call));
+        }
+        Ok(call)
+    }
+
     /// Writes the backlog whenever it is due, until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let writing = async {
@@ -151,8 +169,13 @@ impl UserCall {
     /// Records a refusal, and returns its status.
     pub(super) fn refuse(&self, error: GuardError) -> Status {
         let mut record = AuditRecord { detail: format!("failed to {error}"), ..Default::default() };
-        if let GuardError::Stack { object, stack, .. } = &error {
-            (record.object, record.stack) = (object.clone(), stack.clone().unwrap_or_default());
+        if let GuardError::Stack { object, .. } | GuardError::Foreign { object, .. } = &error {
+            record.object.clone_from(object);
+        }
+        if let (GuardError::Stack { stack: Some(stack), .. }, _) | (_, [stack]) =
+            (&error, &self.actor.rights().stacks[..])
+        {
+            record.stack.clone_from(stack);
         }
         self.note(AuditKind::Refusal, record);
         error.into()
