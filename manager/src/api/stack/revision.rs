@@ -32,6 +32,17 @@ impl StackDraft<'_> {
         let live = with_specs(pb::StackRevision::default(), self.live.values().map(|service| &service.spec));
         live.snapshot == revision.snapshot
     }
+
+    /// Returns whether the services differ from this revision by more than a restart.
+    pub(super) fn has_changed_since(&self, revision: &pb::StackRevision) -> bool {
+        let plain = |revision: &pb::StackRevision| {
+            let mut specs = pb::StackSnapshot::decode(revision.snapshot.clone()).unwrap_or_default().services;
+            specs.iter_mut().filter_map(|spec| spec.task.as_mut()).for_each(|task| task.force_update = 0);
+            specs
+        };
+        let live = with_specs(pb::StackRevision::default(), self.live.values().map(|service| &service.spec));
+        plain(&live) != plain(revision)
+    }
 }
 
 /// Adds these specs to the revision, together with the ids of the objects that the specs use.

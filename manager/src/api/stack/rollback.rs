@@ -27,7 +27,7 @@ pub fn rollback(
     let stack =
         draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
     let was_changed_later =
-        |newest: &pb::StackRevision| newest.state() == pb::StackState::Completed && !draft.has_specs_of(newest);
+        |newest: &pb::StackRevision| newest.state() == pb::StackState::Completed && draft.has_changed_since(newest);
     let target = match request.revision {
         // Undo only the changes made after the last deploy, for example by `skep service update`.
         // The newest revision holds the service specs from before those changes.
