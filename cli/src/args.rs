@@ -52,7 +52,10 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "unix://PATH")]
     host: Option<String>,
     /// Use the address and the token of this context (default: SKEP_CONTEXT, or the current context)
-    #[arg(short, long, value_name = "NAME")]
+    #[arg(long = "context", global = true, value_name = "NAME")]
+    context_name: Option<String>,
+    /// Same as --context, but allowed only before the command
+    #[arg(short, value_name = "NAME")]
     context: Option<String>,
     #[command(subcommand)]
     command: Command,
@@ -215,7 +218,8 @@ enum ClientCommand {
 /// # Errors
 /// Returns the error of the command.
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
-    let choice = HostChoice { host: arguments.host.or(arguments.socket), context: arguments.context };
+    let choice =
+        HostChoice { host: arguments.host.or(arguments.socket), context: arguments.context_name.or(arguments.context) };
     let host = choose_host(&arguments.command, &choice)?;
     match arguments.command {
         Command::Daemon(flags) => {

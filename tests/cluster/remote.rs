@@ -128,6 +128,8 @@ fn deploys_with_both_clients(user: &User<'_>) {
     wait_for_record(user.server, &["token:ci", "exec", "container shop_web.1"]);
     has(&user.docker("service logs shop_web").ok(), "serving");
     has(&user.docker("inspect shop_web").ok(), "hidden-value");
+    refusals_name_their_cause(user);
+    rollback_ignores_a_restart(user);
     user.docker("stack deploy -d --resolve-image never -c stack.yml shop").ok();
     has(&user.docker("stack deploy -d --resolve-image never -c stack.yml bank").refused(1), "shop");
     assert_eq!(user.docker("service ls --format {{.Name}}").ok(), "shop_web");
@@ -138,6 +140,28 @@ fn deploys_with_both_clients(user: &User<'_>) {
     for info in [user.skep("info -f json").ok(), user.docker("info").ok()] {
         assert!(info.contains("m2") && !info.contains(user.server.data_dir().to_str().unwrap()), "{info}");
     }
+}
+
+fn refusals_name_their_cause(user: &User<'_>) {
+    has(&user.docker("exec shop_web ls").refused(1), "skep exec SERVICE.1");
+    has(&user.skep("exec shop_web ls").refused(1), "shop_web.1");
+    has(&user.skep("service ps foreign").refused(1), "shop");
+    has(&user.docker("swarm join-token worker").ok(), "role admin");
+    has(&user.skep("exec --privileged shop_web.1 true").refused(1), "role admin");
+    local(user.server, "exec --privileged shop_web.1 true");
+    user.skep("cp stack.yml shop_web.1:/").ok();
+    wait_for_record(user.server, &["root", "exec", "privileged"]);
+    wait_for_record(user.server, &["token:ci", "cp", "into the container"]);
+    let log = wait_for_record(user.server, &["token:ci", "refusal", "privileged"]);
+    assert!(!log.contains("GET /images"), "{log}");
+}
+
+fn rollback_ignores_a_restart(user: &User<'_>) {
+    fs::write(user.server.scratch("next.yml"), STACK.replace("hidden-value", "hidden-next")).unwrap();
+    user.skep("stack deploy --resolve-image never -c next.yml shop").ok();
+    user.skep("service update -d --force shop_web").ok();
+    user.skep("stack rollback shop").ok();
+    has(&user.skep("service inspect shop_web").ok(), "hidden-value");
 }
 
 fn each_role_has_its_routes(swarm: &Swarm) {
@@ -166,6 +190,7 @@ fn each_role_has_its_routes(swarm: &Swarm) {
                 "{result:?}"
             );
         }
+        assert_eq!(user.skep("service history shop_web").ok().contains("hidden values"), rank < 2);
         has(&user.skep("images").refused(1), "only in the swarm");
         assert_eq!(user.curl("--http2", "/swarm").contains("SWMTKN"), role == "admin");
         assert_eq!(user.curl("--http1.1", "/tasks").contains("hidden-value"), rank >= 2);
@@ -225,6 +250,7 @@ fn contexts_store_the_token(user: &User<'_>) {
     user.skep(&format!("context create prod --host tcp://{}:2378", user.server.address)).ok();
     let bare = |line| finish(user.command(SKEP, line).env_remove("SKEP_TOKEN").env_remove("SKEP_HOST"));
     has(&bare("--context prod service ls").ok(), "shop_web");
+    has(&bare("service ls --context prod").ok(), "shop_web");
     bare("context use prod").ok();
     has(&bare("context ls").ok(), "prod *");
     has(&bare("stack ls").ok(), "shop");

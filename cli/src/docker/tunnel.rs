@@ -42,8 +42,11 @@ impl TaskTunnel {
                 Ok(Some(Self { managers, task, purpose, broken: Arc::default() }))
             }
             Err(status) if matches!(status.code(), Code::OutOfRange | Code::Unavailable) => Err(status.into()),
-            Err(status) if crate::context::token().is_some() => Err(status.into()),
-            Err(_) => Ok(None),
+            Err(_) if crate::context::token().is_none() => Ok(None),
+            Err(status) if status.code() == Code::NotFound && !name.contains('.') => {
+                Err(anyhow!("find task {name:?}: there is no such task; for a service, add the slot, as in {name}.1"))
+            }
+            Err(status) => Err(status.into()),
         }
     }
 

@@ -124,7 +124,11 @@ fn row(records: &[SpecRecord], place: usize, now: Moment) -> Row {
         (None, Some(before)) => {
             let changed = user_changes(&records[before], record);
             let names: BTreeSet<&str> = changed.iter().map(FieldChange::name).collect();
-            names.into_iter().collect::<Vec<_>>().join(", ")
+            if names.is_empty() && crate::json::spec::service_spec(&record.spec).to_string().contains("<hidden>") {
+                "hidden values".to_owned()
+            } else {
+                names.into_iter().collect::<Vec<_>>().join(", ")
+            }
         }
         (None, None) if record.spec_version == 1 => "created".to_owned(),
         (None, None) => String::new(),

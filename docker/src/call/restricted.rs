@@ -29,10 +29,13 @@ impl RestrictedClient {
     /// Checks that the client may run a program in its container.
     pub(crate) fn admit_program(&self, is_privileged: bool) -> Result<(), HttpError> {
         if is_privileged && self.denies_privileges {
-            return Err(HttpError::forbidden(
+            return Err(HttpError::forbidden(if self.user.starts_with("token:") {
+                "this token may not run privileged programs: they need the role admin, in a swarm that allows \
+                 them; leave out --privileged"
+            } else {
                 "the swarm denies privileged programs in tasks; leave out --privileged, or run \
-                 `skep swarm update --allow-option privileged,capabilities`",
-            ));
+                 `skep swarm update --allow-option privileged,capabilities`"
+            }));
         }
         Ok(())
     }

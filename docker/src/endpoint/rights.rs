@@ -59,7 +59,13 @@ impl Route {
                 self.title()
             ))),
             Some(RouteRule::From(_) | RouteRule::Leader) => Ok(()),
-            Some(RouteRule::Machine) | None => Err(only_swarm(&format!("call {}", self.title()))),
+            Some(RouteRule::Machine) | None => {
+                let mut error = only_swarm(&format!("call {}", self.title()));
+                if self.pattern.starts_with("/containers/{}/") {
+                    error.message += "; to enter a task, use `skep exec SERVICE.1`";
+                }
+                Err(error)
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Describes the calls that change this machine or enter a container, for the audit log. A record
 //! contains only names, because commands, variables and error messages can contain secrets.
 
+use http::{Method, StatusCode};
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb::{AuditKind, AuditRecord};
 
@@ -14,10 +15,11 @@ fn classify(route: &Route) -> Option<(AuditKind, &'static str, &'static str)> {
     let change = |action, kinds: &'static str| Some((AuditKind::Local, action, kinds.trim_end_matches('s')));
     match (route.method.as_str(), &words[..]) {
         (_, ["exec", _, "start"]) => enter("exec"),
+        (_, ["containers", _, "exec"]) => Some((AuditKind::Refusal, "exec", "container")),
         (_, [_, _, "attach", ..]) => enter("attach"),
         ("GET" | "PUT", [_, _, "archive"]) => enter("cp"),
         (_, ["containers", _, "export"]) => enter("export"),
-        ("GET" | "HEAD", _) | (_, ["auth" | "session"] | [.., "exec" | "wait" | "resize"]) => None,
+        ("GET" | "HEAD", _) | (_, ["auth" | "session"] | [.., "wait" | "resize"]) => None,
         // These routes become gRPC calls, which have their own records.
         _ if words[0] == "swarm" || route.rule() == Some(RouteRule::Leader) => None,
         (_, ["images", "create"]) => change("pull", "image"),
@@ -30,6 +32,12 @@ fn classify(route: &Route) -> Option<(AuditKind, &'static str, &'static str)> {
     }
 }
 
+/// Returns whether `docker inspect` tries this route for any name. Its refusal has no record.
+pub(super) fn is_probe(route: &Route) -> bool {
+    let probes = ["/containers/{}/json", "/images/{}/json", "/volumes/{}", "/plugins/{}/json"];
+    route.method == Method::GET && probes.contains(&route.pattern)
+}
+
 /// Returns the record of a call that needs one. Runs before the call, which may remove its object.
 pub(super) fn begin(route: &Route, call: &Call) -> Option<AuditRecord> {
     let (kind, action, noun) = classify(route)?;
@@ -37,7 +45,11 @@ pub(super) fn begin(route: &Route, call: &Call) -> Option<AuditRecord> {
     let (mut record, containers) = (call.client.record(kind, action), &call.api.config.containers);
     let asked = ["name", "fromImage", "repo", "t"].map(|key| call.query.text(key));
     let mut name = match action {
-        "exec" => containers.exec(&call.name).ok()?.container,
+        "exec" if kind == AuditKind::Exec => {
+            let exec = containers.exec(&call.name).ok()?;
+            record.detail.extend(exec.spec.privileged.then_some("privileged"));
+            exec.container
+        }
         "commit" => call.query.text("container").to_owned(),
         _ => [call.name.as_str()].into_iter().chain(asked).find(|it| !it.is_empty()).unwrap_or_default().to_owned(),
     };
@@ -47,6 +59,9 @@ pub(super) fn begin(route: &Route, call: &Call) -> Option<AuditRecord> {
     {
         record.stack = stack_of(&container.config.spec.labels).unwrap_or_default().to_owned();
         name = container.name;
+    }
+    if action == "cp" {
+        record.detail.push_str(if route.method == Method::PUT { "into the container" } else { "from the container" });
     }
     if let Some(guest) = &call.guest {
         record.actor.clone_from(&guest.user);
@@ -58,11 +73,17 @@ pub(super) fn begin(route: &Route, call: &Call) -> Option<AuditRecord> {
 /// Completes a record with the result of its call. A failed change has no record.
 pub(super) fn finish(mut record: AuditRecord, answer: &Answer) -> Option<AuditRecord> {
     match answer {
+        _ if record.kind() == AuditKind::Refusal => {
+            let refusal = answer.as_ref().err().filter(|error| error.status == StatusCode::FORBIDDEN)?;
+            record.detail.clone_from(&refusal.message);
+        }
         Ok(reply) if record.object.ends_with(' ') => {
             record.object = (record.object + &reply.created_name().unwrap_or_default()).trim_end().to_owned();
         }
         Ok(_) => {}
-        Err(error) if record.kind() == AuditKind::Exec => record.detail = format!("failed: {}", error.status),
+        Err(error) if record.kind() == AuditKind::Exec => {
+            record.detail = format!("failed: {}; {}", error.status, record.detail).trim_end_matches("; ").to_owned();
+        }
         Err(_) => return None,
     }
     Some(record)

@@ -70,7 +70,9 @@ impl Swarm {
 /// Returns the description of the cluster with its join tokens.
 pub(crate) fn cluster_with_tokens(cluster: &pb::Cluster) -> Value {
     let mut shown = cluster_info(cluster);
-    shown["JoinTokens"] = json!({"Worker": cluster.worker_token, "Manager": cluster.manager_token});
+    let [worker, manager] = [&cluster.worker_token, &cluster.manager_token]
+        .map(|token| if token.is_empty() { "(hidden: needs the role admin)" } else { token.as_str() });
+    shown["JoinTokens"] = json!({"Worker": worker, "Manager": manager});
     shown
 }
 
