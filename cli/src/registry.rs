@@ -1,5 +1,6 @@
 //! `skep registry`: the images that the cluster stores itself.
 
+use anyhow::bail;
 use clap::Subcommand;
 use serde_json::json;
 use skep_image::parse_reference;
@@ -80,13 +81,29 @@ fn row((image, mut nodes): (pb::ImageContent, Vec<String>)) -> Row {
 }
 
 async fn remove(daemon: &Daemon, text: &str) -> anyhow::Result<()> {
-    let name = parse_reference(text)?;
-    let (tag, digest) = name.digest().map_or((name.tag(), ""), |digest| ("", digest));
+    let parts = text.split_once('@');
+    let name = parse_reference(parts.map_or(text, |(name, _)| name))?;
     // A push keeps the prefix `library/`, which the short form of a name lacks.
     let repository = if text.starts_with("library/") { name.path().to_owned() } else { name.repository() };
-    daemon
-        .cluster_images()
-        .remove_cluster_image(pb::ImageSelector { repository, tag: tag.into(), digest: digest.into() })
-        .await?;
+    let (tag, digest) = match parts {
+        Some((_, start)) => ("", full_digest(daemon, &repository, start).await?),
+        None => (name.tag(), String::new()),
+    };
+    daemon.cluster_images().remove_cluster_image(pb::ImageSelector { repository, tag: tag.into(), digest }).await?;
     print(&format!("{text}\n"))
+}
+
+/// Returns the only digest of a repository that begins with `start`.
+async fn full_digest(daemon: &Daemon, repository: &str, start: &str) -> anyhow::Result<String> {
+    let entries = daemon.cluster_images().list_cluster_images(pb::ImageSelector::default()).await?.into_inner();
+    let prefix = if start.contains(':') { start.to_owned() } else { format!("sha256:{start}") };
+    let mut images: Vec<_> = collect(entries).await?.into_iter().filter_map(|entry| entry.image).collect();
+    images.retain(|image| image.repository == repository && image.digest().starts_with(&prefix));
+    let problem = match images.as_slice() {
+        _ if prefix.ends_with(':') => "the digest is empty",
+        [] => "the cluster has no such image",
+        [image] => return Ok(image.digest().to_owned()),
+        _ => "several digests begin like this",
+    };
+    bail!("remove the image {repository}@{}: {problem}; see `skep registry ls`", start.escape_debug())
 }

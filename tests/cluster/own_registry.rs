@@ -81,7 +81,9 @@ fn image_of_one_node_runs_on_every_node() {
     all.iter().for_each(|machine| drop(skep(machine, "system prune -af").ok()));
     skep(manager, "service rollback web").ok();
     expect_version(&all, "web", "one");
-    for image in skep(manager, "registry ls -q").ok().lines() {
+    assert!(skep(manager, "registry rm app@").refused(1).contains("the digest is empty"));
+    let short = skep(manager, "registry ls --format {{.Repository}}@{{.ShortDigest}}").ok();
+    for image in skep(manager, "registry ls -q").ok().lines().chain(short.lines()) {
         assert!(skep(manager, &format!("registry rm {image}")).refused(1).contains("service web uses it"));
     }
 
