@@ -54,12 +54,12 @@ impl PageAction {
             Self::Abort => {
                 ("Roll back", "service update --abort", "The service returns to the last version that worked.")
             }
-            Self::Rollback => ("Roll back", "service rollback", "The service returns to an earlier version:"),
+            Self::Rollback => ("Roll back", "service rollback", "The service changes as follows:"),
             Self::Run => ("Run", "service run", "A new run of the job starts now."),
             Self::RollbackStack => (
                 "Roll back",
                 "stack rollback",
-                "All services return to an earlier revision. Newer services are removed.",
+                "All later changes of its services are undone. Newer services are removed.",
             ),
             Self::Drain => (
                 "Drain",
@@ -107,13 +107,14 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
     };
     let history = if action == PageAction::Rollback { view.history(name).await? } else { Vec::new() };
     let versions = history.last().zip(history.iter().find(|record| record.spec_version == to));
+    let unit = if action == PageAction::RollbackStack { "revision" } else { "version" };
     let is_harmful = !matches!(
         action,
         PageAction::Scale | PageAction::Pause | PageAction::Resume | PageAction::Run | PageAction::Activate
     );
     let body = html! {
         form.card.form method="post" action=(action.url(name)) {
-            h2 #question { (label) " " (shown) "?" }
+            h2 #question { (label) " " (shown) @if to > 0 { " to " (unit) " " (to) } "?" }
             p { (effect) }
             @if let Some((current, target)) = versions { (diff::between(view.site.spec_format, current, target)) }
             @if let Some(count) = replicas { label { "Replicas" input type="number" name="replicas" min="0" value=(count) required; } }

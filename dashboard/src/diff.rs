@@ -45,17 +45,30 @@ fn collect(path: &str, value: &Value, fields: &mut BTreeSet<(String, String)>) {
             path.trim_start_matches(".TaskTemplate").trim_start_matches(".ContainerSpec").trim_start_matches('.');
         let text = match value.as_u64().filter(|_| DURATIONS.iter().any(|end| path.ends_with(end))) {
             Some(nanos) => go_duration(Duration::from_nanos(nanos)),
-            None => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+            None => plain(value),
         };
         (name.to_owned(), text)
     };
     match value {
         Value::Null => {}
         Value::Object(parts) => parts.iter().for_each(|(name, part)| collect(&format!("{path}.{name}"), part, fields)),
+        Value::Array(mounts) if path.ends_with(".Mounts") => {
+            for mut mount in mounts.iter().filter_map(Value::as_object).cloned() {
+                let target = plain(&mount.remove("Target").unwrap_or_default());
+                collect(&format!("{path}[{target}]"), &mount.into(), fields);
+            }
+        }
         // Other lists, such as commands, are one value, because their order matters.
         Value::Array(items) if path.ends_with(".Env") || items.iter().all(Value::is_object) => {
             fields.extend(items.iter().map(field))
         }
         _ => fields.extend([field(value)]),
     }
+}
+
+/// Returns a value as one line, without the fields that are not set.
+fn plain(value: &Value) -> String {
+    let Value::Object(parts) = value else { return value.as_str().map_or_else(|| value.to_string(), str::to_owned) };
+    let set = parts.iter().filter(|(_, part)| !part.is_null()).map(|(name, part)| format!("{name}={}", plain(part)));
+    format!("({})", Vec::from_iter(set).join(", "))
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use maud::{Markup, Render, html};
+use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, NodeState, RunState, StackState, TaskState};
 
 use crate::actions::PageAction;
@@ -48,7 +49,7 @@ impl Render for Finding {
         html! {
             li.problem.(self.tone.class()) {
                 (self.tone.icon())
-                div { h3 { a href=(self.url) { (self.title) } } (prose(&self.reason)) .muted { (prose(&self.advice)) } }
+                div { h3 { a href=(self.url) { (self.title) } } (prose(&self.reason)) .muted.advice { (prose(&self.advice)) } }
                 .row { (self.buttons) }
             }
         }
@@ -87,17 +88,11 @@ pub(crate) fn of_node(node: &NodeSummary) -> Option<Finding> {
     let problem = |tone, what: &str| Finding::new(tone, format!("Node {} {what}", node.name()), url("nodes", &node.id));
     let prune = "free space on the node; `skep system df` there shows what uses it";
     if node.status.state() != NodeState::Ready {
-        let since = format!(
-            "the contact ended {} ago: {}",
-            duration(now_ms().saturating_sub(node.status.since)),
-            node.status.message
-        );
+        let age = duration(now_ms().saturating_sub(node.status.since));
+        let reason = format!("{}; the managers reported this {age} ago", node.status.message);
         let advice = format!("check the machine at {}, its network and its daemon", node.status.address);
         let what = format!("is {}", state.1.to_lowercase());
-        return state
-            .0
-            .is_problem()
-            .then(|| problem(state.0, &what).because(since.trim_end_matches([':', ' ']), &advice));
+        return state.0.is_problem().then(|| problem(state.0, &what).because(reason.trim_start_matches("; "), &advice));
     }
     if !node.description.trouble.is_empty() {
         let advice = if node.is_disk_full() { prune } else { "read the log of its daemon" };
@@ -108,7 +103,7 @@ pub(crate) fn of_node(node: &NodeSummary) -> Option<Finding> {
     Some(problem(Tone::Warning, "has an almost full disk").because(&reason, prune))
 }
 
-pub(crate) fn of_stack(name: &str, revisions: &[pb::StackRevision]) -> Option<Finding> {
+pub(crate) async fn of_stack(view: &ClusterView<'_>, name: &str, revisions: &[pb::StackRevision]) -> Option<Finding> {
     let (revision, what) = match revisions {
         [.., last] if last.state() == StackState::Failed => (last, "failed"),
         [.., undone, last]
@@ -119,7 +114,20 @@ pub(crate) fn of_stack(name: &str, revisions: &[pb::StackRevision]) -> Option<Fi
         _ => return None,
     };
     let problem = Finding::new(Tone::Warning, format!("The deploy of {name} {what}"), url("stacks", name) + "/history");
-    Some(problem.because(revision.message(), "remove the cause, and run `skep stack deploy` again"))
+    let service_labels = vec![format!("{NAMESPACE_LABEL}={name}")];
+    let request = pb::ListTasksRequest { service_labels, only_failed: true, limit: FAILURES_MAX, ..Default::default() };
+    let failed = view.tasks(request).await.unwrap_or_default();
+    let is_named = |task: &TaskSummary| revision.message().split(' ').any(|word| word == task.entry.service_name);
+    let buttons = last_logs(failed.iter().find(|task| task.changed_at() >= revision.created_at && is_named(task)));
+    Some(
+        Finding { buttons, ..problem }
+            .because(revision.message(), "remove the cause, and run `skep stack deploy` again"),
+    )
+}
+
+fn last_logs(cause: Option<&TaskSummary>) -> Markup {
+    let failed = cause.filter(|task| task.status.state() == TaskState::Failed);
+    html! { @if let Some(task) = failed { a.button href=(task.url()) { "Last logs" } } }
 }
 
 /// Returns the problems of these services. `tasks` selects their tasks.
@@ -206,7 +214,7 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
         problem.advice = "roll back, or remove the cause and resume the update".to_owned();
     }
     problem.buttons = html! {
-        @if let Some(task) = cause.filter(|task| task.status.state() == TaskState::Failed) { a.button href=(task.url()) { "Last logs" } }
+        (last_logs(cause))
         @if service.is_paused() { (PageAction::Resume.button(view, name)) (PageAction::Abort.button(view, name)) }
         @if service.job.is_some() && problem.tone == Tone::Bad { (PageAction::Run.button(view, name)) }
     };

@@ -54,6 +54,7 @@ fn browser_explains_and_changes_a_swarm_within_the_rights_of_its_user() {
     overview_leads_to_the_reason_of_a_failure(&browser, machine);
     buttons_scale_and_roll_back(&browser, machine);
     terminal_runs_a_shell_until_its_page_is_left(&browser, machine);
+    failed_deploy_leads_to_its_logs_and_changes(&browser, machine);
     search_finds_a_line_in_a_flood(&browser, machine);
     viewer_is_refused(&browser, machine);
 
@@ -68,6 +69,7 @@ fn browser_explains_and_changes_a_swarm_within_the_rights_of_its_user() {
     browser.see("which has volume rows");
     swarm.machines[3 - own - leader].kill();
     browser.see("The managers do not answer. This data is");
+    browser.wait_until("no old advice", |text| !text.contains("at risk") && !text.contains("Check the machine"));
     browser.open(&format!("{remote}/ui/services"));
     browser.wait_until("old services", |text| text.contains("seconds old") && text.contains("web"));
     swarm.machines[own].kill_daemon();
@@ -157,6 +159,23 @@ fn terminal_runs_a_shell_until_its_page_is_left(browser: &Browser<'_>, machine: 
     browser.click("aside", "Audit log");
     browser.see("ScaleService");
     wait_for_value("the end of the program", false, sleeps);
+}
+
+fn failed_deploy_leads_to_its_logs_and_changes(browser: &Browser<'_>, machine: &Machine) {
+    let file = machine.run_dir().join("shop.yaml").display().to_string();
+    for fields in ["command: sleep 600", "command: sh -c 'echo sold-$$((6*7)); exit 3', tmpfs: /cache"] {
+        let text = format!("services: {{api: {{image: box, stop_grace_period: 1ms, {fields}}}}}");
+        std::fs::write(&file, text).expect("write the stack file");
+        drop(machine.skep(&["stack", "deploy", "-c", &file, "shop"]));
+    }
+    browser.open(LOCAL);
+    browser.click("li[contains(., 'shop was rolled back')]", "Last logs");
+    browser.see("sold-42");
+    browser.open(&format!("{LOCAL}/ui/stacks/shop/history"));
+    browser.see("+ Mounts[/cache].Type: tmpfs");
+    browser.click("header", "Roll back");
+    browser.see("Roll back shop to revision 1?");
+    skep(machine, "stack rm shop");
 }
 
 fn search_finds_a_line_in_a_flood(browser: &Browser<'_>, machine: &Machine) {

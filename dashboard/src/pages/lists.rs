@@ -94,17 +94,24 @@ pub(super) async fn images(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     }
     for service in &services {
         if !rows.iter().any(|row| row.is_used_by(service)) {
-            let digests = [digest_of(service).to_owned(), String::new()];
+            let digest = digest_of(service).to_owned();
+            let is_id = digest == service.container.image_digest;
+            let digests = if is_id { [String::new(), digest] } else { [digest, String::new()] };
             rows.push(ImageRow { name: service.image().to_owned(), digests, bytes: None, place: String::new() });
         }
     }
     rows.sort_by(|a, b| a.name.cmp(&b.name));
-    let found = rows.iter().filter(|row| view.query.matches(&[&row.name, &row.digests[0]]));
-    let body = view.query.listing(["Image", "Digest", "Size", "Stored on", "Used by"], found, |row| {
-        let digest = html! { code { (format!("{:.19}", row.digests[0])) } };
+    let found = rows.iter().filter(|row| view.query.matches(&[&row.name, &row.digests[0], &row.digests[1]]));
+    // Only the list of stored images tells which of the two a spec contains.
+    let id = if view.role() < pb::ApiRole::Deployer { "Image id (digest if pushed)" } else { "Image id" };
+    let body = view.query.listing(["Image", "Digest", id, "Size", "Stored on", "Used by"], found, |row| {
+        let [digest, id] = row.digests.each_ref().map(|digest| {
+            html! { @if let Some((_, digits)) = digest.split_once(':') { code { (format!("{digits:.12}")) } } }
+        });
         [
             shorten(&row.name).render(),
             digest,
+            id,
             commas(row.bytes.map(size)),
             row.place.render(),
             users(&services, |service| row.is_used_by(service)),

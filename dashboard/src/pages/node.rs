@@ -24,7 +24,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
         [
             name,
             node.state().render(),
-            node.role().render(),
+            html! { span.role { (node.role()) } },
             node.status.address.render(),
             node.entry.tasks.render(),
             resources(node),
@@ -46,7 +46,7 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
     let body = html! {
         (problems::list(problems::of_node(&node).into_iter().collect()))
         (facts(&[
-            ("Role", node.role().render()),
+            ("Role", html! { span.role { (node.role()) } }),
             ("Availability", word(node.spec.availability()).render()),
             ("Address", node.status.address.render()),
             ("Size", resources(&node)),

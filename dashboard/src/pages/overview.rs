@@ -19,14 +19,15 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let (services, nodes, stacks) = tokio::try_join!(view.services(), view.nodes(), view.revisions())?;
     let shown = &nodes[..nodes.len().min(NODES_MAX)];
     let limit = u32::try_from(TASKS_MAX / shown.len().max(8)).unwrap_or(1);
-    let (of_services, cards) = tokio::join!(
+    let (of_services, of_stacks, cards) = tokio::join!(
         problems::of_services(view, &services, pb::ListTasksRequest::default()),
+        join_all(stacks.iter().map(|(name, revisions)| problems::of_stack(view, name, revisions))),
         join_all(shown.iter().map(|node| card(view, node, limit))),
     );
-    let mut found: Vec<_> =
-        problems::of_quorum(&nodes).into_iter().chain(nodes.iter().filter_map(problems::of_node)).collect();
+    let quorum = problems::of_quorum(&nodes).filter(|_| view.outage.get().is_none());
+    let mut found: Vec<_> = quorum.into_iter().chain(nodes.iter().filter_map(problems::of_node)).collect();
     found.extend(of_services);
-    found.extend(stacks.iter().filter_map(|(name, revisions)| problems::of_stack(name, revisions)));
+    found.extend(of_stacks.into_iter().flatten());
     let body = html! {
         @if found.is_empty() && view.outage.get().is_none() {
             .card.problem.good {
@@ -72,7 +73,7 @@ async fn card(view: &ClusterView<'_>, node: &NodeSummary, limit: u32) -> Markup 
         section.card.padded {
             div {
                 .row { h3 { a href=(page) { (node.name()) } } span.end { (node.state()) } }
-                small { (node.role()) " · " (node.status.address) }
+                small { span.role { (node.role()) } " · " (node.status.address) }
             }
             ul.row {
                 @for task in &tasks {

@@ -116,7 +116,8 @@ pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result
         Tab::Logs => logs::widget(&view.query, &names),
         Tab::History => history(view, name, &stack).await,
     };
-    let actions = html! { @if stack.revisions.len() > 1 { (PageAction::RollbackStack.button(view, name)) } };
+    let target = stack.revisions.iter().rev().skip(1).find(|revision| revision.state() == pb::StackState::Completed);
+    let actions = target.map(|to| PageAction::RollbackStack.button_to(view, name, to.number)).unwrap_or_default();
     let parents = html! { a href="/ui/stacks" { "Stacks" } };
     Ok(WebPage {
         parents,
@@ -138,7 +139,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
         task::section(view, selection),
         lists::volumes_of(view, &stack.services),
     );
-    found.extend(problems::of_stack(name, &stack.revisions));
+    found.extend(problems::of_stack(view, name, &stack.revisions).await);
     html! {
         (problems::list(found))
         .grid hidden[updates.is_empty()] { @for update in &updates { (update) } }
