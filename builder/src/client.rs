@@ -32,6 +32,12 @@ pub trait BuildClient: Send + Sync {
     /// Returns the user's login for a registry, such as `docker.io` or `localhost:5000`.
     async fn credentials(&self, registry: &str) -> Option<Credentials>;
 
+    /// Copies the cluster's image with this name to the machine if the user may read it, and returns its
+    /// digest. Fails with [`io::ErrorKind::TimedOut`] if the cluster does not answer.
+    async fn cluster_image(&self, _name: &str, _search: ClusterSearch) -> io::Result<Option<String>> {
+        Ok(None)
+    }
+
     /// Returns the client's name for its project. Only builds with the same name share transferred files.
     fn project(&self) -> &str {
         ""
@@ -41,6 +47,15 @@ pub trait BuildClient: Send + Sync {
     fn limits(&self) -> Option<&dyn BuildLimits> {
         None
     }
+}
+
+/// The names of a cluster among which a build looks for an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterSearch {
+    /// The names that were pushed into the cluster. They hide other registries.
+    Pushed,
+    /// Also the names on all nodes.
+    Nodes,
 }
 
 /// The limits of a user who shares the machine with others.

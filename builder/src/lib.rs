@@ -25,7 +25,8 @@ mod request;
 pub use builder::Builder;
 pub use cache::{CacheKind, CacheRecord};
 pub use client::{
-    BuildClient, BuildLimits, ChangeStamp, ClientFolder, FileChunk, FolderEntry, FolderEntryKind, FolderQuery,
+    BuildClient, BuildLimits, ChangeStamp, ClientFolder, ClusterSearch, FileChunk, FolderEntry, FolderEntryKind,
+    FolderQuery,
 };
 pub use context::list_folder;
 pub use error::{BuildError, BuildErrorKind, ErrorLocation};

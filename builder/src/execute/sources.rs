@@ -24,7 +24,7 @@ use crate::pattern::{PathFilter, ignore_patterns};
 use crate::plan::{External, FileSource, MountAccess};
 use crate::progress::{ByteMeter, StepReporter};
 use crate::remote::{GitAccess, GitSource, checkout, download};
-use crate::{ContextSource, FolderQuery, NoCache};
+use crate::{ClusterSearch, ContextSource, FolderQuery, NoCache};
 
 impl Build {
     /// Returns an image, or `None` for a named context that is no image.
@@ -65,7 +65,32 @@ impl Build {
         ))
     }
 
+    async fn find_in_cluster(
+        &self,
+        name: &str,
+        platform: Option<&Platform>,
+        search: ClusterSearch,
+        step: &StepReporter,
+    ) -> Result<Option<DraftImage>> {
+        let digest = match self.client.cluster_image(name, search).await {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                step.note(format!("the managers do not answer, so the cluster was not searched for {name}")).await;
+                None
+            }
+            found => {
+                found.map_err(|why| BuildError::failed(format!("failed to get {name} from the cluster: {why}")))?
+            }
+        };
+        let (Some(digest), store) = (digest, self.host.images.store().clone()) else { return Ok(None) };
+        let image = blocking(move || Ok(store.hold_image(&digest)?)).await?;
+        let other = platform.map(|wanted| image.config.other_platform(wanted)).transpose()?.flatten();
+        Ok(other.is_none().then_some(image))
+    }
+
     async fn find_or_pull(&self, name: &str, platform: Option<&Platform>, step: &StepReporter) -> Result<DraftImage> {
+        if let Some(image) = self.find_in_cluster(name, platform, ClusterSearch::Pushed, step).await? {
+            return Ok(image);
+        }
         let mut local_platform = None;
         match self.hold_image(name).await? {
             Ok(image) => {
@@ -77,7 +102,13 @@ impl Build {
             Err(ImageError::NotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        let id = self.pull(name, platform, step).await.map_err(|error| match local_platform.zip(platform) {
+        let pulled = self.pull(name, platform, step).await;
+        if pulled.is_err()
+            && let Some(image) = self.find_in_cluster(name, platform, ClusterSearch::Nodes, step).await?
+        {
+            return Ok(image);
+        }
+        let id = pulled.map_err(|error| match local_platform.zip(platform) {
             Some((has, wanted)) => {
                 BuildError::failed(format!("the local image {name} is for {has}, not {wanted}; {error}"))
             }

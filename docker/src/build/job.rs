@@ -145,6 +145,7 @@ impl ClientBuild {
     ) -> Result<Self, HttpError> {
         outputs.iter().try_for_each(BuildOutput::check)?;
         let builder = api.builder.get().cloned().ok_or_else(|| HttpError::unsupported("this API has no builder"))?;
+        let client = SessionClient { api: Some(Arc::clone(api)), ..client };
         Ok(Self { api: Arc::clone(api), builder, client: Arc::new(client), outputs, events })
     }
 

@@ -20,6 +20,7 @@
 
 pub(crate) mod cache;
 pub(crate) mod classic;
+mod cluster;
 pub(crate) mod control;
 mod files;
 mod job;

@@ -7,16 +7,19 @@ use skep_image::{Image, parse_reference};
 use skep_proto::model::danger::DangerousOption;
 use skep_proto::model::image::is_of_stack;
 use skep_proto::model::{Allowance, ApiRights};
+use skep_proto::pb;
 
 use super::{BuildOutput, NativeBuild};
+use crate::CallMetadata;
 use crate::error::HttpError;
 
 /// The rights of a token, and the facts that decide who owns an image.
 pub(crate) struct BuildRights {
     pub(crate) rights: ApiRights,
+    pub(crate) caller: CallMetadata,
     /// All stacks that have a service or a token.
     pub(crate) stacks: BTreeSet<String>,
-    /// The repositories that were pushed into the cluster or built for a stack.
+    /// The repositories that were built for a stack, and each pushed `REPOSITORY:TAG`.
     pub(crate) published: BTreeSet<String>,
 }
 
@@ -24,6 +27,20 @@ impl BuildRights {
     /// Returns the stack of a repository. Of `shop` and `shop_eu`, the longer one counts.
     fn owner(&self, repository: &str) -> Option<&str> {
         self.stacks.iter().map(String::as_str).filter(|stack| is_of_stack(repository, stack)).max_by_key(|it| it.len())
+    }
+
+    fn allows_name(&self, repository: &str, tag: &str) -> bool {
+        match self.owner(repository) {
+            None => !self.published.contains(repository) && !self.published.contains(&format!("{repository}:{tag}")),
+            stack => self.rights.covers(stack),
+        }
+    }
+
+    /// Returns whether the token may read an image of the cluster that it has named with this tag.
+    pub(super) fn allows_stored(&self, image: &pb::ImageContent, tag: &str) -> bool {
+        let is_loaded = |it: &pb::ImageTag| !matches!(it.origin(), pb::ImageOrigin::Push | pb::ImageOrigin::Build);
+        self.rights.covers(self.owner(&image.repository))
+            || (image.tags.get(tag).is_some_and(is_loaded) && self.allows_name(&image.repository, tag))
     }
 
     /// Fails if the token may not give this name to an image.
@@ -72,11 +89,9 @@ impl BuildLimits for BuildRights {
 
     /// An image without a name can be an earlier build of any stack.
     fn allows_image(&self, image: &Image) -> bool {
-        let is_allowed = |repository: String| match self.owner(&repository) {
-            None => !self.published.contains(&repository),
-            stack => self.rights.covers(stack),
-        };
         let mut names = image.references.iter().filter_map(|name| parse_reference(name).ok());
-        self.rights.covers(None) || image.is_from_outside() || names.any(|name| is_allowed(name.repository()))
+        self.rights.covers(None)
+            || image.is_from_outside()
+            || names.any(|name| self.allows_name(&name.repository(), name.tag()))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bollard_buildkit_proto::moby::buildkit::secrets::v1::{GetSecretRequest, GetSecretResponse};
@@ -9,7 +10,7 @@ use bollard_buildkit_proto::moby::filesync::v1::{CredentialsRequest, Credentials
 use bollard_buildkit_proto::moby::sshforward::v1::CheckAgentRequest;
 use bytes::Bytes;
 use futures_util::StreamExt;
-use skep_builder::{BuildClient, BuildLimits, ClientFolder, FolderQuery};
+use skep_builder::{BuildClient, BuildLimits, ClientFolder, ClusterSearch, FolderQuery};
 use skep_image::registry::Credentials;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc};
@@ -69,6 +70,7 @@ pub(super) struct SessionClient {
     pub(super) body: Mutex<Option<mpsc::Receiver<io::Result<Bytes>>>>,
     pub(super) logins: BTreeMap<String, Credentials>,
     pub(super) rights: Option<BuildRights>,
+    pub(super) api: Option<Arc<ApiState>>,
 }
 
 impl SessionClient {
@@ -85,6 +87,11 @@ impl BuildClient for SessionClient {
 
     fn limits(&self) -> Option<&dyn BuildLimits> {
         Some(self.rights.as_ref()?)
+    }
+
+    async fn cluster_image(&self, name: &str, search: ClusterSearch) -> io::Result<Option<String>> {
+        let Some(api) = &self.api else { return Ok(None) };
+        super::cluster::install(api, self.rights.as_ref(), name, search).await
     }
 
     async fn open_folder(&self, query: FolderQuery) -> io::Result<Box<dyn ClientFolder>> {

@@ -71,8 +71,13 @@ pub(crate) async fn build_rights(call: &Call) -> Result<Option<BuildRights>, Htt
         }
         let mut images = daemon.images().list_cluster_images(pb::ImageSelector::default()).await?.into_inner();
         while let Some(entry) = images.try_next().await? {
-            published.extend(entry.image.filter(|image| image.is_published).map(|image| image.repository));
+            let pb::ImageContent { repository, tags, .. } = entry.image.unwrap_or_default();
+            published.extend(tags.iter().filter_map(|(name, tag)| match tag.origin() {
+                pb::ImageOrigin::Push => Some(format!("{repository}:{name}")),
+                pb::ImageOrigin::Build => Some(repository.clone()),
+                _ => None,
+            }));
         }
     }
-    Ok(Some(BuildRights { rights: client.rights.clone(), stacks, published }))
+    Ok(Some(BuildRights { rights: client.rights.clone(), caller: call.client.metadata.clone(), stacks, published }))
 }
