@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::support::swarm::Swarm;
-use crate::support::{CommandResult, SKEP, can_run, wait_for_value};
+use crate::support::{CommandResult, Machine, SKEP, can_run, wait_for_value};
 
 const IDLE: &str = "command: sleep 1000, stop_grace_period: 1ms, deploy: {update_config: {monitor: 1ms}}";
 
@@ -65,15 +65,18 @@ fn has(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in {text:?}");
 }
 
-/// Waits until a task on each node prints `expected`.
+/// Waits until there are as many tasks as nodes, and each prints `expected`. An update that starts the
+/// new task first can leave two of them on one node.
 #[track_caller]
 fn expect_output(swarm: &Swarm, service: &str, script: &str, expected: &str) {
-    for machine in &swarm.machines {
-        wait_for_value(&format!("{script} on {}", machine.hostname), expected, || {
-            let id = machine.skep(&["ps", "-q", "-f", &format!("label=com.docker.swarm.service.name={service}")]).out;
-            machine.skep(&["exec", id.trim(), "sh", "-c", script]).out.trim().to_owned()
-        });
-    }
+    wait_for_value(script, vec![expected; swarm.machines.len()], || {
+        let mut outputs = Vec::new();
+        for machine in &swarm.machines {
+            let ids = machine.skep(&["ps", "-q", "-f", &format!("label=com.docker.swarm.service.name={service}")]).out;
+            outputs.extend(ids.lines().map(|id| machine.skep(&["exec", id, "sh", "-c", script]).out.trim().to_owned()));
+        }
+        outputs
+    });
 }
 
 #[test]
@@ -111,6 +114,49 @@ fn example_runs_from_its_sources_on_three_nodes() {
     let other = Checkout::new(&swarm, "other", "--role deployer --stack blog");
     other_stack_gets_no_images(&other);
     other_stack_has_its_own_cache(&user, &other);
+}
+
+#[test]
+fn build_finds_the_images_of_the_cluster() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::with(1, 2, |machine| {
+        machine.options = vec!["--api-addr=0.0.0.0:2378".into(), "--insecure-registry=0.0.0.0/0".into()];
+    });
+    let [manager, _, worker] = &swarm.machines[..] else { unreachable!() };
+    let (admin, host) = (Checkout::new(&swarm, "admin", "--role admin"), format!("{}:2378", manager.address));
+    let user = Checkout::new(&swarm, "user", "--role deployer --stack shop");
+    worker.skep(&["login", "-u", "ci", "-p", &admin.token, &host]).ok();
+    admin.write("Dockerfile", "FROM scratch\nCOPY text /");
+    let make = |machine: &Machine, name: &str, text| {
+        admin.write("text", text);
+        machine.skep(&["build", "-t", name, admin.folder.to_str().unwrap()]).ok();
+    };
+    let push = |name, text| {
+        make(worker, &format!("{host}/{name}"), text);
+        worker.skep(&["push", &format!("{host}/{name}")]).ok();
+    };
+    let build = |name: &str| {
+        user.write("Dockerfile", &format!("FROM {name}"));
+        user.skep("build -o out .")
+    };
+    let expect = |name: &str, text| {
+        build(name).ok();
+        assert_eq!(fs::read_to_string(user.folder.join("out/text")).unwrap(), text);
+    };
+    make(manager, "shop/base:1", "stale");
+    for text in ["first", "second"] {
+        push("shop/base:1", text);
+        expect("shop/base:1", text);
+        expect(&format!("{host}/shop/base:1"), text);
+    }
+    make(worker, "127.0.0.1:1/tool", "of a worker");
+    expect("127.0.0.1:1/tool", "of a worker");
+    make(manager, "base:1", "loaded");
+    push("base:2", "private");
+    expect("base:1", "loaded");
+    has(&build("base:2").refused(1), "outside the stacks of this token");
 }
 
 fn other_stack_gets_no_images(other: &Checkout<'_>) {
@@ -160,8 +206,17 @@ fn deploy_updates_only_the_services_whose_build_has_changed() {
     expect_output(&swarm, "shop_app", "cat /text", "base one hidden");
     let updated = deploy("two").ok();
     assert!(updated.contains("Updating service shop_app") && !updated.contains("service shop_base"), "{updated}");
+    user.shell("sed -i s/=base/=half/ base/Dockerfile");
     has(&deploy("bad").refused(1), "failed to build shop_app");
+    has(&user.skep("stack deploy shop").ok(), "shop is unchanged");
     expect_output(&swarm, "shop_app", "cat /text", "base two hidden");
+    user.skep("stack rollback shop").ok();
+    has(&user.skep("stack deploy shop").err, "shop_app keeps its image");
+    expect_output(&swarm, "shop_app", "cat /text", "base one hidden");
+    for (removal, reason) in [("rm base/Dockerfile", "no Dockerfile"), ("rmdir base", "as a build context")] {
+        user.shell(removal);
+        has(&user.skep("stack plan --build shop").refused(1), reason);
+    }
     user.shell("sed -i s/service:base/service:app/ compose.yaml");
     has(&deploy("two").refused(1), "form a cycle");
 }
@@ -206,4 +261,8 @@ fn files_travel_only_if_the_node_has_no_data_there() {
     expect_output(&swarm, "shop_app", script, "new\n600 7 1000\n755 0 1000");
     user.mount("./run:/a:ro");
     has(&user.skep("stack deploy shop").refused(1), "./run cannot be sent");
+    user.mount("./data:/a");
+    user.skep("stack deploy -d shop").ok();
+    user.mount("./data:/a:ro");
+    has(&user.skep("stack plan shop").err, "so its node may have data; \"x-skep: {send: true}");
 }

@@ -111,6 +111,12 @@ impl BuildJob {
         self.files.contains(&FileOutput::Archive(None))
     }
 
+    /// Fails if a context folder or the Dockerfile is missing.
+    pub(crate) fn check_sources(&self) -> anyhow::Result<()> {
+        self.folders()?;
+        self.read_dockerfile().map(drop)
+    }
+
     /// Returns the folders that the daemon may read, by their names.
     fn folders(&self) -> anyhow::Result<BTreeMap<String, PathBuf>> {
         let named = self.contexts.iter().map(|(name, source)| (folder_name(name), source));

@@ -108,15 +108,9 @@ pub(crate) async fn built_content(daemon: &Daemon, image: &str, flags: &Registry
     let Some(name) = ImageReference::parse(image).ok().filter(|name| is_outside && name.digest().is_none()) else {
         return Ok(content);
     };
-    let selector = pb::ImageSelector { repository: name.repository(), ..Default::default() };
-    let stored = match daemon.cluster_images().list_cluster_images(selector).await {
-        // The leader has an older version, or the name is outside the stacks of the token.
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Vec::new(),
-        reply => collect(reply?.into_inner()).await?,
-    };
     let is_build =
         |it: &pb::ImageContent| it.tags.get(name.tag()).is_some_and(|tag| tag.origin() == pb::ImageOrigin::Build);
-    let Some(built) = stored.into_iter().find_map(|entry| entry.image.filter(is_build)?.parts) else {
+    let Some(built) = stored_images(daemon, &name).await?.into_iter().find(is_build).and_then(|it| it.parts) else {
         return Ok(content);
     };
     let name = name.familiar();
@@ -124,6 +118,20 @@ pub(crate) async fn built_content(daemon: &Daemon, image: &str, flags: &Registry
         "NOTICE: the tasks use the last build of {name}; to use its registry, run `skep registry rm {name}`"
     ))?;
     Ok(built.image_id)
+}
+
+/// Returns the cluster's images in the repository of a name.
+///
+/// # Errors
+/// If the daemon does not answer.
+pub(crate) async fn stored_images(daemon: &Daemon, name: &ImageReference) -> anyhow::Result<Vec<pb::ImageContent>> {
+    let selector = pb::ImageSelector { repository: name.repository(), ..Default::default() };
+    let stored = match daemon.cluster_images().list_cluster_images(selector).await {
+        // The leader has an older version, or the name is outside the stacks of the token.
+        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Vec::new(),
+        reply => collect(reply?.into_inner()).await?,
+    };
+    Ok(stored.into_iter().filter_map(|entry| entry.image).collect())
 }
 
 /// Like [`image_content`], for a name that no other registry has.

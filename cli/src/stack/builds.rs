@@ -10,11 +10,12 @@ use skep_image_reference::ImageReference;
 use skep_proto::model::stack::IMAGE_LABEL;
 use skep_proto::pb;
 
-use super::running::{RunningServices, containers_mut, image};
+use super::running::{RunningServices, container, containers_mut, image};
 use crate::build::{BuildJob, SecretSource, build};
 use crate::connect::Daemon;
 use crate::error;
-use crate::service::registry::{RegistryFlags, image_content, publish_image};
+use crate::output::print_to_stderr;
+use crate::service::registry::{RegistryFlags, image_content, publish_image, stored_images};
 
 /// Maximum number of builds at the same time. Further ones wait.
 const BUILDS_MAX: usize = 4;
@@ -92,7 +93,13 @@ impl<'a> StackBuilds<'a> {
             open.retain(|name, _| ready.iter().all(|(done, _)| done != name));
             groups.push(ready);
         }
-        Ok(Self { stack, groups })
+        let builds = Self { stack, groups };
+        for (name, build) in builds.groups.iter().flatten() {
+            if let Err(failure) = builds.job(name, build, &BTreeMap::new(), true).check_sources() {
+                bail!("build {} ({}): {}", build.service, build.place, error::message(&failure));
+            }
+        }
+        Ok(builds)
     }
 
     /// Returns the lines for `stack plan`.
@@ -117,6 +124,44 @@ impl<'a> StackBuilds<'a> {
     /// Returns whether a service has this value in `image`, and also a `build` section.
     pub(super) fn is_buildable(&self, image: &str) -> bool {
         self.stack.named_builds.iter().any(|service| image_of(self.stack, service) == familiar(image))
+    }
+
+    /// Returns the id of each image of an earlier `--build` that a service keeps, by the service's name.
+    /// Without `--build`, only an image of a registry replaces it.
+    pub(super) async fn kept(
+        &self,
+        daemon: &Daemon,
+        running: &RunningServices,
+    ) -> anyhow::Result<BTreeMap<String, String>> {
+        let (mut kept, lookup) =
+            (BTreeMap::new(), RegistryFlags { no_resolve_image: true, dry_run: true, ..Default::default() });
+        for service in self.stack.spec.services.iter().map(pb::StackService::name) {
+            let (name, old) = (image_of(self.stack, service), running.service(service).and_then(container));
+            let (Some(old), Ok(parsed)) = (old, ImageReference::parse(&name)) else { continue };
+            let is_unbuilt = !self.makes(&name) && (self.is_default_name(&name) || self.is_buildable(&name));
+            if !is_unbuilt || familiar(&old.image) != name || old.image_digest.is_empty() {
+                continue;
+            }
+            let stored = stored_images(daemon, &parsed).await?;
+            let origin = stored.iter().find_map(|it| it.tags.get(parsed.tag())).map(pb::ImageTag::origin);
+            let mut published = stored.iter().filter(|it| it.is_published).flat_map(|it| &it.parts);
+            if origin.is_none_or(|it| it == pb::ImageOrigin::Push)
+                || !published.any(|it| it.image_id == old.image_digest)
+            {
+                continue;
+            }
+            if image_content(daemon, &name, &lookup).await? != old.image_digest {
+                print_to_stderr(&format!(
+                    "NOTICE: {service} keeps its image, although {name} is now another one; --build updates it"
+                ))?;
+            } else if name.contains('/') {
+                print_to_stderr(&format!(
+                    "NOTICE: {service} keeps the last build of {name}; to use a registry, run `skep registry rm {name}`"
+                ))?;
+            }
+            kept.insert(service.to_owned(), old.image_digest.clone());
+        }
+        Ok(kept)
     }
 
     /// Builds all images, then stores them in the cluster and pins them in `spec`.

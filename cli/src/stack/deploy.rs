@@ -109,7 +109,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     }
     let mut spec = stack.spec.clone();
     builds.run(daemon, &mut spec, flags.wait.quiet).await?;
-    resolve_images(daemon, &mut spec, &builds, flags.request.resolve_image, false).await?;
+    resolve_images(daemon, &mut spec, &builds, &running, flags.request.resolve_image, false).await?;
     refuse_remarks(&flags.request.unbuilt_images(&stack, &spec, &running))?;
     for files in &mut files {
         files.send(daemon, flags.wait.quiet).await?;
@@ -175,7 +175,7 @@ async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) 
 pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
     let (mut stack, running, files) = flags.request.read(daemon, flags.stack.as_deref()).await?;
     let (builds, mut spec) = (StackBuilds::of(&stack, &running)?, stack.spec.clone());
-    resolve_images(daemon, &mut spec, &builds, flags.request.resolve_image, true).await?;
+    resolve_images(daemon, &mut spec, &builds, &running, flags.request.resolve_image, true).await?;
     let preparation = builds.plan_lines() + &files.iter().map(TravellingFiles::plan_line).collect::<String>();
     let unbuilt = flags.request.unbuilt_images(&stack, &spec, &running);
     stack.remarks.missing.extend(unbuilt);
@@ -265,13 +265,16 @@ async fn resolve_images(
     daemon: &Daemon,
     stack: &mut pb::StackSpec,
     builds: &StackBuilds<'_>,
+    running: &RunningServices,
     when: ResolveImage,
     dry_run: bool,
 ) -> anyhow::Result<()> {
     let live = if when == ResolveImage::Always { Vec::new() } else { list::specs_of(daemon, &stack.name).await? };
+    let kept = builds.kept(daemon, running).await?;
     let is_unchanged = |spec: &pb::ServiceSpec| {
         let old = live.iter().find(|old| old.name == spec.name);
-        old.is_some_and(|old| is_same_image_name(&old.labels, image(Some(old)), image(Some(spec))))
+        kept.contains_key(&spec.name)
+            || old.is_some_and(|old| is_same_image_name(&old.labels, image(Some(old)), image(Some(spec))))
     };
     let specs =
         stack.services.iter_mut().filter_map(|service| service.spec.as_mut()).filter(|spec| !is_unchanged(spec));
@@ -294,12 +297,16 @@ async fn resolve_images(
         container.image_digest = contents.get(&container.image).cloned().unwrap_or_default();
     }
     for (service, new) in containers_mut(stack) {
-        let old = live.iter().filter(|old| old.name == *service).filter_map(container);
+        if let Some(id) = kept.get(service) {
+            new.image_digest.clone_from(id);
+        }
+        let old = live.iter().chain(&running.all).filter(|old| old.name == *service).filter_map(container);
         let old = old.flat_map(|old| {
             let mounted = old.mounts.iter().filter(|mount| mount.kind() == pb::MountKind::Image);
             mounted.map(|mount| &mount.source).chain(old.pre_start.iter().map(|step| &step.image))
         });
-        let old: Vec<&String> = old.collect();
+        let stays = |old: &&String| when != ResolveImage::Always || kept.values().any(|id| old.ends_with(id));
+        let old: Vec<&String> = old.filter(stays).collect();
         for name in new.unpinned_images_mut() {
             match old.iter().find(|old| old.split('@').next() == Some(name.as_str())) {
                 Some(old) => name.clone_from(old),

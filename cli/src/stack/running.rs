@@ -22,7 +22,11 @@ pub(super) struct RunningServices {
 impl RunningServices {
     /// Asks the daemon only if the stack has builds or files.
     pub(super) async fn read(daemon: &Daemon, stack: &Stack) -> anyhow::Result<Self> {
-        if stack.builds.is_empty() && stack.unnamed_images.is_empty() && stack.project_mounts.is_empty() {
+        if stack.builds.is_empty()
+            && stack.named_builds.is_empty()
+            && stack.unnamed_images.is_empty()
+            && stack.project_mounts.is_empty()
+        {
             return Ok(Self::default());
         }
         let all = list::all_specs(daemon).await?.collect();

@@ -109,9 +109,11 @@ fn check(stack: &Stack, running: &RunningServices, mount: &ProjectMount) -> Resu
     let overlaps =
         |path: PathBuf| path.starts_with(&source) || (source.starts_with(&path) && path.starts_with(&folder));
     let writes = |other: &pb::Mount| !other.read_only && node_path(other).is_some_and(|path| overlaps(real_path(path)));
-    let mut all = stack.spec.services.iter().flat_map(|service| &service.spec).chain(&running.all);
+    let mut all = stack.spec.services.iter().flat_map(|service| &service.spec);
     let why = if let Some(writer) = all.find(|spec| mounts(Some(*spec)).any(writes)) {
         format!("the service {} writes there", writer.name)
+    } else if let Some(writer) = running.all.iter().find(|spec| mounts(Some(*spec)).any(writes)) {
+        format!("the service {} was deployed with a writable mount there, so its node may have data", writer.name)
     } else if mounts(running.service(&mount.service)).any(|old| node_path(old) == Some(&mount.source)) {
         format!("the service {} already uses the files there", mount.service)
     } else if source.exists() && !source.starts_with(&folder) {
