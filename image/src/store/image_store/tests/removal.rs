@@ -254,9 +254,9 @@ fn image_index_in_a_newer_format_is_refused() {
 
 /// A cache that has the layer of one image.
 #[derive(Debug)]
-struct CacheOfImage(crate::ImageStore, String);
+struct CacheOfImage(ImageStore, String);
 
-impl crate::Reclaimable for CacheOfImage {
+impl Reclaimable for CacheOfImage {
     fn reclaim(&self, wanted_bytes: u64) -> u64 {
         if self.0.contains(&self.1) { 0 } else { wanted_bytes }
     }
@@ -268,8 +268,8 @@ fn cache_gives_up_a_removed_image_before_the_next_image_goes() {
     let [built, other] = [b"aaa", b"bbb"].map(|content| image(&fixture, content, ""));
     let config = fixture.directory.path().join("images/configs").join(&built.id["sha256:".len()..]);
     fs::File::open(config).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-    let cache = std::sync::Arc::new(CacheOfImage(fixture.store.clone(), built.id));
-    fixture.store.share_disk_with(std::sync::Arc::<CacheOfImage>::downgrade(&cache));
+    let cache = Arc::new(CacheOfImage(fixture.store.clone(), built.id));
+    fixture.store.share_disk_with(Arc::<CacheOfImage>::downgrade(&cache));
     fixture.store.free_space(100, Duration::ZERO).unwrap();
     assert_eq!(fixture.store.list(), [other]);
 }
