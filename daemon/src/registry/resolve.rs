@@ -75,7 +75,7 @@ async fn published_image(local: &LocalService, cluster: &ClusterRegistry, id: &s
             return Ok(image);
         }
     }
-    cluster.check_access(id).await.map(|()| image)
+    cluster.check_access(&image.id.to_string()).await.map(|()| image)
 }
 
 async fn share(cluster: &ClusterRegistry, request: pb::ShareImageRequest) -> Result<pb::ResolveImageReply, Status> {
