@@ -109,7 +109,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     }
     let mut spec = stack.spec.clone();
     builds.run(daemon, &mut spec, flags.wait.quiet).await?;
-    resolve_images(daemon, &mut spec, &builds, &running, flags.request.resolve_image, false).await?;
+    resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, false).await?;
     refuse_remarks(&flags.request.unbuilt_images(&stack, &spec, &running))?;
     for files in &mut files {
         files.send(daemon, flags.wait.quiet).await?;
@@ -175,7 +175,7 @@ async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) 
 pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
     let (mut stack, running, files) = flags.request.read(daemon, flags.stack.as_deref()).await?;
     let (builds, mut spec) = (StackBuilds::of(&stack, &running)?, stack.spec.clone());
-    resolve_images(daemon, &mut spec, &builds, &running, flags.request.resolve_image, true).await?;
+    resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, true).await?;
     let preparation = builds.plan_lines() + &files.iter().map(TravellingFiles::plan_line).collect::<String>();
     let unbuilt = flags.request.unbuilt_images(&stack, &spec, &running);
     stack.remarks.missing.extend(unbuilt);
@@ -264,8 +264,7 @@ async fn follow(
 async fn resolve_images(
     daemon: &Daemon,
     stack: &mut pb::StackSpec,
-    builds: &StackBuilds<'_>,
-    running: &RunningServices,
+    (builds, running): (&StackBuilds<'_>, &RunningServices),
     when: ResolveImage,
     dry_run: bool,
 ) -> anyhow::Result<()> {
