@@ -11,6 +11,13 @@ use flate2::{Compress, Compression, Crc, FlushCompress};
 
 const BLOCK_BYTES: usize = 1 << 20;
 
+/// On a Debian image, gzip's usual level 6 needs 50 % more time for a result that is 3 % smaller.
+const LEVEL: Compression = Compression::new(3);
+
+/// The number and the size of the samples of a block.
+const SAMPLES: usize = 8;
+const SAMPLE_BYTES: usize = 2 << 10;
+
 /// Maximum number of blocks in progress. One reader cannot supply more, and each needs two megabytes.
 const THREADS_MAX: usize = 32;
 
@@ -40,17 +47,26 @@ fn compress_with(threads: usize, input: &mut dyn Read, output: &mut dyn Write) -
                 return jobs.into_iter().try_for_each(write);
             }
             sum.update(&block);
-            jobs.push_back(thread::Builder::new().spawn_scoped(scope, move || deflate(&block))?);
+            jobs.push_back(thread::Builder::new().spawn_scoped(scope, move || deflate(&block, level_for(&block)?))?);
             jobs.drain(..jobs.len().saturating_sub(threads)).try_for_each(&mut write)?;
         }
     })?;
     output.write_all(&[&LAST_BLOCK[..], &sum.sum().to_le_bytes(), &sum.amount().to_le_bytes()].concat())
 }
 
-fn deflate(block: &[u8]) -> io::Result<Vec<u8>> {
+/// Chooses no compression for a block whose samples do not shrink, such as a part of a video or of a
+/// zip file. A search for repetitions is slowest where there are none.
+fn level_for(block: &[u8]) -> io::Result<Compression> {
+    let samples = block.chunks(BLOCK_BYTES / SAMPLES).map(|part| part.get(..SAMPLE_BYTES).unwrap_or(part));
+    let sample = samples.collect::<Vec<_>>().concat();
+    let shrinks = deflate(&sample, Compression::fast())?.len() < sample.len() - sample.len() / 50;
+    Ok(if shrinks { LEVEL } else { Compression::none() })
+}
+
+fn deflate(block: &[u8], level: Compression) -> io::Result<Vec<u8>> {
     // The flush completes in one call only if the output has room. No byte needs more than nine bits.
     let mut output = Vec::with_capacity(BLOCK_BYTES + BLOCK_BYTES / 4);
-    Compress::new(Compression::default(), false).compress_vec(block, &mut output, FlushCompress::Sync)?;
+    Compress::new(level, false).compress_vec(block, &mut output, FlushCompress::Sync)?;
     assert!(output.len() < output.capacity(), "a compressed block fits into its buffer");
     Ok(output)
 }
@@ -58,6 +74,19 @@ fn deflate(block: &[u8]) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_blocks_without_repetitions_are_stored() {
+        let hashes = (0..BLOCK_BYTES / 32).map(|at| ring::digest::digest(&ring::digest::SHA256, &at.to_le_bytes()));
+        let noise: Vec<u8> = hashes.flat_map(|hash| hash.as_ref().to_vec()).collect();
+        let mixed = [&noise[..BLOCK_BYTES / 2], &b"text".repeat(BLOCK_BYTES / 8)].concat();
+        assert_eq!([&noise, &mixed].map(|block| level_for(block).unwrap()), [Compression::none(), LEVEL]);
+
+        let (input, mut output, mut read) = ([&noise[..], &mixed, &noise[..70_000]].concat(), Vec::new(), Vec::new());
+        compress(&mut &input[..], &mut output).unwrap();
+        flate2::read::GzDecoder::new(&output[..]).read_to_end(&mut read).unwrap();
+        assert!(read == input && output.len() < input.len() * 4 / 5);
+    }
 
     #[test]
     fn result_is_one_gzip_member_for_any_number_of_threads() {
