@@ -5,7 +5,10 @@ mod calls;
 mod specs;
 
 use std::fs;
+use std::io::Read;
 use std::process::Stdio;
+
+use skep_manager::limits::TOKEN_STREAMS_MAX;
 
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for};
@@ -99,6 +102,31 @@ fn viewers_and_operators_see_no_values_and_lose_none() {
     for name in ["shop_web", "proxy", "settings"] {
         assert!(shown.contains(name) && !of_other.contains(name), "{name}");
     }
+}
+
+#[test]
+fn one_token_cannot_take_all_log_readers() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    root(&machine, "service create --name web skep/hello");
+    let [greedy, other] = ["greedy", "other"].map(|name| User::new(&machine, &format!("{name} --role viewer")));
+    let follow = |_| {
+        let mut command = machine.skep_command(&["service", "logs", "-f", "web"]);
+        let mut reader = command.env("SKEP_TOKEN", &greedy.token).stdout(Stdio::piped()).spawn().unwrap();
+        reader.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        reader
+    };
+    let readers: Vec<_> = (0..TOKEN_STREAMS_MAX).map(follow).collect();
+    greedy.lacks("service logs web", "end some of them");
+    other.skep("service logs web").ok();
+    for mut reader in readers {
+        reader.kill().and(reader.wait()).unwrap();
+    }
+    wait_for("a free reader", SOON, || (greedy.skep("service logs web").code == 0).then_some(()));
 }
 
 #[test]

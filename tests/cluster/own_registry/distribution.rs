@@ -8,7 +8,7 @@ use skep_image::Digest;
 use super::{CREATE, expect_version, holders, import, skep};
 use crate::docker_swarm::docker;
 use crate::support::swarm::Swarm;
-use crate::support::{Machine, SOON, can_run, wait_for};
+use crate::support::{CommandResult, Machine, SOON, can_run, wait_for};
 
 /// A client of the registry of one manager.
 struct RegistryUser<'a> {
@@ -122,11 +122,20 @@ fn tokens_reach_only_their_repositories(server: &Machine, manifest: &str) {
     assert!(blog.ask("PUT blog/manifests/1", manifest, 400).1.contains("MANIFEST_BLOB_UNKNOWN"));
     assert_eq!(blog.ask("GET _catalog", "", 200).1, r#"{"repositories":[]}"#);
     let file = server.scratch("blog.yml").display().to_string();
-    fs::write(&file, "services: {web: {image: 'shop/web:one'}}").expect("write the stack");
-    let deploy =
-        server.skep_command(&["stack", "deploy", "-d", "-c", &file, "blog"]).env("SKEP_TOKEN", &blog.token).output();
-    let refusal = String::from_utf8_lossy(&deploy.expect("run skep").stderr).into_owned();
-    assert!(refusal.contains("repository shop/web"), "{refusal}");
+    let id = parsed["config"]["digest"].as_str().expect("an id");
+    for (image, resolve, reason) in [
+        ("shop/web:one", "always", "repository shop/web"),
+        ("shop/web:one", "never", "repository shop/web"),
+        (&format!("blog@{}", digest(manifest)), "never", "repository shop/web"),
+        (id, "never", "repository shop/web"),
+        (&id[7..19], "never", "without `--stack`"),
+    ] {
+        fs::write(&file, format!("services: {{web: {{image: '{image}'}}}}")).expect("write the stack");
+        let mut deploy =
+            server.skep_command(&["stack", "deploy", "-d", "--resolve-image", resolve, "-c", &file, "blog"]);
+        let refusal = CommandResult::of(deploy.env("SKEP_TOKEN", &blog.token).output().expect("run skep"));
+        assert!(refusal.code != 0 && refusal.err.contains(reason), "{image}: {refusal:?}");
+    }
     RegistryUser::new(server, "ops --role operator").ask("GET shop/web/manifests/one", "", 403);
     RegistryUser { server, token: "wrong".to_owned() }.ask("GET ", "", 401);
 }
