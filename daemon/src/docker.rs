@@ -15,9 +15,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use skep_agent::executor::tunnel::GuestApi;
-use skep_docker::{DockerApi, NodeInfo, RestrictedClient, SwarmStatus};
+use skep_docker::{CallMetadata, DockerApi, NodeInfo, RestrictedClient, SwarmStatus};
 use skep_network::mesh::Mesh;
-use skep_proto::model::rights::USER_HEADER;
+use skep_proto::model::rights::{PEER_HEADER, USER_HEADER};
 use skep_proto::model::{ApiToken, BearerToken, TaskId};
 use skep_proto::pb;
 use skep_runtime::keeper::Keeper;
@@ -91,8 +91,9 @@ pub(crate) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestA
             }
             let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
             if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {
-                let pb::TunnelOffer { user, denies_privileges, .. } = offer;
-                api.serve_guest(stream, RestrictedClient { task, user, denies_privileges }).await;
+                let pb::TunnelOffer { user, peer, denies_privileges, .. } = offer;
+                let origin = CallMetadata::default().with(PEER_HEADER, &peer);
+                api.serve_guest_from(stream, RestrictedClient { task, user, denies_privileges }, origin).await;
             }
         })
     }));

@@ -55,6 +55,8 @@ impl ForwardedBy {
 pub(crate) struct ApiUser {
     pub(crate) name: String,
     pub(crate) is_admin: bool,
+    /// The address of a remote user, or empty.
+    pub(crate) peer: String,
 }
 
 /// Returns whether a call has only the rights of a token or of a task.

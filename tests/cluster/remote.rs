@@ -125,7 +125,7 @@ fn deploys_with_both_clients(user: &User<'_>) {
     user.skep("stack deploy --resolve-image never -c stack.yml shop").ok();
     wait_for("the log", SOON, || user.skep("service logs shop_web").ok().contains("serving").then_some(()));
     assert_eq!(user.skep("exec shop_web.1 echo hidden-argument").ok(), "hidden-argument");
-    wait_for_record(user.server, &["token:ci", "exec", "container shop_web.1"]);
+    wait_for_record(user.server, &["token:ci", "exec", "container shop_web.1", "10.99.0.1\""]);
     has(&user.docker("service logs shop_web").ok(), "serving");
     has(&user.docker("inspect shop_web").ok(), "hidden-value");
     refusals_name_their_cause(user);
@@ -143,7 +143,8 @@ fn deploys_with_both_clients(user: &User<'_>) {
 }
 
 fn refusals_name_their_cause(user: &User<'_>) {
-    has(&user.docker("exec shop_web ls").refused(1), "skep exec SERVICE.1");
+    has(&user.docker("exec shop_db ls").refused(1), "skep exec SERVICE.1");
+    wait_for_record(user.server, &["token:ci", "refusal", "container shop_db"]);
     has(&user.skep("exec shop_web ls").refused(1), "shop_web.1");
     has(&user.skep("service ps foreign").refused(1), "shop");
     has(&user.docker("swarm join-token worker").ok(), "role admin");

@@ -63,8 +63,13 @@ impl DockerApi {
 
     /// Like [`Self::serve`], but for a client that is restricted to one container.
     pub async fn serve_guest(&self, stream: impl ClientStream, guest: RestrictedClient) {
-        let state = Arc::clone(&self.state);
-        self.state.tasks.track_future(connection::serve(state, stream, Some(guest), ClientIdentity::default())).await;
+        self.serve_guest_from(stream, guest, CallMetadata::default()).await;
+    }
+
+    /// Like [`Self::serve_guest`]. `metadata` has the client's address for the audit log.
+    pub async fn serve_guest_from(&self, stream: impl ClientStream, guest: RestrictedClient, metadata: CallMetadata) {
+        let (state, client) = (Arc::clone(&self.state), ClientIdentity { metadata, limited: None });
+        self.state.tasks.track_future(connection::serve(state, stream, Some(guest), client)).await;
     }
 
     /// Returns the containers that the API serves.

@@ -33,8 +33,9 @@ fn classify(route: &Route) -> Option<(AuditKind, &'static str, &'static str)> {
 }
 
 /// Returns whether `docker inspect` tries this route for any name. Its refusal has no record.
+/// The route for containers does not count, because a refused `docker exec` ends there.
 pub(super) fn is_probe(route: &Route) -> bool {
-    let probes = ["/containers/{}/json", "/images/{}/json", "/volumes/{}", "/plugins/{}/json"];
+    let probes = ["/images/{}/json", "/volumes/{}", "/plugins/{}/json"];
     route.method == Method::GET && probes.contains(&route.pattern)
 }
 

@@ -42,7 +42,9 @@ pub(super) async fn dispatch(
     {
         if !(client.is_limited() && audit::is_probe(route)) {
             let record = client.record(AuditKind::Refusal, &route.title());
-            api.config.node.audit(AuditRecord { detail: error.message.clone(), ..record });
+            let noun = route.pattern.split('/').nth(1).unwrap_or_default().trim_end_matches('s');
+            let object = if name.is_empty() { name } else { format!("{noun} {name}") };
+            api.config.node.audit(AuditRecord { object, detail: error.message.clone(), ..record });
         }
         return with_headers(Reply::error(&error));
     }

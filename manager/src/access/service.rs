@@ -393,7 +393,10 @@ impl Tunnels for AccessService {
             start.user.clone_from(&user.name);
         }
         let (node, mut offer) = self.admit(&start, manager)?;
-        offer.denies_privileges |= user.is_some_and(|user| !user.is_admin);
+        if let Some(user) = user {
+            offer.denies_privileges |= !user.is_admin;
+            offer.peer = user.peer;
+        }
         let from_node = self.connect(node, offer, from_user.boxed()).await?;
         // Move the permit into the stream, so that it is held until the user's call ends.
         let parts = relayed(from_node, &self.stop).inspect(move |_| {

@@ -77,7 +77,7 @@ impl Guard {
         let extensions = request.extensions_mut();
         extensions.insert(Arc::clone(&call));
         if call.right == Some(Right::Exec) {
-            extensions.insert(ApiUser { name: call.actor.name(), is_admin });
+            extensions.insert(ApiUser { name: call.actor.name(), is_admin, peer: call.peer.clone() });
         }
         if let Actor::Task(..) = call.actor {
             // The services would refuse the certificate of a worker.
