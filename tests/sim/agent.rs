@@ -120,7 +120,7 @@ impl SimAgent {
             data: NodeData {
                 is_complete: true,
                 volumes: self.executor.volumes.iter().map(|name| (name.clone(), DataKind::Local)).collect(),
-                paths: BTreeMap::new(),
+                ..NodeData::default()
             },
             ..NodeDescription::default()
         }

@@ -16,6 +16,7 @@ use rustix::fs::XattrFlags;
 use skep_engine::container::{BindSource, Containers};
 use skep_engine::volume::{ANONYMOUS, Volume, filesystems};
 use skep_proto::model::data::{DATA_BYTES_MAX, VolumeStorage, is_shared_filesystem, is_system_path, volume_storage};
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, NodeData};
 use tokio::sync::watch;
 
@@ -103,6 +104,9 @@ fn read(containers: &Containers, paths: Vec<String>) -> NodeData {
     let table = filesystems(&table);
     let mut data = NodeData { is_complete: true, ..NodeData::default() };
     data.volumes.extend(volumes.iter().map(|volume| (volume.name.clone(), volume_kind(volume, &table))));
+    let stacks =
+        volumes.iter().filter_map(|it| stack_of(&it.labels).filter(|stack| it.name.starts_with(&format!("{stack}_"))));
+    data.stacks.extend(stacks.map(str::to_owned));
     let kind = |path: &str| match containers.bind_source(Path::new(path)) {
         BindSource::Host(path) | BindSource::Volume(path) => path_kind(&path, &table),
         BindSource::Daemon(_) => DataKind::Shared,

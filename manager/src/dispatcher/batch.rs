@@ -231,7 +231,8 @@ fn size(reported: &ObservedStatus) -> usize {
 
 fn described(description: &NodeDescription) -> usize {
     let labels = description.engine_labels.iter().map(|(key, value)| key.len() + value.len() + 8);
-    let sources = description.data.volumes.keys().chain(description.data.paths.keys()).map(|name| name.len() + 8);
+    let data = &description.data;
+    let sources = data.volumes.keys().chain(data.paths.keys()).chain(&data.stacks).map(|name| name.len() + 8);
     128 + description.hostname.len() + description.trouble.len() + labels.chain(sources).sum::<usize>()
 }
 

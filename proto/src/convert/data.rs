@@ -32,12 +32,14 @@ fn numbers(entries: &BTreeMap<String, DataKind>) -> BTreeMap<String, i32> {
 
 impl From<pb::NodeData> for NodeData {
     fn from(part: pb::NodeData) -> Self {
-        Self { is_complete: part.complete, volumes: kinds(part.volumes), paths: kinds(part.paths) }
+        let stacks = part.stacks.into_iter().collect();
+        Self { is_complete: part.complete, volumes: kinds(part.volumes), paths: kinds(part.paths), stacks }
     }
 }
 
 impl From<&NodeData> for pb::NodeData {
     fn from(part: &NodeData) -> Self {
-        Self { complete: part.is_complete, volumes: numbers(&part.volumes), paths: numbers(&part.paths) }
+        let stacks = part.stacks.iter().cloned().collect();
+        Self { complete: part.is_complete, volumes: numbers(&part.volumes), paths: numbers(&part.paths), stacks }
     }
 }

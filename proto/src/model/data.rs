@@ -3,7 +3,7 @@
 //! A *source* is the name of a volume or an absolute path. Volume names contain no slash, so one
 //! string identifies both.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::id::ServiceId;
@@ -55,6 +55,9 @@ pub struct NodeData {
     pub volumes: BTreeMap<String, DataKind>,
     /// The answers for the paths about which the managers have asked.
     pub paths: BTreeMap<String, DataKind>,
+    /// The stacks after which volumes are named, by the labels of these volumes. The name
+    /// `shop_eu_data` alone fits both `shop` and `shop_eu`.
+    pub stacks: BTreeSet<String>,
 }
 
 impl NodeData {
@@ -74,16 +77,17 @@ impl NodeData {
         all.filter(|(_, kind)| *kind != DataKind::Missing)
     }
 
-    /// Drops entries until the names of the volumes, and those of the paths, fit into `bytes_max`.
+    /// Drops entries until the names in each list fit into `bytes_max`.
     pub fn truncate(&mut self, bytes_max: usize) {
         let volumes = self.volumes.len();
-        for entries in [&mut self.volumes, &mut self.paths] {
-            let mut bytes = 0;
-            entries.retain(|source, _| {
-                bytes += source.len() + 8;
-                bytes <= bytes_max
-            });
-        }
+        let fits = |bytes: &mut usize, name: &str| {
+            *bytes += name.len() + 8;
+            *bytes <= bytes_max
+        };
+        let [volume_bytes, path_bytes, stack_bytes] = &mut [0; 3];
+        self.volumes.retain(|name, _| fits(volume_bytes, name));
+        self.paths.retain(|path, _| fits(path_bytes, path));
+        self.stacks.retain(|name| fits(stack_bytes, name));
         self.is_complete &= self.volumes.len() == volumes;
     }
 }

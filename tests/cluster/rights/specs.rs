@@ -1,7 +1,7 @@
 //! Tries the ways in which a deployer could reach the host or another stack.
 
 use super::{IN_SHOP, User, root};
-use crate::support::{TestNetwork, can_run};
+use crate::support::{SOON, TestNetwork, can_run, wait_for};
 
 /// Keys of a service, other keys of the file, and the exception that they need.
 const BEYOND: [(&str, &str, &str); 20] = [
@@ -81,4 +81,51 @@ fn deployer_stays_within_its_stack_unless_an_admin_allows_more() {
     trusted.lacks("secret rm key", "without `--stack`");
     ci.lacks("service update -d --args other shop_web", "--allow bind=/etc");
     ci.skep("stack rm -d shop").ok();
+}
+
+#[test]
+fn volumes_of_a_removed_stack_keep_their_owner() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    let with_volume = |key: &str| file(&format!("volumes: ['{key}:/v']"), &format!("volumes: {{{key}: }}"));
+    let ci = User::new(&machine, "ci --role deployer --stack shop");
+    for (stack, key) in [("shop_eu", "data"), ("shop", "db_data")] {
+        root(&machine, &ci.deploy(stack, &with_volume(key)));
+        root(&machine, &format!("service scale {stack}_web=1"));
+        root(&machine, &format!("stack rm {stack}"));
+    }
+    wait_for("the node's report", SOON, || {
+        root(&machine, "volume ls --cluster").contains("shop_db_data").then_some(())
+    });
+
+    ci.lacks(&ci.deploy("shop", &with_volume("eu_data")), "--allow volume=shop_eu_data");
+    ci.skep(&ci.deploy("shop", &with_volume("db_data"))).ok();
+    let owner = User::new(&machine, "owner --role deployer --stack shop_eu");
+    owner.skep(&owner.deploy("shop_eu", &with_volume("data"))).ok();
+}
+
+#[test]
+fn deployer_cannot_change_a_config_that_a_privileged_spec_may_use_again() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    let ci = User::new(&machine, "ci --role deployer --stack shop");
+    let script = machine.scratch("script");
+    std::fs::write(&script, "other").unwrap();
+    let change = format!("config update -d script {}", script.display());
+    root(&machine, "config create --label skep.owner=shop script -");
+    root(&machine, &format!("service create --name shop_web {IN_SHOP} --cap-add SYS_ADMIN --config script skep/hello"));
+    ci.lacks(&change, "--allow capabilities");
+    // This update does not end, and its failure would bring the earlier spec back.
+    root(&machine, "service update -d --config-rm script --constraint-add node.hostname==absent shop_web");
+    ci.lacks(&change, "--allow capabilities");
+    root(&machine, "service rm shop_web");
+    ci.skep(&change).ok();
 }

@@ -132,15 +132,20 @@ impl Scope<'_> {
                 is_used_by_others |= !is_own;
             }
         }
-        let may_reach_others = || !name.is_whole && self.other_stacks().any(|other| has_prefix(other, &name.start));
-        self.owns_name(&name.start) && !may_reach_others() && (is_used_by_own || !is_used_by_others)
+        let own = self.stack_of_name(&name.start);
+        let may_reach = |other: &str| {
+            let is_closer = other.len() > own.map_or(0, str::len) && has_prefix(&name.start, &format!("{other}_"));
+            is_closer || (!name.is_whole && has_prefix(other, &name.start))
+        };
+        self.rights.covers(own) && !self.other_stacks().any(may_reach) && (is_used_by_own || !is_used_by_others)
     }
 
-    /// Returns the stacks outside of the caller's rights that have a service or a token.
+    /// Returns the stacks outside of the caller's rights that have a service, a token or a volume.
     fn other_stacks(&self) -> impl Iterator<Item = &str> {
         let planned = self.state.api_tokens().flat_map(|token| &token.rights.stacks).map(String::as_str);
         let running = self.state.services().filter_map(|service| stack_of(&service.spec.labels));
-        running.chain(planned).filter(|stack| !self.rights.covers(Some(stack)))
+        let stored = self.state.nodes().flat_map(|node| &node.description.data.stacks).map(String::as_str);
+        running.chain(planned).chain(stored).filter(|stack| !self.rights.covers(Some(stack)))
     }
 
     /// Returns the stack whose prefix a name has. Of `shop` and `shop_eu`, the longer one counts.
