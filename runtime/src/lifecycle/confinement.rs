@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::RuntimeError;
 use super::create::file_error;
-use super::host_setup::base_layer;
+use super::host_setup::{base_layer, step_base_layer};
 use super::runtime::Runtime;
 use crate::container::{Confinement, ContainerId, ContainerSpec, MountSource, NamespaceMode, OptionError};
 use crate::rootfs::{OverlayDirs, targets};
@@ -95,7 +95,8 @@ impl Runtime {
     /// inherit the label from their directory.
     pub(super) fn label_images(&self) -> Result<(), RuntimeError> {
         let SelinuxSupport::Active(policy) = &self.security.selinux else { return Ok(()) };
-        let dirs = [self.config.data_dir.join("images"), base_layer(&self.config.data_dir)];
+        let data = &self.config.data_dir;
+        let dirs = [data.join("images"), base_layer(data), step_base_layer(data)];
         dirs.iter().filter(|dir| dir.exists()).try_for_each(|dir| set_label(dir, "", &policy.read_only_file))
     }
 }

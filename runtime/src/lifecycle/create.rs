@@ -109,12 +109,14 @@ impl ContainerBuilder<'_> {
         }
         let mut groups = limits::limited_groups(self.runtime, self.id, &self.groups, &spec.resources)?;
         device_access::add_settings(&mut groups, &environment.device_access);
-        let (hostname, options) = (environment.hostname, environment.options);
+        let (hostname, mut options) = (environment.hostname, environment.options);
+        options.root.is_build_step = image.id == super::build_step::IMAGE_ID;
+        let base_layer = if options.root.is_build_step { host_setup::step_base_layer } else { host_setup::base_layer };
         // An image volume needs no directory if the user mounts something at the same path.
         let volumes = image.config.volumes.iter().filter(|path| !targets::is_covered(&spec.mounts, path));
         Ok(ShimConfig {
             overlay: OverlayDirs {
-                layers: iter::once(host_setup::base_layer(&self.runtime.config.data_dir))
+                layers: iter::once(base_layer(&self.runtime.config.data_dir))
                     .chain(image.layers.iter().cloned())
                     .collect(),
                 upper: self.dirs.files().join(UPPER),

@@ -63,6 +63,7 @@ impl Environment {
         let confinement = runtime.choose_confinement(id, spec)?;
         let options = ShimOptions {
             root: RootExtras {
+                is_build_step: false,
                 mounts: mounts(spec, &namespaces)?,
                 devices: devices.nodes,
                 sysctls: sysctls(spec, &namespaces)?,

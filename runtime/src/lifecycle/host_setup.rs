@@ -18,7 +18,7 @@ use super::runtime::Runtime;
 use crate::cgroup::device_access::{all_rules, own_rules_parent};
 use crate::cgroup::{self, CgroupError, ControlGroup, DeviceAccess, DeviceControl, DeviceProgram};
 use crate::container::{ContainerSpec, NetworkMode, RuntimeConfig, files};
-use crate::rootfs::mounts::{FILES, MOUNT_POINTS};
+use crate::rootfs::mounts::{FILES, MOUNT_POINTS, STEP_FILES};
 use crate::shim::state::containers_dir;
 
 /// Creates the directories for containers, and the base layer. Does nothing if they exist.
@@ -31,6 +31,8 @@ pub(crate) fn make_directories(config: &RuntimeConfig) -> Result<(), RuntimeErro
         fs::set_permissions(&dir, Permissions::from_mode(0o700)).map_err(file_error("set the mode of", &dir))?;
         spread_directories(&dir);
     }
+    let for_steps = step_base_layer(&config.data_dir);
+    make_mount_points(&for_steps, &STEP_FILES).map_err(file_error("create", &for_steps))?;
     let base = base_layer(&config.data_dir);
     make_base_layer(&base).map_err(file_error("create", &base))
 }
@@ -54,29 +56,43 @@ pub(crate) fn base_layer(data_dir: &Path) -> PathBuf {
     data_dir.join("base")
 }
 
+/// Returns the path of the base layer of build steps. As in BuildKit, a step sees no further files,
+/// because it could copy them into the image, or fail to create its own.
+pub(crate) fn step_base_layer(data_dir: &Path) -> PathBuf {
+    data_dir.join("step-base")
+}
+
 /// A marker file. Programs use it to detect that they run in a container. *Source:* Docker.
 const MARK: &str = "/.dockerenv";
 
 /// Programs read the list of mounts from this file.
 const MOUNTS: &str = "/etc/mtab";
 
-/// Creates the base layer. Sets the mode of each file explicitly, so that the mode does not depend
-/// on the umask.
 fn make_base_layer(base: &Path) -> io::Result<()> {
-    let below = |at: &str| base.join(at.trim_start_matches('/'));
-    for dir in MOUNT_POINTS.map(below) {
+    make_mount_points(base, &FILES)?;
+    make_file(&below(base, MARK), 0o755)?;
+    match symlink("/proc/mounts", below(base, MOUNTS)) {
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        other => other,
+    }
+}
+
+/// Sets the mode of each file explicitly, so that the mode does not depend on the umask.
+fn make_mount_points(base: &Path, files: &[&str]) -> io::Result<()> {
+    for dir in MOUNT_POINTS.map(|at| below(base, at)) {
         fs::create_dir_all(&dir)?;
         fs::set_permissions(&dir, Permissions::from_mode(0o755))?;
     }
-    for (file, mode) in FILES.map(|file| (file, 0o644)).into_iter().chain([(MARK, 0o755)]) {
-        let file = OpenOptions::new().create(true).append(true).open(below(file))?;
-        file.set_permissions(Permissions::from_mode(mode))?;
-    }
-    match symlink("/proc/mounts", below(MOUNTS)) {
-        Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
-        _ => {}
-    }
+    files.iter().try_for_each(|at| make_file(&below(base, at), 0o644))?;
     fs::set_permissions(base, Permissions::from_mode(0o755))
+}
+
+fn make_file(path: &Path, mode: u32) -> io::Result<()> {
+    OpenOptions::new().create(true).append(true).open(path)?.set_permissions(Permissions::from_mode(mode))
+}
+
+fn below(base: &Path, at: &str) -> PathBuf {
+    base.join(at.trim_start_matches('/'))
 }
 
 impl Runtime {

@@ -28,6 +28,9 @@ pub struct RootExtras {
     /// The SELinux label of the root filesystem and of the memory filesystems.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mount_label: Option<String>,
+    /// Whether the container is a step of a build, which gets no generated `/etc/hostname`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_build_step: bool,
 }
 
 impl RootExtras {
@@ -41,6 +44,7 @@ impl RootExtras {
         is_system_writable: false,
         shows_system_paths: false,
         mount_label: None,
+        is_build_step: false,
     };
 }
 

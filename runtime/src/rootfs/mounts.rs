@@ -178,6 +178,9 @@ impl fmt::Display for RootStep {
 /// descriptors in this same order.
 pub const FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 
+/// The generated files of a build step. Its `/etc/hostname` is a file of the image.
+pub(crate) const STEP_FILES: [&str; 2] = [FILES[1], FILES[2]];
+
 /// Returns the path in `dir` of `at`, which is one of [`FILES`].
 pub(crate) fn generated_path(dir: &Path, at: &str) -> PathBuf {
     dir.join(at.trim_start_matches("/etc/"))
@@ -259,7 +262,8 @@ pub fn root_steps(options: &RootOptions<'_>) -> Vec<RootStep> {
         steps.extend(parameters.map(|(at, value)| RootStep::Parameter { at, value }));
     }
     steps.extend(extras.sysctls.iter().cloned().map(|(path, value)| RootStep::Sysctl { path, value }));
-    steps.extend(FILES.iter().map(|at| RootStep::File { at, read_only: options.read_only }));
+    let files: &[&str] = if extras.is_build_step { &STEP_FILES } else { &FILES };
+    steps.extend(files.iter().map(|at| RootStep::File { at, read_only: options.read_only }));
     steps.extend(cgroups(options.groups, extras.is_system_writable));
     if !extras.shows_system_paths {
         steps.extend(protection().into_iter().map(|(_, step)| step));
