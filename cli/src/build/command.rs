@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::Context;
 use clap::Subcommand;
+use serde_json::json;
 
 use super::{BuildFlags, build};
 use crate::deferred::Deferred;
@@ -39,7 +40,8 @@ pub(crate) async fn manage(client: &DockerClient, command: BuilderCommand) -> an
 /// If a flag is invalid, if the build fails, or if the user interrupts it.
 pub(crate) async fn run(client: &DockerClient, flags: &BuildFlags) -> anyhow::Result<Exit> {
     let job = flags.job()?;
-    if let Some(path) = flags.iidfile.as_ref().filter(|path| path.symlink_metadata().is_ok_and(|it| it.is_file())) {
+    let results = flags.iidfile.iter().chain(&flags.metadata_file);
+    for path in results.filter(|path| path.symlink_metadata().is_ok_and(|it| it.is_file())) {
         // After a failed build, a script must not find the id of an earlier one.
         fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
     }
@@ -57,6 +59,10 @@ pub(crate) async fn run(client: &DockerClient, flags: &BuildFlags) -> anyhow::Re
     } else if !job.stores_no_image {
         if let Some(path) = &flags.iidfile {
             fs::write(path, &id).with_context(|| format!("write {}", path.display()))?;
+        }
+        if let Some(path) = &flags.metadata_file {
+            let metadata = json!({ "containerimage.config.digest": id, "image.name": job.tags.join(",") });
+            fs::write(path, format!("{metadata:#}\n")).with_context(|| format!("write {}", path.display()))?;
         }
         if flags.quiet && !job.writes_to_stdout() {
             print(&format!("{id}\n"))?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{ArgAction, Args};
 
 use super::job::FileOutput;
 use super::{BuildJob, SecretSource};
@@ -45,11 +45,14 @@ pub(crate) struct BuildFlags {
     /// Store the image, even if --output writes files
     #[arg(long)]
     load: bool,
+    /// Write the id and the names of the image to a file, as JSON
+    #[arg(long, value_name = "FILE")]
+    pub(super) metadata_file: Option<PathBuf>,
     /// Network of the steps: default, none, host, or the name of a network
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
     /// Run all steps again
-    #[arg(long, conflicts_with = "no_cache_filter")]
+    #[arg(long, conflicts_with = "no_cache_filter", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true", value_name = "BOOL")]
     no_cache: bool,
     /// Run the steps of these stages again
     #[arg(long, value_name = "STAGE", value_delimiter = ',')]
@@ -64,10 +67,10 @@ pub(crate) struct BuildFlags {
     #[arg(long, value_name = "MODE", default_value = "auto", value_parser = ["auto", "plain", "tty", "quiet", "none"])]
     progress: String,
     /// Ask the registries for newer base images
-    #[arg(long)]
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true", value_name = "BOOL")]
     pull: bool,
     /// Push each tag to its registry
-    #[arg(long)]
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true", value_name = "BOOL")]
     push: bool,
     /// Print only the id of the image
     #[arg(short, long)]
@@ -125,6 +128,8 @@ struct StepLimitFlags {
 /// Flags of Docker that scripts often have, and that do not change the image.
 #[derive(Args, Clone, Debug)]
 struct CompatibilityFlags {
+    #[arg(long, hide = true, value_parser = ["default"])]
+    builder: Option<String>,
     #[arg(long, hide = true)]
     cache_from: Vec<String>,
     #[arg(long, hide = true)]
