@@ -106,6 +106,16 @@ COPY private/file /t/
 RUN chmod 600 /t/file
 RUN --mount=source=private,target=/m is '2001-09-09 01:46:40.500000000 +0000' sh -c 'stat -c %y /[tm]/file | uniq'
 
+FROM base AS step-has-only-the-files-of-its-image
+RUN test ! -e /.dockerenv -a ! -e /etc/hostname; ln -s /proc/mounts /etc/mtab; echo box >/etc/hostname
+RUN sed -i s/b/f/ /etc/hostname; is fox cat /etc/hostname; mkdir /t; mv /etc/hostname /t
+
+FROM base AS workdir-of-an-unknown-user-belongs-to-root
+USER later
+WORKDIR /t/w
+USER root
+RUN is 0:0 stat -c %u:%g /t/w
+
 FROM base AS with-command
 CMD ["inherited"]
 
@@ -124,4 +134,6 @@ COPY --from=exception-reaches-into-an-ignored-folder /t /t/ignored
 COPY --from=destination-follows-links-within-the-image /t /t/destination
 COPY --from=mounts-stay-out-of-the-layer /t /t/mounts
 COPY --from=times-stay-exact /t /t/times
+COPY --from=step-has-only-the-files-of-its-image /t /t/own
+COPY --from=workdir-of-an-unknown-user-belongs-to-root /t /t/later
 ENTRYPOINT ["echo"]

@@ -157,6 +157,9 @@ fn changed_file_with_equal_size_and_time_is_sent(project: &Project) {
         );
         assert_eq!(project.output_of(&project.run(Client::Buildx, &format!("build -q ../{word}")).ok()), word);
     }
+    let script = "cp -p new/data old/data; chmod +x old/data";
+    assert!(Command::new("sh").args(["-ec", script]).current_dir(project.path("..")).status().unwrap().success());
+    assert_eq!(project.output_of(&project.run(Client::Buildx, "build -q ../old").ok()), "new", "the mode differs");
 }
 
 fn files_of_the_result_reach_the_client(project: &Project, client: Client) {

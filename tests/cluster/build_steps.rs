@@ -140,8 +140,10 @@ fn cache_follows_the_content_and_explains_a_miss() {
     }
     let network = TestNetwork::new();
     let mut shop = Workshop::new(network.machine());
-    shop.build("", CACHED).ok();
+    shop.build("--metadata-file meta.log", CACHED).ok();
     let first = shop.id("app");
+    let metadata: serde_json::Value = serde_json::from_str(&shop.log("meta")).unwrap();
+    assert_eq!(metadata["containerimage.config.digest"], first.trim());
     shop.0.skep(&["rmi", "app"]).ok();
     shop.0.kill_daemon();
     shop.0.start();
@@ -155,6 +157,7 @@ fn cache_follows_the_content_and_explains_a_miss() {
         ("echo 2 >dir/sub/note.md", "", "file dir/sub/note.md changed", "thr2 3 a"),
         (same_size_and_time, "", "file private/file changed", "THR2 4 a"),
         ("chmod +x dir/sub/note.md", "", "an earlier step changed", "THR2 5 a"),
+        ("", "--no-cache=false --network none", "the network changed", "THR2 6 a"),
         ("", "--no-cache", "", "THR2 1 a"),
     ] {
         shop.shell(change);
@@ -205,7 +208,8 @@ fn secret_is_not_in_the_image_the_log_or_the_state_of_a_failed_step() {
                       echo $KEY $(cat /run/secrets/key); echo ${#KEY} >length";
     assert_has(&shop.build("", dockerfile).ok(), "**** ****");
     assert_eq!(shop.run("app", "cat length; test ! -e /run"), "16");
-    let log = shop.build("", &format!("{dockerfile}; exit 3")).refused(1);
+    let log = shop.build("", &format!("{dockerfile}; printf o%s ops; exit 3")).refused(1);
+    assert_has(&log, " oops\n");
     assert_has(&log, "exit code: 3");
     let image = log.split_once("skep run --rm -it ").unwrap().1.split(' ').next().unwrap();
     assert_eq!(shop.run(image, "echo $WORD $KEY; cat length"), "kept 16");

@@ -32,6 +32,8 @@ pub(crate) struct Recipe {
     pub(crate) instruction: Digest,
     /// The digests of the values of `ENV` and `ARG`.
     pub(crate) variables: BTreeMap<String, Digest>,
+    /// The digests of the build's settings that a command can notice.
+    pub(crate) settings: BTreeMap<String, Digest>,
 }
 
 /// The files that a step reads. Each one has its hash, its path and a zero byte.
@@ -94,14 +96,18 @@ impl BuildCache {
         if latest(&|old| old.instruction == recipe.instruction).is_some() {
             return Some(other_parent.to_owned());
         }
-        latest(&|old| old.parent == recipe.parent).map(|_| "the instruction is new or changed".to_owned())
+        latest(&|old| old.parent == recipe.parent)
+            .map(|_| "the instruction is new, or its text or a variable in it changed".to_owned())
     }
 }
 
 fn compare(old: &CacheEntry, recipe: &Recipe, inputs: &Fingerprints) -> String {
     let old_inputs = Fingerprints(fs::read(old.file(INPUTS)).unwrap_or_default());
     let mut found = differences("file", &old_inputs.by_path(), &inputs.by_path());
-    found.extend(old.header.recipe.iter().flat_map(|old| differences("variable", &old.variables, &recipe.variables)));
+    if let Some(old) = &old.header.recipe {
+        found.extend(differences("variable", &old.variables, &recipe.variables));
+        found.extend(differences("the", &old.settings, &recipe.settings));
+    }
     match found.len() {
         0 => "its sources changed".to_owned(),
         1..=NAMED_MAX => found.join(", "),

@@ -51,7 +51,8 @@ fn version(entry: &FolderEntry, is_small_folder: bool, scope: &str) -> Option<Fi
         ChangeStamp::Unknown if !is_small_folder && entry.modified_ns % 1_000_000_000 != 0 => (0, 0),
         ChangeStamp::Unknown | ChangeStamp::Recent => return None,
     };
-    let numbers = [inode, changed_ns.cast_unsigned(), entry.modified_ns.cast_unsigned(), entry.size_bytes];
+    let numbers =
+        [inode, changed_ns.cast_unsigned(), entry.modified_ns.cast_unsigned(), entry.size_bytes, entry.mode.into()];
     let mut hash = HashWriter::new();
     hash.field(scope.as_bytes()).field(&entry.path).field(numbers.map(u64::to_le_bytes).as_flattened());
     Some(hash.finish())

@@ -35,7 +35,11 @@ impl ActiveStep {
             if tree.find(path)?.is_some_and(|(_, node)| node.is_dir()) {
                 return Ok(None);
             }
-            let owner = owner.map(|owner| find_owner(tree, &owner)).transpose()?;
+            // A later step may still add the account. Docker then gives the folder to root, too.
+            let owner = match owner {
+                Some(owner) => find_owner(tree, &owner)?.ok(),
+                None => None,
+            };
             let mut changes = Changes::new(tree, owner);
             changes.make_dir(path)?;
             step.add_layer(&changes.finish())
@@ -118,7 +122,7 @@ impl CopyInput {
     /// Returns the files of the new layer.
     fn apply(&mut self, step: &ActiveStep) -> Result<FileList> {
         let (tree, copy) = (&*step.before.tree, &self.copy);
-        let owner = copy.owner.as_ref().map(|owner| find_owner(tree, owner)).transpose()?;
+        let owner = copy.owner.as_ref().map(|owner| find_owner(tree, owner).flatten()).transpose()?;
         let mut changes = Changes::new(tree, owner);
         for (mut selection, unpack) in self.selections.drain(..) {
             let mut options = CopyOptions { destination: &copy.destination, owner, mode: copy.mode.as_ref() };

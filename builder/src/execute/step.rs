@@ -76,15 +76,27 @@ impl ActiveStep {
         let StepAction::Run(run) = &self.step.action else {
             let is_linked = matches!(&self.step.action, StepAction::Copy(copy) if copy.link);
             let instruction = digest_of(&(scope, &self.step.action));
-            return Recipe { parent: parent.filter(|_| !is_linked), instruction, variables: BTreeMap::new() };
+            return Recipe {
+                parent: parent.filter(|_| !is_linked),
+                instruction,
+                variables: BTreeMap::new(),
+                settings: BTreeMap::new(),
+            };
         };
         let sandbox = &self.build.request.sandbox;
         let hosts: Vec<_> = sandbox.hosts.iter().map(|line| line.split_once(' ').map(|(_, names)| names)).collect();
         let command = RunStep { env: Vec::new(), ..run.clone() };
         let variables = run.env.iter().filter_map(|variable| variable.split_once('='));
+        let settings = [
+            ("platform", digest_of(&self.platform)),
+            ("network", digest_of(&sandbox.network)),
+            ("hostname", digest_of(&sandbox.hostname)),
+            ("extra hosts", digest_of(&hosts)),
+        ];
         Recipe {
             parent,
-            instruction: digest_of(&(scope, command, &self.platform, &sandbox.network, &sandbox.hostname, hosts)),
+            instruction: digest_of(&(scope, command)),
+            settings: settings.map(|(name, value)| (name.to_owned(), value)).into(),
             variables: variables.map(|(name, value)| (name.to_owned(), Digest::of(value.as_bytes()))).collect(),
         }
     }

@@ -127,11 +127,12 @@ impl CopyOptions<'_> {
 }
 
 /// Returns the ids of `user[:group]` in a tree. A number without a group is also the group.
-pub(crate) fn find_owner(tree: &FileTree, owner: &str) -> Result<(u32, u32)> {
+/// The inner error says that the image has no such account.
+pub(crate) fn find_owner(tree: &FileTree, owner: &str) -> Result<Result<(u32, u32)>> {
     let read = |path| tree.read(path).map(|text| String::from_utf8_lossy(&text.unwrap_or_default()).into_owned());
     // An image without account files still has root.
     let (passwd, group) = (read("etc/passwd")? + "\nroot:x:0:0", read("etc/group")? + "\nroot:x:0");
     let ids = user::resolve(owner, &passwd, &group)
-        .map_err(|error| BuildError::failed(format!("{error}; create it in an earlier step, or use a number")))?;
-    Ok((ids.uid, owner.parse().unwrap_or(ids.gid)))
+        .map_err(|error| BuildError::failed(format!("{error}; create it in an earlier step, or use a number")));
+    Ok(ids.map(|ids| (ids.uid, owner.parse().unwrap_or(ids.gid))))
 }
