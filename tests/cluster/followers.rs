@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::swarm::wait_for_change;
+use crate::support::swarm::{Swarm, wait_for_change};
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
 /// Three managers and a worker. The worker has the image busybox and the hostname `m4`, so a
@@ -252,4 +252,19 @@ fn unreachable_leader_is_replaced_without_moving_tasks() {
     }
     assert_eq!(swarm.machines[3].container_pids(), before, "no task may move");
     assert_eq!(swarm.worker_version(&swarm.machines[0]), version, "the worker was never down");
+}
+
+#[test]
+fn follower_keeps_no_dead_connection_for_its_next_write() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(3, 0);
+    let leader = swarm.leader();
+    let (follower, port) = (&swarm.machines[(leader + 1) % 3], format!("{}:2377", swarm.machines[leader].address));
+    let connections = || follower.run(&["ss", "-Htn", "state", "established", "dst", &port]).stdout;
+    wait_for_change(follower, "before");
+    assert!(!connections().is_empty());
+    swarm.network.cable(follower, false);
+    wait_for("the end of all connections to the leader", SOON, || connections().is_empty().then_some(()));
 }

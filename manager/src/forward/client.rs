@@ -25,8 +25,8 @@ const CALL_WINDOW: u32 = 128 << 10;
 /// Flow control window of a connection. It is the sum of all call windows, so a caller that does
 /// not read its response cannot block other calls.
 const CONNECTION_WINDOW: u32 = 512 * CALL_WINDOW;
-/// If the leader sends nothing for this long during a call, this manager sends a ping to the
-/// leader.
+/// If the leader sends nothing for this long, this manager sends a ping to the leader. It does so
+/// between calls too, or the first write after an outage would be lost on a dead connection.
 const PING_AFTER: Duration = Duration::from_millis(1_500);
 /// Ping timeout. If the leader does not reply in time, the connection and its calls fail.
 const PING_TIME_MAX: Duration = Duration::from_millis(1_500);
@@ -174,6 +174,7 @@ fn builder() -> Builder<TokioExecutor> {
         .initial_stream_window_size(CALL_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .keep_alive_interval(PING_AFTER)
-        .keep_alive_timeout(PING_TIME_MAX);
+        .keep_alive_timeout(PING_TIME_MAX)
+        .keep_alive_while_idle(true);
     builder
 }
