@@ -247,9 +247,9 @@ pub const HELLO_TIME_MAX: Duration = Duration::from_secs(10);
 pub const LOG_READERS_MAX: usize = 256;
 
 /// Maximum number of log subscriptions that wait to be sent to an agent. Above the limit, a reader
-/// gets a warning instead of this node's logs. A node serves at most 64 readers, so a longer queue
+/// gets a warning instead of this node's logs. A node serves at most 128 readers, so a longer queue
 /// would not help.
-pub const LOG_SUBSCRIPTIONS_MAX: usize = 64;
+pub const LOG_SUBSCRIPTIONS_MAX: usize = 128;
 
 /// Maximum size in bytes of a proposal, which becomes one Raft log entry. This size is enough for
 /// about 500,000 task placements. A larger proposal is refused, and must be split.

@@ -122,7 +122,7 @@ fn one_token_cannot_take_all_log_readers() {
     };
     let readers: Vec<_> = (0..TOKEN_STREAMS_MAX).map(follow).collect();
     greedy.lacks("service logs web", "end some of them");
-    other.skep("service logs web").ok();
+    assert_ne!(other.skep("service logs web").ok(), "");
     for mut reader in readers {
         reader.kill().and(reader.wait()).unwrap();
     }

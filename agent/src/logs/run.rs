@@ -18,8 +18,9 @@ use tonic::transport::Channel;
 use super::batch::{LineBatch, options};
 use crate::sys::{ExecError, Executor, LogItem, LogLine, LogOptions, LogStream};
 
-/// Maximum number of subscriptions of one node. Further readers get an error message.
-const SUBSCRIPTIONS_MAX: usize = 64;
+/// Maximum number of subscriptions of one node. Further readers get an error message. One token may
+/// have only half of them.
+const SUBSCRIPTIONS_MAX: usize = 128;
 
 /// Maximum number of messages in the queue to the manager. When this queue is full, no more lines
 /// are read.
