@@ -9,15 +9,16 @@ use axum::extract::Query;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::response::Response;
 use bytes::Bytes;
+use futures_util::{SinkExt, StreamExt};
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::json;
 use skep_common::terminal::escape_lines;
 use skep_proto::pb;
-use tokio::time::{Instant, interval, sleep_until};
+use tokio::time::{Instant, interval, sleep_until, timeout};
 use tonic::Status;
 
-use crate::client::{PING_INTERVAL, UserClient, explain};
+use crate::client::{PING_INTERVAL, READ_TIME_MAX, UserClient, explain};
 use crate::html::encode;
 use crate::server::Visitor;
 use crate::summary::task_name;
@@ -67,7 +68,9 @@ pub(crate) async fn open(
             _ => Message::Close(Some(CloseFrame { code: close_code::NORMAL, reason: "".into() })),
         };
         // This fails if the browser has left.
-        let _ = socket.send(last).await;
+        let _ = (socket.send(last).await, socket.close().await);
+        // A close with unread input would reset the connection, which the browser reports as a loss.
+        let _ = timeout(READ_TIME_MAX, socket.count()).await;
     })
 }
 

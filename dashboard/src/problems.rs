@@ -9,7 +9,7 @@ use skep_proto::pb::{self, NodeState, RunState, StackState, TaskState};
 
 use crate::actions::PageAction;
 use crate::html::{Tone, duration, now_ms, prose, quote, size, url};
-use crate::summary::{NodeSummary, ServiceSummary, TaskSummary};
+use crate::summary::{NodeSummary, ServiceSummary, TaskSummary, id_text};
 use crate::view::ClusterView;
 
 /// Maximum number of services whose reasons a page reads, and of problems that it shows.
@@ -126,7 +126,7 @@ pub(crate) async fn of_stack(view: &ClusterView<'_>, name: &str, revisions: &[pb
 }
 
 fn last_logs(cause: Option<&TaskSummary>) -> Markup {
-    let failed = cause.filter(|task| task.status.state() == TaskState::Failed);
+    let failed = cause.filter(|task| matches!(task.status.state(), TaskState::Failed | TaskState::Complete));
     html! { @if let Some(task) = failed { a.button href=(task.url()) { "Last logs" } } }
 }
 
@@ -194,7 +194,11 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
     let failed = failed.first().filter(|failed| {
         starting.is_none() || live.iter().any(|task| !task.runs() && task.task.slot == failed.task.slot)
     });
-    let cause = waiting.or(failed).or(lost.first().filter(|_| starting.is_none() && service.ready < service.desired));
+    let completed = completed_predecessor(view, starting.filter(|_| service.job.is_none())).await;
+    let cause = waiting
+        .or(completed.as_ref())
+        .or(failed)
+        .or(lost.first().filter(|_| starting.is_none() && service.ready < service.desired));
     let held = progress.slots.iter().map(|slot| &slot.error).find(|error| !error.is_empty());
     let mut problem = match (cause, held, starting) {
         (Some(task), ..) => Finding { tone: problem.tone.min(Tone::Warning), ..of_task(task, problem) },
@@ -221,17 +225,32 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
     Some(problem)
 }
 
+/// Returns the task that `next` replaces because its program has ended without an error.
+async fn completed_predecessor(view: &ClusterView<'_>, next: Option<&TaskSummary>) -> Option<TaskSummary> {
+    let next = &next.filter(|next| !next.task.replaces.is_empty())?.task;
+    let last = view.task(&id_text(&next.replaces)).await.ok()?;
+    (last.status.state() == TaskState::Complete && last.task.spec_version == next.spec_version).then_some(last)
+}
+
 fn of_task(task: &TaskSummary, problem: Finding) -> Finding {
     let (name, node, reason) = (task.name(), &task.entry.node_name, task.reason());
     let (what, advice) = match task.status.state() {
+        TaskState::Complete => {
+            let advice =
+                "keep the program in the foreground, or set the restart condition `on-failure` if it should end";
+            return problem.because(&format!("task {name} ended on {node} with exit code 0, and is restarted"), advice);
+        }
         TaskState::Failed => {
             (format!(" failed on {node}"), "read its last log lines, then correct the program or its settings")
         }
         TaskState::Rejected => {
             (format!(" cannot start on {node}"), "correct the service, or give the node what is missing")
         }
-        // The scheduler's reasons contain their own advice.
-        TaskState::Pending => (String::new(), ""),
+        // The scheduler's reasons end with their own advice.
+        TaskState::Pending => {
+            let (reason, advice) = reason.rsplit_once("; ").unwrap_or((&reason, ""));
+            return problem.because(&format!("task {name}: {reason}"), advice);
+        }
         _ => (format!(" waits on {node}"), "check this node"),
     };
     problem.because(&format!("task {name}{what}: {reason}"), advice)

@@ -69,7 +69,9 @@ fn browser_explains_and_changes_a_swarm_within_the_rights_of_its_user() {
     browser.see("which has volume rows");
     swarm.machines[3 - own - leader].kill();
     browser.see("The managers do not answer. This data is");
-    browser.wait_until("no old advice", |text| !text.contains("at risk") && !text.contains("Check the machine"));
+    browser.wait_until("no old advice", |text| {
+        !["at risk", "Check the machine", "after=0s"].iter().any(|it| text.contains(it))
+    });
     browser.open(&format!("{remote}/ui/services"));
     browser.wait_until("old services", |text| text.contains("seconds old") && text.contains("web"));
     swarm.machines[own].kill_daemon();
@@ -121,6 +123,12 @@ fn overview_leads_to_the_reason_of_a_failure(browser: &Browser<'_>, machine: &Ma
     browser.click("main", "Last logs");
     browser.see(&format!("{MARKUP}\\u001b[31m no database"));
     skep(machine, "service rm broken picky");
+    create(machine, "-d --name brief --restart-delay 10m", "echo went to the background");
+    browser.open(LOCAL);
+    browser.see("with exit code 0, and is restarted");
+    browser.click("main", "Last logs");
+    browser.see("went to the background");
+    skep(machine, "service rm brief");
 }
 
 fn buttons_scale_and_roll_back(browser: &Browser<'_>, machine: &Machine) {

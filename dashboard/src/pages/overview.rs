@@ -54,7 +54,7 @@ fn totals(services: &[ServiceSummary], nodes: &[NodeSummary]) -> Markup {
     let ready = nodes.iter().filter(|node| node.status.state() == pb::NodeState::Ready).count();
     let totals = [
         ("Services with all replicas", "services", complete, lasting().count()),
-        ("Running replicas", "services", replicas(|service| service.ready), replicas(|service| service.desired)),
+        ("Running replicas", "services", replicas(|it| it.ready.min(it.desired)), replicas(|it| it.desired)),
         ("Ready nodes", "nodes", ready, nodes.len()),
         ("Reachable managers", "nodes", managers().filter(|node| !node.is_lost_manager()).count(), managers().count()),
     ];
