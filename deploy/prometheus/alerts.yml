@@ -8,7 +8,7 @@ groups:
       - alert: SkepReplicasMissing
         expr: >-
           max without (instance) (
-            skep_service_replicas_desired - skep_service_replicas_running > 0
+            skep_service_replicas_desired - skep_service_replicas_running - skep_service_replicas_completed > 0
             unless skep_job_last_run_failed
             and on (job, instance) skep_manager_leader == 1)
         for: 1m
@@ -32,6 +32,7 @@ groups:
         expr: >-
           max without (instance) (
             increase(skep_service_restarts_total[15m]) > 4
+            and skep_service_replicas_desired > 0
             and on (job, instance) skep_manager_leader == 1)
         labels: {severity: warning}
         annotations:

@@ -7,6 +7,7 @@ tests:
       - {series: 'skep_manager_leader{instance="m1"}', values: 1x20}
       - {series: 'skep_service_replicas_desired{instance="m1",service="web"}', values: 3x20}
       - {series: 'skep_service_replicas_running{instance="m1",service="web"}', values: 2x20}
+      - {series: 'skep_service_replicas_completed{instance="m1",service="web"}', values: 0x20}
       - {series: 'skep_service_tasks_waiting_for_data{instance="m1",service="web"}', values: 1x20}
       - {series: 'skep_service_restarts_total{instance="m1",service="web"}', values: 0+1x20}
       - {series: 'skep_service_update_state{instance="m1",service="web",state="paused"}', values: 1x20}
@@ -37,16 +38,19 @@ tests:
           - {labels: '{alertname="SkepManagerUnreachable"}', value: 1}
           - {labels: '{alertname="SkepCallsSlow"}', value: 1}
 
-  # Neither a job between two tasks nor a manager with an old state fires an alert.
+  # A job between two tasks, a removed service and a manager with an old state fire no alert.
   - interval: 1m
     input_series:
       - {series: 'skep_manager_leader{instance="m1"}', values: 1x20}
       - {series: 'skep_service_replicas_desired{instance="m1",service="backup"}', values: 1x20}
       - {series: 'skep_service_replicas_running{instance="m1",service="backup"}', values: 0x20}
+      - {series: 'skep_service_replicas_completed{instance="m1",service="backup"}', values: 0x20}
       - {series: 'skep_job_last_run_failed{instance="m1",service="backup"}', values: 0x20}
+      - {series: 'skep_service_restarts_total{instance="m1",service="removed"}', values: 0+1x15 stale}
       - {series: 'skep_manager_leader{instance="m2"}', values: 0x20}
       - {series: 'skep_service_replicas_desired{instance="m2",service="web"}', values: 3x20}
       - {series: 'skep_service_replicas_running{instance="m2",service="web"}', values: 0x20}
+      - {series: 'skep_service_replicas_completed{instance="m2",service="web"}', values: 0x20}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m

@@ -124,6 +124,7 @@ fn metrics_follow_the_swarm_and_prometheus_alerts_on_a_missing_replica() {
     create(manager, "--name web --replicas 2 --replicas-max-per-node 1 --limit-cpu 0.05", busy);
     create(manager, "--name db --constraint node.role==worker --mount src=db,dst=/db", "touch /db/a; sleep 999");
     create(manager, "--name crash --restart-delay 10ms --restart-max-attempts 2", "exit 1");
+    create(manager, "--name once --constraint node.role==manager --restart-condition none", "true");
     let succeeded_at = succeed_and_fail(manager);
 
     expect(manager, "skep_service_replicas_running", &["web"], 2.0);
@@ -132,7 +133,7 @@ fn metrics_follow_the_swarm_and_prometheus_alerts_on_a_missing_replica() {
     expect_between(manager, "skep_service_memory_bytes", &["web"], (40e6, 60e6));
     expect(manager, "skep_manager_nodes", &["down"], 0.0);
     expect(manager, "skep_manager_tasks", &["running"], 3.0);
-    expect(manager, "skep_call_duration_seconds_count", &["Control/CreateService", "ok"], 4.0);
+    expect(manager, "skep_call_duration_seconds_count", &["Control/CreateService", "ok"], 5.0);
     expect_between(manager, "skep_manager_node_disk_size_bytes", &["m2"], (1e6, 1e16));
     expect_between(worker, "skep_certificate_lifetime_seconds", &["node"], (89.0 * 86_400.0, 91.0 * 86_400.0));
     manager.skep(&["service", "update", "--force", "db"]).ok();

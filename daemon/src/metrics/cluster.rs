@@ -104,6 +104,7 @@ impl ClusterMetrics {
         let each = |value: fn(&ServiceTally) -> u32| services.iter().map(move |it| (service_labels(it), value(it)));
         page.gauges("skep_service_replicas_desired", "Replicas that should run.", each(|it| it.replicas.desired))?;
         page.gauges("skep_service_replicas_running", "Replicas that run.", each(|it| it.replicas.running))?;
+        page.gauges("skep_service_replicas_completed", "Replicas that have succeeded.", each(|it| it.completed))?;
         let waiting = each(|it| it.waiting_for_data);
         page.gauges("skep_service_tasks_waiting_for_data", "Tasks that wait for the node with their data.", waiting)?;
         let counts = self.store.restarts();

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_proto::model::{Service, ServiceId, Task};
+use skep_proto::model::{RestartCondition, Service, ServiceId, Task, TaskState};
 
-use super::{JobCount, TaskCount, data, desired, to_u32};
-use crate::store::{State, is_tied_to_data};
+use super::{JobCount, TaskCount, data, desired, task_progress, to_u32};
+use crate::store::{LeaderState, State, is_tied_to_data};
 
 /// A service with the numbers of its tasks.
 #[derive(Clone, Debug)]
@@ -15,6 +15,8 @@ pub struct ServiceTally {
     pub service: Arc<Service>,
     /// The same numbers as in `skep service ls`.
     pub replicas: TaskCount,
+    /// Number of replicas that have succeeded, and that the restart policy does not start again.
+    pub completed: u32,
     /// Number of tasks that wait for a node that has their data.
     pub waiting_for_data: u32,
 }
@@ -29,7 +31,11 @@ pub fn tally_services(state: &State) -> Vec<ServiceTally> {
             Some(job) => TaskCount { desired: job.desired, running: job.running },
             None => TaskCount { desired: desired(state, service), running },
         };
-        ServiceTally { service: Arc::clone(service), replicas, waiting_for_data }
+        // Only these few services need a look at their tasks.
+        let can_end = !service.spec.mode.is_job() && service.spec.task.restart.condition != RestartCondition::Any;
+        let may_be_done = can_end && running < replicas.desired && state.tasks_in(TaskState::Complete) > 0;
+        let completed = if may_be_done { task_progress(state, &LeaderState::default(), service).done } else { 0 };
+        ServiceTally { service: Arc::clone(service), replicas, completed, waiting_for_data }
     };
     state.services().filter(|service| !service.removing).map(tally).collect()
 }
