@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ApiToken, Mode, NodeId, NodeSpec, ObjectSpec, ServiceSpec};
-use skep_proto::pb::AuditRecord;
+use skep_proto::pb::{AuditBatch, AuditKind, AuditRecord};
 
+use super::backlog::bounded;
 use super::changes::any_object;
-use crate::store::{Change, State};
+use crate::feature;
+use crate::store::{Change, State, Transaction};
 
 /// Returns a record with the fields `object`, `stack` and `detail`.
 pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
@@ -26,6 +28,15 @@ pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
         record.detail += &format!("; {}: {}", part.object, part.detail);
     }
     record
+}
+
+/// Returns the change that records a decision of the leader itself.
+pub(crate) fn leader_record(state: &State, action: &str, transaction: &Transaction) -> Option<Change> {
+    let (at, kind, actor, action) =
+        (transaction.at.0, AuditKind::Change.into(), "leader".to_owned(), action.to_owned());
+    let record = bounded(AuditRecord { at, kind, actor, action, ..describe(state, &transaction.changes) });
+    let batch = AuditBatch { records: vec![record], ..Default::default() };
+    (state.feature_level() >= feature::API_RIGHTS).then(|| Change::Audit(Box::new(batch)))
 }
 
 pub(super) fn hostname(state: &State, id: NodeId) -> String {

@@ -26,6 +26,7 @@ mod rules;
 mod scope;
 mod service;
 
+pub(crate) use describe::leader_record;
 pub(crate) use error::GuardError;
 pub use service::ApiTokens;
 pub(crate) use service::Guard;

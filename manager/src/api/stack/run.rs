@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::advance::{StackAdvance, abandoned, advance, give_up};
 use super::progress::pause_after_check;
+use crate::api::guard::leader_record;
 use crate::store::{Change, ChangedObjects, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
@@ -108,7 +109,10 @@ async fn propose(store: &Store, stack: (&str, u64), step: StackAdvance) -> Resul
     if step.changes.is_empty() {
         return Ok(());
     }
-    match (store.propose(Transaction { changes: step.changes, at: sys::now() }).await, step.failure) {
+    let mut transaction = Transaction { changes: step.changes, at: sys::now() };
+    let record = step.failure.as_ref().and_then(|_| leader_record(&store.read(), "RollbackStack", &transaction));
+    transaction.changes.extend(record);
+    match (store.propose(transaction).await, step.failure) {
         (Ok(_), failure) => {
             if let Some(failure) = failure {
                 tracing::info!(stack.name = stack.0, %failure, "stack is rolled back");

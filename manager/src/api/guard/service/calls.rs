@@ -172,9 +172,7 @@ impl UserCall {
         if let GuardError::Stack { object, .. } | GuardError::Foreign { object, .. } = &error {
             record.object.clone_from(object);
         }
-        if let (GuardError::Stack { stack: Some(stack), .. }, _) | (_, [stack]) =
-            (&error, &self.actor.rights().stacks[..])
-        {
+        if let GuardError::Stack { stack: Some(stack), .. } = &error {
             record.stack.clone_from(stack);
         }
         self.note(AuditKind::Refusal, record);
@@ -185,7 +183,10 @@ impl UserCall {
         self.guard.backlog.lock().add(self.completed(kind, record), sys::now());
     }
 
-    fn completed(&self, kind: AuditKind, record: AuditRecord) -> AuditRecord {
+    fn completed(&self, kind: AuditKind, mut record: AuditRecord) -> AuditRecord {
+        if let ("", [stack]) = (record.stack.as_str(), &self.actor.rights().stacks[..]) {
+            record.stack.clone_from(stack);
+        }
         let (action, node, peer) = (self.action.clone(), self.node.clone(), self.peer.clone());
         AuditRecord { at: sys::now().0, kind: kind.into(), actor: self.actor.name(), action, node, peer, ..record }
     }
