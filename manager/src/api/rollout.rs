@@ -19,6 +19,17 @@ pub enum RolloutError {
          history {0}`"
     )]
     NoPreviousSpec(String),
+    /// The earlier spec cannot start, so the rollback would only stop working tasks.
+    #[error(
+        "roll back service {name}: no node that is up has the earlier image {image}; start its nodes (see `skep \
+         registry ls`), or deploy that version from its sources"
+    )]
+    LostImage {
+        /// Name of the service.
+        name: String,
+        /// Name of the image.
+        image: String,
+    },
     /// No update is replacing tasks.
     #[error("{verb} the update of service {name}: no update is in progress; see `skep service history {name}`")]
     NoUpdate {
@@ -47,6 +58,15 @@ pub fn rollback(service: &Service, to: Option<u64>) -> Result<Change, RolloutErr
     let previous = service.previous_spec.as_ref().map(|_| service.spec_version - 1);
     let to = to.or(previous).ok_or_else(|| RolloutError::NoPreviousSpec(service.spec.name.to_string()))?;
     Ok(Change::RollbackService { service: service.id, if_version: service.meta.version, to, cause: None })
+}
+
+/// Like [`rollback`], but also fails if the cluster has lost an image of the earlier spec.
+pub(super) fn checked_rollback(state: &State, service: &Service, to: Option<u64>) -> Result<Change, RolloutError> {
+    let spec = to.map_or(service.previous_spec.as_deref(), |to| service.past_spec(to));
+    match spec.and_then(|spec| super::images::records::lost_image(state, spec, Some(&service.spec))) {
+        Some(image) => Err(RolloutError::LostImage { name: service.spec.name.to_string(), image }),
+        None => rollback(service, to),
+    }
 }
 
 /// Returns the change that pauses an update. New tasks that already exist are kept.

@@ -89,6 +89,16 @@ impl StackContent {
         self.revisions.iter().rev().skip(1).find(|revision| revision.state() == pb::StackState::Completed)
     }
 
+    /// Returns the revision to which a rollback returns. It is [`Self::rollback_target`], unless a
+    /// later deploy has interrupted a rollback to another completed revision.
+    #[must_use]
+    pub fn last_wanted(&self) -> Option<&pb::StackRevision> {
+        let completed =
+            |number| self.revisions.iter().find(|it| it.number == number && it.state() == pb::StackState::Completed);
+        let mut earlier = self.revisions.iter().rev().skip(1);
+        earlier.find_map(|it| completed(if it.state() == pb::StackState::Replaced { it.restores } else { it.number }))
+    }
+
     /// Returns the dependencies of a service, if the service is still waiting for them.
     #[must_use]
     pub fn dependencies_of(&self, service: ServiceId) -> Option<&[pb::Dependency]> {

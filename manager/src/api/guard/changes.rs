@@ -144,8 +144,7 @@ impl ChangeCheck<'_> {
             specs.extend(earlier.chain([&service.spec]));
         }
         let stack = owner_of(&object.spec.labels).and_then(|name| Some(state.stack(name)?.1));
-        let target =
-            stack.filter(|it| it.state() != Some(pb::StackState::Completed)).and_then(|it| it.rollback_target());
+        let target = stack.filter(|it| it.state() != Some(pb::StackState::Completed)).and_then(|it| it.last_wanted());
         let stored = target.map(specs_of).transpose()?.unwrap_or_default();
         let uses = |spec: &&ServiceSpec| spec.task.container.files().any(|(_, file)| file.id == Some(object.id));
         specs.into_iter().chain(&stored).filter(uses).try_for_each(|spec| {

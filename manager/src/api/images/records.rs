@@ -3,7 +3,7 @@
 use skep_image_reference::is_digest;
 use skep_proto::model::image::ImageContent;
 use skep_proto::model::{
-    ContainerSpec, Moment, NodeId, NodeState, Object, ObjectContent, ObjectId, ObjectKind, ObjectSpec,
+    ContainerSpec, Moment, NodeId, NodeState, Object, ObjectContent, ObjectId, ObjectKind, ObjectSpec, ServiceSpec,
 };
 use skep_proto::pb::{self, ImageOrigin};
 
@@ -187,4 +187,14 @@ pub fn remove(state: &State, wanted: &pb::ImageSelector) -> Result<Vec<Change>, 
         Some(user) => Err(ClusterImageError::InUse { name, user }),
         None => Ok(vec![removal(object)]),
     }
+}
+
+/// Returns the name of an image that `spec` adds to those of `live`, and that no live node stores.
+#[must_use]
+pub fn lost_image(state: &State, spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
+    let present = live.map(|live| used_by(state, &live.task.container)).unwrap_or_default();
+    let is_lost = |(_, digest): &(String, String)| {
+        pinned(state, digest).is_some_and(|image| live_holders(state, image).is_empty() && !present.contains(&image))
+    };
+    keys_in(&spec.task.container).into_iter().find(is_lost).map(|(name, _)| name)
 }

@@ -154,12 +154,13 @@ pub(super) fn reply(store: &Store, id: ServiceId) -> Result<pb::ServiceReply, Ap
 pub(super) async fn rollback(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
     if request.version == 0 {
-        return change_rollout(store, &request.r#ref, |_, service| rollout::rollback(service, to)).await;
+        return change_rollout(store, &request.r#ref, |state, service| rollout::checked_rollback(state, service, to))
+            .await;
     }
     let (id, mut change) = {
         let state = store.read();
         let service = lookup::service(&state, &request.r#ref)?;
-        (service.id, rollout::rollback(service, to)?)
+        (service.id, rollout::checked_rollback(&state, service, to)?)
     };
     if let Change::RollbackService { if_version, .. } = &mut change {
         *if_version = request.version;

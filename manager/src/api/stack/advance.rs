@@ -11,7 +11,7 @@ use skep_proto::pb::{self, StackState};
 use super::draft::{StackDraft, belongs_to, change_of, outcome, services_of};
 use super::objects::{KINDS, NAME_LABEL};
 use super::pre_start::due_updates;
-use super::progress::{failure, is_satisfied, require_completion, stored_progress};
+use super::progress::{expects_rollback, failure, is_satisfied, require_completion, stored_progress};
 use super::revision::without_counters;
 use super::rollback::restore;
 use super::stall::stall;
@@ -61,9 +61,9 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     let mut watched: Vec<(&Service, pb::ServiceProgress)> =
         watched.map(|service| (&**service, stored_progress(state, service))).collect();
     watched.iter_mut().for_each(|(service, progress)| require_completion(state, stack, service, progress));
-    let is_rollback = stack.is_rollback();
     let failed = watched.iter().find_map(|(service, progress)| {
-        Some((service, format!("service {} has failed: {}", service.spec.name, failure(progress, is_rollback)?)))
+        let why = failure(progress, expects_rollback(stack, service))?;
+        Some((service, format!("service {} has failed: {why}", service.spec.name)))
     });
     let is_deploying = stack.state() == Some(StackState::Deploying);
     if let Some((service, message)) = failed.clone().filter(|_| is_deploying) {
@@ -143,7 +143,7 @@ fn handle_failure(
 ) -> StackAdvance {
     // A first deploy has no target, and its services stay. Their removal would delete the logs, and
     // could interrupt a database while it sets up its volume.
-    let Some(target) = stack.rollback_target().filter(|_| stack.rollout.rolls_back) else {
+    let Some(target) = stack.last_wanted().filter(|_| stack.rollout.rolls_back) else {
         return StackAdvance::of(fail(object, stack, message));
     };
     let rollback = restore(draft, target, now, outcome(StackState::RolledBack, &message));

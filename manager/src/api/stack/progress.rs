@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use prost::Message;
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{self, RestartCondition, Service, ServiceSpec, Task, TaskState};
 use skep_proto::pb::{self, DependencyCondition, StackState, UpdateState};
 
-use super::draft::services_of;
+use super::draft::{keep_scaled_replicas, services_of};
 use crate::api::service_progress::service_progress;
 use crate::store::{LeaderState, State};
 
@@ -106,6 +107,19 @@ fn is_retried(state: &State, service: &Service, crashed: &Task) -> bool {
     service.is_new() && is_in_time
 }
 
+/// Returns whether the newest revision wants the rollback of this service. A deploy does so if the
+/// service was already returning to the spec that the deploy has.
+pub(super) fn expects_rollback(stack: &StackContent, service: &Service) -> bool {
+    let wanted = || {
+        let specs = pb::StackSnapshot::decode(stack.revisions.last()?.snapshot.clone()).ok()?.services;
+        let mut spec =
+            ServiceSpec::try_from(specs.into_iter().find(|it| it.name == service.spec.name.as_str())?).ok()?;
+        keep_scaled_replicas(Some(&service.spec), &mut spec);
+        Some(spec)
+    };
+    stack.is_rollback() || (service.rollback().is_some() && wanted().is_some_and(|spec| spec == service.spec))
+}
+
 /// Returns why a service has failed to converge. A rollback of the service counts as a failure,
 /// unless the caller expects a rollback.
 pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) -> Option<String> {
@@ -154,7 +168,7 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
         DependencyCondition::Healthy => progress.converged || (served > 0 && served >= progress.desired),
         DependencyCondition::Completed => progress.converged && progress.running == 0,
     };
-    let is_rollback = stack.is_some_and(|(_, stack)| stack.is_rollback());
+    let is_rollback = stack.is_some_and(|(_, stack)| expects_rollback(stack, service));
     is_met || (dependency.optional && failure(&progress, is_rollback).is_some())
 }
 

@@ -10,6 +10,8 @@ use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
 use super::revision::without_counters;
 use crate::api::ApiError;
+use crate::api::images::records::lost_image;
+use crate::api::rollout::RolloutError;
 use crate::store::{Change, State};
 
 /// Plans a rollback that a user has requested.
@@ -32,7 +34,7 @@ pub fn rollback(
         // Undo only the changes made after the last deploy, for example by `skep service update`.
         // The newest revision holds the service specs from before those changes.
         0 if stack.revisions.last().is_some_and(was_changed_later) => stack.revisions.last(),
-        0 => stack.rollback_target(),
+        0 => stack.last_wanted(),
         number => stack.revisions.iter().find(|revision| revision.number == number),
     };
     let missing = match request.revision {
@@ -66,6 +68,9 @@ pub(super) fn restore(
             );
         }
         let live = draft.live.get(&spec.name.folded()).copied();
+        if let Some(image) = lost_image(state, &spec, live.map(|live| &live.spec)).filter(|_| ended.is_none()) {
+            draft.refuse(&name, &RolloutError::LostImage { name: name.clone(), image });
+        }
         keep_scaled_replicas(live.map(last_autoscaled_spec), &mut spec);
         // An automatic rollback must not undo the rotation of a secret in a service that the failed
         // deploy has not changed. A repetition of the last rollback must not do that either.

@@ -1,6 +1,8 @@
 //! Tests of automatic and requested rollbacks.
 
 use super::*;
+use crate::api::images::records;
+use crate::api::rollout::checked_rollback;
 
 #[test]
 fn rollback_restores_the_number_of_replicas_that_the_autoscaler_had_chosen() {
@@ -199,5 +201,41 @@ proptest! {
         prop_assert_eq!(world.stack_states().pop(), Some(StackState::Completed));
         let candidates = if deploys.last().is_some_and(|last| last.1) { &working[..] } else { &working[working.len() - 1..] };
         prop_assert!(candidates.contains(&world.running_images()), "{:?}", world.running_images());
+    }
+}
+
+#[test]
+fn deploy_during_a_rollback_does_not_bring_the_undone_revision_back() {
+    for (added, state, running) in
+        [("v1", StackState::Completed, &["new=v1", "web=v1"][..]), ("bad", StackState::RolledBack, &["web=v1"])]
+    {
+        let mut world = world();
+        for image in ["v1", "v2"] {
+            world.deploy(&request(vec![service("web", image)]));
+        }
+        let (undo, seed) = (pb::RollbackStackRequest { name: "shop".to_owned(), revision: 0 }, world.seed());
+        world.apply(rollback(&world.state, &undo, world.now, seed).unwrap().changes);
+        world.run_stack(1);
+        world.deploy(&request(vec![service("web", "v1"), service("new", added)]));
+        assert_eq!(world.stack_states()[2..4], [StackState::Replaced, state]);
+        assert_eq!(world.running_images(), running);
+    }
+}
+
+#[test]
+fn rollback_to_a_lost_image_is_refused() {
+    let (mut world, digest) = (world(), format!("sha256:{:064}", 1));
+    for image in [&format!("web@{digest}"), "v2"] {
+        world.deploy(&request(vec![service("web", image)]));
+    }
+    let parts = Some(pb::ImageParts { digest: digest.clone(), manifests: vec![digest], ..Default::default() });
+    let nodes = world.state.nodes().map(|node| node.id.to_bytes()).collect();
+    for (holders, is_lost) in [(Vec::new(), true), (nodes, false)] {
+        let image = pb::ImageContent { repository: "web".into(), parts: parts.clone(), holders, ..Default::default() };
+        world.apply(records::put(&world.state, image, ObjectId::new(1)));
+        let (undo, seed) = (pb::RollbackStackRequest { name: "shop".to_owned(), revision: 0 }, world.seed());
+        let problems = rollback(&world.state, &undo, world.now, seed).unwrap().plan.problems;
+        assert_eq!(problems.iter().any(|it| it.message.contains("the earlier image web")), is_lost, "{problems:?}");
+        assert_eq!(checked_rollback(&world.state, world.named("web"), None).is_err(), is_lost);
     }
 }
