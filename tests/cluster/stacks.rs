@@ -163,3 +163,20 @@ fn failed_first_deploy_keeps_its_services_and_prints_the_log() {
     assert_eq!(machine.column(&["stack", "services", "s"], "{{.Name}} {{.Replicas}}"), ["s_app 1/1", "s_broken 0/1"]);
     machine.skep(&["stack", "rm", "--timeout", "2m", "s"]).ok();
 }
+
+#[test]
+fn failed_deploy_of_only_a_new_service_is_reported_and_audited_as_rolled_back() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = machine(&network);
+    let deploy = |service: &str| {
+        machine.skep_with(&["stack", "deploy", "-q", "-c", "-", "shop"], format!("services:\n  {service}").as_bytes())
+    };
+    deploy("web: {image: skep/hello, deploy: {update_config: {monitor: 1ms}}}").ok();
+    let error = deploy("new: {image: busybox, command: sh -c 'exit 7', restart: 'no'}").refused(3);
+    assert!(error.contains("exit (7)") && error.contains("rolled back to revision 1"), "{error}");
+    let last = machine.column(&["audit", "-n", "1", "-f", "kind=change"], "{{.Actor}} {{.Action}} {{.Detail}}");
+    assert_eq!(last, ["leader RollbackStack revision 3; service shop_new: removed"]);
+}

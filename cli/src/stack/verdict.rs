@@ -3,7 +3,7 @@
 
 use skep_proto::pb::{self, StackState};
 pub(super) use skep_proto::verdict::Verdict;
-pub(super) use skep_proto::verdict::stack::{first_unfinished, verdict};
+pub(super) use skep_proto::verdict::stack::{deploy_verdict, first_unfinished};
 use skep_proto::verdict::stack::{has_converged, service_line};
 
 /// Maximum number of services in the progress display. For a larger stack, only the services that
@@ -26,6 +26,8 @@ pub(super) fn lines(progress: &pb::StackProgress, number: u64) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use skep_proto::verdict::stack::verdict;
+
     use super::*;
 
     fn progress(states: &[StackState], converged: bool) -> pb::StackProgress {

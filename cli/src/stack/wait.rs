@@ -11,7 +11,7 @@ use skep_proto::pb;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
-use super::verdict::{Verdict, first_unfinished, lines, verdict};
+use super::verdict::{Verdict, deploy_verdict, first_unfinished, lines};
 use crate::connect::Daemon;
 use crate::error::{CommandError, exit, timed_out};
 use crate::exit::Exit;
@@ -32,16 +32,14 @@ pub(super) async fn converge(
     flags: &WaitFlags,
 ) -> anyhow::Result<Exit> {
     let mut screen = Screen::new(progress_output());
-    let is_orphan =
-        |name: &str| applied.steps.iter().any(|step| step.action() == pb::StackAction::Orphan && step.name == name);
     let last = RefCell::new(pb::StackProgress::default());
     let is_over = |progress: &mut pb::StackProgress| {
-        progress.services.retain(|service| !is_orphan(&service.name));
+        let verdict = deploy_verdict(progress, applied.revision, &applied.steps);
         last.borrow_mut().clone_from(progress);
         if !flags.quiet {
             draw_progress(&mut screen, &lines(progress, applied.revision))?;
         }
-        match verdict(progress, applied.revision) {
+        match verdict {
             Verdict::Waiting => Ok(false),
             Verdict::Done => Ok(true),
             Verdict::Failed(why) => bail!("{verb} stack {name}: {why}; see `skep stack ps {name}`"),

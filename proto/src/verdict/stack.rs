@@ -6,6 +6,18 @@ use crate::pb::{self, StackState};
 /// Returns the state of the stack revision `number`. If the stack has no history, `number` is 0.
 #[must_use]
 pub fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
+    revision_verdict(progress, number, !progress.services.is_empty())
+}
+
+/// Like [`verdict`], but first removes the services that the files of the deploy do not have.
+pub fn deploy_verdict(progress: &mut pb::StackProgress, number: u64, steps: &[pb::StackStep]) -> Verdict {
+    let has_services = !progress.services.is_empty();
+    let is_orphan = |name: &str| steps.iter().any(|step| step.action() == pb::StackAction::Orphan && step.name == name);
+    progress.services.retain(|service| !is_orphan(&service.name));
+    revision_verdict(progress, number, has_services)
+}
+
+fn revision_verdict(progress: &pb::StackProgress, number: u64, has_services: bool) -> Verdict {
     let revisions = progress.stack.as_ref().map_or(&[][..], |stack| &stack.revisions);
     let is_removed =
         progress.stack.as_ref().and_then(|stack| stack.rollout.as_ref()).is_some_and(|rollout| rollout.removing);
@@ -22,7 +34,7 @@ pub fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
              and their logs stay"
         ));
     }
-    if is_removed || progress.services.is_empty() {
+    if is_removed || !has_services {
         return Verdict::Failed("it was removed in the meantime".to_owned());
     }
     match own.map_or(if number == 0 { StackState::Completed } else { StackState::Replaced }, pb::StackRevision::state) {
@@ -34,7 +46,7 @@ pub fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
         )),
         StackState::Failed => Verdict::Failed(message),
         StackState::Replaced => Verdict::Failed("another deploy has replaced this one".to_owned()),
-        StackState::RolledBack => match verdict(progress, number + 1) {
+        StackState::RolledBack => match revision_verdict(progress, number + 1, has_services) {
             Verdict::Waiting => Verdict::Waiting,
             Verdict::Done => {
                 let target = next.map_or(0, |rollback| rollback.restores);

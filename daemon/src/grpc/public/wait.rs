@@ -80,14 +80,12 @@ pub(super) async fn for_stack(
     steps: &[pb::StackStep],
 ) -> Result<pb::StackProgress, Status> {
     let (name, mut awaited) = (&request.name, None);
-    let is_orphan = |name: &str| steps.iter().any(|step| step.action() == pb::StackAction::Orphan && step.name == name);
     let is_over = |progress: &mut pb::StackProgress| {
         if request.until_removed {
             return Ok(progress.stack.is_none() && progress.services.is_empty());
         }
         let number = *awaited.insert(awaited.map_or_else(|| asked_revision(progress, request), Ok)?);
-        progress.services.retain(|service| !is_orphan(&service.name));
-        is_done(stack::verdict(progress, number), &format!("deploy stack {name}: "))
+        is_done(stack::deploy_verdict(progress, number, steps), &format!("deploy stack {name}: "))
     };
     let watch = || async { channel.control().watch_stack(pb::RefRequest { r#ref: name.clone() }).await };
     follow(request.timeout_ms, watch, is_over, stack::first_unfinished).await
