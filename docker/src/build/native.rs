@@ -71,8 +71,22 @@ pub struct StoredFiles {
 }
 
 impl NativeBuild {
+    /// Returns the word "image" and the tags, for the audit log.
+    pub(crate) fn title(&self) -> String {
+        let tags =
+            self.outputs.iter().flat_map(|it| if let BuildOutput::Image { tags, .. } = it { &tags[..] } else { &[] });
+        tags.fold("image".to_owned(), |text, tag| text + " " + tag)
+    }
+
     /// Runs the build until it ends or the client disconnects.
-    pub(crate) async fn serve(self, api: Arc<ApiState>, connection: Box<dyn Transport>, rights: Option<BuildRights>) {
+    /// Sets `built` to the image id as soon as the build has succeeded.
+    pub(crate) async fn serve(
+        self,
+        api: Arc<ApiState>,
+        connection: Box<dyn Transport>,
+        rights: Option<BuildRights>,
+        built: &mut Option<String>,
+    ) {
         let Some((session, driver)) = RpcCaller::connect(connection).await else { return };
         let reports = session.call(REPORT, &[]);
         let work = async {
@@ -87,7 +101,7 @@ impl NativeBuild {
                 }
             };
             let last = match tokio::join!(self.run(&api, session.clone(), rights, events), forward).0 {
-                Ok(id) => BuildReport { image_id: Some(id), ..Default::default() },
+                Ok(id) => BuildReport { image_id: Some(built.insert(id).clone()), ..Default::default() },
                 Err(failure) => {
                     let excerpt = failure.location().map(excerpt).unwrap_or_default();
                     BuildReport { error: Some(failure.to_string()), excerpt, ..Default::default() }

@@ -101,12 +101,14 @@ impl ClientIdentity {
 
     /// Begins a record of the audit log.
     pub(crate) fn record(&self, kind: pb::AuditKind, action: &str) -> pb::AuditRecord {
+        let only_stack = self.limited.as_ref().map(|it| &it.rights.stacks).filter(|stacks| stacks.len() == 1);
         pb::AuditRecord {
             at: now_ns() / 1_000_000,
             kind: kind.into(),
             actor: self.limited.as_ref().map_or(self.metadata.get(USER_HEADER), |it| &it.actor).to_owned(),
             peer: self.metadata.get(PEER_HEADER).to_owned(),
             action: action.to_owned(),
+            stack: only_stack.map(|stacks| stacks.concat()).unwrap_or_default(),
             ..Default::default()
         }
     }

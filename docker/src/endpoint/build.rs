@@ -1,6 +1,7 @@
 //! API endpoints for building images. [`crate::build`] has their protocols.
 
 use serde_json::Value;
+use skep_proto::pb::{AuditKind, AuditRecord};
 
 use super::Answer;
 use super::swarm::stack::build_rights;
@@ -43,10 +44,14 @@ async fn native(mut call: Call) -> Answer {
     let rights = build_rights(&call).await?;
     rights.iter().try_for_each(|rights| rights.check(&build))?;
     let (api, revoked) = (call.api.clone(), call.client.revoked(&call.api.config.node));
-    Ok(call.hijack(false, |connection| async move {
-        tokio::select! {
-            () = build.serve(api, Box::new(connection), rights) => {}
-            _ = revoked => {}
-        }
+    let record = AuditRecord { object: build.title(), ..call.client.record(AuditKind::Local, "build") };
+    Ok(call.hijack(false, move |connection| async move {
+        let mut image_id = None;
+        let refusal = tokio::select! {
+            () = build.serve(api.clone(), Box::new(connection), rights, &mut image_id) => None,
+            refusal = revoked => Some(refusal.message().to_owned()),
+        };
+        let detail = image_id.or(refusal).unwrap_or_else(|| "failed".to_owned());
+        api.config.node.audit(AuditRecord { detail, ..record });
     }))
 }

@@ -24,6 +24,8 @@ fn classify(route: &Route) -> Option<(AuditKind, &'static str, &'static str)> {
         _ if words[0] == "swarm" || route.rule() == Some(RouteRule::Leader) => None,
         (_, ["images", "create"]) => change("pull", "image"),
         (_, ["skep", "files"]) => change("import", "image"),
+        // The handler writes the record, because only it knows the names and the result.
+        (_, ["skep", "build"]) => Some((AuditKind::Refusal, "build", "image")),
         (_, ["commit"]) => change("commit", "container"),
         (_, [.., "build" | "grpc"]) => change("build", "image"),
         ("DELETE", [kinds, ..]) => change("remove", kinds),
@@ -73,11 +75,13 @@ pub(super) fn begin(route: &Route, call: &Call) -> Option<AuditRecord> {
 
 /// Completes a record with the result of its call. A failed change has no record.
 pub(super) fn finish(mut record: AuditRecord, answer: &Answer) -> Option<AuditRecord> {
+    let is_refusal = record.kind() == AuditKind::Refusal;
     match answer {
-        _ if record.kind() == AuditKind::Refusal => {
-            let refusal = answer.as_ref().err().filter(|error| error.status == StatusCode::FORBIDDEN)?;
-            record.detail.clone_from(&refusal.message);
+        Err(error) if error.status == StatusCode::FORBIDDEN && (is_refusal || record.actor.starts_with("token:")) => {
+            record.set_kind(AuditKind::Refusal);
+            record.detail.clone_from(&error.message);
         }
+        _ if is_refusal => return None,
         Ok(reply) if record.object.ends_with(' ') => {
             record.object = (record.object + &reply.created_name().unwrap_or_default()).trim_end().to_owned();
         }
