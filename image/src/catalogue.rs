@@ -141,6 +141,8 @@ pub(crate) struct Catalogue {
 pub(crate) struct CatalogueEntry {
     pub(crate) record: ImageRecord,
     pub(crate) oci_config: Arc<OciConfig>,
+    /// The last name that another image has taken from this one. It is not stored.
+    pub(crate) lost_name: Option<String>,
 }
 
 impl Catalogue {
@@ -148,7 +150,8 @@ impl Catalogue {
     /// existing image.
     pub(crate) fn insert(&mut self, id: &Digest, oci_config: Arc<OciConfig>, record: ImageRecord) {
         let removed = self.removed.remove(id);
-        let fresh = removed.unwrap_or_else(|| CatalogueEntry { record: ImageRecord::default(), oci_config });
+        let fresh =
+            removed.unwrap_or_else(|| CatalogueEntry { record: ImageRecord::default(), oci_config, lost_name: None });
         let entry = self.images.entry(id.clone()).or_insert(fresh);
         let registry_tags = record.registry_tags.clone().unwrap_or_else(|| record.guess_registry_tags());
         entry.record.registry_tags.get_or_insert_default().extend(registry_tags);
@@ -170,7 +173,8 @@ impl Catalogue {
     /// Gives an image a name. If another image has this name, the name is removed from that image.
     /// `now_s` is the time in Unix seconds. Pass 0 to leave [`ImageRecord::tagged_s`] unchanged.
     pub(crate) fn tag(&mut self, name: String, id: &Digest, now_s: u64) {
-        if self.names.get(&name) != Some(id) {
+        if let Some(other) = self.names.get(&name).filter(|other| *other != id).and_then(|it| self.images.get_mut(it)) {
+            other.lost_name = Some(name.clone());
             self.untag(&name);
         }
         if let Some(entry) = self.images.get_mut(id) {
@@ -199,7 +203,7 @@ impl Catalogue {
 
     /// Adds an image that a user has removed but that containers still need.
     pub(crate) fn insert_removed(&mut self, id: Digest, oci_config: Arc<OciConfig>, record: ImageRecord) {
-        self.removed.insert(id, CatalogueEntry { record, oci_config });
+        self.removed.insert(id, CatalogueEntry { record, oci_config, lost_name: None });
     }
 
     /// Removes an image and its names, so that users can no longer find it. If `is_needed` is true,

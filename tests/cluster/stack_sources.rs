@@ -222,6 +222,36 @@ fn deploy_updates_only_the_services_whose_build_has_changed() {
 }
 
 #[test]
+fn deploy_keeps_its_image_if_another_build_takes_the_name() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let user = Checkout::new(&swarm, "user", "--role deployer --stack shop");
+    let slow = format!("{{{IDLE}, build: {{target: slow, additional_contexts: [base=service:base]}}}}");
+    let base = format!("{{{IDLE}, build: {{dockerfile: Base}}}}");
+    user.write("compose.yaml", &format!("services:\n  base: {base}\n  slow: {slow}"));
+    user.write("Base", "FROM busybox\nARG WORD=first\nENV WORD=$WORD");
+    let run = "RUN --mount=type=cache,target=/c";
+    let stages = format!("FROM base AS slow\n{run} until ls /c/go; do sleep 1; done\nFROM busybox\n{run} touch /c/go");
+    user.write("Dockerfile", &stages);
+    std::thread::scope(|scope| {
+        let deploy = scope.spawn(|| user.skep("stack deploy --build shop"));
+        wait_for_value("the first image", 0, || swarm.machines[0].skep(&["image", "inspect", "shop_base"]).code);
+        user.skep("build -t shop_base -f Base --build-arg WORD=second .").ok();
+        user.skep("build .").ok();
+        deploy.join().unwrap().ok();
+    });
+    expect_output(&swarm, "shop_base", "echo $WORD", "first");
+
+    user.skep("build -t bank .").refused(1);
+    for record in ["local build image shop_slow", "change ShareImage image shop_slow", "refusal build image"] {
+        let log = || swarm.machines[0].column(&["audit", "-f", "stack=shop"], "{{.Kind}} {{.Action}} {{.Object}}");
+        wait_for_value(record, true, || log().iter().any(|line| line.starts_with(record)));
+    }
+}
+
+#[test]
 fn files_travel_only_if_the_node_has_no_data_there() {
     if !can_run() {
         return;

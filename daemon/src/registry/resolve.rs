@@ -66,7 +66,7 @@ pub(crate) async fn resolve(
 async fn published_image(local: &LocalService, cluster: &ClusterRegistry, id: &str) -> Result<OwnImage, Status> {
     let (images, wanted) = (local.runtime.images().clone(), id.to_owned());
     let found = crate::grpc::image::blocking(move || {
-        let image = images.get(&wanted)?;
+        let image = images.get_for_rights(&wanted)?;
         Ok((images.own_image(&image.id).ok_or(ImageError::NotFound { reference: wanted })?, image.references))
     });
     let (image, names) = found.await?;
