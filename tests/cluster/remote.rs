@@ -206,9 +206,10 @@ fn bad_input_is_refused(swarm: &Swarm, user: &User<'_>) {
     has(&wrong.skep("service ls").refused(1), "token");
     assert_eq!(wrong.curl("--parallel", "/services?[1-12]").matches("HTTP/2 401").count(), 12);
     wait_for_record(user.server, &["anonymous", "10.99.0.1\"", "GET /services"]);
-    let (grpc, call) = ("-H content-type:application/grpc --data-binary", "/skep.v1.Control/CreateService");
-    has(&user.curl(&format!("-H authorization: {grpc} x"), call), "grpc-status: 16");
-    has(&user.curl(&format!("{grpc} x"), "/skep.v1.Raft/Step"), "grpc-status: 7");
+    // These requests have no body, because curl fails if an answer ends the stream while it still sends.
+    let (grpc, call) = ("-H content-type:application/grpc -XPOST", "/skep.v1.Control/CreateService");
+    has(&user.curl(&format!("-H authorization: {grpc}"), call), "grpc-status: 16");
+    has(&user.curl(grpc, "/skep.v1.Raft/Step"), "grpc-status: 7");
     fs::write(user.server.scratch("large"), [&[0, 0, 0x90, 0, 0], &vec![b' '; 0x90_0000][..]].concat()).unwrap();
     has(&user.curl("--http1.1 -H content-type:application/json --data-binary @large", "/services/create"), " 413");
     let plain = finish(&mut user.command("curl", &format!("-s http://{}:2378/info", user.server.address)));
@@ -325,7 +326,8 @@ fn token_survives_changes_of_certificate_and_manager() {
     let (chain, key) = (manager.scratch("ca.pem"), manager.scratch("api.key"));
     let renew = || {
         let own = rcgen::generate_simple_self_signed(["api.test".to_owned()]).unwrap();
-        fs::write(&chain, own.cert.pem()).and(fs::write(&key, own.signing_key.serialize_pem())).unwrap();
+        let pasted = format!("\u{feff}{}", own.signing_key.serialize_pem().replace('\n', "\r\n  "));
+        fs::write(&chain, own.cert.pem()).and(fs::write(&key, pasted)).unwrap();
     };
     renew();
     manager.stop();

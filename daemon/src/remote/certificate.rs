@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -62,10 +62,22 @@ fn read_files(options: &ApiOptions) -> Option<anyhow::Result<Arc<CertifiedKey>>>
 }
 
 fn certified(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<CertifiedKey>> {
-    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>().ok();
+    let (chain, key) = (plain_lines(chain), plain_lines(key));
+    let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>().ok();
     let chain = chain.filter(|chain| !chain.is_empty()).context("the file has no certificate in PEM")?;
-    let key = PrivateKeyDer::from_pem_slice(key).ok().context("the file has no unencrypted key in PEM")?;
-    Ok(Arc::new(CertifiedKey::from_der(chain, key, &provider())?))
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).ok().context("the file has no unencrypted key in PEM")?;
+    CertifiedKey::from_der(chain, key, &provider()).map(Arc::new).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => {
+            anyhow!("the key does not fit; its certificate must be the first in the file")
+        }
+        rustls::Error::General(_) => anyhow!("the key must be RSA with 2,048 to 4,096 bits, P-256, P-384 or Ed25519"),
+        other => other.into(),
+    })
+}
+
+/// Removes the byte order marks and the indentation that editors and YAML files add.
+fn plain_lines(pem: &[u8]) -> String {
+    String::from_utf8_lossy(pem).replace('\u{feff}', "").lines().flat_map(|line| [line.trim(), "\n"]).collect()
 }
 
 impl ApiCertificate {
