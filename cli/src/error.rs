@@ -103,7 +103,13 @@ fn connection_error(error: &(dyn Error + 'static)) -> Option<String> {
 }
 
 fn text(error: &(dyn Error + 'static)) -> String {
-    error.downcast_ref::<tonic::Status>().map_or_else(|| error.to_string(), |status| status.message().to_owned())
+    let Some(status) = error.downcast_ref::<tonic::Status>() else { return error.to_string() };
+    // An older version gives these answers to an unknown method and to an unknown service.
+    let is_unknown = status.message().is_empty() || status.message().starts_with("there is no service");
+    if status.code() == tonic::Code::Unimplemented && is_unknown {
+        return "failed to run the command: this daemon or the leader is too old for it; upgrade them first".to_owned();
+    }
+    status.message().to_owned()
 }
 
 #[cfg(test)]
@@ -117,6 +123,13 @@ mod tests {
         let error = anyhow::Error::from(tonic::Status::not_found("failed to find service web"));
         assert_eq!(message(&error), "failed to find service web");
         assert_eq!(exit(&error), Exit::Failed);
+    }
+
+    #[test]
+    fn unknown_call_asks_for_an_upgrade() {
+        for (text, is_old) in [("", true), ("there is no service \"x\" here", true), ("not supported", false)] {
+            assert_eq!(message(&tonic::Status::unimplemented(text).into()).contains("upgrade"), is_old, "{text}");
+        }
     }
 
     #[test]

@@ -70,7 +70,8 @@ impl BuildSession {
             std::future::pending().await
         };
         let following = async {
-            let lost = || anyhow!("finish the build: the connection to the daemon broke; check whether it still runs");
+            let lost =
+                || anyhow!("finish the build: the connection broke; check that the daemon runs and the token is valid");
             let mut call = reports.recv().await.ok_or_else(lost)?;
             loop {
                 let report: BuildReport = call.input.one().await.map_err(|_| lost())?;

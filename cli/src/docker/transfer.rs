@@ -43,7 +43,9 @@ impl SentArchive {
     /// # Errors
     /// If the archive could not be written completely.
     pub(crate) async fn finish(self) -> anyhow::Result<u64> {
-        self.0.await.map_err(io::Error::other).and_then(|written| written).context("read the files")
+        let written = self.0.await.map_err(io::Error::other).and_then(|written| written);
+        let is_cut = written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe);
+        written.context(if is_cut { "send the files" } else { "read the files" })
     }
 }
 

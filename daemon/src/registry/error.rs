@@ -40,6 +40,8 @@ pub(crate) enum DistributionError {
     TooLarge,
     #[error("read the request: the client has stopped sending")]
     Interrupted,
+    #[error("read the request: {}", .0.message())]
+    Body(Status),
     #[error(transparent)]
     Digest(#[from] InvalidDigest),
     #[error(transparent)]
@@ -72,7 +74,7 @@ impl DistributionError {
             Self::NoUpload => (StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN"),
             Self::Range(_) => (StatusCode::RANGE_NOT_SATISFIABLE, "SIZE_INVALID"),
             Self::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "MANIFEST_INVALID"),
-            Self::Interrupted => (StatusCode::BAD_REQUEST, "BLOB_UPLOAD_INVALID"),
+            Self::Interrupted | Self::Body(_) => (StatusCode::BAD_REQUEST, "BLOB_UPLOAD_INVALID"),
             Self::Digest(_) | Self::Store(ImageError::WrongDigest { .. }) => {
                 (StatusCode::BAD_REQUEST, "DIGEST_INVALID")
             }

@@ -158,7 +158,8 @@ async fn read_piece(body: &mut Body, bytes: u64) -> Result<Vec<u8>, Distribution
         match timeout(SILENCE_MAX, body.frame()).await {
             Ok(Some(Ok(frame))) => piece.extend_from_slice(&frame.into_data().unwrap_or_default()),
             Ok(None) => break,
-            Ok(Some(Err(_))) | Err(_) => return Err(DistributionError::Interrupted),
+            Ok(Some(Err(status))) => return Err(DistributionError::Body(status)),
+            Err(_) => return Err(DistributionError::Interrupted),
         }
     }
     Ok(piece)
