@@ -29,6 +29,8 @@ impl<'a> RegistryUser<'a> {
         let output = self.server.run(&[
             "curl",
             "-skim60",
+            // With HTTP/2, curl fails if a refusal arrives before it has sent the body.
+            "--http1.1",
             "-u",
             &login,
             "-X",
