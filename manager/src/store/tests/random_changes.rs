@@ -87,7 +87,7 @@ fn recounted(state: &State) -> StateContents {
     slots.values_mut().for_each(|tasks| tasks.sort_by_key(|task| (task.meta.created_at, task.id)));
     let ids = |tasks: Vec<&Task>| tasks.into_iter().map(|task| task.id).collect();
     let on = |id: NodeId| state.tasks().filter(move |task| task.node == Some(id));
-    let is_stopping = |task: &&Task| (task.holds_resources() && !task.desired.is_live()) || has_crashed(task);
+    let is_stopping = |task: &&Task| (task.holds_resources() && !task.desired.is_live()) || awaits_restart(task);
     let listed = || state.services().filter(|service| !service.removing);
     let published = |service: &skep_proto::model::Service| {
         let ports = service.spec.ports.iter().chain(&service.ports).copied();
@@ -119,15 +119,16 @@ fn recounted(state: &State) -> StateContents {
     }
 }
 
-fn has_crashed(task: &Task) -> bool {
-    let has_failed = task.status.state == TaskState::Failed && task.status.running_since.is_some();
-    has_failed && task.desired == DesiredState::Running && task.job_iteration == 0
+fn awaits_restart(task: &Task) -> bool {
+    let has_exited =
+        matches!(task.status.state, TaskState::Failed | TaskState::Complete) && task.status.running_since.is_some();
+    has_exited && task.desired == DesiredState::Running && task.job_iteration == 0
 }
 
 fn used<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> NodeUsage {
     let mut usage = NodeUsage::default();
     let is_there = |task: &Task| (TaskState::Assigned..=TaskState::Running).contains(&task.status.state);
-    for task in tasks.filter(|task| is_there(task) || has_crashed(task)) {
+    for task in tasks.filter(|task| is_there(task) || awaits_restart(task)) {
         let revision: &Revision = &state.service(task.service).unwrap().revisions[&task.spec_version];
         usage.holding += 1;
         usage.nano_cpus += revision.task.reservations.nano_cpus;
