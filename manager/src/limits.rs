@@ -103,8 +103,8 @@ pub const CALL_WINDOW: u32 = 1 << 20;
 
 /// HTTP/2 flow control window of a node's connection: the limit on unread bytes over all its calls.
 /// A full window would block the node's heartbeats. Slow users leave log and tunnel data unread, so
-/// the window is large enough for all 64 log readers and [`TUNNELS_MAX`] tunnels of a node.
-pub const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
+/// the window is large enough for all 128 log readers and [`TUNNELS_MAX`] tunnels of a node.
+pub const CONNECTION_WINDOW: u32 = 320 * CALL_WINDOW;
 
 /// Maximum number of open connections between users and tasks. A command such as `exec` needs one
 /// or two.
