@@ -135,7 +135,7 @@ impl Scope<'_> {
         let own = self.stack_of_name(&name.start);
         let may_reach = |other: &str| {
             let is_closer = other.len() > own.map_or(0, str::len) && has_prefix(&name.start, &format!("{other}_"));
-            is_closer || (!name.is_whole && has_prefix(other, &name.start))
+            (is_closer && !is_used_by_own) || (!name.is_whole && has_prefix(other, &name.start))
         };
         self.rights.covers(own) && !self.other_stacks().any(may_reach) && (is_used_by_own || !is_used_by_others)
     }
