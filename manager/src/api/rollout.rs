@@ -21,7 +21,7 @@ pub enum RolloutError {
     NoPreviousSpec(String),
     /// The earlier spec cannot start, so the rollback would only stop working tasks.
     #[error(
-        "roll back service {name}: no node that is up has the earlier image {image}; start its nodes (see `skep \
+        "roll back service {name}: the nodes that store the earlier image {image} are down; start one (see `skep \
          registry ls`), or deploy that version from its sources"
     )]
     LostImage {

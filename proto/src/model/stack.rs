@@ -93,10 +93,13 @@ impl StackContent {
     /// later deploy has interrupted a rollback to another completed revision.
     #[must_use]
     pub fn last_wanted(&self) -> Option<&pb::StackRevision> {
-        let completed =
-            |number| self.revisions.iter().find(|it| it.number == number && it.state() == pb::StackState::Completed);
-        let mut earlier = self.revisions.iter().rev().skip(1);
-        earlier.find_map(|it| completed(if it.state() == pb::StackState::Replaced { it.restores } else { it.number }))
+        self.revisions.iter().rev().skip(1).find_map(|it| {
+            let is_interrupted = it.state() == pb::StackState::Replaced && it.restores != 0;
+            let number = if is_interrupted { it.restores } else { it.number };
+            // If the history has dropped the target, the rollback itself still has its specs.
+            let Some(target) = self.revisions.iter().find(|other| other.number == number) else { return Some(it) };
+            (target.state() == pb::StackState::Completed).then_some(target)
+        })
     }
 
     /// Returns the dependencies of a service, if the service is still waiting for them.

@@ -193,8 +193,8 @@ pub fn remove(state: &State, wanted: &pb::ImageSelector) -> Result<Vec<Change>, 
 #[must_use]
 pub fn lost_image(state: &State, spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
     let present = live.map(|live| used_by(state, &live.task.container)).unwrap_or_default();
-    let is_lost = |(_, digest): &(String, String)| {
-        pinned(state, digest).is_some_and(|image| live_holders(state, image).is_empty() && !present.contains(&image))
-    };
-    keys_in(&spec.task.container).into_iter().find(is_lost).map(|(name, _)| name)
+    let mut added = used_by(state, &spec.task.container).into_iter().filter(|image| !present.contains(image));
+    // Another repository, or another manifest with the same image id, can have the content.
+    let is_stored = |pin: &str| pinned(state, pin).is_some_and(|copy| !live_holders(state, copy).is_empty());
+    added.find(|image| !image.pins().any(is_stored)).map(|image| image.repository.clone())
 }
