@@ -45,6 +45,8 @@ async fn native(mut call: Call) -> Answer {
     rights.iter().try_for_each(|rights| rights.check(&build))?;
     let (api, revoked) = (call.api.clone(), call.client.revoked(&call.api.config.node));
     let record = AuditRecord { object: build.title(), ..call.client.record(AuditKind::Local, "build") };
+    api.config.node.audit(AuditRecord { detail: "started".to_owned(), ..record.clone() });
+    let client = call.client.clone();
     Ok(call.hijack(false, move |connection| async move {
         let mut image_id = None;
         let refusal = tokio::select! {
@@ -52,6 +54,10 @@ async fn native(mut call: Call) -> Answer {
             refusal = revoked => Some(refusal.message().to_owned()),
         };
         let detail = image_id.or(refusal).unwrap_or_else(|| "failed".to_owned());
-        api.config.node.audit(AuditRecord { detail, ..record });
+        api.config.node.audit(AuditRecord {
+            detail,
+            object: record.object,
+            ..client.record(AuditKind::Local, "build")
+        });
     }))
 }
