@@ -68,6 +68,9 @@ pub trait BuildLimits: Send + Sync {
 
     /// Returns whether the user may read an image of the machine.
     fn allows_image(&self, image: &Image) -> bool;
+
+    /// Returns whether the user may give this name to an image.
+    fn owns_name(&self, name: &str) -> bool;
 }
 
 impl dyn BuildClient + '_ {

@@ -33,6 +33,7 @@ pub(crate) struct Recipe {
     /// The digests of the values of `ENV` and `ARG`.
     pub(crate) variables: BTreeMap<String, Digest>,
     /// The digests of the build's settings that a command can notice.
+    #[serde(default)]
     pub(crate) settings: BTreeMap<String, Digest>,
 }
 

@@ -45,7 +45,8 @@ impl Build {
         blocking(move || {
             let held = store.hold_image(&name);
             if let (Ok(image), Some(limits)) = (&held, client.limits())
-                && !limits.allows_image(&store.get_for_rights(&image.config.digest().to_string())?)
+                && !limits.allows_image(&store.get(&image.config.digest().to_string())?)
+                && !store.lost_name(image.config.digest()).is_some_and(|name| limits.owns_name(&name))
             {
                 return Err(BuildError::invalid(format!(
                     "the image {name} is outside the stacks of this token; use an image of a registry or of your stack"

@@ -66,10 +66,11 @@ pub(crate) async fn resolve(
 async fn published_image(local: &LocalService, cluster: &ClusterRegistry, id: &str) -> Result<OwnImage, Status> {
     let (images, wanted) = (local.runtime.images().clone(), id.to_owned());
     let found = crate::grpc::image::blocking(move || {
-        let image = images.get_for_rights(&wanted)?;
+        let image = images.get(&wanted)?;
         Ok((images.own_image(&image.id).ok_or(ImageError::NotFound { reference: wanted })?, image.references))
     });
-    let (image, names) = found.await?;
+    let (image, mut names) = found.await?;
+    names.extend(local.runtime.images().lost_name(&image.id));
     for name in names.iter().filter_map(|name| parse_reference(name).ok()) {
         if cluster.check_access(&name.repository()).await.is_ok() {
             return Ok(image);

@@ -83,6 +83,10 @@ impl BuildLimits for BuildRights {
         format!("stacks {stacks:?}")
     }
 
+    fn owns_name(&self, name: &str) -> bool {
+        self.check_name(name).is_ok()
+    }
+
     fn allows_host_network(&self) -> bool {
         self.rights.allows(&Allowance::Group(DangerousOption::HostNamespaces))
     }

@@ -69,19 +69,11 @@ impl ImageStore {
         Some(OwnImage { id: id.clone(), named_ms: named_ms.unwrap_or(0), can_export })
     }
 
-    /// Like [`Self::get`], but an image without a name has the one that another image took from it.
+    /// Returns the last name that another image has taken from this one since the daemon's start.
     /// Rights depend on names, and a second build must not take the result away from the first.
-    ///
-    /// # Errors
-    /// If there is no such image.
-    pub fn get_for_rights(&self, reference: &str) -> Result<Image, ImageError> {
-        let (mut image, catalogue) = (self.get(reference)?, self.catalogue());
-        if image.references.is_empty() {
-            image
-                .references
-                .extend(catalogue.entry(&catalogue.resolve(&image.id)?).and_then(|it| it.lost_name.clone()));
-        }
-        Ok(image)
+    #[must_use]
+    pub fn lost_name(&self, id: &Digest) -> Option<String> {
+        self.catalogue().entry(id)?.lost_name.clone()
     }
 
     /// Stores all parts of an image as blobs of the cluster, and returns its manifest.
