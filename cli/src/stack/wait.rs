@@ -9,7 +9,7 @@ use skep_proto::model::rollout::DEADLINE_DEFAULT;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::verdict::{Verdict, deploy_verdict, first_unfinished, lines};
 use crate::connect::Daemon;
@@ -18,7 +18,7 @@ use crate::exit::Exit;
 use crate::format::progress::Screen;
 use crate::format::units::go_duration;
 use crate::last_lines::LastLines;
-use crate::output::{draw_progress, print, progress_output};
+use crate::output::{draw_progress, print, print_to_stderr, progress_output};
 use crate::wait::{WaitFlags, retry_after_delay};
 
 /// Interval at which the command fetches the log lines of failing services while it waits.
@@ -57,6 +57,10 @@ pub(super) async fn converge(
     if result.as_ref().is_err_and(|error| !error.is::<Status>() && exit(error) != Exit::TimedOut) {
         fetch_lines(daemon, (name, applied.revision), &last.take(), &mut last_lines).await;
         last_lines.print()?;
+    }
+    if result.as_ref().is_err_and(|it| it.downcast_ref::<Status>().is_some_and(|it| it.code() == Code::Unauthenticated))
+    {
+        print_to_stderr(&format!("NOTICE: the managers continue to {verb} stack {name} without this command"))?;
     }
     result
 }
