@@ -252,6 +252,28 @@ fn deploy_keeps_its_image_if_another_build_takes_the_name() {
 }
 
 #[test]
+fn simultaneous_deploys_of_the_same_files_make_one_revision() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(1);
+    let users =
+        [0, 1, 2, 3].map(|number| Checkout::new(&swarm, &format!("ci{number}"), "--role deployer --stack shop"));
+    for round in 1..=3 {
+        for (number, user) in users.iter().enumerate() {
+            user.mount("./page:/page:ro");
+            user.shell(&format!("echo {round} >page; touch -d @{} page", 1_000 + number / 2));
+        }
+        std::thread::scope(|scope| {
+            for user in &users {
+                scope.spawn(|| user.skep("stack deploy shop").ok());
+            }
+        });
+        assert_eq!(users[0].skep("stack history --format json shop").ok().lines().count(), round);
+    }
+}
+
+#[test]
 fn files_travel_only_if_the_node_has_no_data_there() {
     if !can_run() {
         return;

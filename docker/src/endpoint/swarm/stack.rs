@@ -11,6 +11,7 @@ use skep_image::{DraftImage, ImageError, ImageStore, LayerFiles, parse_reference
 use skep_proto::model::ApiRole;
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb;
+use tokio::sync::Mutex;
 
 use super::daemon::DaemonConnection;
 use crate::build::{BuildRights, StoredFiles};
@@ -22,6 +23,9 @@ routes! {
     POST "/skep/files" => store_files,
 }
 
+/// Uploads of the same files take turns, because each one removes their image at its end.
+static TURNS: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
+
 /// Stores a tar archive in the cluster, as an image with one layer.
 async fn store_files(mut call: Call) -> Answer {
     let (daemon, name) = (DaemonConnection::to_manager(&call).await?, call.query.text("name").to_owned());
@@ -30,7 +34,10 @@ async fn store_files(mut call: Call) -> Answer {
         rights.check_name(&name)?;
     }
     let (images, mut archive, tag) = (call.api.config.images.store().clone(), call.archive_body(), name.clone());
-    let id = blocking(move || add_image(&images, &mut archive, tag)).await?;
+    let draft = blocking(move || draft_image(&images, &mut archive, &tag)).await?;
+    let _turn = TURNS[draft.config.digest().hex().bytes().map(usize::from).sum::<usize>() % TURNS.len()].lock().await;
+    let (images, tags) = (call.api.config.images.store().clone(), [name.clone()]);
+    let id = blocking(move || images.add_draft(&draft, &tags)).await?.id;
     let request = pb::ResolveImageRequest { reference: name, image_id: id.clone(), ..Default::default() };
     let published = daemon.local().resolve_image(request).await;
     // The cluster has its own copy. A name on this node would outlive the stack and its rights.
@@ -41,7 +48,7 @@ async fn store_files(mut call: Call) -> Answer {
     Ok(Reply::json(&StoredFiles { id, warning: published?.into_inner().warning }))
 }
 
-fn add_image(images: &ImageStore, archive: &mut dyn Read, name: String) -> Result<String, ImageError> {
+fn draft_image(images: &ImageStore, archive: &mut dyn Read, name: &str) -> Result<DraftImage, ImageError> {
     let layers = Vec::from_iter(images.add_layer(LayerFiles::Archive(archive))?.map(Arc::new));
     // An image without an architecture fits all nodes. The name gives each stack its own image.
     let config = json!({
@@ -50,7 +57,7 @@ fn add_image(images: &ImageStore, archive: &mut dyn Read, name: String) -> Resul
         "rootfs": { "type": "layers", "diff_ids": layers.iter().map(|layer| &layer.diff_id).collect::<Vec<_>>() },
     });
     let config = Document::verified(None, config.to_string().into_bytes())?;
-    Ok(images.add_draft(&DraftImage { config, layers }, &[name])?.id)
+    Ok(DraftImage { config, layers })
 }
 
 /// Returns the rights of the client, or `None` if it controls the whole machine.

@@ -189,12 +189,17 @@ pub fn remove(state: &State, wanted: &pb::ImageSelector) -> Result<Vec<Change>, 
     }
 }
 
+/// Returns whether a live node stores the image with this digest.
+#[must_use]
+pub fn is_stored(state: &State, digest: &str) -> bool {
+    pinned(state, digest).is_some_and(|image| !live_holders(state, image).is_empty())
+}
+
 /// Returns the name of an image that `spec` adds to those of `live`, and that no live node stores.
 #[must_use]
 pub fn lost_image(state: &State, spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
     let present = live.map(|live| used_by(state, &live.task.container)).unwrap_or_default();
     let mut added = used_by(state, &spec.task.container).into_iter().filter(|image| !present.contains(image));
     // Another repository, or another manifest with the same image id, can have the content.
-    let is_stored = |pin: &str| pinned(state, pin).is_some_and(|copy| !live_holders(state, copy).is_empty());
-    added.find(|image| !image.pins().any(is_stored)).map(|image| image.repository.clone())
+    added.find(|image| !image.pins().any(|pin| is_stored(state, pin))).map(|image| image.repository.clone())
 }

@@ -77,12 +77,14 @@ async fn propose_stack(
 
 /// Returns whether the store refused the plan because the plan is stale. A "missing object" error
 /// also counts as stale. If the stack was removed earlier, the cleanup may have deleted the object
-/// after the plan was made.
+/// after the plan was made. Likewise, another deploy may have created an object or a service.
 fn is_outdated(refusal: &Refusal) -> bool {
     matches!(
         refusal,
         Refusal::Stale { .. }
             | Refusal::NoObject(_)
+            | Refusal::ObjectExists { .. }
+            | Refusal::NameTaken { .. }
             | Refusal::Network(NetworkRefusal::Missing(_))
             | Refusal::File(FileError::Missing { .. })
     )

@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
+use skep_proto::model::image::digest_in;
 use skep_proto::model::stack::{NAMESPACE_LABEL, PRE_START_LABEL, find_cycle, is_same_image_name, stack_of};
-use skep_proto::model::{Moment, RestartCondition, RunState, Seed, Service, ServiceName, ServiceSpec, UpdateState};
+use skep_proto::model::{
+    Moment, Mount, MountKind, RestartCondition, RunState, Seed, Service, ServiceName, ServiceSpec, UpdateState,
+};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
@@ -13,11 +16,15 @@ use super::objects::{KINDS, ObjectNames};
 use super::pre_start::label_jobs;
 use super::progress::stored_progress;
 use crate::api::changes::login_change;
+use crate::api::images::records;
 use crate::api::network::check_attachment;
 use crate::api::service_progress::check_external_volumes;
 use crate::api::{ApiError, validate};
 use crate::limits::STACK_PARTS_MAX;
 use crate::store::{Change, State};
+
+/// Number of digits of the hash with which the command names travelling files.
+const FINGERPRINT_LEN: usize = 24;
 
 /// Plans the changes that make a stack match the request.
 ///
@@ -130,6 +137,7 @@ impl StackDraft<'_> {
         let live = self.live.get(&spec.name.folded()).copied();
         if let Some(live) = live {
             keep_runtime_values(&live.spec, &mut spec);
+            self.keep_equal_files(&live.spec, &mut spec);
         }
         keep_scaled_replicas(live.map(|live| &live.spec), &mut spec);
         validate::service(&spec)?;
@@ -137,6 +145,23 @@ impl StackDraft<'_> {
         check_external_volumes(self.state, &spec)?;
         validate::hostnames(&spec, self.state.nodes().map(AsRef::as_ref))?;
         Ok(spec)
+    }
+
+    /// Keeps the copy of travelling files that a simultaneous deploy has sent. The subpath is the hash
+    /// of their content, so the two images differ only in the times of the files.
+    fn keep_equal_files(&self, live: &ServiceSpec, spec: &mut ServiceSpec) {
+        let repository = format!("{}/files:", self.name.to_ascii_lowercase());
+        let is_hash = |path: &str| path.len() == FINGERPRINT_LEN && skep_image_reference::is_hex(path);
+        let travels =
+            |it: &Mount| it.kind == MountKind::Image && it.source.starts_with(&repository) && is_hash(&it.subpath);
+        let is_stored = |it: &Mount| digest_in(&it.source).is_some_and(|digest| records::is_stored(self.state, digest));
+        for mount in spec.task.container.mounts.iter_mut().filter(|it| travels(it)) {
+            let is_equal =
+                |old: &&Mount| travels(old) && (&old.target, &old.subpath) == (&mount.target, &mount.subpath);
+            if let Some(old) = live.task.container.mounts.iter().find(is_equal).filter(|old| is_stored(old)) {
+                mount.source.clone_from(&old.source);
+            }
+        }
     }
 
     /// Makes an unchanged job run again if its last run has failed. Otherwise, no deploy of the same
