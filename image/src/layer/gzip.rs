@@ -3,8 +3,8 @@
 //! Each block is compressed alone and ends at a byte boundary, so the blocks form one deflate stream.
 //! The result does not depend on the number of processors.
 
-use std::collections::VecDeque;
 use std::io::{self, Read, Write};
+use std::sync::mpsc;
 use std::thread::{self, ScopedJoinHandle};
 
 use flate2::{Compress, Compression, Crc, FlushCompress};
@@ -29,29 +29,38 @@ const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
 const LAST_BLOCK: [u8; 2] = [3, 0];
 
 /// Writes `input` to `output` in the gzip format.
-pub(crate) fn compress(input: &mut dyn Read, output: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn compress(input: &mut dyn Read, output: &mut (dyn Write + Send)) -> io::Result<()> {
     compress_with(thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX), input, output)
 }
 
-fn compress_with(threads: usize, input: &mut dyn Read, output: &mut dyn Write) -> io::Result<()> {
+fn compress_with(threads: usize, input: &mut dyn Read, output: &mut (dyn Write + Send)) -> io::Result<()> {
     let mut sum = Crc::new();
     output.write_all(&HEADER)?;
     thread::scope(|scope| {
-        let mut write = |job: ScopedJoinHandle<'_, io::Result<Vec<u8>>>| {
-            output.write_all(&job.join().map_err(|_| io::Error::other("the compression panicked"))??)
-        };
-        let mut jobs = VecDeque::new();
+        // Both the input and the output compute a hash, so the output has a thread of its own.
+        let (queue, jobs) = mpsc::sync_channel::<ScopedJoinHandle<'_, io::Result<Vec<u8>>>>(threads);
+        let write = || jobs.into_iter().try_for_each(|job| output.write_all(&result_of(job)?));
+        let writer = thread::Builder::new().spawn_scoped(scope, write)?;
         loop {
             let mut block = Vec::with_capacity(BLOCK_BYTES);
             if Read::take(&mut *input, BLOCK_BYTES as u64).read_to_end(&mut block)? == 0 {
-                return jobs.into_iter().try_for_each(write);
+                break;
             }
             sum.update(&block);
-            jobs.push_back(thread::Builder::new().spawn_scoped(scope, move || deflate(&block, level_for(&block)?))?);
-            jobs.drain(..jobs.len().saturating_sub(threads)).try_for_each(&mut write)?;
+            let job = thread::Builder::new().spawn_scoped(scope, move || deflate(&block, level_for(&block)?))?;
+            // The writer has failed, and has the reason.
+            if queue.send(job).is_err() {
+                break;
+            }
         }
+        drop(queue);
+        result_of(writer)
     })?;
     output.write_all(&[&LAST_BLOCK[..], &sum.sum().to_le_bytes(), &sum.amount().to_le_bytes()].concat())
+}
+
+fn result_of<T>(job: ScopedJoinHandle<'_, io::Result<T>>) -> io::Result<T> {
+    job.join().map_err(|_| io::Error::other("the compression panicked"))?
 }
 
 /// Chooses no compression for a block whose samples do not shrink, such as a part of a video or of a
@@ -86,6 +95,7 @@ mod tests {
         compress(&mut &input[..], &mut output).unwrap();
         flate2::read::GzDecoder::new(&output[..]).read_to_end(&mut read).unwrap();
         assert!(read == input && output.len() < input.len() * 4 / 5);
+        assert!(compress_with(1, &mut io::repeat(0), &mut &mut [0; 99][..]).is_err(), "a full output ends the work");
     }
 
     #[test]
