@@ -1,5 +1,6 @@
 //! Plans replicated services. Such a service has a fixed number of slots, which are numbered.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::{DesiredState, Mode, NodeId, Revision, Slot, Task, TaskState, TaskStatus};
@@ -15,18 +16,24 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> 
     let Mode::Replicated { replicas } = view.service.spec.mode else { return None };
     let slots: Vec<SlotTasks<'_>> =
         view.state.slots(view.service.id).map(|(slot, all)| SlotTasks { slot, all }).collect();
-    if failure::react(view, &slots, draft) {
-        return Some(());
-    }
     let phases: Vec<SlotPhase> = slots.iter().map(|tasks| slot::phase(view, tasks)).collect();
     let replicas = usize::try_from(replicas).unwrap_or(usize::MAX);
+    let ended = surplus_slots(view, &slots, &phases, replicas);
+    let staying = || slots.iter().enumerate().filter(|(index, _)| !ended.contains(index));
+    // A failure in a surplus slot must not stop the scale-down or rollback that removes the slot.
+    let judged: Cow<'_, [_]> =
+        if ended.is_empty() { Cow::from(&slots) } else { staying().map(|(_, tasks)| tasks.clone()).collect() };
+    if failure::react(view, &judged, draft) {
+        return Some(());
+    }
     let room = draft.changes_left();
-    let ended = shrink(view, &slots, &phases, replicas, draft);
+    for &index in &ended {
+        slot::remove_tasks(&slots[index], draft);
+    }
     let is_shrinking = draft.changes_left() < room;
-    let staying = slots.iter().enumerate().filter(|(index, _)| !ended.contains(index));
-    draft.set_stop_limit(drain::allowed_stops(view, staying.map(|(_, tasks)| tasks)));
+    draft.set_stop_limit(drain::allowed_stops(view, judged.iter()));
     let mut rollout = update::Rollout::default();
-    for (index, tasks) in slots.iter().enumerate().filter(|(index, _)| !ended.contains(index)) {
+    for (index, tasks) in staying() {
         reconcile_slot(view, tasks, phases[index], &mut rollout, draft);
     }
     if view.may_create() {
@@ -111,15 +118,14 @@ fn verdict(view: &PlannerView<'_>, task: &Task) -> ObservedStatus {
     ObservedStatus { task: task.id, node: None, status }
 }
 
-/// Removes the slots that the service no longer needs, and returns their indexes. These are the
+/// Returns the indexes of the slots that the service no longer needs. These are the
 /// surplus slots after a scale-down, and the vacant slots that will get no new task. A vacant slot
 /// must be removed, or its old tasks would stay as long as the service exists.
-fn shrink(
+fn surplus_slots(
     view: &PlannerView<'_>,
     slots: &[SlotTasks<'_>],
     phases: &[SlotPhase],
     replicas: usize,
-    draft: &mut PlanDraft,
 ) -> BTreeSet<usize> {
     let occupied: Vec<usize> = (0..slots.len()).filter(|&index| phases[index] != SlotPhase::Vacant).collect();
     let mut ended = BTreeSet::new();
@@ -138,9 +144,6 @@ fn shrink(
             ordered[..=first].rotate_right(1);
         }
         ended.extend(ordered.split_off(replicas));
-    }
-    for &index in &ended {
-        slot::remove_tasks(&slots[index], draft);
     }
     ended
 }

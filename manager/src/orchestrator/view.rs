@@ -54,7 +54,7 @@ pub(super) struct PlannerView<'a> {
 }
 
 /// The tasks of one slot, oldest first.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct SlotTasks<'a> {
     pub(super) slot: Slot,
     pub(super) all: Vec<&'a Task>,

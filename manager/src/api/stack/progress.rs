@@ -150,7 +150,9 @@ pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) ->
 fn late_failure(progress: &pb::ServiceProgress) -> Option<String> {
     let error = progress.slots.iter().map(|slot| slot.error.as_str()).find(|error| !error.is_empty());
     let reason = || format!("a task has ended and is not restarted: {}", error.unwrap_or("no reason is known"));
-    (progress.job.is_none() && progress.ended > progress.done).then(reason)
+    // After a removal or a scale-down, ended tasks stay until the orchestrator's next turn.
+    let lacks_tasks = progress.running + progress.done < progress.desired;
+    (progress.job.is_none() && lacks_tasks && progress.ended > progress.done).then(reason)
 }
 
 /// Returns whether a service that has this dependency may start.

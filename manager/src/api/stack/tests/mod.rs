@@ -5,6 +5,7 @@ mod objects;
 mod plans;
 mod rollbacks;
 mod rollouts;
+mod verdicts;
 mod volumes;
 
 use std::time::Duration;
@@ -111,19 +112,27 @@ impl World {
     /// Runs all loops and agents for the given number of rounds. Each round lasts one second.
     fn run_stack(&mut self, rounds: usize) {
         for _ in 0..rounds {
-            for id in self.state.services().map(|service| service.id).collect::<Vec<_>>() {
-                let seed = self.seed();
-                self.commit(&orchestrator::plan(&self.state, id, (self.now, self.led_since), seed).transactions);
-            }
+            self.run_orchestrator();
             self.place();
             self.run_tasks();
-            let seed = self.seed();
-            let step = advance(&self.state, "shop", self.now, seed);
-            let cleanup = step.cleanup.into_iter().map(|change| Transaction { changes: vec![change], at: self.now });
-            self.state.apply(self.state.index() + 1, cleanup.collect(), &mut self.changed);
-            self.apply(step.changes);
+            self.advance_stack();
             self.wait(Duration::from_secs(1));
         }
+    }
+
+    fn run_orchestrator(&mut self) {
+        for id in self.state.services().map(|service| service.id).collect::<Vec<_>>() {
+            let seed = self.seed();
+            self.commit(&orchestrator::plan(&self.state, id, (self.now, self.led_since), seed).transactions);
+        }
+    }
+
+    fn advance_stack(&mut self) {
+        let seed = self.seed();
+        let step = advance(&self.state, "shop", self.now, seed);
+        let cleanup = step.cleanup.into_iter().map(|change| Transaction { changes: vec![change], at: self.now });
+        self.state.apply(self.state.index() + 1, cleanup.collect(), &mut self.changed);
+        self.apply(step.changes);
     }
 
     fn run_tasks(&mut self) {

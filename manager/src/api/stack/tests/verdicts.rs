@@ -1,0 +1,73 @@
+//! Tests of the result that a client reads from the progress of a deploy.
+
+use skep_proto::model::Seed;
+use skep_proto::verdict::Verdict;
+use skep_proto::verdict::stack::deploy_verdict;
+
+use super::*;
+use crate::api::stack::progress::stack_progress;
+
+/// Number of random orders in which the leader's loops and the agents take their turns.
+const ORDERS: u128 = 30;
+
+/// Returns a request with a healthy service and, if given, a second one.
+fn files(second: Option<pb::StackService>) -> pb::DeployStackRequest {
+    request(second.into_iter().chain([service("web", "v1")]).collect())
+}
+
+fn app(image: &str, replicas: u32, restart: pb::RestartCondition) -> Option<pb::StackService> {
+    Some(edited(service("app", image), |spec| {
+        spec.mode = Some(Mode::Replicated { replicas }.into());
+        spec.task.as_mut().unwrap().restart.as_mut().unwrap().set_condition(restart);
+    }))
+}
+
+/// Deploys, and returns the result that a client gets if it looks after each change.
+fn first_verdict(world: &mut World, request: &pb::DeployStackRequest, order: u128) -> Verdict {
+    let (plan, mut turns) = (world.begin_deploy(request), Seed::new(order));
+    for _ in 0..2000 {
+        let mut progress = stack_progress(&world.state, &LeaderState::default(), "shop");
+        match deploy_verdict(&mut progress, plan.revision, &plan.steps) {
+            Verdict::Waiting => {}
+            verdict => return verdict,
+        }
+        match turns.draw() % 5 {
+            0 => world.run_orchestrator(),
+            1 => _ = world.place(),
+            2 => world.run_tasks(),
+            3 => world.advance_stack(),
+            _ => world.wait(Duration::from_secs(1)),
+        }
+    }
+    Verdict::Waiting
+}
+
+#[test]
+fn failed_deploy_is_reported_as_rolled_back_in_any_order_of_the_loops() {
+    for restart in [pb::RestartCondition::None, pb::RestartCondition::Any] {
+        for before in
+            [None, app("v1", 0, restart), app("v1", 1, restart), app("v1", 3, restart), app("bad", 0, restart)]
+        {
+            for order in 0..ORDERS {
+                let mut world = world();
+                world.deploy(&files(before.clone()));
+                let verdict = first_verdict(&mut world, &files(app("bad", 2, restart)), order);
+                assert!(matches!(verdict, Verdict::RolledBack(_)), "order {order}: {verdict:?} after {before:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn deploy_that_removes_or_mends_a_failed_service_succeeds_in_any_order_of_the_loops() {
+    for restart in [pb::RestartCondition::None, pb::RestartCondition::Any] {
+        for after in [None, app("v1", 1, restart), app("v1", 3, restart), app("bad", 0, restart)] {
+            for order in 0..ORDERS {
+                let mut world = world();
+                world.deploy(&files(app("bad", 2, restart)));
+                let verdict = first_verdict(&mut world, &files(after.clone()), order);
+                assert_eq!(verdict, Verdict::Done, "order {order}: {after:?}");
+            }
+        }
+    }
+}
