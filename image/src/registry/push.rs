@@ -15,12 +15,17 @@ use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
 use crate::registry::settings::registry_endpoint;
+use crate::store::GrowingFile;
 use crate::{Digest, ImageError, OutgoingImage, OutgoingLayer, PackedLayer, parse_reference};
 
 /// A push can ask the registry to copy layers from other repositories. This is the maximum number
 /// of such repositories. The limit is needed because the access token needs one scope for each
 /// repository, and some token services limit the number of scopes.
 const SOURCES_MAX: usize = 4;
+
+/// A layer of this size is uploaded during its compression. A smaller one is compressed first, because
+/// its digest may show that the registry already has it.
+const EARLY_UPLOAD_BYTES_MIN: u64 = 8 << 20;
 
 /// A pushed image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,12 +153,25 @@ impl LayerPush<'_> {
         // others.
         let other = source(self.name, &layer).filter(|other| self.sources.contains(other));
         let outgoing = Arc::clone(self.outgoing);
-        let packed = blocking(move || outgoing.pack(&layer)).await?;
-        self.progress.send_modify(|progress| progress.layers[self.index].size_bytes = packed.size_bytes);
-        let content = UploadContent::File(packed.path.clone());
+        let is_early = !layer.is_packed() && layer.size_bytes >= EARLY_UPLOAD_BYTES_MIN;
+        let (written, file) = watch::channel(GrowingFile::default());
+        let packing = async {
+            let packed = blocking(move || outgoing.pack_visibly(&layer, written)).await?;
+            self.progress.send_modify(|progress| progress.layers[self.index].size_bytes = packed.size_bytes);
+            Ok(packed)
+        };
         let report = |sent| self.set_state(LayerState::Pushing(sent));
-        let source = UploadSource { digest: &packed.digest, size_bytes: packed.size_bytes, content, report: &report };
-        match self.session.upload(&source, other.as_deref()).await? {
+        let (packed, outcome) = if is_early {
+            self.session.upload_early(packing, file, &report).await?
+        } else {
+            let packed = packing.await?;
+            let content = UploadContent::File(packed.path.clone());
+            let source =
+                UploadSource { digest: &packed.digest, size_bytes: packed.size_bytes, content, report: &report };
+            let outcome = self.session.upload(&source, other.as_deref()).await?;
+            (packed, outcome)
+        };
+        match outcome {
             UploadOutcome::Existed => self.set_state(LayerState::Exists),
             UploadOutcome::Sent => self.set_state(LayerState::Pushed),
             UploadOutcome::Mounted => self.progress.send_modify(|progress| {

@@ -29,5 +29,6 @@ pub use image_store::ImageStore;
 pub use load::LoadedImages;
 pub use receive::{IncomingImage, IncomingLayer};
 pub use remove::{DiskWatermarks, RemovedImages};
+pub(crate) use send::GrowingFile;
 pub use send::{OutgoingImage, OutgoingLayer, PackedLayer};
 pub use share::OwnImage;

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use skep_image_reference::ImageReference;
+use tokio::sync::watch;
 
 use super::ImageStore;
 use super::archive::check_archive;
@@ -17,7 +19,6 @@ use crate::catalogue::Catalogue;
 use crate::digest::{Digest, Hasher};
 use crate::error::ImageError;
 use crate::layer::gzip;
-use crate::layer::unpack::BUFFER_BYTES;
 use crate::oci::{Document, OciManifest, new_manifest};
 
 /// An image that is being sent to a registry. This value protects the image's content from removal
@@ -46,6 +47,20 @@ pub struct OutgoingLayer {
     pub repositories: BTreeSet<String>,
     /// Digest of the compressed layer, or `None` if the layer is not compressed yet.
     packed: Option<Digest>,
+}
+
+impl OutgoingLayer {
+    pub(crate) fn is_packed(&self) -> bool {
+        self.packed.is_some()
+    }
+}
+
+/// The part of a compressed layer that is written so far.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct GrowingFile {
+    /// `None` before the first byte.
+    pub(crate) file: Option<Arc<File>>,
+    pub(crate) size_bytes: u64,
 }
 
 /// A compressed layer.
@@ -170,9 +185,18 @@ impl OutgoingImage {
     /// # Errors
     /// If the layer is damaged, or if the disk is full.
     pub fn pack(&self, layer: &OutgoingLayer) -> Result<PackedLayer, ImageError> {
+        self.pack_visibly(layer, watch::Sender::default())
+    }
+
+    /// Like [`Self::pack`], but `written` gets the progress of a compression.
+    pub(crate) fn pack_visibly(
+        &self,
+        layer: &OutgoingLayer,
+        written: watch::Sender<GrowingFile>,
+    ) -> Result<PackedLayer, ImageError> {
         let digest = match &layer.packed {
             Some(digest) => digest.clone(),
-            None => self.compress(&layer.diff_id)?,
+            None => self.compress(&layer.diff_id, written)?,
         };
         let dir = &self.store.inner.dir;
         Ok(PackedLayer {
@@ -183,19 +207,20 @@ impl OutgoingImage {
         })
     }
 
-    fn compress(&self, layer: &Digest) -> Result<Digest, ImageError> {
+    fn compress(&self, layer: &Digest, written: watch::Sender<GrowingFile>) -> Result<Digest, ImageError> {
         let store = &self.store;
         let temp = store.inner.dir.temp_dir()?;
         let path = temp.blob_file();
         let failed = |error| ImageError::disk("write", &path, error);
         let file = File::create_new(&path).map_err(failed)?;
-        let mut output = HashingWriter { output: BufWriter::with_capacity(BUFFER_BYTES, file), hasher: Hasher::new() };
+        let mut output = PackWriter { file: Arc::new(file), hasher: Hasher::new(), written };
         let mut archive = store.layer_archive(&store.catalogue(), layer)?;
         gzip::compress(&mut archive, &mut output).map_err(failed)?;
         check_archive(layer, archive)?;
-        let HashingWriter { output, hasher } = output;
-        let synced = output.into_inner().map_err(io::IntoInnerError::into_error).and_then(|file| file.sync_all());
-        synced.map_err(failed)?;
+        let PackWriter { file, hasher, written } = output;
+        // Readers need not wait for the disk.
+        drop(written);
+        file.sync_all().map_err(failed)?;
         let digest = hasher.finish();
         let staged =
             StagedContent { blobs: vec![StagedBlob { digest: digest.clone(), path }], ..StagedContent::default() };
@@ -246,20 +271,23 @@ impl OutgoingImage {
     }
 }
 
-/// A writer that also computes the digest of the written bytes.
-struct HashingWriter<W> {
-    output: W,
+/// Writes a compressed layer, computes its digest, and tells readers how much is written.
+struct PackWriter {
+    file: Arc<File>,
     hasher: Hasher,
+    written: watch::Sender<GrowingFile>,
 }
 
-impl<W: Write> Write for HashingWriter<W> {
+impl Write for PackWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.output.write(bytes)?;
+        let count = self.file.write(bytes)?;
+        let size_bytes = self.written.borrow().size_bytes + count as u64;
+        self.written.send_replace(GrowingFile { file: Some(Arc::clone(&self.file)), size_bytes });
         self.hasher.update(&bytes[..count]);
         Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.output.flush()
+        self.file.flush()
     }
 }

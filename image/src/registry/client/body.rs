@@ -1,6 +1,7 @@
 //! Request bodies. A request can be retried, so each attempt gets a new body.
 
 use std::io::{self, SeekFrom};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,8 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
+
+use crate::store::GrowingFile;
 
 /// Number of bytes that are read from a file at once.
 const PIECE_BYTES: usize = 128 << 10;
@@ -33,15 +36,21 @@ pub(super) enum Payload {
         /// Receives the position in the file after each read.
         sent: watch::Sender<u64>,
     },
+    /// A file that is being written. It is complete when the writer closes the channel.
+    Growing {
+        file: watch::Receiver<GrowingFile>,
+        sent: watch::Sender<u64>,
+    },
 }
 
 impl Payload {
-    /// Returns the length in bytes.
-    pub(super) fn length(&self) -> u64 {
+    /// Returns the length in bytes, if it is known.
+    pub(super) fn length(&self) -> Option<u64> {
         match self {
-            Self::Empty => 0,
-            Self::Bytes(bytes) => bytes.len() as u64,
-            Self::File { start, end, .. } => end - start,
+            Self::Empty => Some(0),
+            Self::Bytes(bytes) => Some(bytes.len() as u64),
+            Self::File { start, end, .. } => Some(end - start),
+            Self::Growing { .. } => None,
         }
     }
 
@@ -56,6 +65,13 @@ impl Payload {
                 sent.send_replace(*start);
                 let pieces = read_file(Arc::clone(path), *start, *end, sent.clone());
                 let progress = FileProgress { sent: sent.subscribe(), end: *end };
+                (StreamBody::new(pieces.map(|piece| piece.map(Frame::data))).boxed_unsync(), Some(progress))
+            }
+            Self::Growing { file, sent } => {
+                sent.send_replace(0);
+                let pieces = follow_file(file.clone(), sent.clone());
+                // With an unknown end, the shorter timeout also applies to the answer.
+                let progress = FileProgress { sent: sent.subscribe(), end: u64::MAX };
                 (StreamBody::new(pieces.map(|piece| piece.map(Frame::data))).boxed_unsync(), Some(progress))
             }
         }
@@ -91,6 +107,23 @@ fn read_file(
             sent.send_replace(position + count);
             Ok(Some((piece.freeze(), (Some(file), position + count))))
         }
+    })
+}
+
+/// Reads a file up to the end that its writer has reached, until the writer has finished.
+fn follow_file(
+    growing: watch::Receiver<GrowingFile>,
+    sent: watch::Sender<u64>,
+) -> impl Stream<Item = io::Result<Bytes>> + Send {
+    stream::try_unfold((growing, sent, 0), |(mut growing, sent, position)| async move {
+        let grown = growing.wait_for(|it| it.size_bytes > position).await.map(|it| it.clone());
+        let Ok(GrowingFile { file: Some(file), size_bytes }) = grown else { return Ok(None) };
+        let mut piece = vec![0; usize::try_from(size_bytes - position).unwrap_or(usize::MAX).min(PIECE_BYTES)];
+        let end = position + piece.len() as u64;
+        let piece = tokio::task::spawn_blocking(move || file.read_exact_at(&mut piece, position).map(|()| piece));
+        let piece = piece.await??;
+        sent.send_replace(end);
+        Ok(Some((piece.into(), (growing, sent, end))))
     })
 }
 

@@ -286,8 +286,11 @@ impl RegistrySession {
         let request = Request::builder().method(call.method.clone()).uri(url).body(body);
         let mut request = request.map_err(|_| self.malformed("the URL is invalid"))?;
         request.headers_mut().extend(call.headers.clone());
-        if call.method != Method::GET && call.method != Method::HEAD {
-            request.headers_mut().insert(CONTENT_LENGTH, call.payload.length().into());
+        if call.method != Method::GET
+            && call.method != Method::HEAD
+            && let Some(length) = call.payload.length()
+        {
+            request.headers_mut().insert(CONTENT_LENGTH, length.into());
         }
         self.exchange(request, authorization, sent).await
     }

@@ -49,9 +49,9 @@ pub(in crate::registry) enum UploadOutcome {
 }
 
 /// A running upload.
-struct BlobUpload {
+pub(super) struct BlobUpload {
     /// URL for the next request. Each answer of the registry contains a new URL.
-    url: Uri,
+    pub(super) url: Uri,
     offset: u64,
 }
 
@@ -83,7 +83,7 @@ impl RegistrySession {
         Ok(UploadOutcome::Sent)
     }
 
-    async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {
+    pub(super) async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.repository);
         let call = RegistryRequest::new(Method::HEAD);
         match self.retried(|| self.call(&path, &call)).await {
@@ -96,19 +96,23 @@ impl RegistrySession {
         }
     }
 
-    async fn begin(&self, query: &str) -> Result<RegistryAnswer, RegistryError> {
+    pub(super) async fn begin(&self, query: &str) -> Result<RegistryAnswer, RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/{query}", self.repository);
         let call = RegistryRequest::new(Method::POST);
         self.retried(|| self.call(&path, &call)).await
     }
 
-    fn next_upload(&self, answer: &RegistryAnswer, offset: u64) -> Result<BlobUpload, RegistryError> {
+    pub(super) fn next_upload(&self, answer: &RegistryAnswer, offset: u64) -> Result<BlobUpload, RegistryError> {
         let url = location(&answer.url, &answer.response);
         let url = url.ok_or_else(|| self.malformed(NO_URL))?;
         Ok(BlobUpload { url, offset })
     }
 
-    async fn send_content(&self, source: &UploadSource<'_>, begun: Option<BlobUpload>) -> Result<(), RegistryError> {
+    pub(super) async fn send_content(
+        &self,
+        source: &UploadSource<'_>,
+        begun: Option<BlobUpload>,
+    ) -> Result<(), RegistryError> {
         let (mut next, mut backoff, mut part_bytes) = (begun, Backoff::default(), u64::MAX);
         // The highest offset reached so far. Only bytes beyond this offset count as progress.
         // Otherwise, an upload that always breaks at the same offset would be retried forever.
@@ -191,27 +195,38 @@ impl RegistrySession {
         end: u64,
         mut call: RegistryRequest,
     ) -> Result<RegistryAnswer, RegistryError> {
-        let (sent, mut progress) = watch::channel(upload.offset);
+        let (sent, progress) = watch::channel(upload.offset);
         call.payload = match &source.content {
             _ if end == upload.offset => Payload::Empty,
             UploadContent::Memory(bytes) => Payload::Bytes(part_of(bytes, upload.offset, end)),
             UploadContent::File(path) => Payload::File { path: path.as_path().into(), start: upload.offset, end, sent },
         };
+        self.call_with_progress(&upload.url, &call, progress, source.report).await
+    }
+
+    /// Sends a request, and passes the number of sent bytes from `progress` to `report`.
+    pub(super) async fn call_with_progress(
+        &self,
+        url: &Uri,
+        call: &RegistryRequest,
+        mut progress: watch::Receiver<u64>,
+        report: &(dyn Fn(u64) + Sync),
+    ) -> Result<RegistryAnswer, RegistryError> {
         let follow = async {
             while progress.changed().await.is_ok() {
-                (source.report)(*progress.borrow_and_update());
+                report(*progress.borrow_and_update());
             }
             std::future::pending::<RegistryAnswer>().await
         };
         tokio::select! {
-            answer = self.call_url(&upload.url, &call) => answer,
+            answer = self.call_url(url, call) => answer,
             never = follow => Ok(never),
         }
     }
 
     /// Asks the registry how much of an interrupted upload it has stored. Returns `None` if the
     /// upload must begin again.
-    async fn stored_part(&self, source: &UploadSource<'_>, upload: &BlobUpload) -> Option<BlobUpload> {
+    pub(super) async fn stored_part(&self, source: &UploadSource<'_>, upload: &BlobUpload) -> Option<BlobUpload> {
         let answer = self.call_url(&upload.url, &RegistryRequest::new(Method::GET)).await.ok()?;
         let stored = stored_end(answer.response.headers()).filter(|stored| *stored <= source.size_bytes)?;
         self.next_upload(&answer, stored).ok()
@@ -236,7 +251,7 @@ impl RegistrySession {
     }
 }
 
-fn octets() -> HeaderMap {
+pub(super) fn octets() -> HeaderMap {
     HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"))])
 }
 

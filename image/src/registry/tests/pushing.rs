@@ -95,6 +95,29 @@ async fn interrupted_upload_is_resumed() {
 }
 
 #[tokio::test]
+async fn large_layer_is_uploaded_during_its_compression_despite_faults() {
+    let layer = tar(1, 9 << 20);
+    let no_length = RegistryFault::Status(411, Vec::new());
+    for (fault, starts) in
+        [(None, &[""][..]), (Some(RegistryFault::Break(1_200_000)), &["", "1200000"]), (Some(no_length), &["", ""])]
+    {
+        let (registry, node, twin) = (FakeRegistry::start().await, Node::new(), Node::new());
+        let name = format!("{}/web", registry.address);
+        node.import(&name, &layer);
+        fault.into_iter().for_each(|fault| registry.fail("/uploads/1", fault));
+        node.push(&name).await.0.unwrap();
+        assert_eq!(registry.seen("/blobs/")[0].method, Method::POST, "the digest is still unknown");
+        let parts = registry.seen("/uploads/").into_iter().filter(|request| request.method == Method::PATCH);
+        let ranges: Vec<_> = parts.map(|request| request.range.unwrap_or_default()).collect();
+        assert_eq!(ranges.iter().filter_map(|range| range.split('-').next()).collect::<Vec<_>>(), starts);
+        Node::new().pull(&name).await.unwrap();
+
+        twin.import(&name, &layer);
+        assert_eq!(states(&twin.push(&name).await.1), [LayerState::Exists]);
+    }
+}
+
+#[tokio::test]
 async fn large_upload_is_split_if_the_registry_requires_chunks() {
     let registry = FakeRegistry::start().await;
     let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
