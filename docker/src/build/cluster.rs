@@ -57,7 +57,7 @@ pub(super) async fn install(
         let first = Digest::parse(by_id.map_or(&pin, |parts| &parts.digest)).map_err(io::Error::other)?;
         let mut source = CopiedBlobs { client, node, blobs: store.cluster_blobs() };
         let installed =
-            tokio::task::spawn_blocking(move || store.install_blobs(&image.repository, &first, &mut source));
+            tokio::task::spawn_blocking(move || store.install_blobs(&image.repository, &first, None, &mut source));
         installed.await?.map_err(|error| io::Error::other(format!("failed to {}", chain(&error))))?;
     }
     Ok(Some(pin))

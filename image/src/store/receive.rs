@@ -36,7 +36,7 @@ pub struct IncomingImage {
     spent: Mutex<BudgetUsage>,
     staged: Mutex<Vec<(StagedLayer, StagedBlob)>>,
     /// Leases that prevent the removal of already stored layers during the pull.
-    _leases: Vec<ContentLease>,
+    leases: Vec<ContentLease>,
 }
 
 /// A compressed layer of an incoming image.
@@ -96,7 +96,7 @@ impl ImageStore {
             layers,
             spent: Mutex::default(),
             staged: Mutex::default(),
-            _leases: leases,
+            leases,
         })
     }
 }
@@ -112,6 +112,19 @@ impl IncomingImage {
     #[must_use]
     pub fn layers(&self) -> &[IncomingLayer] {
         &self.layers
+    }
+
+    /// Leaves out the layers that this node has built, loaded or imported itself. The configuration
+    /// must come from a node: anyone else could name a layer whose content they may not read.
+    pub(super) fn reuse_own_layers(&mut self) {
+        self.layers.retain(|layer| {
+            // Only a layer with a skeleton can be saved or pushed without its compressed copy.
+            let has_skeleton = |_: &ContentLease| self.store.inner.dir.skeleton(&layer.diff_id).is_dir();
+            let lease = (!layer.is_stored).then(|| self.store.lease(&layer.diff_id)).flatten().filter(has_skeleton);
+            let is_needed = lease.is_none();
+            self.leases.extend(lease);
+            is_needed
+        });
     }
 
     /// Unpacks a layer during its download, and also stores the compressed bytes. Different layers
@@ -162,11 +175,17 @@ impl IncomingImage {
         for document in &self.documents {
             let temp = self.store.inner.dir.temp_dir()?;
             let path = temp.blob_file();
-            std::fs::write(&path, document.bytes()).map_err(|error| ImageError::disk("write", &path, error))?;
+            // Without new layers, there is no need to wait for the whole filesystem.
+            let sync = |()| if layers.is_empty() { File::open(&path)?.sync_all() } else { Ok(()) };
+            std::fs::write(&path, document.bytes())
+                .and_then(sync)
+                .map_err(|error| ImageError::disk("write", &path, error))?;
             blobs.push(StagedBlob { digest: document.digest().clone(), path });
             directories.push(temp);
         }
-        self.store.inner.dir.sync_files()?;
+        if !layers.is_empty() {
+            self.store.inner.dir.sync_files()?;
+        }
         let packed = self.layers.iter().map(|layer| (layer.digest.clone(), Some(layer.diff_id.clone())));
         let documents = self.documents.iter().map(|document| (document.digest().clone(), None));
         let table: BlobTable = documents.clone().chain(packed).collect();

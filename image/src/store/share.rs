@@ -96,10 +96,17 @@ impl ImageStore {
 
     /// Adds the image for this machine from the manifest or index `digest`. Reads only the missing
     /// layers. The image gets no tag, and `path` only tells users what it is.
+    /// `exported` is the id of the image, if a node has exported it.
     ///
     /// # Errors
     /// If there is no image for this machine, if a blob is missing or wrong, or if the disk is full.
-    pub fn install_blobs(&self, path: &str, digest: &Digest, source: &mut dyn BlobSource) -> Result<(), SearchError> {
+    pub fn install_blobs(
+        &self,
+        path: &str,
+        digest: &Digest,
+        exported: Option<&Digest>,
+        source: &mut dyn BlobSource,
+    ) -> Result<(), SearchError> {
         let platform = Platform::of_this_processor();
         let mut search = ManifestSearch::new(platform.clone());
         let mut documents = vec![source.document(digest)?];
@@ -118,7 +125,11 @@ impl ImageStore {
                 }
             };
         };
-        let incoming = self.receive(documents, config)?;
+        let is_exported = exported == Some(config.digest());
+        let mut incoming = self.receive(documents, config)?;
+        if is_exported {
+            incoming.reuse_own_layers();
+        }
         let missing = || incoming.layers().iter().filter(|layer| !layer.is_stored);
         for layer in missing() {
             incoming.write_layer(layer, source.open(&layer.digest)?)?;

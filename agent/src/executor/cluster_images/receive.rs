@@ -83,7 +83,9 @@ impl ImageExchange {
         }
         let by_id = places.parts.as_ref().filter(|parts| parts.image_id == claim.digest);
         let (first, path) = (Digest::parse(by_id.map_or(&claim.digest, |parts| &parts.digest))?, path.to_owned());
-        let read: BlobReader = Arc::new(move |images, source| Ok(images.install_blobs(&path, &first, source)?));
+        let exported = by_id.map(|parts| Digest::parse(&parts.image_id)).transpose()?;
+        let read: BlobReader =
+            Arc::new(move |images, source| Ok(images.install_blobs(&path, &first, exported.as_ref(), source)?));
         let local = Arc::clone(&read);
         match self.with_store(move |images| local(&images, &mut images.cluster_blobs())).await {
             Err(ExchangeError::Search(SearchError::Document(error)))

@@ -190,3 +190,22 @@ fn automatic_cleanup_keeps_a_tag_until_a_registry_has_it() {
     fixture.reopen();
     assert_eq!(collect(&fixture), Vec::<String>::new());
 }
+
+#[test]
+fn exported_image_reuses_a_layer_that_the_node_has_imported() {
+    let (source, mut target, layer) = (Fixture::new(), Fixture::new(), tar(b"base"));
+    let config = ImageConfig { env: vec!["A=1".to_owned()], ..Default::default() };
+    let id = Digest::parse(&source.store.import(&mut &layer[..], "web", config).unwrap().id).unwrap();
+    let (manifest, mut blobs) = (source.store.export_blobs(&id).unwrap(), source.store.cluster_blobs());
+    fs::remove_file(blobs.path(&source.send("web").1[0].digest)).unwrap();
+    target.import(&layer, "base").unwrap();
+    let mut install = |exported| target.store.install_blobs("web", manifest.digest(), exported, &mut blobs);
+    assert!(install(None).is_err(), "a pushed image must bring its layers");
+    install(Some(&id)).unwrap();
+
+    target.store.remove("base", false).unwrap();
+    target.reopen();
+    assert_eq!(target.store.export_blobs(&id).unwrap().digest(), manifest.digest());
+    let saved = members(&target.save(&[&id.to_string()]).unwrap());
+    assert!(saved[&format!("blobs/sha256/{}", Digest::of(&layer).hex())] == layer);
+}
