@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use skep_image::{Digest, printable};
 use tokio_util::sync::CancellationToken;
 
-use super::{BuildCache, CacheEntry, Folder};
+use super::{BuildCache, CacheEntry, EntryHeader, Folder};
 use crate::files::{FileHash, FileNode};
 
 /// The file with the [`Fingerprints`] in the folder of a step.
@@ -87,7 +87,8 @@ impl Fingerprints {
 impl BuildCache {
     /// Compares a step with the most similar cached step. Returns `None` if no step is similar.
     /// `other_parent` is the explanation if only the state before the step differs.
-    pub(crate) fn explain(&self, recipe: &Recipe, inputs: &Fingerprints, other_parent: &str) -> Option<String> {
+    pub(crate) fn explain(&self, new: &EntryHeader, inputs: &Fingerprints, other_parent: &str) -> Option<String> {
+        let recipe = new.recipe.as_ref()?;
         let latest = |select: &dyn Fn(&Recipe) -> bool| {
             self.find(|entry| entry.header.recipe.as_ref().is_some_and(select)).into_iter().next()
         };
@@ -97,8 +98,11 @@ impl BuildCache {
         if latest(&|old| old.instruction == recipe.instruction).is_some() {
             return Some(other_parent.to_owned());
         }
-        latest(&|old| old.parent == recipe.parent)
-            .map(|_| "the instruction is new, or its text or a variable in it changed".to_owned())
+        let siblings = self.find(|old| old.header.recipe.as_ref().is_some_and(|old| old.parent == recipe.parent));
+        let same_text = siblings.iter().find(|old| old.header.description == new.description);
+        let found = same_text.map(|old| differences("variable", &old.header.variables, &new.variables));
+        let unknown = "the instruction is new, or its text or a variable in it changed";
+        (!siblings.is_empty()).then(|| listed(&found.unwrap_or_default(), unknown))
     }
 }
 
@@ -109,8 +113,12 @@ fn compare(old: &CacheEntry, recipe: &Recipe, inputs: &Fingerprints) -> String {
         found.extend(differences("variable", &old.variables, &recipe.variables));
         found.extend(differences("the", &old.settings, &recipe.settings));
     }
+    listed(&found, "its sources changed")
+}
+
+fn listed(found: &[String], if_none: &str) -> String {
     match found.len() {
-        0 => "its sources changed".to_owned(),
+        0 => if_none.to_owned(),
         1..=NAMED_MAX => found.join(", "),
         count => format!("{}, and {} more", found[..NAMED_MAX].join(", "), count - NAMED_MAX),
     }

@@ -54,6 +54,9 @@ pub(crate) struct EntryHeader {
     pub(crate) description: String,
     pub(crate) created_ns: i64,
     pub(crate) recipe: Option<Recipe>,
+    /// The digests of the variables in the text of a step. Only their effect is part of the key.
+    #[serde(default)]
+    pub(crate) variables: BTreeMap<String, Digest>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -75,7 +78,14 @@ struct IndexRow {
 
 impl EntryHeader {
     pub(crate) fn new(key: Digest, kind: CacheKind, description: &str) -> Self {
-        Self { key, kind, description: description.chars().take(200).collect(), created_ns: now_ns(), recipe: None }
+        Self {
+            key,
+            kind,
+            description: description.chars().take(200).collect(),
+            created_ns: now_ns(),
+            recipe: None,
+            variables: BTreeMap::new(),
+        }
     }
 }
 

@@ -133,7 +133,13 @@ impl ActiveStep {
         if let Some(entry) = self.cache().get(&key).filter(|entry| self.accepts(entry)) {
             return Ok(self.reuse(entry));
         }
-        let (reason, inputs) = self.on_thread(move |step| Ok((step.explain(&inputs), inputs))).await?;
+        let header = || EntryHeader {
+            recipe: Some(recipe.clone()),
+            variables: self.step.variables.clone(),
+            ..EntryHeader::new(key.clone(), CacheKind::Step, &self.step.title)
+        };
+        let wanted = header();
+        let (reason, inputs) = self.on_thread(move |step| Ok((step.explain(&wanted, &inputs), inputs))).await?;
         if let Some(reason) = reason {
             self.reporter.note(format!("not cached: {reason}")).await;
         }
@@ -141,15 +147,15 @@ impl ActiveStep {
         if layer.is_some() && self.before.layers.len() >= layers_max {
             return Err(BuildError::failed(format!("an image can have at most {layers_max} layers; join some steps")));
         }
-        let header = EntryHeader { recipe: Some(recipe), ..EntryHeader::new(key, CacheKind::Step, &self.step.title) };
+        let header = header();
         let entry =
             self.on_thread(move |step| Ok(step.cache().insert(header, layer, inputs.store(step.cache())?))).await?;
         Ok(StepResult { entry, is_cached: false })
     }
 
-    fn explain(&self, inputs: &Fingerprints) -> Option<String> {
+    fn explain(&self, wanted: &EntryHeader, inputs: &Fingerprints) -> Option<String> {
         let other_parent =
             if self.before.steps.is_empty() { "the base image changed" } else { "an earlier step changed" };
-        if self.uses_cache { self.cache().explain(&self.recipe(), inputs, other_parent) } else { None }
+        if self.uses_cache { self.cache().explain(wanted, inputs, other_parent) } else { None }
     }
 }

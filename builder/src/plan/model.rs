@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
+use skep_image::Digest;
 use skep_image::oci::Platform;
 
 use super::image::ImageDraft;
@@ -96,6 +97,8 @@ pub struct BuildStep {
     pub lines: LineRange,
     /// The work.
     pub action: StepAction,
+    /// The variables in the title, with the digests of their values. They explain a cache miss.
+    pub variables: BTreeMap<String, Digest>,
 }
 
 /// The work of a step. The serialized form has everything that belongs in a cache key, except for

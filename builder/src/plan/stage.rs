@@ -1,9 +1,11 @@
 //! Applies the instructions of one stage.
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
 use skep_common::terminal::escape_line;
-use skep_image::HistoryEntry;
 use skep_image::oci::Platform;
+use skep_image::{Digest, HistoryEntry};
 
 use super::globals::GlobalScope;
 use super::graph::StageNode;
@@ -214,7 +216,19 @@ impl<'a> StagePlanner<'a> {
     }
 
     fn add_step(&mut self, text: &str, lines: LineRange, action: StepAction) {
-        self.steps.push(BuildStep { title: escape_line(&hide_logins(text).replace('\t', " ")), lines, action });
+        let names: BTreeSet<&str> = text
+            .split('$')
+            .skip(1)
+            .filter_map(|rest| rest.trim_start_matches('{').split(|it: char| !it.is_alphanumeric() && it != '_').next())
+            .collect();
+        let entry = |name: &str| Some((name.to_owned(), Digest::of(self.variables.visible.get(name)?.as_bytes())));
+        let variables = names.into_iter().filter_map(entry).collect();
+        self.steps.push(BuildStep {
+            title: escape_line(&hide_logins(text).replace('\t', " ")),
+            lines,
+            action,
+            variables,
+        });
     }
 
     pub(super) fn expander(&self) -> Expander<'_> {
