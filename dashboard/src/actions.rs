@@ -74,15 +74,18 @@ impl PageAction {
         matches!(self, Self::Drain | Self::Activate)
     }
 
+    fn role(self) -> ApiRole {
+        if self.is_for_node() { ApiRole::Admin } else { ApiRole::Operator }
+    }
+
     pub(crate) fn button(self, view: &ClusterView<'_>, name: &str) -> Markup {
         self.button_to(view, name, 0)
     }
 
     /// Shows a button, unless the managers would refuse the user. `to` is the target of a rollback.
     pub(crate) fn button_to(self, view: &ClusterView<'_>, name: &str, to: u64) -> Markup {
-        let needed = if self.is_for_node() { ApiRole::Admin } else { ApiRole::Operator };
         html! {
-            @if view.role() >= needed && view.outage.get().is_none() {
+            @if view.role() >= self.role() && view.outage.get().is_none() {
                 a.button data-action href={ (self.url(name)) @if to > 0 { "?to=" (to) } } { (self.texts().0) }
             }
         }
@@ -96,6 +99,10 @@ impl PageAction {
 pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Result<WebPage, Status> {
     let action: PageAction =
         serde_json::from_value(action.into()).map_err(|_| Status::not_found("there is no such action"))?;
+    if view.role() < action.role() && view.outage.get().is_none() {
+        let role = word(action.role());
+        return Err(Status::permission_denied(format!("this action needs the role {role}; log in with such a token")));
+    }
     let ((label, command, effect), to) = (action.texts(), view.query.to);
     let (section, shown, replicas) = match action {
         PageAction::RollbackStack => ("stacks", name.to_owned(), None),

@@ -214,6 +214,7 @@ fn viewer_is_refused(browser: &Browser<'_>, machine: &Machine) {
         ("images", "box"),
         ("events", "picky"),
         ("audit", "Not allowed"),
+        ("actions/restart/web", "needs the role operator"),
         ("services/noisy/logs", "50000"),
         ("services/web/history", "Version 4"),
         ("services/web", "Memory"),
