@@ -1,6 +1,7 @@
-//! Escapes the characters with which a text could control a terminal.
+//! Escapes the characters with which a text could control a terminal or a shell.
 //!
-//! The escape sequences are those of JSON. So a JSON text stays valid, and keeps its values.
+//! The escape sequences for terminals are those of JSON. So a JSON text stays valid, and keeps its
+//! values.
 
 /// Returns whether a character is a control code, or changes the direction of the following text.
 #[must_use]
@@ -18,6 +19,13 @@ pub fn escape_line(text: &str) -> String {
 #[must_use]
 pub fn escape_lines(text: &str) -> String {
     escape(text, &['\n', '\t'])
+}
+
+/// Quotes a word for a shell, if necessary.
+#[must_use]
+pub fn quote(word: &str) -> String {
+    let is_plain = !word.is_empty() && word.chars().all(|it| it.is_ascii_alphanumeric() || "_-./=:,".contains(it));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 fn escape(text: &str, kept: &[char]) -> String {

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use maud::{Markup, Render, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use skep_common::duration::human_duration;
+pub(crate) use skep_common::terminal::quote;
 use tonic::Status;
 
 use crate::client::{explain, is_outage};
@@ -80,12 +81,6 @@ pub(crate) fn url(section: &str, name: &str) -> String {
 
 pub(crate) fn link(section: &str, name: &str) -> Markup {
     html! { @if !name.is_empty() { a href=(url(section, name)) { (name) } } }
-}
-
-/// Quotes a word for a shell, if necessary.
-pub(crate) fn quote(word: &str) -> String {
-    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.".contains(letter));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 pub(crate) fn shorten(text: &str) -> String {

@@ -51,6 +51,13 @@ fn down_command_keeps_a_manually_started_daemon() {
     let (code, result) = on_own_dirs(&machine, &["up"]);
     assert_eq!(code, 0, "{result}");
     assert_eq!(machine.container_pids().len(), 3);
+    let (data, run) = (machine.data_dir(), machine.run_dir());
+    for hint in [
+        format!(" -H unix://{}/skep.sock dashboard\n", run.display()),
+        format!(" down --data-dir {} --run-dir {} --cgroup-parent ", data.display(), run.display()),
+    ] {
+        assert!(result.contains(&hint), "{result}");
+    }
     let (code, result) = on_own_dirs(&machine, &["down"]);
     assert!(
         code == 0 && result.contains("kept, because") && result.contains("the daemon, which continues to run"),

@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use skep_common::terminal::quote;
 use skep_proto::pb;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::UpNode;
-use super::steps::{CHECK_INTERVAL, READY_TIME_MAX, SERVICE};
+use super::steps::{CHECK_INTERVAL, READY_TIME_MAX, RUN_DIR, SERVICE};
 
 /// Number of replicas: enough to show load balancing.
 const REPLICAS: u32 = 3;
@@ -63,8 +64,9 @@ pub(super) fn address(node: &UpNode) -> String {
     node.network.as_ref().map_or_else(|| "127.0.0.1".to_owned(), |network| network.address.to_string())
 }
 
-/// Prints where the service answers, and what the user can try next.
-pub(super) fn print_addresses(nodes: &[UpNode], service: &pb::Service, how: &str) {
+/// Prints where the service answers, and what the user can try next. `location` has the flags that
+/// `skep down` needs.
+pub(super) fn print_addresses(nodes: &[UpNode], service: &pb::Service, how: &str, location: &str) {
     let port = port(service);
     report(&format!("\nThe service {SERVICE} {how} at:"));
     for node in nodes {
@@ -73,17 +75,14 @@ pub(super) fn print_addresses(nodes: &[UpNode], service: &pb::Service, how: &str
     let skep = std::env::current_exe().map_or_else(|_| "skep".to_owned(), |path| path.display().to_string());
     report("\nTry next:");
     report(&format!("  curl http://{}:{port}", nodes.first().map(address).unwrap_or_default()));
-    for words in [
-        "dashboard",
-        "service ls",
-        "service ps hello",
-        "service scale hello=5",
-        "service logs hello",
-        "node ls",
-        "down",
-    ] {
-        report(&format!("  {skep} {words}"));
+    let custom = nodes.first().filter(|node| node.run_dir.as_os_str() != RUN_DIR);
+    let host = custom.map(|node| format!(" -H {}", quote(&node.host()))).unwrap_or_default();
+    for words in
+        ["dashboard", "service ls", "service ps hello", "service scale hello=5", "service logs hello", "node ls"]
+    {
+        report(&format!("  {skep}{host} {words}"));
     }
+    report(&format!("  {skep} down{location}"));
     if let Some(node) = nodes.first() {
         report(&format!(
             "\nThe docker command works here, too:\n  export DOCKER_HOST=unix://{}",

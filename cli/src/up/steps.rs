@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
+use skep_common::terminal::quote;
 use skep_daemon::data_dir;
 use skep_daemon::lifecycle::purge_node;
 use skep_network::{Lease, Network, NetworkConfig};
@@ -36,6 +37,10 @@ pub(super) const READY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Polling interval while waiting for the nodes to become ready.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+const CGROUP_PARENT: &str = "skep";
+const DATA_DIR: &str = "/var/lib/skep";
+pub(super) const RUN_DIR: &str = "/run/skep";
 
 /// Options of `skep up`.
 #[derive(Args, Clone, Debug)]
@@ -68,17 +73,28 @@ pub(crate) struct DownOptions {
 #[derive(Args, Clone, Debug)]
 struct NodeLocation {
     /// Parent cgroup of all containers, in each cgroup hierarchy
-    #[arg(long, default_value = "skep", value_name = "NAME")]
+    #[arg(long, default_value = CGROUP_PARENT, value_name = "NAME")]
     cgroup_parent: String,
     /// Directory for everything that must survive a reboot
-    #[arg(long, default_value = "/var/lib/skep", value_name = "DIR")]
+    #[arg(long, default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
     /// Directory for sockets and the state of running containers
-    #[arg(long, default_value = "/run/skep", value_name = "DIR")]
+    #[arg(long, default_value = RUN_DIR, value_name = "DIR")]
     run_dir: PathBuf,
 }
 
 impl NodeLocation {
+    /// Returns the flags that differ from their defaults, each with a space before it.
+    fn flags(&self) -> String {
+        let all = [
+            ("data-dir", self.data_dir.to_string_lossy(), DATA_DIR),
+            ("run-dir", self.run_dir.to_string_lossy(), RUN_DIR),
+            ("cgroup-parent", self.cgroup_parent.as_str().into(), CGROUP_PARENT),
+        ];
+        let changed = all.iter().filter(|(_, value, default)| value != default);
+        changed.map(|(name, value, _)| format!(" --{name} {}", quote(value))).collect()
+    }
+
     fn plan_file(&self) -> PathBuf {
         self.data_dir.join("up.json")
     }
@@ -133,13 +149,13 @@ pub(crate) async fn up(options: &UpOptions) -> anyhow::Result<Exit> {
     wait_for_nodes(&plan, &daemons[0]).await?;
     let service = deploy(&plan, &daemons[0]).await?;
     if options.detach {
-        print_addresses(&plan.nodes, &service, "will answer soon");
+        print_addresses(&plan.nodes, &service, "will answer soon", &options.location.flags());
         return Ok(Exit::Done);
     }
     let exit = wait::wait_until_running(&daemons[0], &service).await?;
     if exit == Exit::Done {
         wait_for_answers(&plan.nodes, &service).await?;
-        print_addresses(&plan.nodes, &service, "answers");
+        print_addresses(&plan.nodes, &service, "answers", &options.location.flags());
     }
     Ok(exit)
 }

@@ -31,11 +31,7 @@ pub(super) fn yaml(value: &impl serde::Serialize) -> Value {
 
 /// Returns a line of a shell script that has exactly these words.
 pub(super) fn shell_line<S: AsRef<str>>(words: &[S]) -> String {
-    let quoted = |word: &str| {
-        let is_plain = !word.is_empty() && word.chars().all(|it| it.is_ascii_alphanumeric() || "_-./=:,".contains(it));
-        if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-    };
-    words.iter().map(|word| quoted(word.as_ref())).collect::<Vec<_>>().join(" ")
+    words.iter().map(|word| skep_common::terminal::quote(word.as_ref())).collect::<Vec<_>>().join(" ")
 }
 
 /// Gives out different names that are safe as keys and as names of files.
