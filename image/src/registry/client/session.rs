@@ -80,6 +80,7 @@ pub(in crate::registry) struct RegistrySession {
     pub(super) tokens: SharedTokens,
     /// The permission scopes to request from the token service.
     pub(super) scopes: Vec<String>,
+    is_push: bool,
     /// The scheme that works for this server: `https` or `http`. It is empty before the first
     /// successful request.
     scheme: OnceLock<&'static str>,
@@ -142,6 +143,7 @@ impl RegistrySession {
             credentials,
             tokens: tokens.clone(),
             scopes,
+            is_push: false,
             scheme: OnceLock::new(),
             identity_token: OnceLock::new(),
         }
@@ -150,6 +152,7 @@ impl RegistrySession {
     /// Returns a session with write access to the repository, and with read access to the
     /// repositories in `sources`.
     pub(in crate::registry) fn for_push(mut self, sources: impl Iterator<Item = String>) -> Self {
+        self.is_push = true;
         self.scopes = vec![format!("repository:{}:pull,push", self.repository)];
         self.scopes.extend(sources.map(|source| format!("repository:{source}:pull")));
         self
@@ -321,7 +324,14 @@ impl RegistrySession {
         };
         match answered {
             Some(Ok(response)) => Ok(response),
-            Some(Err(error)) => Err(transport_error(server, &error)),
+            Some(Err(error)) => Err(match transport_error(server, &error) {
+                // The registry has answered before, so it may only be restarting. A pull does not
+                // wait here, because it can ask a mirror or another node.
+                RegistryError::Unreachable { server, reason } if self.is_push && self.scheme.get().is_some() => {
+                    RegistryError::Interrupted { server, reason }
+                }
+                error => error,
+            }),
             None if is_upload => Err(RegistryError::Interrupted { server, reason: "it does not answer".to_owned() }),
             // This error is not retried, because the client has waited for minutes.
             None => Err(RegistryError::Unreachable { server, reason: "it does not answer".to_owned() }),

@@ -173,6 +173,19 @@ async fn small_uploads_are_retried_after_a_failure() {
 }
 
 #[tokio::test]
+async fn push_continues_after_a_refused_connection() {
+    let (registry, node) = (FakeRegistry::start().await, Node::new());
+    let name = format!("{}/web", registry.address);
+    node.import(&name, &tar(1, 10_000));
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let location = format!("http://{}/v2/web/blobs/uploads/7", closed.local_addr().unwrap());
+    registry.fail("/uploads/", RegistryFault::Status(202, vec![("location", location)]));
+    node.push(&name).await.0.unwrap();
+    Node::new().pull(&name).await.unwrap();
+}
+
+#[tokio::test]
 async fn refused_push_does_not_change_the_tag() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
