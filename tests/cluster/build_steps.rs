@@ -151,9 +151,11 @@ fn cache_follows_the_content_and_explains_a_miss() {
     assert_has(&shop.build("--build-arg NOISE=1", CACHED).ok(), "not cached: variable NOISE is new");
     assert_eq!(shop.id("app"), first);
 
-    let copy = "FROM scratch\nARG TO=a NOISE=a\nCOPY dir/file /${TO}/";
-    shop.build("", copy).ok();
-    assert_has(&shop.build("--build-arg TO=b --build-arg NOISE=b", copy).ok(), "not cached: variable TO changed\n");
+    for step in ["dir/file /${TO}/", "<<EOF /f\n$TO\nEOF"] {
+        let copy = &format!("FROM scratch\nARG TO=a NOISE=a\nCOPY {step}");
+        shop.build("", copy).ok();
+        assert_has(&shop.build("--build-arg TO=b --build-arg NOISE=b", copy).ok(), "not cached: variable TO changed\n");
+    }
 
     let same_size_and_time = "touch -r private/file ../time; echo THREE >private/file; touch -r ../time private/file";
     for (change, flags, reason, files) in [

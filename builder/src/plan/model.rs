@@ -97,7 +97,7 @@ pub struct BuildStep {
     pub lines: LineRange,
     /// The work.
     pub action: StepAction,
-    /// The variables in the title, with the digests of their values. They explain a cache miss.
+    /// The variables in the instruction, with the digests of their values. They explain a cache miss.
     pub variables: BTreeMap<String, Digest>,
 }
 

@@ -1,6 +1,6 @@
 //! Applies the instructions of one stage.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use skep_common::terminal::escape_line;
@@ -71,7 +71,12 @@ impl<'a> StagePlanner<'a> {
             FileSource::External(folder) if configs[folder].is_null() => {
                 stage.base = FileSource::Scratch;
                 let text = format!("COPY --from={} / /", folder.name);
-                stage.add_step(&text, scope.file.stages[node.index].lines, copy::everything(node.base.clone()));
+                stage.add_step(
+                    &text,
+                    scope.file.stages[node.index].lines,
+                    copy::everything(node.base.clone()),
+                    BTreeMap::new(),
+                );
                 stage.image.record(text, true);
             }
             FileSource::External(image) => {
@@ -119,7 +124,7 @@ impl<'a> StagePlanner<'a> {
         self.image.record(history, action.is_some());
         if let Some(action) = action {
             self.scope.budget.spend(serde_json::to_vec(&action).map_or(0, |it| it.len()))?;
-            self.add_step(&title(statement), statement.lines, action);
+            self.add_step(&title(statement), statement.lines, action, self.variables_in(statement));
         }
         Ok(())
     }
@@ -215,14 +220,19 @@ impl<'a> StagePlanner<'a> {
         self.scope.budget.spend(bytes)
     }
 
-    fn add_step(&mut self, text: &str, lines: LineRange, action: StepAction) {
+    /// Returns the digests of the variables that an instruction names.
+    fn variables_in(&self, statement: &Statement) -> BTreeMap<String, Digest> {
+        let text = statement.heredocs.iter().fold(statement.text.clone(), |text, it| text + "\n" + &it.content());
         let names: BTreeSet<&str> = text
             .split('$')
             .skip(1)
             .filter_map(|rest| rest.trim_start_matches('{').split(|it: char| !it.is_alphanumeric() && it != '_').next())
             .collect();
         let entry = |name: &str| Some((name.to_owned(), Digest::of(self.variables.visible.get(name)?.as_bytes())));
-        let variables = names.into_iter().filter_map(entry).collect();
+        names.into_iter().filter_map(entry).collect()
+    }
+
+    fn add_step(&mut self, text: &str, lines: LineRange, action: StepAction, variables: BTreeMap<String, Digest>) {
         self.steps.push(BuildStep {
             title: escape_line(&hide_logins(text).replace('\t', " ")),
             lines,
