@@ -13,7 +13,17 @@ pub fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
 pub fn deploy_verdict(progress: &mut pb::StackProgress, number: u64, steps: &[pb::StackStep]) -> Verdict {
     let has_services = !progress.services.is_empty();
     let is_orphan = |name: &str| steps.iter().any(|step| step.action() == pb::StackAction::Orphan && step.name == name);
+    let has_failed_orphan = progress.services.iter().any(|it| is_orphan(&it.name) && !it.failure.is_empty());
     progress.services.retain(|service| !is_orphan(&service.name));
+    // A deploy without changes has no revision of its own. The earlier one may have failed only
+    // because of a service that the files have dropped.
+    let is_unchanged =
+        steps.iter().all(|step| matches!(step.action(), pb::StackAction::Keep | pb::StackAction::Orphan));
+    let newest = progress.stack.as_ref().and_then(|stack| stack.revisions.last());
+    let has_failed = newest.is_some_and(|it| it.number == number && it.state() == StackState::Failed);
+    if is_unchanged && has_failed && has_failed_orphan {
+        return services_verdict(&progress.services);
+    }
     revision_verdict(progress, number, has_services)
 }
 

@@ -71,3 +71,12 @@ fn deploy_that_removes_or_mends_a_failed_service_succeeds_in_any_order_of_the_lo
         }
     }
 }
+
+#[test]
+fn failed_service_counts_only_while_the_files_have_it() {
+    let (mut world, failing) = (world(), files(app("bad", 1, pb::RestartCondition::None)));
+    world.deploy(&failing);
+    let without = pb::DeployStackRequest { prune: false, ..files(None) };
+    assert_eq!(first_verdict(&mut world, &without, 0), Verdict::Done);
+    assert!(matches!(first_verdict(&mut world, &failing, 0), Verdict::Failed(_)));
+}
