@@ -179,4 +179,8 @@ fn failed_deploy_of_only_a_new_service_is_reported_and_audited_as_rolled_back() 
     assert!(error.contains("exit (7)") && error.contains("rolled back to revision 1"), "{error}");
     let last = machine.column(&["audit", "-n", "1", "-f", "kind=change"], "{{.Actor}} {{.Action}} {{.Detail}}");
     assert_eq!(last, ["leader RollbackStack revision 3; service shop_new: removed"]);
+
+    // On a busy machine, the rollback can remove the log before the command has read it.
+    let failing = "new: {image: busybox, command: sh -c 'echo boom; exit 7', restart: 'no'}";
+    wait_for("the log of the removed task", SOON, || deploy(failing).refused(3).contains("  | boom\n").then_some(()));
 }

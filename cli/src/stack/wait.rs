@@ -8,7 +8,8 @@ use anyhow::bail;
 use skep_proto::model::rollout::DEADLINE_DEFAULT;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Status};
 
 use super::verdict::{Verdict, deploy_verdict, first_unfinished, lines};
@@ -33,8 +34,13 @@ pub(super) async fn converge(
 ) -> anyhow::Result<Exit> {
     let mut screen = Screen::new(progress_output());
     let last = RefCell::new(pb::StackProgress::default());
+    let new_failure = Notify::new();
+    let failures = |progress: &pb::StackProgress| progress.services.iter().filter(|it| !it.failure.is_empty()).count();
     let is_over = |progress: &mut pb::StackProgress| {
         let verdict = deploy_verdict(progress, applied.revision, &applied.steps);
+        if failures(progress) > failures(&last.borrow()) {
+            new_failure.notify_one();
+        }
         last.borrow_mut().clone_from(progress);
         if !flags.quiet {
             draw_progress(&mut screen, &lines(progress, applied.revision))?;
@@ -52,7 +58,7 @@ pub(super) async fn converge(
     let mut last_lines = LastLines::default();
     let result = tokio::select! {
         result = until(daemon, name, (flags, flags.deadline()), is_over) => result,
-        error = observe(daemon, (name, applied.revision), &last, &mut last_lines) => Err(error),
+        error = observe(daemon, (name, applied.revision), &last, &new_failure, &mut last_lines) => Err(error),
     };
     if result.as_ref().is_err_and(|error| !error.is::<Status>() && exit(error) != Exit::TimedOut) {
         fetch_lines(daemon, (name, applied.revision), &last.take(), &mut last_lines).await;
@@ -72,14 +78,15 @@ async fn observe(
     daemon: &Daemon,
     (name, number): (&str, u64),
     last: &RefCell<pb::StackProgress>,
+    new_failure: &Notify,
     last_lines: &mut LastLines,
 ) -> anyhow::Error {
     let mut active_at = Instant::now();
     loop {
-        sleep(LOOK_EVERY).await;
+        let has_failed = timeout(LOOK_EVERY, new_failure.notified()).await.is_ok();
         let progress = last.borrow().clone();
         let services = || progress.services.iter().filter(|it| it.waits_for.is_empty()).flat_map(|it| &it.progress);
-        if services().any(|service| !service.slots.is_empty()) {
+        if has_failed || services().any(|service| !service.slots.is_empty()) {
             fetch_lines(daemon, (name, number), &progress, last_lines).await;
         }
         let newest = progress.stack.as_ref().and_then(|stack| stack.revisions.last());

@@ -1,11 +1,11 @@
 //! The leader's loop for stacks. It waits for changes, plans the next steps, and proposes them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_proto::chain::chain;
-use skep_proto::model::ObjectKind;
 use skep_proto::model::stack::stack_of;
+use skep_proto::model::{Mode, ObjectKind, ServiceSpec};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +21,12 @@ const CHECK_PERIOD: Duration = Duration::from_secs(30);
 /// Delay after a proposal that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// A rollback that removes tasks waits this long, so that clients can still read their logs.
+const LOG_TIME: Duration = Duration::from_secs(2);
+
+/// The times at which waiting rollbacks are due, by the name of the stack.
+type DueRollbacks = BTreeMap<String, Instant>;
+
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.
 pub async fn run(store: Store, stop: CancellationToken) {
     stop.run_until_cancelled(advance_stacks(&store)).await;
@@ -29,7 +35,7 @@ pub async fn run(store: Store, stop: CancellationToken) {
 async fn advance_stacks(store: &Store) {
     let mut topics = Topics { objects: true, ..Topics::NONE };
     let mut subscription = store.subscribe_to(topics);
-    let mut next_check = Instant::now();
+    let (mut next_check, mut due) = (Instant::now(), DueRollbacks::new());
     loop {
         // Subscribe to service changes only while a stack exists. Resubscribing can miss a change,
         // so check all stacks afterwards.
@@ -39,13 +45,13 @@ async fn advance_stacks(store: &Store) {
         }
         let changed = tokio::select! {
             biased;
-            () = sleep_until(next_check) => ChangedObjects { all: true, ..ChangedObjects::default() },
+            () = sleep_until(due.values().copied().fold(next_check, Instant::min)) => ChangedObjects { all: true, ..ChangedObjects::default() },
             changed = subscription.changed() => changed,
         };
         if changed.all {
             next_check = Instant::now() + CHECK_PERIOD;
         }
-        match run_round(store, &changed).await {
+        match run_round(store, &changed, &mut due).await {
             Ok(()) => {}
             Err(ProposeError::NotLeader) => return,
             Err(error) => {
@@ -59,9 +65,10 @@ async fn advance_stacks(store: &Store) {
 
 /// Takes the next step for each stack that the given changes affect. A failure in one stack does
 /// not stop the other stacks.
-async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), ProposeError> {
+async fn run_round(store: &Store, changed: &ChangedObjects, due: &mut DueRollbacks) -> Result<(), ProposeError> {
     let (mut result, mut cost) = (Ok(()), Duration::ZERO);
     let names = concerned(&store.read(), changed);
+    due.retain(|name, _| !changed.all || names.contains(name));
     for name in names {
         let began = Instant::now();
         let (step, version) = {
@@ -72,6 +79,11 @@ async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), Propos
             )
         };
         cost += began.elapsed();
+        let due_at = due.remove(&name).unwrap_or(began + LOG_TIME);
+        if step.failure.is_some() && began < due_at && removes_tasks(&store.read(), &step.changes) {
+            due.insert(name, due_at);
+            continue;
+        }
         match propose(store, (&name, version), step).await {
             Err(ProposeError::NotLeader) => return Err(ProposeError::NotLeader),
             proposed => result = result.and(proposed),
@@ -86,6 +98,22 @@ async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), Propos
         sleep(pause).await;
     }
     result
+}
+
+/// Returns whether the changes remove a service or some of its replicas.
+fn removes_tasks(state: &State, changes: &[Change]) -> bool {
+    let shrinks = |id, new: &ServiceSpec| match (state.service(id).map(|live| live.spec.mode), new.mode) {
+        (Some(Mode::Replicated { replicas: before }), Mode::Replicated { replicas }) => replicas < before,
+        _ => false,
+    };
+    changes.iter().any(|change| match change {
+        Change::RemoveService { .. } => true,
+        Change::UpdateService { service, spec, .. } => shrinks(*service, spec),
+        Change::RollbackService { service, to, .. } => {
+            state.service(*service).and_then(|live| live.past_spec(*to)).is_some_and(|spec| shrinks(*service, spec))
+        }
+        _ => false,
+    })
 }
 
 fn has_stacks(state: &State) -> bool {
