@@ -48,7 +48,7 @@ fn task_sees_the_address_of_an_ipv6_client() {
     assert!(String::from_utf8_lossy(&device.stdout).contains("dev skep0-wg"), "{device:?}");
 
     wait_for("a task on an overlay network to reach the outside over IPv6", SOON, || {
-        let task = manager.skep(&["ps", "-q", "--filter", "name=client."]).ok();
+        let task = manager.skep(&["ps", "-q", "--filter", "name=^client[.]"]).ok();
         (manager.skep(&["exec", task.trim(), "busybox", "ping", "-c", "1", "-W", "2", "fd99::1"]).code == 0)
             .then_some(())
     });

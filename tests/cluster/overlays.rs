@@ -17,7 +17,7 @@ fn create(manager: &Machine, options: &str, script: &str) {
 
 /// Runs a script in the task of a service on this machine, and returns its output.
 fn in_task(machine: &Machine, service: &str, script: &str) -> String {
-    let container = machine.skep(&["ps", "-q", "--filter", &format!("name={service}.")]).ok();
+    let container = machine.skep(&["ps", "-q", "--filter", &format!("name=^{service}[.]")]).ok();
     machine.skep(&["exec", container.trim(), "sh", "-c", script]).out
 }
 
@@ -130,7 +130,7 @@ fn starting_tasks_reach_themselves_and_their_peers() {
         assert_eq!(ask(machine, "db", "api"), node);
         let hostname = in_task(machine, "db", "cat /etc/hostname");
         wait_for("a task to reach its peer", SOON, || (ask(peer, "db", hostname.trim()) == node).then_some(()));
-        let container = machine.skep(&["ps", "-q", "--filter", "name=db."]).ok();
+        let container = machine.skep(&["ps", "-q", "--filter", "name=^db[.]"]).ok();
         let format = "{{json .NetworkSettings.Networks.back.DNSNames}}";
         assert!(machine.skep(&["inspect", "--format", format, container.trim()]).ok().contains(&hostname[..12]));
     }
