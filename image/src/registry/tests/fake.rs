@@ -69,6 +69,8 @@ pub(super) struct FakeState {
     pub(super) moved: Option<(&'static str, String)>,
     /// Whether the registry refuses HEAD requests for manifests.
     pub(super) lacks_head: bool,
+    /// Whether the next upload must have no length. All others must have one.
+    pub(super) expects_stream: bool,
     pub(super) seen: Vec<SeenRequest>,
     /// Uploads in progress, by upload id.
     pub(super) uploads: BTreeMap<usize, Vec<u8>>,

@@ -104,6 +104,7 @@ async fn large_layer_is_uploaded_during_its_compression_despite_faults() {
         let (registry, node, twin) = (FakeRegistry::start().await, Node::new(), Node::new());
         let name = format!("{}/web", registry.address);
         node.import(&name, &layer);
+        registry.state.lock().expects_stream = !matches!(fault, Some(RegistryFault::Status(..)));
         fault.into_iter().for_each(|fault| registry.fail("/uploads/1", fault));
         node.push(&name).await.0.unwrap();
         assert_eq!(registry.seen("/blobs/")[0].method, Method::POST, "the digest is still unknown");
@@ -113,6 +114,7 @@ async fn large_layer_is_uploaded_during_its_compression_despite_faults() {
         Node::new().pull(&name).await.unwrap();
 
         twin.import(&name, &layer);
+        registry.state.lock().expects_stream = true;
         assert_eq!(states(&twin.push(&name).await.1), [LayerState::Exists]);
     }
 }

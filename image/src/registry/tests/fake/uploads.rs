@@ -75,9 +75,8 @@ impl FakeRegistry {
     /// Stores the request body. If `fault` is `RegistryFault::Break(n)`, breaks the connection after `n`
     /// bytes.
     async fn receive(&self, number: usize, request: Request<Incoming>, fault: Option<RegistryFault>) -> io::Result<()> {
-        let is_stream =
-            request.method() == Method::PATCH && !request.headers().contains_key(http::header::CONTENT_RANGE);
-        assert!(is_stream || request.headers().contains_key(CONTENT_LENGTH), "some registries need the length");
+        let needs_length = !std::mem::take(&mut self.state.lock().expects_stream);
+        assert_eq!(request.headers().contains_key(CONTENT_LENGTH), needs_length, "some registries need the length");
         let mut body = request.into_body();
         let mut left = if let Some(RegistryFault::Break(count)) = fault { count } else { usize::MAX };
         while let Some(frame) = body.frame().await {
