@@ -25,7 +25,7 @@ use skep_proto::pb;
 pub const OLDEST: FeatureLevel = FeatureLevel(1);
 
 /// The newest level that this version supports.
-pub const NEWEST: FeatureLevel = LOCAL_DATA;
+pub const NEWEST: FeatureLevel = DATA_IDENTITY;
 
 /// The first level that supports configs and secrets.
 pub const OBJECTS: FeatureLevel = FeatureLevel(2);
@@ -40,6 +40,10 @@ pub const LOCAL_DATA: FeatureLevel = FeatureLevel(4);
 
 /// The level that adds API tokens and the audit log.
 pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);
+
+/// The first level at which a slot is bound to the identity of its data.
+#[doc(hidden)]
+pub const DATA_IDENTITY: FeatureLevel = FeatureLevel(5);
 
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.

@@ -305,6 +305,10 @@ impl Control for FakeService {
         Err(Status::unimplemented("the fake daemon has no jobs"))
     }
 
+    async fn rebind_data(&self, _: Request<pb::RebindDataRequest>) -> Result<Response<pb::RebindDataReply>, Status> {
+        Err(Status::unimplemented("the fake daemon has no data"))
+    }
+
     async fn rebalance_service(
         &self,
         _: Request<pb::RebalanceRequest>,

@@ -16,6 +16,7 @@ use skep_proto::model::{
 use super::change::{Change, Transaction};
 use super::change_log::describe;
 use super::changed_objects::{ChangedObjects, unite};
+use super::data::{ClaimKey, DataClaim};
 use super::error::Refusal;
 use super::index::Footprint;
 use super::state::State;
@@ -25,6 +26,7 @@ use super::task_table::Handle;
 #[derive(Debug)]
 enum UndoEntry {
     ApiToken(ApiTokenId, Option<Arc<ApiToken>>),
+    Claim(ClaimKey, Option<Arc<DataClaim>>),
     Cluster(Option<Arc<Cluster>>),
     Node(NodeId, Option<Arc<Node>>),
     Service(ServiceId, Option<Arc<Service>>),
@@ -149,6 +151,7 @@ impl<'a> ApplyContext<'a> {
             Change::AddObjectVersion { id, if_version, content } => self.add_object_version(id, if_version, content),
             Change::SetAttachment(node, container) => self.set_attachment(node, *container),
             Change::SetVolumeMove(next) => self.set_volume_move(*next),
+            Change::SetDataClaims(claims) => self.set_data_claims(claims),
             Change::CreateApiToken(token) => self.create_api_token(*token),
             Change::RemoveApiToken(id) => {
                 self.write_api_token(id, None);
@@ -206,6 +209,7 @@ impl<'a> ApplyContext<'a> {
             match before {
                 UndoEntry::ApiToken(id, Some(token)) => drop(self.state.api_tokens.insert(id, token)),
                 UndoEntry::ApiToken(id, None) => drop(self.state.api_tokens.remove(&id)),
+                UndoEntry::Claim(key, claim) => drop(self.state.claims.set(key, claim)),
                 UndoEntry::Cluster(cluster) => drop(self.state.set_cluster(cluster)),
                 UndoEntry::Node(id, node) => drop(self.state.set_node(id, node)),
                 UndoEntry::Service(id, service) => drop(self.state.set_service(id, service)),
@@ -236,6 +240,19 @@ impl<'a> ApplyContext<'a> {
         let before = self.state.api_tokens.remove(&id);
         self.state.api_tokens.extend(token.map(|token| (id, Arc::new(token))));
         self.push_undo(UndoEntry::ApiToken(id, before));
+    }
+
+    /// Writes a claim, or removes it if `claim` is `None`. Wakes its service, and the nodes that must
+    /// know the claim.
+    pub(super) fn write_claim(&mut self, key: ClaimKey, claim: Option<DataClaim>) {
+        let (source, _, service) = &key;
+        let holders = self.state.data_holders(source).map(|(node, _)| node);
+        self.effects.changed.assignments.extend(holders.chain(claim.as_ref().map(|claim| claim.node)));
+        self.effects.changed.services.extend(self.state.service_by_name(service).map(|service| service.id));
+        self.freed = true;
+        let before = self.state.claims.set(key.clone(), claim.map(Arc::new));
+        self.effects.changed.assignments.extend(before.as_ref().map(|claim| claim.node));
+        self.push_undo(UndoEntry::Claim(key, before));
     }
 
     /// Writes a node, or removes it if `node` is `None`.

@@ -66,7 +66,7 @@ impl Change {
             // replacement on another node.
             Self::Assign(_) => true,
             // A move can free the disk, and stops tasks until it ends.
-            Self::SetVolumeMove(_) => true,
+            Self::SetVolumeMove(_) | Self::SetDataClaims(_) => true,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => true,
             Self::SetNodeStatus { .. }
             | Self::RemoveNode { .. }
@@ -317,6 +317,9 @@ pub enum Change {
     /// Creates a move of volumes if its version is 0. Replaces it otherwise. The step to the phase
     /// `Committed` also binds the users of the volumes to the target.
     SetVolumeMove(Box<VolumeMove>),
+    /// Binds slots to data that a user has chosen. Replaces their claims on these sources.
+    #[doc(hidden)]
+    SetDataClaims(Vec<super::DataClaim>),
     /// Removes a named object.
     RemoveObject {
         /// The object.
@@ -332,6 +335,7 @@ impl Change {
     #[must_use]
     pub fn first_level(&self) -> FeatureLevel {
         match self {
+            Self::SetDataClaims(_) => feature::DATA_IDENTITY,
             Self::SetVolumeMove(_) => feature::LOCAL_DATA,
             Self::CreateApiToken(_) | Self::RemoveApiToken(_) | Self::Audit(_) => feature::API_RIGHTS,
             Self::SetAttachment(..) => feature::WORKLOADS,

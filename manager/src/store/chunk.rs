@@ -11,6 +11,7 @@ use skep_proto::convert::ConvertError;
 use skep_proto::model::{ApiToken, Cluster, Node, Object, Service, Task};
 use skep_proto::pb::{self, SnapshotChunk};
 
+use super::data::DataClaim;
 use super::freeze::FrozenState;
 use super::state::State;
 
@@ -55,13 +56,14 @@ pub(super) struct HeadChunks {
     objects: IntoIter<Arc<Object>>,
     api_tokens: IntoIter<Arc<ApiToken>>,
     audit: IntoIter<Bytes>,
+    claims: IntoIter<Arc<DataClaim>>,
 }
 
 impl HeadChunks {
     /// Takes the objects from a point-in-time view of the state. The iterator converts them later,
     /// one chunk at a time.
     pub(super) fn new(frozen: FrozenState) -> Self {
-        let FrozenState { cluster, nodes, services, objects, api_tokens, audit, .. } = frozen;
+        let FrozenState { cluster, nodes, services, objects, api_tokens, audit, claims, .. } = frozen;
         Self {
             cluster,
             nodes: nodes.into_iter(),
@@ -69,6 +71,7 @@ impl HeadChunks {
             objects: objects.into_iter(),
             api_tokens: api_tokens.into_iter(),
             audit: audit.into_iter(),
+            claims: claims.into_iter(),
         }
     }
 }
@@ -122,6 +125,13 @@ impl Iterator for HeadChunks {
             bytes += record.len();
             chunk.audit.push(record);
         }
+        while bytes < CHUNK_BYTES
+            && let Some(claim) = self.claims.next()
+        {
+            let claim = pb::DataClaim::from(&*claim);
+            bytes += claim.encoded_len();
+            chunk.data_claims.push(claim);
+        }
         (chunk != SnapshotChunk::default()).then_some(chunk)
     }
 }
@@ -172,6 +182,10 @@ impl StateBuilder {
         }
         for record in chunk.audit {
             self.state.audit.add(&pb::AuditRecord::decode(record)?);
+        }
+        for claim in chunk.data_claims {
+            let claim = DataClaim::try_from(claim)?;
+            self.state.claims.set(claim.key(), Some(Arc::new(claim)));
         }
         chunk.tasks.into_iter().try_for_each(|task| self.task(task.try_into()?))
     }

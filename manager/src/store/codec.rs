@@ -137,6 +137,9 @@ impl From<&Change> for Wire {
             }),
             Change::PreemptTask { task, if_version } => Self::PreemptTask(new_ref(task.to_bytes(), *if_version)),
             Change::SetVolumeMove(next) => Self::SetVolumeMove(Box::new((&**next).into())),
+            Change::SetDataClaims(claims) => {
+                Self::SetDataClaims(pb::DataClaims { claims: claims.iter().map(Into::into).collect() })
+            }
             Change::SetAttachment(node, container) => Self::SetAttachment(pb::NodeAttachment {
                 node: node.to_bytes(),
                 container: Some((&**container).into()),
@@ -181,6 +184,9 @@ impl TryFrom<Wire> for Change {
             Wire::PutCluster(cluster) => Self::PutCluster(Box::new((*cluster).try_into()?)),
             Wire::UseToken(wire) => Self::UseToken(TokenText(wire.token)),
             Wire::SetVolumeMove(next) => Self::SetVolumeMove(Box::new((*next).try_into()?)),
+            Wire::SetDataClaims(wire) => {
+                Self::SetDataClaims(wire.claims.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
+            }
             Wire::SetAttachment(change) => set_attachment(change)?,
             Wire::SetRegistryLogin(stored) => Self::SetRegistryLogin {
                 service: ServiceId::from_bytes(&stored.service)?,

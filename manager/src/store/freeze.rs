@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skep_proto::model::{ApiToken, Cluster, Node, Object, Service, Task};
 
+use super::data::DataClaim;
 use super::state::State;
 use super::task_table::Handle;
 
@@ -43,6 +44,7 @@ pub(super) struct FrozenState {
     pub(super) objects: Vec<Arc<Object>>,
     pub(super) api_tokens: Vec<Arc<ApiToken>>,
     pub(super) audit: Vec<Bytes>,
+    pub(super) claims: Vec<Arc<DataClaim>>,
     /// Length of the task table when the state was frozen. Records at later positions were added
     /// afterwards.
     positions: usize,
@@ -64,6 +66,7 @@ impl State {
             objects: self.objects.iter().cloned().collect(),
             api_tokens: self.api_tokens().cloned().collect(),
             audit: self.audit_records(),
+            claims: self.claims.iter().cloned().collect(),
             positions: self.tasks.positions(),
             preserved: BTreeMap::new(),
         };
@@ -73,6 +76,7 @@ impl State {
             cluster: None,
             nodes: Vec::new(),
             services: Vec::new(),
+            claims: Vec::new(),
             objects: Vec::new(),
             api_tokens: Vec::new(),
             audit: Vec::new(),

@@ -98,6 +98,8 @@ pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
 pub use change_log::ChangeLog;
 pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
+#[doc(hidden)]
+pub use data::DataClaim;
 pub use data::{DataNeed, DataNeeds, DataView, KeptVolumeIndex, VolumeBinding, is_tied_to_data, prefers_last_node};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{FileError, ResolvedFiles};

@@ -10,7 +10,7 @@ use skep_proto::model::{
 };
 
 use super::audit::AuditLog;
-use super::data::DataIndex;
+use super::data::{ClaimTable, DataIndex};
 use super::freeze::FrozenState;
 use super::index::{self, IDLE, NodeCapacity, NodeEntry, NodeUsage, ServiceEntry};
 use super::job_index::JobIndex;
@@ -38,6 +38,7 @@ pub struct State {
     pub(super) audit: AuditLog,
     pub(super) networks: NetworkIndex,
     pub(super) data: DataIndex,
+    pub(super) claims: ClaimTable,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
     /// Ingress ports of services that are not being removed. Each port belongs to one service.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::model::data_mark::{DataContent, DataId, DataMark, DataMarks};
 use crate::model::{DataKind, NodeData};
 use crate::pb;
 
@@ -33,13 +34,51 @@ fn numbers(entries: &BTreeMap<String, DataKind>) -> BTreeMap<String, i32> {
 impl From<pb::NodeData> for NodeData {
     fn from(part: pb::NodeData) -> Self {
         let stacks = part.stacks.into_iter().collect();
-        Self { is_complete: part.complete, volumes: kinds(part.volumes), paths: kinds(part.paths), stacks }
+        let marks = part.marks.map(|marks| (*marks).into()).unwrap_or_default();
+        Self { is_complete: part.complete, volumes: kinds(part.volumes), paths: kinds(part.paths), stacks, marks }
     }
 }
 
 impl From<&NodeData> for pb::NodeData {
     fn from(part: &NodeData) -> Self {
         let stacks = part.stacks.iter().cloned().collect();
-        Self { complete: part.is_complete, volumes: numbers(&part.volumes), paths: numbers(&part.paths), stacks }
+        let marks = (part.marks != DataMarks::default()).then(|| Box::new((&part.marks).into()));
+        Self { complete: part.is_complete, volumes: numbers(&part.volumes), paths: numbers(&part.paths), stacks, marks }
+    }
+}
+
+impl From<pb::DataMarks> for DataMarks {
+    fn from(part: pb::DataMarks) -> Self {
+        let sources = part.sources.into_iter().map(|(source, mark)| (source, mark.into())).collect();
+        Self { sources, deleted: part.deleted.into_iter().filter_map(DataId::new).collect() }
+    }
+}
+
+impl From<&DataMarks> for pb::DataMarks {
+    fn from(part: &DataMarks) -> Self {
+        let sources = part.sources.iter().map(|(source, mark)| (source.clone(), (*mark).into())).collect();
+        Self { sources, deleted: part.deleted.iter().map(|id| id.get()).collect() }
+    }
+}
+
+impl From<pb::DataMark> for DataMark {
+    fn from(mark: pb::DataMark) -> Self {
+        let content = match pb::DataContent::try_from(mark.content).unwrap_or(pb::DataContent::Filled) {
+            pb::DataContent::Empty => DataContent::Empty,
+            pb::DataContent::Filled => DataContent::Filled,
+            pb::DataContent::Scratch => DataContent::Scratch,
+        };
+        Self { id: DataId::new(mark.id), generation: mark.generation, content }
+    }
+}
+
+impl From<DataMark> for pb::DataMark {
+    fn from(mark: DataMark) -> Self {
+        let content = match mark.content {
+            DataContent::Empty => pb::DataContent::Empty,
+            DataContent::Filled => pb::DataContent::Filled,
+            DataContent::Scratch => pb::DataContent::Scratch,
+        };
+        Self { id: mark.id.map_or(0, DataId::get), generation: mark.generation, content: content.into() }
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use super::data_mark::{DELETED_MAX, DataMarks};
 use super::id::ServiceId;
 use super::mount::{Mount, MountKind, clean_path};
 use super::spec::{Mode, ServiceSpec, TaskSpec};
@@ -58,6 +59,9 @@ pub struct NodeData {
     /// The stacks after which volumes are named, by the labels of these volumes. The name
     /// `shop_eu_data` alone fits both `shop` and `shop_eu`.
     pub stacks: BTreeSet<String>,
+    /// The identities of the volumes and paths.
+    #[doc(hidden)]
+    pub marks: DataMarks,
 }
 
 impl NodeData {
@@ -88,6 +92,8 @@ impl NodeData {
         self.volumes.retain(|name, _| fits(volume_bytes, name));
         self.paths.retain(|path, _| fits(path_bytes, path));
         self.stacks.retain(|name| fits(stack_bytes, name));
+        self.marks.sources.retain(|name, _| self.volumes.contains_key(name) || self.paths.contains_key(name));
+        self.marks.deleted.drain(..self.marks.deleted.len().saturating_sub(DELETED_MAX));
         self.is_complete &= self.volumes.len() == volumes;
     }
 }

@@ -34,6 +34,8 @@ pub mod constraint;
 pub mod container;
 pub mod danger;
 pub mod data;
+#[doc(hidden)]
+pub mod data_mark;
 pub mod disconnect;
 pub mod file;
 pub mod file_template;

@@ -27,7 +27,7 @@ const CALLS: [(&str, &str); 5] = [
     (
         "deployer",
         "CreateService RemoveService CreateObject UpdateObject AddObjectVersion RemoveObject GetStackPlan \
-         DeployStack DeployCompose RemoveStack Local/ResolveImage Local/CheckRegistryLogin \
+         DeployStack DeployCompose RemoveStack RebindData Local/ResolveImage Local/CheckRegistryLogin \
          ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage",
     ),
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel"),

@@ -72,6 +72,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/UpdateService" => Operate, update, service;
         "Control/ScaleService" | "Control/RestartService" => Operate, service_ref, service;
         "Control/RunJob" | "Control/RebalanceService" => Operate, service_ref, _;
+        "Control/RebindData" => Deploy, service_ref, _;
         "Control/RollbackService" | "Control/ControlUpdate" => Restore, service_ref, service;
         "Control/RollbackStack" => Restore, stack_ref, _;
         "Control/CreateService" | "Control/RemoveService" | "Control/CreateObject" => Deploy, _, _;

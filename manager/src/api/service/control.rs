@@ -226,6 +226,10 @@ impl Control for ControlService {
         Ok(Response::new(service::rebalance(&self.store, &self.authorize(request)?).await?))
     }
 
+    async fn rebind_data(&self, request: Request<pb::RebindDataRequest>) -> RpcResult<pb::RebindDataReply> {
+        Ok(Response::new(service::rebind_data(&self.store, &self.authorize(request)?).await?))
+    }
+
     async fn list_tasks(&self, request: Request<pb::ListTasksRequest>) -> RpcResult<Self::ListTasksStream> {
         Ok(Response::new(task::list(&self.store, &self.authorize(request)?)?))
     }

@@ -232,6 +232,14 @@ pub(super) async fn rebalance(store: &Store, request: &pb::RebalanceRequest) -> 
     Ok(reply)
 }
 
+pub(super) async fn rebind_data(
+    store: &Store,
+    request: &pb::RebindDataRequest,
+) -> Result<pb::RebindDataReply, ApiError> {
+    let state = store.read();
+    Err(not_possible("rebind", lookup::service(&state, &request.r#ref)?, "none of its tasks waits for data"))
+}
+
 fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb::ServiceEntry> {
     let service = state.service(id)?;
     if let Some(job) = JobCount::of(state, service) {

@@ -16,6 +16,7 @@
 //! The scheduler, the orchestrator and the API all ask a [`DataView`], so they get the same answers.
 
 mod binding;
+mod claim;
 mod index;
 mod kept;
 mod needs;
@@ -23,6 +24,8 @@ mod needs;
 use skep_proto::model::{DataKind, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
 pub use binding::{VolumeBinding, is_tied_to_data, prefers_last_node};
+pub use claim::DataClaim;
+pub(super) use claim::{ClaimKey, ClaimTable};
 pub(super) use index::DataIndex;
 pub use kept::KeptVolumeIndex;
 pub use needs::{DataNeed, DataNeeds};

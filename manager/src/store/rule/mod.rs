@@ -4,6 +4,7 @@
 mod api_token;
 mod attachment;
 mod container;
+mod data_claim;
 mod network;
 mod node;
 mod object;

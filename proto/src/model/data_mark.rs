@@ -1,0 +1,79 @@
+//! The identity of data. A name only finds data the first time; afterwards its identity counts.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+
+/// Maximum number of deleted volumes that a node reports. It forgets the oldest first.
+pub const DELETED_MAX: usize = 1_024;
+
+/// Identifies data on all nodes. A move carries the id along, and any other copy gets a new one.
+pub type DataId = NonZeroU64;
+
+/// Says whether a directory has files. The order is that of knowledge: a slot remembers the highest
+/// value that a node has reported for its data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DataContent {
+    /// The directory is empty.
+    #[default]
+    Empty,
+    /// The directory has files.
+    Filled,
+    /// The application itself has emptied the directory, so it may be empty at any time.
+    Scratch,
+}
+
+/// The identity of one copy of data, as its node sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DataMark {
+    /// The id, or `None` if nothing is there.
+    pub id: Option<DataId>,
+    /// Each move raises this counter.
+    pub generation: u32,
+    /// Whether the copy has files.
+    pub content: DataContent,
+}
+
+impl DataMark {
+    /// Returns whether this copy is the data that a slot has used. A slot without an id takes any
+    /// copy.
+    #[must_use]
+    pub fn satisfies(self, used: Self) -> bool {
+        let is_emptied = used.content == DataContent::Filled && self.content == DataContent::Empty;
+        used.id.is_none() || (self.id == used.id && self.generation >= used.generation && !is_emptied)
+    }
+}
+
+/// A node's report on the identities of its data.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DataMarks {
+    /// The mark of each volume and path. The identity of a source without an entry is unknown.
+    pub sources: BTreeMap<String, DataMark>,
+    /// The volumes that users have removed while no service was bound to them, oldest first.
+    pub deleted: Vec<DataId>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DataContent::{Empty, Filled, Scratch};
+    use super::*;
+
+    #[test]
+    fn only_the_same_data_satisfies_a_slot() {
+        let mark = |id, generation, content| DataMark { id: DataId::new(id), generation, content };
+        let table = [
+            ("the same copy", mark(1, 0, Filled), mark(1, 0, Filled), true),
+            ("a moved copy", mark(1, 1, Filled), mark(1, 0, Filled), true),
+            ("the copy before a move", mark(1, 0, Filled), mark(1, 1, Filled), false),
+            ("a namesake", mark(2, 0, Filled), mark(1, 0, Filled), false),
+            ("nothing", mark(0, 0, Empty), mark(1, 0, Empty), false),
+            ("empty again", mark(1, 0, Empty), mark(1, 0, Filled), false),
+            ("never filled", mark(1, 0, Empty), mark(1, 0, Empty), true),
+            ("emptied by its application", mark(1, 0, Scratch), mark(1, 0, Filled), true),
+            ("scratch space after a reboot", mark(1, 0, Empty), mark(1, 0, Scratch), true),
+            ("a slot that starts anew", mark(0, 0, Empty), mark(0, 0, Empty), true),
+        ];
+        for (name, seen, used, expected) in table {
+            assert_eq!(seen.satisfies(used), expected, "{name}");
+        }
+    }
+}
