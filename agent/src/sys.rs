@@ -35,6 +35,11 @@ pub trait Executor: Send + Sync + 'static {
     /// Sets the host paths on which [`Executor::describe`] reports. Must not block.
     fn watch_paths(&self, _paths: Vec<String>) {}
 
+    /// Sets the data to which slots are bound. Later tasks start on no other data with these names.
+    /// Must not block.
+    #[doc(hidden)]
+    fn bind_data(&self, _copies: &[pb::BoundCopy]) {}
+
     /// Waits until the volumes or the watched paths differ from the last description.
     async fn data_changed(&self) {
         std::future::pending().await

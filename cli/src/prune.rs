@@ -5,13 +5,15 @@ use std::io;
 
 use anyhow::Context;
 use clap::Args;
-use skep_docker::model::{CachesPruned, ContainersPruned, DeletedItem, ImagesPruned, NetworksPruned, VolumesPruned};
+use skep_docker::model::{
+    CachesPruned, ContainersPruned, DeletedItem, ImagesPruned, NetworksPruned, VolumePruneReport,
+};
 use tokio::task::spawn_blocking;
 
 use super::docker::{ApiRequest, DockerClient};
 use super::format::filter::ListFilters;
 use super::format::units::{decimal_size, parse_size};
-use super::output::{print, prompt};
+use super::output::{print, print_to_stderr, prompt};
 use crate::exit::Exit;
 
 /// Filters of the `prune` commands for objects with labels.
@@ -124,8 +126,14 @@ impl PruneCall {
                 Pruned::new("Networks", reply.networks_deleted, 0)
             }
             Self::Volumes { .. } => {
-                let reply: VolumesPruned = client.json(request("/volumes/prune")).await?;
-                Pruned::new("Volumes", Some(reply.volumes_deleted), reply.space_reclaimed)
+                let VolumePruneReport { pruned, volumes_kept } = client.json(request("/volumes/prune")).await?;
+                for (name, services) in volumes_kept {
+                    let services = services.join(", ");
+                    print_to_stderr(&format!(
+                        "Kept volume {name}: it holds the data of service {services}. `skep volume rm {name}` deletes it."
+                    ))?;
+                }
+                Pruned::new("Volumes", Some(pruned.volumes_deleted), pruned.space_reclaimed)
             }
             Self::Images { .. } => Pruned::images(client.json(request("/images/prune")).await?),
             Self::BuildCache { all, keep_bytes } => {

@@ -159,8 +159,8 @@ pub(crate) async fn run(daemon: &Daemon, command: SwarmCommand) -> anyhow::Resul
         SwarmCommand::Leave(flags) => {
             let reply = daemon.local().swarm_leave(pb::SwarmLeaveRequest { force: flags.force }).await?.into_inner();
             print("Node left the swarm.\n")?;
-            if !reply.warning.is_empty() {
-                print_to_stderr(&format!("WARNING: {}", reply.warning))?;
+            for warning in reply.warning.lines() {
+                print_to_stderr(&format!("WARNING: {warning}"))?;
             }
         }
         SwarmCommand::Unlock(_) => lock::unlock(daemon).await?,

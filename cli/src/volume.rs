@@ -91,7 +91,7 @@ pub(crate) struct VolumeInspectFlags {
 /// Flags of `volume rm`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct VolumeRemoveFlags {
-    /// Force the removal of one or more volumes
+    /// Force the removal of one or more volumes, even with the data of a service
     #[arg(short, long)]
     force: bool,
     /// Names of volumes

@@ -223,6 +223,7 @@ fn volume_error(error: &VolumeError) -> HttpError {
         VolumeError::InvalidOptions { name, reason } => HttpError::invalid(format!("create {name}: {reason}")),
         VolumeError::Exists { .. }
         | VolumeError::Old { .. }
+        | VolumeError::Bound { .. }
         | VolumeError::Leaving { .. }
         | VolumeError::Placeholder { .. }
         | VolumeError::Immovable { .. }

@@ -1,90 +1,210 @@
-//! Finds out which volumes and host paths this node has, so that the managers can place tasks at their
-//! data.
+//! Finds out which volumes and host paths this node has, and which data they hold. The managers place
+//! tasks at their data with this report.
 //!
-//! The mount table decides whether a path is on shared storage. The check never touches a file on
-//! such a filesystem, so a dead file server cannot block it.
-#![expect(clippy::disallowed_methods, reason = "driver: reads the mount table, and looks at host paths")]
+//! The inventory writes no file into the directory of an application. The mount table decides whether
+//! a path is on shared storage, and only separate threads touch such a path. So a dead file server
+//! cannot block the report.
+//!
+//! Read next: `source.rs` finds a volume or path and reads its mark, and `shared.rs` does so on shared
+//! storage. `tasks.rs` follows the data of tasks, with the rules in `admission.rs` and `scratch.rs`.
+
+mod admission;
+mod scratch;
+mod shared;
+mod source;
+mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
-use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::fs::XattrFlags;
-use skep_engine::container::{BindSource, Containers};
-use skep_engine::volume::{ANONYMOUS, Volume, filesystems};
-use skep_proto::model::data::{DATA_BYTES_MAX, VolumeStorage, is_shared_filesystem, is_system_path, volume_storage};
+use skep_engine::container::Containers;
+use skep_engine::volume::{ANONYMOUS, BoundCopy, Volume};
+use skep_proto::model::data::{DATA_BYTES_MAX, is_path, source_text};
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, NodeData};
+use skep_proto::pb;
 use tokio::sync::watch;
+use tokio::task::{JoinHandle, spawn_blocking};
 
-/// Time between two checks of the paths. The kernel sends no event for all the ways in which a path
-/// can appear, such as a mount or a new parent directory.
+pub(super) use self::scratch::WriterPhase;
+use self::shared::SharedProbes;
+pub(super) use self::source::create_source;
+use self::source::{MountTable, Sighting, Source};
+use self::tasks::TaskDataTable;
+
+/// Time between two checks. The kernel sends no event for all the ways in which data can appear or
+/// vanish, such as a mount or a new parent directory.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// Maximum number of symbolic links in a path, as in the kernel.
-const LINKS_MAX: usize = 40;
+/// Maximum number of volumes without a container or a service that one check reads. The others get
+/// their turn in the next checks.
+const IDLE_VOLUMES_MAX: usize = 256;
 
-/// The extended attribute of a directory that this node has created for a task.
-const CREATED_MARK: &str = "trusted.skep.created";
+/// The volumes and the watched paths of this node. Clones share the same state.
+#[derive(Clone, Debug)]
+pub(super) struct Inventory(Arc<InventoryState>);
 
-/// The mount point and the filesystem type of each mount.
-type MountTable = [(PathBuf, String)];
-
-/// The volumes and the watched paths of this node.
 #[derive(Debug)]
-pub(super) struct Inventory {
+struct InventoryState {
     containers: Containers,
+    /// The watched paths. Each signal of this channel starts a check.
     paths: watch::Sender<Vec<String>>,
     reported: Mutex<NodeData>,
     /// The watched paths that were on shared storage at some time.
     shared: Mutex<BTreeSet<String>>,
+    /// Whether the managers know data by its identity.
+    has_bindings: AtomicBool,
+    storing: Mutex<Option<JoinHandle<()>>>,
+    probes: SharedProbes,
+    tasks: Mutex<TaskDataTable>,
 }
 
 impl Inventory {
     pub(super) fn new(containers: Containers) -> Self {
-        Self { containers, paths: watch::Sender::default(), reported: Mutex::default(), shared: Mutex::default() }
+        let (paths, reported, shared, has_bindings, storing, probes, tasks) = Default::default();
+        Self(Arc::new(InventoryState { containers, paths, reported, shared, has_bindings, storing, probes, tasks }))
     }
 
     pub(super) fn watch_paths(&self, paths: Vec<String>) {
-        self.paths.send_replace(paths);
+        self.0.paths.send_replace(paths);
+    }
+
+    /// Replaces the list of the data to which slots are bound.
+    pub(super) fn bind(&self, copies: &[pb::BoundCopy]) {
+        let copies = copies.iter().cloned().map(|pb::BoundCopy { source, service, id, is_filled, is_in_use }| {
+            BoundCopy { source, service, id: DataId::new(id), is_filled, is_in_use }
+        });
+        self.0.containers.volumes().bind(copies.collect());
+        self.0.has_bindings.store(true, Ordering::Relaxed);
+        self.store_bindings();
+        self.check_now();
+    }
+
+    /// Begins to store the bindings, unless an earlier write still waits for the disk.
+    fn store_bindings(&self) {
+        let (volumes, mut storing) = (self.0.containers.volumes().clone(), self.0.storing.lock());
+        if volumes.has_unstored_bindings() && storing.as_ref().is_none_or(JoinHandle::is_finished) {
+            *storing = Some(spawn_blocking(move || volumes.store_bindings()));
+        }
+    }
+
+    fn check_now(&self) {
+        self.0.paths.send_modify(|_| ());
     }
 
     /// Returns the data for a description.
     pub(super) async fn report(&self) -> NodeData {
-        let data = self.read().await;
-        self.reported.lock().clone_from(&data);
+        let data = self.read(None).await;
+        self.0.reported.lock().clone_from(&data);
         data
     }
 
     /// Waits until the data differs from the last report.
     pub(super) async fn changed(&self) {
-        let (mut volumes, mut paths) = (self.containers.volumes().changes(), self.paths.subscribe());
-        loop {
-            let data = self.read().await;
-            if data != *self.reported.lock() {
+        let volumes = self.0.containers.volumes();
+        let (mut events, mut paths) = (volumes.changes(), self.0.paths.subscribe());
+        for round in 0.. {
+            self.store_bindings();
+            let data = self.read(Some(round)).await;
+            if data != *self.0.reported.lock() {
                 return;
             }
+            let has_work = data.sources().next().is_some()
+                || !data.paths.is_empty()
+                || !volumes.bindings().copies.is_empty()
+                || volumes.has_unstored_bindings();
             tokio::select! {
-                _ = volumes.changed() => {}
+                _ = events.changed() => {}
                 _ = paths.changed() => {}
-                () = tokio::time::sleep(CHECK_EVERY), if !data.paths.is_empty() => {}
+                () = tokio::time::sleep(CHECK_EVERY), if has_work => {}
             }
         }
     }
 
-    async fn read(&self) -> NodeData {
-        let (containers, paths) = (self.containers.clone(), self.paths.borrow().clone());
-        let mut data = tokio::task::spawn_blocking(move || read(&containers, paths)).await.unwrap_or_default();
-        hide_mount_points(&mut data.paths, &mut self.shared.lock());
-        data
+    /// Reads the data. With the number of a check, reads only a part of the idle volumes.
+    async fn read(&self, round: Option<usize>) -> NodeData {
+        let state = Arc::clone(&self.0);
+        spawn_blocking(move || state.read(round)).await.unwrap_or_default()
     }
 }
 
-/// Reports an empty directory as missing if shared storage was mounted there before. Otherwise tasks
-/// would write to the bare mount point.
+impl InventoryState {
+    fn read(&self, round: Option<usize>) -> NodeData {
+        self.containers.volumes().follow_disk();
+        let (mut volumes, bindings) = self.containers.volumes().list_with_bindings();
+        volumes.retain(|volume| !volume.labels.contains_key(ANONYMOUS));
+        let bound: BTreeSet<&str> = bindings.copies.iter().map(|copy| copy.source.as_str()).collect();
+        let mut paths: BTreeSet<String> = self.paths.borrow().iter().cloned().collect();
+        paths.extend(bound.iter().filter(|source| is_path(source)).map(|path| (*path).to_owned()));
+
+        let mut data = NodeData { is_complete: true, stacks: stacks(&volumes), ..NodeData::default() };
+        data.marks.deleted.clone_from(&bindings.deleted);
+        if let Some(round) = round {
+            self.skip_idle(&mut volumes, &bound, round, &mut data);
+        }
+        let table = if paths.is_empty() && volumes.is_empty() { MountTable::default() } else { MountTable::read() };
+        let mut sources = Vec::new();
+        for volume in volumes {
+            let source = Source::of_volume(&volume, &table);
+            data.volumes.insert(volume.name.clone(), source.kind);
+            sources.push((volume.name, source));
+        }
+        for path in paths {
+            let source = Source::of_bind_mount(&self.containers, &path, &table);
+            data.paths.insert(path.clone(), source.kind);
+            sources.push((path, source));
+        }
+        let seen = self.look(sources);
+        data.marks.sources.extend(seen.iter().map(|(name, sighting)| (name.clone(), sighting.mark)));
+        self.tasks.lock().add_scratch(&seen, &mut data.marks.sources);
+        if !self.has_bindings.load(Ordering::Relaxed) {
+            hide_mount_points(&mut data.paths, &mut self.shared.lock());
+        }
+        data.truncate(DATA_BYTES_MAX);
+        data
+    }
+
+    /// Takes the idle volumes whose turn has not come out of `volumes`, and copies their last report.
+    fn skip_idle(&self, volumes: &mut Vec<Volume>, bound: &BTreeSet<&str>, round: usize, data: &mut NodeData) {
+        let (reported, turns, mut index) = (self.reported.lock(), volumes.len().div_ceil(IDLE_VOLUMES_MAX), 0);
+        volumes.retain(|volume| {
+            index += 1;
+            let is_idle = volume.users.is_empty() && volume.options.is_empty() && !bound.contains(&*volume.name);
+            let kind = if volume.is_old() { DataKind::Old } else { DataKind::Local };
+            let is_skipped = is_idle && index % turns != round % turns && reported.kind(&volume.name) == Some(kind);
+            if is_skipped {
+                data.volumes.insert(volume.name.clone(), kind);
+                data.marks
+                    .sources
+                    .extend(reported.marks.sources.get(&volume.name).map(|it| (volume.name.clone(), *it)));
+            }
+            !is_skipped
+        });
+    }
+
+    /// Returns the marks that are known. The mark of shared storage can be from an earlier call.
+    fn look(&self, sources: Vec<(String, Source)>) -> BTreeMap<String, Sighting> {
+        let volumes = self.containers.volumes();
+        let (shared, local): (Vec<_>, Vec<_>) = sources.into_iter().partition(|(_, source)| source.mount.is_some());
+        let mut seen = self.probes.look(volumes, shared);
+        seen.extend(local.into_iter().filter_map(|(name, source)| Some((name, source.look(volumes)?))));
+        seen
+    }
+}
+
+/// Returns the stacks after which volumes are named.
+fn stacks(volumes: &[Volume]) -> BTreeSet<String> {
+    let stacks =
+        volumes.iter().filter_map(|it| stack_of(&it.labels).filter(|stack| it.name.starts_with(&format!("{stack}_"))));
+    stacks.map(str::to_owned).collect()
+}
+
+/// Reports an empty directory as missing if shared storage was mounted there before. Otherwise managers
+/// that ignore the marks would send tasks to the bare mount point.
 fn hide_mount_points(paths: &mut BTreeMap<String, DataKind>, shared: &mut BTreeSet<String>) {
     shared.retain(|path| paths.contains_key(path));
     for (path, kind) in paths {
@@ -96,96 +216,27 @@ fn hide_mount_points(paths: &mut BTreeMap<String, DataKind>, shared: &mut BTreeS
     }
 }
 
-fn read(containers: &Containers, paths: Vec<String>) -> NodeData {
-    let mut volumes = containers.volumes().list();
-    volumes.retain(|volume| !volume.labels.contains_key(ANONYMOUS));
-    let needs_table = !paths.is_empty() || volumes.iter().any(|volume| !volume.options.is_empty());
-    let table = if needs_table { fs::read("/proc/self/mountinfo").unwrap_or_default() } else { Vec::new() };
-    let table = filesystems(&table);
-    let mut data = NodeData { is_complete: true, ..NodeData::default() };
-    data.volumes.extend(volumes.iter().map(|volume| (volume.name.clone(), volume_kind(volume, &table))));
-    let stacks =
-        volumes.iter().filter_map(|it| stack_of(&it.labels).filter(|stack| it.name.starts_with(&format!("{stack}_"))));
-    data.stacks.extend(stacks.map(str::to_owned));
-    let kind = |path: &str| match containers.bind_source(Path::new(path)) {
-        BindSource::Host(path) | BindSource::Volume(path) => path_kind(&path, &table),
-        BindSource::Daemon(_) => DataKind::Shared,
+/// Names the data of existing services that is on this node's own disks, as in `volume data of service
+/// db`. The call blocks on these disks.
+#[doc(hidden)]
+#[must_use]
+pub fn data_of_services(containers: &Containers) -> Vec<String> {
+    let (bindings, table) = (containers.volumes().bindings(), MountTable::read());
+    let is_here = |copy: &&BoundCopy| {
+        let source = Source::named(containers, &copy.source, &table);
+        let is_it = |mark: DataMark| mark.id == copy.id && mark.content == DataContent::Filled;
+        source.kind.is_local()
+            && source.mount.is_none()
+            && source.look(containers.volumes()).is_some_and(|seen| is_it(seen.mark))
     };
-    data.paths.extend(paths.iter().map(|path| (path.clone(), kind(path))));
-    data.truncate(DATA_BYTES_MAX);
-    data
-}
-
-fn volume_kind(volume: &Volume, table: &MountTable) -> DataKind {
-    let option = |key: &str| volume.options.get(key).map_or("", String::as_str);
-    match volume_storage(option("type"), option("o"), option("device")) {
-        _ if volume.is_old() => DataKind::Old,
-        VolumeStorage::Path(path) if path_kind(Path::new(path), table) == DataKind::Shared => DataKind::Shared,
-        VolumeStorage::Own | VolumeStorage::Path(_) => DataKind::Local,
-        VolumeStorage::Shared => DataKind::Shared,
-    }
-}
-
-fn path_kind(path: &Path, table: &MountTable) -> DataKind {
-    let mut path = path.to_owned();
-    for _ in 0..LINKS_MAX {
-        if is_system_path(&path) || is_on_shared_storage(&path, table) {
-            return DataKind::Shared;
-        }
-        match without_first_link(&path) {
-            Some(resolved) => path = resolved,
-            None => return local_kind(&path),
-        }
-    }
-    DataKind::Missing
-}
-
-/// The root filesystem belongs to this machine, even if a file server stores it.
-fn is_on_shared_storage(path: &Path, table: &MountTable) -> bool {
-    let above = table.iter().filter(|(point, _)| point.parent().is_some() && path.starts_with(point));
-    above.max_by_key(|(point, _)| point.as_os_str().len()).is_some_and(|(_, kind)| is_shared_filesystem(kind))
-}
-
-/// Replaces the first symbolic link in a path by its target. Returns `None` if there is no link.
-fn without_first_link(path: &Path) -> Option<PathBuf> {
-    let ancestors: Vec<&Path> = path.ancestors().collect();
-    let (link, target) = ancestors.into_iter().rev().find_map(|link| Some((link, fs::read_link(link).ok()?)))?;
-    let mut resolved = PathBuf::new();
-    for part in link.parent()?.join(target).join(path.strip_prefix(link).ok()?).components() {
-        match part {
-            Component::ParentDir => drop(resolved.pop()),
-            part => resolved.push(part),
-        }
-    }
-    Some(resolved)
-}
-
-fn local_kind(path: &Path) -> DataKind {
-    let Ok(found) = fs::metadata(path) else { return DataKind::Missing };
-    if !found.is_dir() {
-        return if found.is_file() { DataKind::Local } else { DataKind::Shared };
-    }
-    if fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none()) {
-        return DataKind::Empty;
-    }
-    let is_marked = rustix::fs::getxattr(path, CREATED_MARK, &mut [0_u8; 1][..]).is_ok();
-    if is_marked { DataKind::Created } else { DataKind::Local }
-}
-
-/// Creates the source directory of a bind mount, and marks it. Other nodes may create a directory with
-/// the same name, which they do not do for a directory that a user has filled.
-pub(super) fn create_source(path: &Path) -> io::Result<()> {
-    fs::create_dir_all(path)?;
-    // Without the mark, the directory counts as the user's.
-    let _ = rustix::fs::setxattr(path, CREATED_MARK, b"", XattrFlags::empty());
-    Ok(())
+    let here = bindings.copies.iter().filter(|copy| copy.is_in_use).filter(is_here);
+    let names: BTreeSet<_> =
+        here.map(|copy| format!("{} of service {}", source_text(&copy.source), copy.service)).collect();
+    names.into_iter().collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
-    use std::os::unix::net::UnixListener;
-
     use super::*;
 
     #[test]
@@ -197,34 +248,5 @@ mod tests {
             paths["/mnt/nfs"]
         });
         assert_eq!(reports, [DataKind::Empty, DataKind::Shared, DataKind::Missing, DataKind::Local]);
-    }
-
-    #[test]
-    fn path_is_classified_by_its_filesystem_and_its_content() {
-        let root = tempfile::tempdir().unwrap();
-        let at = |name: &str| root.path().canonicalize().unwrap().join(name);
-        ["empty", "filled", "nfs/disk"].into_iter().for_each(|name| fs::create_dir_all(at(name)).unwrap());
-        fs::write(at("filled/file"), "x").unwrap();
-        let _socket = UnixListener::bind(at("socket")).unwrap();
-        for (target, link) in [("../nfs/db", "filled/link"), ("loop", "loop"), ("/proc/1", "system")] {
-            symlink(target, at(link)).unwrap();
-        }
-        let mounts = [("/".into(), "nfs"), (at("nfs"), "ext4"), (at("nfs"), "nfs4"), (at("nfs/disk"), "xfs")];
-        let mounts = mounts.map(|(point, kind)| (point, kind.to_owned()));
-        let table = [
-            ("missing", DataKind::Missing),
-            ("loop", DataKind::Missing),
-            ("empty", DataKind::Empty),
-            ("nfs/disk", DataKind::Empty),
-            ("filled", DataKind::Local),
-            ("filled/file", DataKind::Local),
-            ("socket", DataKind::Shared),
-            ("system", DataKind::Shared),
-            ("nfs/not/created/yet", DataKind::Shared),
-            ("filled/link/below", DataKind::Shared),
-        ];
-        for (name, kind) in table {
-            assert_eq!(path_kind(&at(name), &mounts), kind, "{name}");
-        }
     }
 }

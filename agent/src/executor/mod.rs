@@ -17,7 +17,8 @@
 //! - If the registry of an image is unavailable, the executor asks other nodes (`image_copy.rs`).
 //! - The executor stores, sends and receives the images that no registry has (`cluster_images`).
 //! - Each pre-start step of a task has a container of its own (`run/pre_start.rs`).
-//! - The description of the machine lists its volumes and host paths (`inventory.rs`).
+//! - The description of the machine lists its volumes and host paths. A task starts only on the data
+//!   to which its slot is bound (`inventory.rs`).
 //! - The executor tells the leader what the services use on this node (`load.rs`).
 //! - The logs of a task survive a reboot, and are removed with the task (`run/task_logs.rs`).
 //! - The executor sends and receives the volumes that move between nodes (`volume_moves`).
@@ -54,6 +55,8 @@ mod usage;
 mod volume_moves;
 
 pub use api_socket::ApiSocketServer;
+#[doc(hidden)]
+pub use inventory::data_of_services;
 pub use load::disk_space;
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};

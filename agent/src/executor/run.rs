@@ -26,7 +26,7 @@ use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
 use super::describe::{describe, machine_hostname, read_machine_facts};
 use super::image_copy::ImageReceiver;
-use super::inventory::Inventory;
+use super::inventory::{Inventory, WriterPhase};
 use super::supervisor::{Supervisor, TaskSettings};
 use super::units::is_unstarted_with_units;
 use super::volume_moves::VolumeMover;
@@ -99,6 +99,7 @@ impl RuntimeExecutor {
             spec.image = format!("{name}@{digest}");
         }
         sources::check_respond(order, &hostname).await?;
+        self.inventory.admit(order, &hostname).await?;
         self.networks.connect(order, &mut spec).await.map_err(connect_failed)?;
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
@@ -128,14 +129,24 @@ impl RuntimeExecutor {
     async fn stop_program(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         let id = container_id(&self.runtime, task);
         let is_running = self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running);
+        if is_running {
+            Box::pin(self.inventory.follow(task, WriterPhase::Stopping)).await;
+        }
         let grace = if is_running { self.supervisor.before_stop(task, grace).await } else { grace };
         let stopped = self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }).await;
         self.supervisor.ended(task);
-        match stopped {
-            Ok(_) => Ok(self.runtime.inspect(&id).ok().and_then(|info| info.exit).map(exited)),
-            Err(ContainerError::NotFound { .. }) => Ok(None),
-            Err(error) => Err(container_failed("stop the container", error)),
-        }
+        let exit = match stopped {
+            Ok(_) => self.runtime.inspect(&id).ok().and_then(|info| info.exit).map(exited),
+            Err(ContainerError::NotFound { .. }) => None,
+            Err(error) => return Err(container_failed("stop the container", error)),
+        };
+        self.look_after_exit(task, exit.as_ref()).await;
+        Ok(exit)
+    }
+
+    async fn look_after_exit(&self, task: TaskId, exit: Option<&Exited>) {
+        let is_success = exit.is_some_and(|exit| exit.code == 0 && exit.error.is_none());
+        Box::pin(self.inventory.follow(task, WriterPhase::Ended { is_success })).await;
     }
 
     /// Waits for the end of a program.
@@ -149,6 +160,7 @@ impl RuntimeExecutor {
             exited,
         );
         self.networks.close_ports(task);
+        self.look_after_exit(task, Some(&exit)).await;
         Exited { error: self.supervisor.ended(task).or(exit.error), ..exit }
     }
 
@@ -195,6 +207,10 @@ impl Executor for RuntimeExecutor {
         self.inventory.watch_paths(paths);
     }
 
+    fn bind_data(&self, copies: &[pb::BoundCopy]) {
+        self.inventory.bind(copies);
+    }
+
     async fn data_changed(&self) {
         self.inventory.changed().await;
     }
@@ -217,10 +233,13 @@ impl Executor for RuntimeExecutor {
             self.remove_containers(order.task).await?;
             self.create(order).await
         };
-        creating.await.inspect_err(|_| drop(self.supervisor.ended(order.task)))
+        creating.await.inspect_err(|_| drop(self.supervisor.ended(order.task)))?;
+        self.inventory.report_on(order.task);
+        Ok(())
     }
 
     async fn run_pre_start_steps(&self, task: TaskId) -> Result<(), ExecError> {
+        self.inventory.before_start(task).await?;
         self.run_steps(task).await
     }
 
@@ -229,7 +248,9 @@ impl Executor for RuntimeExecutor {
         // After a restart of the daemon, the program may already have run. It must not run twice.
         if !self.runtime.inspect(&id).is_ok_and(|info| info.started_ms.is_some()) {
             Box::pin(self.supervisor.before_start(task)).await;
+            self.inventory.before_start(task).await?;
             self.containers.start(id.as_str()).await.map_err(|error| container_failed("start the container", error))?;
+            self.inventory.report_on(task);
         }
         let info = self.runtime.inspect(&id).map_err(|error| failed("start the container", error))?;
         Ok(started(&info))
@@ -280,6 +301,7 @@ impl Executor for RuntimeExecutor {
     async fn remove(&self, task: TaskId) -> Result<(), ExecError> {
         self.networks.close_ports(task);
         self.remove_containers(task).await?;
+        self.inventory.forget(task);
         self.remove_kept_logs(task)?;
         self.supervisor.remove(task)
     }
@@ -333,6 +355,11 @@ impl Executor for RuntimeExecutor {
         let mut all: Vec<_> = all.map(|(task, found)| (task, self.supervisor.complete(task, found))).collect();
         let running = all.iter().filter(|(_, found)| matches!(found, Recovered::Running(_) | Recovered::Starting(_)));
         self.networks.restore(running.map(|(task, _)| *task).collect()).await;
+        for (task, found) in all.iter().filter(|(_, found)| !matches!(found, Recovered::Exited(_))) {
+            if let Ok(container) = self.containers.get(container_id(&self.runtime, *task).as_str()) {
+                self.inventory.adopt(*task, &container.config, *found != Recovered::Created);
+            }
+        }
         let mut lost = self.tasks_with_kept_logs();
         lost.retain(|task| all.iter().all(|(other, _)| other != task));
         all.extend(lost.into_iter().map(|task| (task, Recovered::OnlyLog)));

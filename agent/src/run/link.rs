@@ -146,15 +146,20 @@ impl SessionLink {
     }
 
     /// Handles the parts of a manager's message that do not involve the state machine: logging, the
-    /// clock check, watched paths and usage requests.
+    /// clock check, watched paths, bound data and usage requests.
     pub(crate) fn inspect(&mut self, message: &FromManager, manager: &str, executor: &Arc<dyn Executor>) {
         match message {
             FromManager::EndSession(pb::EndSession { reason, removed, leader, .. }) => {
                 tracing::info!(manager, reason, removed, leader, "the manager ended the session");
             }
             FromManager::Welcome(welcome) => self.compare_clocks(welcome, manager),
-            FromManager::Assignments(pb::Assignments { watched_paths: Some(watched), .. }) => {
-                executor.watch_paths(watched.paths.clone());
+            FromManager::Assignments(pb::Assignments { watched_paths, bound_copies, .. }) => {
+                if let Some(watched) = watched_paths {
+                    executor.watch_paths(watched.paths.clone());
+                }
+                if let Some(bound) = bound_copies {
+                    executor.bind_data(&bound.copies);
+                }
             }
             FromManager::UsageRequest(request) => self.measure(request.clone(), Arc::clone(executor)),
             _ => {}

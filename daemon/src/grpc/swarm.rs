@@ -136,8 +136,8 @@ pub(crate) async fn leave(
     membership: &Membership,
     request: pb::SwarmLeaveRequest,
 ) -> Result<pb::SwarmLeaveReply, Status> {
-    let warning = membership.leave(request.force).await.map_err(|e| membership_status(&e))?;
-    Ok(pb::SwarmLeaveReply { warning: warning.unwrap_or_default().to_owned() })
+    let warnings = membership.leave(request.force).await.map_err(|e| membership_status(&e))?;
+    Ok(pb::SwarmLeaveReply { warning: warnings.join("\n") })
 }
 
 /// Unlocks the manager of this node.

@@ -4,8 +4,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use skep_agent::executor::data_of_services;
 use skep_manager::group::{Group, quorum};
 use skep_manager::run::Manager;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -40,6 +42,9 @@ const QUORUM_LOST_WARNING: &str = "the remaining managers have no quorum without
                                    are down again and remove this node there (skep node rm --force), or run \
                                    `skep swarm init --force-new-cluster` on one of the remaining managers";
 
+/// Maximum number of volumes and paths that a message names. It counts the others.
+const DATA_NAMED_MAX: usize = 10;
+
 /// Whether a manager that has left is still a Raft voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VoterStatus {
@@ -51,32 +56,34 @@ enum VoterStatus {
     Kept,
 }
 
-/// Leaves the swarm and removes all swarm data from this machine. Returns a warning if the
-/// remaining managers have no quorum.
+/// Leaves the swarm and removes all swarm data from this machine. Returns warnings if the
+/// remaining managers have no quorum, and if services lose access to their data.
 ///
 /// # Errors
-/// If the machine is not part of a swarm, if it is a manager and `force` is not set, or if
-/// something cannot be removed.
-pub(super) async fn leave(
-    machine: &Machine,
-    shared: &SharedState,
-    force: bool,
-) -> anyhow::Result<Option<&'static str>> {
-    let mut warning = None;
+/// If the machine is not part of a swarm, or if something cannot be removed. Without `force`, also
+/// if it is a manager or has the data of a service.
+pub(super) async fn leave(machine: &Machine, shared: &SharedState, force: bool) -> anyhow::Result<Vec<String>> {
+    let mut warnings = Vec::new();
     let must_leave = !force && wait_for_demotion(shared).await;
+    let data = held_data(machine).await;
     let _no_join = shared.cancel_manager_join().await;
     let mut state = shared.state.lock().await;
     match std::mem::replace(&mut *state, MembershipState::Inactive) {
         MembershipState::Inactive => bail!("leave the swarm: this node is not part of a swarm"),
         MembershipState::Active(mut active) => {
-            if let Some(manager) = active.manager.as_ref().filter(|_| !force) {
-                let refusal = if must_leave { demotion_pending() } else { leave_refusal(&manager.group()) };
+            let refusal = match &active.manager {
+                _ if force => None,
+                Some(_) if must_leave => Some(demotion_pending()),
+                Some(manager) => Some(leave_refusal(&manager.group())),
+                None => data.as_ref().map(|data| data_refusal(data, &machine.config.hostname)),
+            };
+            if let Some(refusal) = refusal {
                 active.cancel_join = CancellationToken::new();
                 *state = MembershipState::Active(active);
                 return Err(refusal);
             }
             match leave_swarm(&shared.gate, *active).await {
-                Ok(vote) => warning = (vote == VoterStatus::Kept).then_some(QUORUM_LOST_WARNING),
+                Ok(vote) => warnings.extend((vote == VoterStatus::Kept).then(|| QUORUM_LOST_WARNING.to_owned())),
                 Err(error) => {
                     *state = MembershipState::Failed(format!("failed to leave the swarm: {error:#}"));
                     return Err(error);
@@ -104,7 +111,26 @@ pub(super) async fn leave(
     }
     shared.update_gate(&state);
     machine.remove_all().await?;
-    Ok(warning)
+    warnings.extend(data.map(|data| format!("the swarm has lost access to {data}; the files stay on this machine")));
+    Ok(warnings)
+}
+
+/// Names the data of services on this machine's own disks. Returns `None` if there is none.
+async fn held_data(machine: &Machine) -> Option<String> {
+    let containers = machine.config.containers.clone();
+    let mut names = spawn_blocking(move || data_of_services(&containers)).await.ok()?;
+    if names.len() > DATA_NAMED_MAX {
+        let others = names.split_off(DATA_NAMED_MAX);
+        names.push(format!("and {} more", others.len()));
+    }
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+fn data_refusal(data: &str, hostname: &str) -> anyhow::Error {
+    anyhow!(
+        "leave the swarm: this node has {data}; move the volumes first with `skep node update --availability drain \
+         --move-volumes {hostname}` on a manager, or use --force to leave anyway, which keeps the files on this machine"
+    )
 }
 
 /// If this manager was demoted, waits until it has become a worker and returns true. The wait

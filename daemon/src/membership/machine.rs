@@ -172,6 +172,8 @@ impl Machine {
     /// Does the same as [`Self::remove_all`], but keeps the files of an unfinished join.
     pub(super) async fn remove_identity(&self) -> anyhow::Result<()> {
         self.remove_tasks().await?;
+        let volumes = self.config.containers.volumes().clone();
+        tokio::task::spawn_blocking(move || volumes.unbind()).await.context("release the data of the services")?;
         self.files.remove_node().await
     }
 

@@ -199,7 +199,7 @@ impl Membership {
     }
 
     /// See [`leave::leave`].
-    pub(crate) async fn leave(&self, force: bool) -> anyhow::Result<Option<&'static str>> {
+    pub(crate) async fn leave(&self, force: bool) -> anyhow::Result<Vec<String>> {
         leave::leave(&self.machine, &self.shared, force).await
     }
 

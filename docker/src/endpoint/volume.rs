@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
-use skep_engine::container::RemoveRequest;
+use skep_engine::container::{ContainerState, RemoveRequest};
 use skep_engine::event::EventKind;
-use skep_engine::volume::NewVolume;
+use skep_engine::volume::{NewVolume, VolumeError};
 
 use super::{Answer, blocking};
 use crate::call::{Call, Reply};
 use crate::error::HttpError;
-use crate::model::{VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumesPruned, is_prunable, wants_volume};
+use crate::model::{VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumePruneReport, is_prunable, wants_volume};
 use crate::request::ApiVersion;
 
 /// The label that marks the containers of swarm tasks.
@@ -61,9 +61,17 @@ async fn update(_: Call) -> Answer {
 async fn remove(call: Call) -> Answer {
     let force = call.query.flag("force");
     let volumes = call.api.config.volumes.clone();
-    // The tasks that a move has stopped still refer to the old copy. They never start again.
+    // Ended tasks still refer to an old copy, or to the data of their service. They never start again.
     let containers = &call.api.config.containers;
-    for id in volumes.get(&call.name).into_iter().filter(|volume| volume.is_old()).flat_map(|volume| volume.users) {
+    let is_ended_task = |id: &String| {
+        containers
+            .get(id)
+            .is_ok_and(|it| it.state == ContainerState::Exited && it.config.spec.labels.contains_key(TASK_LABEL))
+    };
+    let is_forced = force && volumes.bindings().copies.iter().any(|copy| copy.source == call.name);
+    let found =
+        volumes.get(&call.name).ok().filter(|it| it.is_old() || (is_forced && it.users.iter().all(is_ended_task)));
+    for id in found.into_iter().flat_map(|volume| volume.users) {
         if containers.get(&id).is_ok_and(|container| container.config.spec.labels.contains_key(TASK_LABEL)) {
             containers.remove(&id, RemoveRequest { force: false, volumes: true }).await?;
         }
@@ -89,8 +97,8 @@ async fn import(mut call: Call) -> Answer {
     Ok(Reply::status(StatusCode::CREATED))
 }
 
-/// Removes the volumes that no container uses. Since API version 1.42, named volumes are removed
-/// only if the client sets the filter `all`.
+/// Removes the volumes that no container uses, except for the data of services. Since API version
+/// 1.42, named volumes are removed only if the client sets the filter `all`.
 async fn prune(call: Call) -> Answer {
     let filters = call.query.filters(&["all", "label", "label!"])?;
     let all = match filters.values("all").next() {
@@ -103,25 +111,25 @@ async fn prune(call: Call) -> Answer {
         }
     };
     let volumes = call.api.config.volumes.clone();
-    let pruned = blocking(move || {
-        let mut pruned = VolumesPruned { volumes_deleted: Vec::new(), space_reclaimed: 0 };
+    let report = blocking(move || {
+        let mut report = VolumePruneReport::default();
         for volume in volumes.list().into_iter().filter(|volume| is_prunable(&filters, all, volume)) {
-            let size = volumes.size_bytes(&volume.name).unwrap_or(0);
-            // The removal can fail if a container has started to use the volume since it was
-            // listed.
-            if let Err(error) = volumes.remove(&volume.name, false) {
-                tracing::info!(%error, volume = volume.name, "a volume was not pruned");
-                continue;
+            match volumes.prune_one(&volume.name) {
+                Ok(size) => {
+                    report.pruned.volumes_deleted.push(volume.name);
+                    report.pruned.space_reclaimed += size;
+                }
+                Err(VolumeError::Bound { name, services }) => drop(report.volumes_kept.insert(name, services)),
+                // A container may have started to use the volume since it was listed.
+                Err(error) => tracing::info!(%error, volume = volume.name, "a volume was not pruned"),
             }
-            pruned.volumes_deleted.push(volume.name);
-            pruned.space_reclaimed += size;
         }
-        pruned
+        report
     });
-    let pruned = pruned.await;
-    let attributes = BTreeMap::from([("reclaimed".to_owned(), pruned.space_reclaimed.to_string())]);
+    let report = report.await;
+    let attributes = BTreeMap::from([("reclaimed".to_owned(), report.pruned.space_reclaimed.to_string())]);
     call.api.config.events.publish(EventKind::Volume, "prune", "", attributes);
-    Ok(Reply::json(&pruned))
+    Ok(Reply::json(&report))
 }
 
 /// Returns all volumes with the sizes of their files. As in Docker, -1 is an unknown size.

@@ -55,6 +55,8 @@ pub use progress::{ErrorLine, ProgressLine};
 use serde::{Deserialize, Deserializer};
 pub(crate) use system::{AuthReply, Info, MachineSummary, ObjectCounts, VersionSummary, node_plugins};
 pub use system::{BuildCacheItem, DiskUsage};
+#[doc(hidden)]
+pub use volume::VolumePruneReport;
 pub(crate) use volume::{VOLUME_FILTERS, is_prunable, wants_volume};
 pub use volume::{Volume, VolumeCreate, VolumeList, VolumeUsage, VolumesPruned};
 

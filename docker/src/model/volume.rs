@@ -109,6 +109,18 @@ pub struct VolumesPruned {
     pub space_reclaimed: u64,
 }
 
+/// The response body of `/volumes/prune`, with a field that Docker does not have.
+#[doc(hidden)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct VolumePruneReport {
+    #[serde(flatten)]
+    pub pruned: VolumesPruned,
+    /// The volumes that were kept, each with the services whose data it holds.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes_kept: BTreeMap<String, Vec<String>>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use skep_runtime::disk::{BackgroundRemover, TempPath};
 
 use super::VolumeError;
@@ -23,6 +24,8 @@ const TRASH: &str = ".trash";
 #[derive(Debug)]
 pub(super) struct VolumesDir {
     root: PathBuf,
+    /// The device and the inode of `root` when its volumes were read.
+    read_from: Mutex<Option<(u64, u64)>>,
     remover: BackgroundRemover,
     /// A counter that gives each volume in the trash a unique name.
     discarded: AtomicU64,
@@ -44,7 +47,29 @@ impl VolumesDir {
         let root = root.canonicalize().map_err(file_error("open", &root))?;
         let remover = BackgroundRemover::start();
         remover.empty(&trash).map_err(file_error("list", &trash))?;
-        Ok(Self { root, remover, discarded: AtomicU64::new(0) })
+        Ok(Self { read_from: inode(&root).into(), root, remover, discarded: AtomicU64::new(0) })
+    }
+
+    /// Returns whether the directory is another one than at the previous call, as after a mount.
+    pub(super) fn is_replaced(&self) -> bool {
+        let now = inode(&self.root);
+        let is_replaced = std::mem::replace(&mut *self.read_from.lock(), now) != now;
+        if is_replaced {
+            // The trash usually exists. On a disk that refuses it, removals fail as well.
+            let _ = DirBuilder::new().mode(0o700).create(self.root.join(TRASH));
+        }
+        is_replaced
+    }
+
+    /// Returns the names of the directories that may be volumes.
+    pub(super) fn names(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| !name.starts_with('.')).collect()
+    }
+
+    /// Returns the record of a volume, or `None` if it is missing or unusable.
+    pub(super) fn read(&self, name: &str) -> Option<VolumeRecord> {
+        VolumeRecord::parse(&fs::read(self.volume(name).join(RECORD)).ok()?)
     }
 
     /// Reads the records of all volumes. Also removes half-created volumes that contain no files.
@@ -144,6 +169,10 @@ impl VolumesDir {
         // loss.
         if is_anonymous { Ok(()) } else { sync_directory(&self.root) }
     }
+}
+
+fn inode(path: &Path) -> Option<(u64, u64)> {
+    fs::metadata(path).ok().map(|found| (found.dev(), found.ino()))
 }
 
 /// Returns the mount points at or below a directory.

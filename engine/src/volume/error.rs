@@ -61,6 +61,19 @@ pub enum VolumeError {
         /// Ids of the containers.
         users: Vec<String>,
     },
+    /// The volume holds the data of services.
+    #[doc(hidden)]
+    #[error(
+        "remove volume {name}: it holds the data of service {}; remove the service first, or use --force, after which \
+         the service waits for its data",
+        services.join(", ")
+    )]
+    Bound {
+        /// Name of the volume.
+        name: String,
+        /// Names of the services.
+        services: Vec<String>,
+    },
     /// A filesystem is mounted inside the volume, so removing the volume would delete that
     /// filesystem's files.
     #[error("remove volume {name}: a filesystem is mounted at {}; unmount it first", path.display())]

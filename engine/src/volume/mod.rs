@@ -13,13 +13,18 @@
 //! - A volume cannot be removed while any container refers to it, even a stopped one.
 //! - A named volume is removed only when a user removes it explicitly. For an anonymous volume, the
 //!   user can also choose to remove it together with its container.
+//! - A prune keeps the data of services, and only a forced removal deletes the data of an existing
+//!   service (`volumes/bindings.rs`).
 //! - A removal never deletes the files of another mount, such as a file server or a second disk.
 //! - An acknowledged volume creation survives a power loss.
 //! - A new volume is filled with the files that the image has at the volume's mount point. The copy
 //!   is atomic: the volume gets all files or none.
 //!
-//! **Hung mounts.** Only [`Volumes::mount`], [`Volumes::fill`] and [`Volumes::size_bytes`] access the
-//! filesystem of a volume. They first check that it responds.
+//! **Hung mounts.** [`Volumes::mount`], [`Volumes::fill`], [`Volumes::size_bytes`] and a removal first
+//! check that the filesystem of a volume responds.
+//!
+//! **Identity.** The id of a volume's data is derived from its directory (`fingerprint.rs`), unless a
+//! move has carried it here in the record (`volumes/identity.rs`).
 //!
 //! **Moves.** A volume that is leaving for another machine, or has left, has a mark and cannot be
 //! mounted. `volumes/moves.rs` has the steps of both machines.
@@ -42,6 +47,7 @@
 
 mod directories;
 mod error;
+mod fingerprint;
 mod model;
 mod mount_table;
 mod options;
@@ -49,7 +55,13 @@ mod record;
 mod volumes;
 
 pub use error::VolumeError;
+#[doc(hidden)]
+pub use fingerprint::{Fingerprints, data_id};
 pub use model::{MoveMark, NewVolume, Volume};
 pub use mount_table::filesystems;
+#[doc(hidden)]
+pub use mount_table::{MountEntry, mount_entries};
 pub use record::{ANONYMOUS, PLACEHOLDER};
 pub use volumes::Volumes;
+#[doc(hidden)]
+pub use volumes::{BoundCopy, DataBindings, VolumeIdentity};

@@ -16,10 +16,36 @@ pub(super) fn mount_points_in(table: &[u8], dir: &Path) -> Vec<PathBuf> {
 /// `/proc/self/mountinfo`. A later mount hides an earlier one at the same point.
 #[must_use]
 pub fn filesystems(table: &[u8]) -> Vec<(PathBuf, String)> {
+    mount_entries(table).into_iter().map(|mount| (mount.point, mount.filesystem)).collect()
+}
+
+/// A line of the mount table.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MountEntry {
+    /// No other mount has this number while this one exists.
+    pub id: u64,
+    /// The directory of the filesystem that is mounted.
+    pub root: PathBuf,
+    /// The mount point.
+    pub point: PathBuf,
+    /// The type of the filesystem.
+    pub filesystem: String,
+    /// The device or network share.
+    pub source: String,
+}
+
+/// Parses the text of `/proc/self/mountinfo`.
+#[doc(hidden)]
+#[must_use]
+pub fn mount_entries(table: &[u8]) -> Vec<MountEntry> {
+    let text = |field: &[u8]| unescaped(field).to_string_lossy().into_owned();
     let entry = |line: &[u8]| {
         let mut fields = line.split(|byte| *byte == b' ');
-        let point = unescaped(fields.nth(4)?);
-        Some((point, String::from_utf8_lossy(fields.skip_while(|field| field != b"-").nth(1)?).into_owned()))
+        let id = text(fields.next()?).parse().ok()?;
+        let (root, point) = (unescaped(fields.nth(2)?), unescaped(fields.next()?));
+        let mut rest = fields.skip_while(|field| field != b"-").skip(1).map(text);
+        Some(MountEntry { id, root, point, filesystem: rest.next()?, source: rest.next().unwrap_or_default() })
     };
     table.split(|byte| *byte == b'\n').filter_map(entry).collect()
 }

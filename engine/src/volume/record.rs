@@ -1,11 +1,12 @@
 //! Defines the stored record of a volume, and checks the requests for new volumes.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::{MoveMark, NewVolume, VolumeError};
+use super::{MoveMark, NewVolume, VolumeError, VolumeIdentity};
 
 /// Name of the driver `local`. There is no other driver.
 pub(super) const LOCAL: &str = "local";
@@ -36,9 +37,22 @@ pub(super) struct VolumeRecord {
     /// Identifies the volume on all machines. Empty on the machine that has created the volume.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     origin: String,
+    /// The identity of the data, if it is not derived from the directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) identity: Option<CarriedIdentity>,
     /// The mark has a file of its own (`volumes/moves.rs`).
     #[serde(skip)]
     pub(super) mark: Option<MoveMark>,
+}
+
+/// An identity that was given to the directory of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CarriedIdentity {
+    pub(super) id: NonZeroU64,
+    pub(super) generation: u32,
+    /// The identity holds only for the directory with this fingerprint. A daemon of version 0.1 stores
+    /// the record of a move without one.
+    pub(super) fingerprint: Option<NonZeroU64>,
 }
 
 impl VolumeRecord {
@@ -51,13 +65,24 @@ impl VolumeRecord {
             labels,
             created_s,
             origin: String::new(),
+            identity: None,
             mark: None,
         }
     }
 
     /// Returns the stored record of a copy on another machine. `machine` identifies this machine.
-    pub(super) fn for_copy(&self, machine: &str) -> Vec<u8> {
-        Self { origin: self.origin(machine), ..self.clone() }.to_bytes()
+    pub(super) fn for_copy(&self, machine: &str, identity: Option<VolumeIdentity>) -> Vec<u8> {
+        let next = identity.map(|it| VolumeIdentity { generation: it.generation.saturating_add(1), ..it });
+        Self { origin: self.origin(machine), ..self.clone() }.with_identity(next).to_bytes()
+    }
+
+    pub(super) fn with_identity(self, identity: Option<VolumeIdentity>) -> Self {
+        let carried = |VolumeIdentity { id, generation }| CarriedIdentity { id, generation, fingerprint: None };
+        Self { identity: identity.map(carried), ..self }
+    }
+
+    pub(super) fn with_mark(self, mark: Option<MoveMark>) -> Self {
+        Self { mark, ..self }
     }
 
     pub(super) fn to_bytes(&self) -> Vec<u8> {

@@ -9,13 +9,19 @@ use parking_lot::{Condvar, Mutex};
 use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
 use tokio::sync::watch;
 
+use self::bindings::{BindingsFile, Removal};
+pub use self::bindings::{BoundCopy, DataBindings};
+pub use self::identity::VolumeIdentity;
 use super::directories::{VolumesDir, file_error};
+use super::fingerprint::Fingerprints;
 use super::record::{ANONYMOUS, VolumeRecord, check};
 use super::{NewVolume, Volume, VolumeError, options};
 use crate::event::{EventKind, Events};
 use crate::random::random_id;
 
+mod bindings;
 mod fill;
+mod identity;
 mod mounts;
 mod moves;
 
@@ -37,6 +43,8 @@ struct VolumesInner {
     unlocked: Condvar,
     /// Signals each event of a volume.
     changes: watch::Sender<()>,
+    fingerprints: Fingerprints,
+    bindings_file: Mutex<BindingsFile>,
 }
 
 #[derive(Debug, Default)]
@@ -44,6 +52,12 @@ struct VolumesState {
     volumes: BTreeMap<String, StoredVolume>,
     /// Names of the volumes that are locked by an operation in progress.
     locked: BTreeSet<String>,
+    /// The volumes whose removal is in progress.
+    removing: BTreeMap<String, StoredVolume>,
+    /// The volumes whose disk is gone. They keep their users for its return.
+    unreachable: BTreeMap<String, StoredVolume>,
+    bindings: Arc<DataBindings>,
+    has_unstored_bindings: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -92,9 +106,12 @@ impl Volumes {
     pub fn open(data_dir: &Path, events: Events) -> Result<Self, VolumeError> {
         let dir = VolumesDir::open(data_dir)?;
         let volumes = dir.read_all()?.into_iter().map(|(name, record)| (name, record.into())).collect();
-        let state = VolumesState { volumes, locked: BTreeSet::new() }.into();
+        let (file, bindings) = BindingsFile::open(data_dir);
+        let state = VolumesState { volumes, bindings: bindings.into(), ..VolumesState::default() }.into();
         let (unlocked, changes) = Default::default();
-        let opened = Self { inner: Arc::new(VolumesInner { dir, events, state, unlocked, changes }) };
+        let (fingerprints, bindings_file) = (Fingerprints::new(data_dir), file.into());
+        let inner = VolumesInner { dir, events, state, unlocked, changes, fingerprints, bindings_file };
+        let opened = Self { inner: Arc::new(inner) };
         opened.recover_moves();
         opened.complete_fillings();
         Ok(opened)
@@ -152,23 +169,35 @@ impl Volumes {
         self.inner.changes.subscribe()
     }
 
-    /// Removes a volume and its files. With `force`, a missing volume is not an error.
+    /// Removes a volume and its files. With `force`, a missing volume is not an error, and the data
+    /// of a service is removed too.
     ///
     /// If the volume is a network mount or a bind mount, the mounted files are not deleted, as in
     /// Docker.
     ///
     /// # Errors
-    /// If a container refers to the volume, or if another filesystem is mounted in it.
+    /// If a container refers to the volume, if a service uses it, or if another filesystem is mounted in it.
     pub fn remove(&self, name: &str, force: bool) -> Result<(), VolumeError> {
-        match self.discard(name) {
+        match self.discard(name, if force { Removal::Forced } else { Removal::ByName }) {
             Err(VolumeError::NotFound { .. }) if force => Ok(()),
             removed => removed,
         }
     }
 
+    /// Removes a volume for a prune, and returns the number of freed bytes.
+    ///
+    /// # Errors
+    /// Like [`Self::remove`]. Also if the volume holds the data of a removed service.
+    #[doc(hidden)]
+    pub fn prune_one(&self, name: &str) -> Result<u64, VolumeError> {
+        self.bindings().allow(name, &self.existing(name)?, Removal::Prune)?;
+        let bytes = self.size_bytes(name).unwrap_or(0);
+        self.discard(name, Removal::Prune).map(|()| bytes)
+    }
+
     /// Removes unused anonymous volumes, and also unused named volumes if the flag `all` is set.
-    /// Skips a volume if the callback `keep` returns true. If a removal fails, logs a warning and
-    /// continues. Returns the names of the removed volumes and the number of freed bytes.
+    /// Skips the data of services, and a volume for which `keep` returns true. If a removal fails, logs
+    /// a warning and continues. Returns the names of the removed volumes and the number of freed bytes.
     ///
     /// # Errors
     /// This function does not return errors yet.
@@ -178,12 +207,12 @@ impl Volumes {
         };
         let (mut removed, mut freed) = (Vec::new(), 0);
         for volume in self.list().into_iter().filter(is_candidate) {
-            let bytes = self.size_bytes(&volume.name).unwrap_or(0);
-            match self.discard(&volume.name) {
-                Ok(()) => {
+            match self.prune_one(&volume.name) {
+                Ok(bytes) => {
                     removed.push(volume.name);
                     freed += bytes;
                 }
+                Err(VolumeError::Bound { .. }) => {}
                 // Since the volumes were listed, a container has started to use this one, or
                 // another client has removed it.
                 Err(VolumeError::InUse { .. } | VolumeError::NotFound { .. }) => {}
@@ -223,30 +252,45 @@ impl Volumes {
 
     /// Releases all volumes that a container has reserved.
     pub fn release(&self, container: &str) {
-        for volume in self.inner.state.lock().volumes.values_mut() {
+        let VolumesState { volumes, unreachable, .. } = &mut *self.inner.state.lock();
+        for volume in volumes.values_mut().chain(unreachable.values_mut()) {
             volume.users.remove(container);
         }
     }
 
-    fn discard(&self, name: &str) -> Result<(), VolumeError> {
+    fn discard(&self, name: &str, removal: Removal) -> Result<(), VolumeError> {
         let _lock = self.lock(name);
         self.check_not_leaving(name)?;
-        let volume = {
+        let (volume, ends_claims) = {
             let mut state = self.inner.state.lock();
             let volume = state.volumes.get(name).ok_or_else(|| not_found(name))?;
+            let ends_claims = state.bindings.allow(name, volume, removal)?;
             let users: BTreeSet<String> = volume.users.union(&volume.mounted_by).cloned().collect();
             if !users.is_empty() {
                 return Err(VolumeError::InUse { name: name.to_owned(), users: users.into_iter().collect() });
             }
             // Remove the volume from the list before its files are deleted, so that no container
             // can reserve it.
-            state.volumes.remove(name).expect("the volume was found above")
+            let volume = state.volumes.remove(name).expect("the volume was found above");
+            state.removing.insert(name.to_owned(), volume.clone());
+            (volume, ends_claims)
         };
+        let deleted = ends_claims.then(|| self.own_identity(name, &volume)).flatten();
         let discarded =
             self.unmount_data(name, &volume).and_then(|()| self.inner.dir.discard(name, volume.record.is_anonymous()));
+        let mut state = self.inner.state.lock();
+        state.removing.remove(name);
         if let Err(error) = discarded {
-            self.inner.state.lock().volumes.insert(name.to_owned(), volume);
+            state.volumes.insert(name.to_owned(), volume);
             return Err(error);
+        }
+        if let Some(identity) = deleted {
+            Arc::make_mut(&mut state.bindings).add_deleted(identity.id);
+            state.has_unstored_bindings = true;
+        }
+        drop(state);
+        if deleted.is_some() {
+            self.store_bindings();
         }
         self.publish("destroy", name, &volume);
         Ok(())

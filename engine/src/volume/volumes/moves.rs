@@ -48,7 +48,7 @@ impl Volumes {
         if let Some(path) = mount_points(&self.inner.dir.volume(name))?.pop() {
             return Err(immovable(name, &format!("a filesystem is mounted at {}; unmount it first", path.display())));
         }
-        Ok(volume.record.for_copy(machine))
+        Ok(volume.record.for_copy(machine, self.identity(name).ok().flatten()))
     }
 
     /// Keeps containers from mounting a volume, and users from removing it, until the move ends.
@@ -73,14 +73,18 @@ impl Volumes {
         self.stored(name).map_or(Ok(()), |_| self.set_mark(name, Some(MoveMark::old(moved_to))))
     }
 
-    /// Removes the mark of a volume, so that containers can use it again.
+    /// Removes the mark of a volume, so that containers can use it again. An old copy gets a new id,
+    /// because it differs from the current copy from now on.
     ///
     /// # Errors
     /// If the volume is missing, or if a move is about to replace it.
     pub fn restore(&self, name: &str) -> Result<(), VolumeError> {
         let _lock = self.lock(name);
-        self.existing(name)?;
+        let is_old = self.get(name)?.is_old();
         self.check_not_arriving(name)?;
+        if is_old {
+            self.fork(name)?;
+        }
         self.set_mark(name, None)
     }
 
@@ -138,7 +142,13 @@ impl Volumes {
     /// If the record cannot be written.
     pub fn complete_arrival(&self, name: &str, record: &[u8]) -> Result<(), VolumeError> {
         let path = self.incoming(name).join(RECORD);
-        skep_common::disk::replace(&path, record, 0o644, true).map_err(file_error("write", &path))?;
+        let pinned = VolumeRecord::parse(record).and_then(|mut record| {
+            let fingerprint = self.fingerprints().of_directory(&self.incoming(name).join(DATA)).ok();
+            record.identity.as_mut()?.fingerprint = fingerprint;
+            Some(record.to_bytes())
+        });
+        skep_common::disk::replace(&path, pinned.as_deref().unwrap_or(record), 0o644, true)
+            .map_err(file_error("write", &path))?;
         self.sync_parents()
     }
 
@@ -193,10 +203,13 @@ impl Volumes {
     ) -> Result<(), VolumeError> {
         let request = NewVolume { name: name.to_owned(), labels, ..NewVolume::default() };
         check(&request)?;
-        let record = VolumeRecord::new(request, now_s()).to_bytes();
         let lock = self.lock(name);
         let is_empty = || fs::read_dir(self.inner.dir.data(name)).is_ok_and(|mut files| files.next().is_none());
-        if !self.stored(name).is_some_and(|there| there.record.is_placeholder() && there.is_plain() && is_empty()) {
+        let placeholder = self.stored(name).filter(|it| it.record.is_placeholder() && it.is_plain() && is_empty());
+        // Services may already wait for the data of the placeholder.
+        let identity = placeholder.as_ref().and_then(|volume| self.own_identity(name, volume));
+        let record = VolumeRecord::new(request, now_s()).with_identity(identity).to_bytes();
+        if placeholder.is_none() {
             self.check_arrival(name, &record, "")?;
         }
         self.check_not_arriving(name)?;
@@ -247,8 +260,7 @@ impl Volumes {
     /// Reads the marks, finishes interrupted installations, and discards incomplete copies.
     pub(super) fn recover_moves(&self) {
         for name in self.names(|_| true) {
-            let mark = read_link(&self.inner.dir.volume(&name), MARK).map(|text| MoveMark::parse(&text));
-            self.remember_mark(&name, mark);
+            self.remember_mark(&name, self.read_mark(&name));
         }
         for name in self.incoming_names() {
             let is_complete = self.incoming(&name).join(RECORD).exists();
@@ -297,6 +309,10 @@ impl Volumes {
         self.remember_mark(name, mark);
         self.publish("update", name, &volume);
         Ok(())
+    }
+
+    pub(super) fn read_mark(&self, name: &str) -> Option<MoveMark> {
+        read_link(&self.inner.dir.volume(name), MARK).map(|text| MoveMark::parse(&text))
     }
 
     fn remember_mark(&self, name: &str, mark: Option<MoveMark>) {
@@ -446,6 +462,24 @@ mod tests {
         assert!(matches!(a.content(), Err(VolumeError::Old { moved_to, .. }) if moved_to == "b"));
         a.open().restore("data").unwrap();
         assert_eq!(a.content().unwrap(), "1");
+    }
+
+    #[test]
+    fn only_a_move_carries_the_id_of_a_volume() {
+        let (a, b) = (Disk::with_volume("a", "1"), Disk::new("b"));
+        let identity = |disk: &Disk| disk.open().identity("data").unwrap().map(|it| (it.id, it.generation)).unwrap();
+        let (id, _) = identity(&a);
+        a.open().mark_leaving("data", "m0").and_then(|()| a.open().restore("data")).unwrap();
+        a.move_to(&b, "m1", "1");
+        assert_eq!([identity(&a), identity(&b)], [(id, 0), (id, 1)]);
+        b.move_to(&a, "m2", "2");
+        assert_eq!([identity(&a), identity(&b)], [(id, 2), (id, 1)]);
+
+        b.open().restore("data").unwrap();
+        assert_ne!(identity(&b).0, id, "a restored old copy");
+        let data = a.open().get("data").unwrap().path;
+        fs::rename(&data, data.with_extension("away")).and_then(|()| fs::create_dir(&data)).unwrap();
+        assert_ne!(identity(&a).0, id, "another directory beside the same record");
     }
 
     #[test]

@@ -16,6 +16,7 @@ macro_rules! needs_root {
     };
 }
 
+mod bindings;
 mod shares;
 
 struct MachineAccess {

@@ -1,0 +1,160 @@
+//! Remembers which volumes and paths of this machine hold the data of services, and which volumes
+//! users have deleted. Both lists are stored, so they hold while the managers are away.
+
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::{StoredVolume, Volumes};
+use crate::volume::fingerprint::store;
+use crate::volume::{MoveMark, Volume, VolumeError};
+
+const FILE: &str = "engine/bound-data.json";
+
+/// Maximum number of deleted volumes that are remembered. The oldest is forgotten first.
+const DELETED_MAX: usize = 1_024;
+
+/// Binds a service to a volume or path of this machine.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BoundCopy {
+    /// The name of a volume, or an absolute path.
+    pub source: String,
+    /// Name of the service, in lower case.
+    pub service: String,
+    /// The id of the data. Without an id, the next task may take whatever this machine has.
+    pub id: Option<NonZeroU64>,
+    /// Whether the data has files.
+    pub is_filled: bool,
+    /// Whether the service still exists, and still mounts the source.
+    pub is_in_use: bool,
+}
+
+/// The bound data and the deleted volumes of this machine.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DataBindings {
+    /// The bound data.
+    pub copies: Vec<BoundCopy>,
+    /// The ids of the volumes that users have removed while no service used them, oldest first.
+    pub deleted: Vec<NonZeroU64>,
+}
+
+/// The way in which a user removes a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Removal {
+    Prune,
+    ByName,
+    Forced,
+}
+
+impl DataBindings {
+    /// Checks that no service needs a volume. Returns whether the removal ends the claims on the
+    /// volume, so that a service of the same name starts anew.
+    pub(super) fn allow(&self, name: &str, volume: &StoredVolume, removal: Removal) -> Result<bool, VolumeError> {
+        if matches!(volume.record.mark, Some(MoveMark::Old { .. })) {
+            return Ok(false);
+        }
+        // A user removes a placeholder in order to start its service without the data.
+        let needs_it = |copy: &&BoundCopy| copy.is_in_use && !volume.record.is_placeholder();
+        let bound = self.copies.iter().filter(|copy| copy.source == name);
+        let mut services: Vec<String> =
+            bound.filter(|copy| removal == Removal::Prune || needs_it(copy)).map(|copy| copy.service.clone()).collect();
+        services.sort();
+        services.dedup();
+        match removal {
+            _ if services.is_empty() => Ok(removal != Removal::Prune && !volume.record.is_anonymous()),
+            Removal::Forced => Ok(false),
+            Removal::Prune | Removal::ByName => Err(VolumeError::Bound { name: name.to_owned(), services }),
+        }
+    }
+
+    pub(super) fn add_deleted(&mut self, id: NonZeroU64) {
+        self.deleted.push(id);
+        self.deleted.drain(..self.deleted.len().saturating_sub(DELETED_MAX));
+    }
+}
+
+/// The file of the [`DataBindings`].
+#[derive(Debug)]
+pub(super) struct BindingsFile {
+    path: PathBuf,
+    /// Whether the last write has failed.
+    has_failed: bool,
+}
+
+impl BindingsFile {
+    /// Reads the file. A damaged file counts as empty, because the managers send their list again.
+    pub(super) fn open(data_dir: &Path) -> (Self, DataBindings) {
+        let path = data_dir.join(FILE);
+        let stored = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        if let Some(error) = stored.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+            tracing::warn!(path = %path.display(), %error, "the list of the data of services cannot be read");
+        }
+        (Self { path, has_failed: false }, stored.unwrap_or_default())
+    }
+}
+
+#[doc(hidden)]
+impl Volumes {
+    /// Returns the bound data and the deleted volumes.
+    #[must_use]
+    pub fn bindings(&self) -> Arc<DataBindings> {
+        Arc::clone(&self.inner.state.lock().bindings)
+    }
+
+    /// Returns all volumes, and the bindings of the same moment. A volume stays in this list until its
+    /// removal is complete.
+    #[must_use]
+    pub fn list_with_bindings(&self) -> (Vec<Volume>, Arc<DataBindings>) {
+        let state = self.inner.state.lock();
+        let volumes = state.volumes.iter().chain(&state.removing).map(|(name, volume)| self.describe(name, volume));
+        (volumes.collect(), Arc::clone(&state.bindings))
+    }
+
+    /// Replaces the bound data in memory. Does not block. The caller then calls [`Self::store_bindings`].
+    pub fn bind(&self, copies: Vec<BoundCopy>) {
+        let mut state = self.inner.state.lock();
+        if state.bindings.copies != copies {
+            Arc::make_mut(&mut state.bindings).copies = copies;
+            state.has_unstored_bindings = true;
+        }
+    }
+
+    /// Ends all bindings, because the machine has left its swarm. A prune still keeps the volumes.
+    pub fn unbind(&self) {
+        let bindings = self.bindings();
+        let volumes = bindings.copies.iter().filter(|copy| !copy.source.starts_with('/'));
+        self.bind(volumes.map(|copy| BoundCopy { id: None, is_in_use: false, ..copy.clone() }).collect());
+        self.store_bindings();
+    }
+
+    /// Returns whether [`Self::store_bindings`] has work to do.
+    #[must_use]
+    pub fn has_unstored_bindings(&self) -> bool {
+        self.inner.state.lock().has_unstored_bindings
+    }
+
+    /// Stores the bindings if they have changed. After a failure, they still hold in memory, and the
+    /// next call tries again.
+    pub fn store_bindings(&self) {
+        let mut file = self.inner.bindings_file.lock();
+        while std::mem::take(&mut self.inner.state.lock().has_unstored_bindings) {
+            let content = serde_json::to_vec(&*self.bindings()).map_err(io::Error::from);
+            let stored = content.and_then(|content| store(&file.path, &content));
+            let had_failed = std::mem::replace(&mut file.has_failed, stored.is_err());
+            if let Err(error) = stored {
+                if !had_failed {
+                    tracing::warn!(path = %file.path.display(), %error, "the list of the data of services cannot be stored; will try again");
+                }
+                self.inner.state.lock().has_unstored_bindings = true;
+                return;
+            }
+        }
+    }
+}
