@@ -48,6 +48,13 @@ struct Share<'a> {
     movable: Vec<&'a Task>,
 }
 
+const STAYS_WITH_DATA: &str = "each of its tasks stays on the node that has its data";
+
+/// Like [`obstacle`], but also knows whether the tasks have written files.
+pub(crate) fn obstacle_in(state: &State, service: &Service) -> Option<&'static str> {
+    obstacle(service).or_else(|| state.has_local_data(service).then_some(STAYS_WITH_DATA))
+}
+
 /// Returns why the tasks of a service cannot be moved now, or `None` if they can.
 #[must_use]
 pub fn obstacle(service: &Service) -> Option<&'static str> {
@@ -57,7 +64,7 @@ pub fn obstacle(service: &Service) -> Option<&'static str> {
         (!matches!(service.spec.mode, Mode::Replicated { .. }), "only the tasks of a replicated service can move"),
         (task.placement.strategy == Strategy::Binpack, "its strategy is binpack, so its tasks should not be even"),
         (task.is_single_writer(), "its tasks must never run beside their replacements; drain a node instead"),
-        (is_tied_to_data(service, service.current()), "each of its tasks stays on the node that has its data"),
+        (is_tied_to_data(service, service.current()), STAYS_WITH_DATA),
         (!is_settled, "its last change has not completed; see `skep service ps`"),
     ];
     table.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason)

@@ -140,6 +140,7 @@ impl From<ApiError> for Status {
             | ApiError::AutolockOff { .. }
             | ApiError::SingleWriters { .. }
             | ApiError::LiveSingleWriters { .. }
+            | ApiError::NodeHasData { .. }
             | ApiError::RemoveManager { .. }
             | ApiError::RemoveVoter { .. }
             | ApiError::Replaced { .. }

@@ -79,6 +79,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Res
             other => return Ok(other),
         }
     }
+    if !flags.move_volumes && flags.availability.map(AvailabilityArg::to_proto) == Some(pb::Availability::Drain) {
+        warn_about_data(&flags.node, &get(daemon, &flags.node).await?)?;
+    }
     let id = change(daemon, flags).await?;
     print(&format!("{}\n", flags.node))?;
     if flags.wait.detach {
@@ -106,6 +109,18 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Res
     done?;
     moves.warnings(&flags.node).into_iter().try_for_each(|warning| print_to_stderr(&warning))?;
     Ok(Exit::Done)
+}
+
+/// Names the data that keeps services from running without this node.
+///
+/// # Errors
+/// If the warning cannot be printed.
+pub(super) fn warn_about_data(node: &str, entry: &pb::NodeEntry) -> anyhow::Result<()> {
+    if entry.bound_data.is_empty() {
+        return Ok(());
+    }
+    let data = entry.bound_data.join(", ").replace(char::is_control, " ");
+    print_to_stderr(&format!("WARNING: only node {node} has {data}; without the node, these services wait"))
 }
 
 /// Shows the progress until all tasks have moved or started. Starts a new watch if the connection

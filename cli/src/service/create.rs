@@ -182,7 +182,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::
     let registry_login = flags.registry.login(&spec.task.container.image)?;
     let mut spec = pb::ServiceSpec::from(&spec);
     pin_other_images(daemon, &mut spec, &flags.registry).await?;
-    let request = pb::CreateServiceRequest { spec: Some(Box::new(spec.clone())), registry_login };
+    let request = pb::CreateServiceRequest { spec: Some(Box::new(spec.clone())), registry_login, deployed_with: None };
     let reply = daemon.control().create_service(request).await?.into_inner();
     for warning in &reply.warnings {
         print_to_stderr(&format!("WARNING: {warning}"))?;

@@ -225,6 +225,7 @@ async fn change_with_login(
             pin_other_images(daemon, &mut sent, registry).await?;
         }
         let request = pb::UpdateServiceRequest {
+            deployed_with: None,
             r#ref: super::id(&current),
             version,
             spec: Some(sent),

@@ -42,6 +42,12 @@ struct RequestFlags {
     /// Remove the services that are no longer in the files
     #[arg(long)]
     prune: bool,
+    /// Let services start on new, empty data in place of the data that they have used
+    #[arg(long)]
+    allow_new_data: bool,
+    /// Let services write data that a service outside the files writes
+    #[arg(long)]
+    allow_second_writer: bool,
     /// Query the registry to resolve image names to digests
     #[arg(long, value_enum, default_value = "always")]
     resolve_image: ResolveImage,
@@ -210,7 +216,8 @@ impl RequestFlags {
 
     fn of(&self, mut spec: pb::StackSpec, files: &[TravellingFiles]) -> pb::DeployStackRequest {
         files.iter().for_each(|files| files.mount(&mut spec));
-        pb::DeployStackRequest { spec: Some(spec), prune: self.prune, ..Default::default() }
+        let Self { prune, allow_new_data, allow_second_writer, .. } = *self;
+        pb::DeployStackRequest { spec: Some(spec), prune, allow_new_data, allow_second_writer, ..Default::default() }
     }
 
     /// Returns a remark for each new service whose image was never built.

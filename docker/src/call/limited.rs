@@ -61,11 +61,12 @@ pub(crate) struct ClientIdentity {
     /// Names the client in its gRPC calls.
     pub(crate) metadata: CallMetadata,
     pub(crate) limited: Option<LimitedClient>,
+    pub(crate) deploy: super::deploy::StackDeploy,
 }
 
 impl From<LimitedClient> for ClientIdentity {
     fn from(limited: LimitedClient) -> Self {
-        Self { metadata: limited.metadata.clone(), limited: Some(limited) }
+        Self { metadata: limited.metadata.clone(), limited: Some(limited), ..Self::default() }
     }
 }
 

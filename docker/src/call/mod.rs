@@ -13,6 +13,7 @@
 
 mod attach;
 mod client;
+mod deploy;
 mod input;
 mod limited;
 mod machine;

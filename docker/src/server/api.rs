@@ -51,7 +51,7 @@ impl DockerApi {
 
     /// Like [`Self::serve`]. `metadata` names the client in the audit log.
     pub async fn serve_user(&self, stream: impl ClientStream, metadata: CallMetadata) {
-        let (state, client) = (Arc::clone(&self.state), ClientIdentity { metadata, limited: None });
+        let (state, client) = (Arc::clone(&self.state), ClientIdentity { metadata, ..Default::default() });
         self.state.tasks.track_future(connection::serve(state, stream, None, client)).await;
     }
 
@@ -68,7 +68,7 @@ impl DockerApi {
 
     /// Like [`Self::serve_guest`]. `metadata` has the client's address for the audit log.
     pub async fn serve_guest_from(&self, stream: impl ClientStream, guest: RestrictedClient, metadata: CallMetadata) {
-        let (state, client) = (Arc::clone(&self.state), ClientIdentity { metadata, limited: None });
+        let (state, client) = (Arc::clone(&self.state), ClientIdentity { metadata, ..Default::default() });
         self.state.tasks.track_future(connection::serve(state, stream, Some(guest), client)).await;
     }
 

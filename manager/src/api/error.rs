@@ -129,6 +129,18 @@ pub enum ApiError {
         /// Number of single-writer tasks on the node.
         count: usize,
     },
+    /// The node has the only copy of some data.
+    #[doc(hidden)]
+    #[error(
+        "remove node {name}: only this node has {data}; start it and move the data with `skep node update \
+         --availability drain --move-volumes {name}`, or use --force, after which these services wait for their data"
+    )]
+    NodeHasData {
+        /// Hostname of the node.
+        name: String,
+        /// The sources and their services.
+        data: String,
+    },
     /// The node is a manager. Removing a manager requires `force`, and the manager must be down.
     #[error(
         "remove node {node}: it is a manager; demote it first with `skep node demote`; if its machine is lost, wait \

@@ -18,9 +18,11 @@
 //! two running tasks in one slot. [`service`] implements the RPCs.
 //! [`stack`] changes groups of services together. [`changes`] builds the changes for registry
 //! logins and for new versions of secrets and configs. [`volumes`] moves volumes between nodes.
-//! [`guard`] checks the rights of users, and keeps the audit log.
+//! `data` explains and ends the waits for data. [`guard`] checks the rights of users, and keeps the audit log.
 
 pub mod changes;
+#[doc(hidden)]
+pub mod data;
 mod defaults;
 pub mod error;
 pub mod guard;

@@ -3,6 +3,7 @@
 
 use skep_proto::model::{DesiredState, Node, NodeId, NodeRole, NodeState, Task};
 
+use super::data::explain::bound_data;
 use super::error::ApiError;
 use crate::store::State;
 
@@ -30,7 +31,7 @@ pub fn count_single_writers(state: &State, node: NodeId) -> usize {
 
 /// Checks whether a node may be removed.
 ///
-/// Without `force`, the node must be down, and all its single-writer tasks must have stopped.
+/// Without `force`, the node must be down and have no files of a service, and all its single-writer tasks must have stopped.
 /// Otherwise the node's containers could keep running while their replacements start on other
 /// nodes. With `force`, the operator confirms that the machine is powered off. That cannot be true
 /// for a node that is still connected. So even `force` does not remove a connected node that has
@@ -50,8 +51,15 @@ pub fn check_removal(state: &State, node: &Node, force: bool) -> Result<(), ApiE
         (false, false) => Err(ApiError::NotDown { node: node.id, state: node.status.state }),
         (true, false) if count > 0 => Err(ApiError::SingleWriters { node: node.id, count }),
         (false, true) if count > 0 => Err(ApiError::LiveSingleWriters { node: node.id, count }),
+        (true, false) => check_data(state, node),
         _ => Ok(()),
     }
+}
+
+/// Refuses to remove the only node with the files of a service.
+fn check_data(state: &State, node: &Node) -> Result<(), ApiError> {
+    let data = bound_data(state.claims_bound_to(node.id).into_iter().filter(|claim| claim.is_filled())).join(", ");
+    if data.is_empty() { Ok(()) } else { Err(ApiError::NodeHasData { name: node.description.hostname.clone(), data }) }
 }
 
 /// Returns whether the task may still be running and is a single writer (must never run twice).

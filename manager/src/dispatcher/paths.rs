@@ -1,9 +1,10 @@
-//! Tells an agent about which host paths it must report.
+//! Tells an agent about which host paths it must report, and to which of its data slots are bound.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::model::data::DATA_BYTES_MAX;
+use skep_proto::model::{FeatureLevel, NodeId};
 use skep_proto::pb;
 
 use crate::feature;
@@ -13,33 +14,58 @@ use crate::store::State;
 #[derive(Debug, Default)]
 pub(super) struct SentPaths {
     paths: Option<Arc<BTreeSet<String>>>,
-    /// Whether the store has ignored the node's reports, because the feature level was too low.
+    copies: Option<pb::BoundCopies>,
+    /// Whether the store has ignored a part of the node's reports, because the feature level was too low.
     was_ignored: bool,
+    /// The feature level at which the paths were sent.
+    level: FeatureLevel,
 }
 
 impl SentPaths {
-    /// Adds the paths to the assignments if they have changed.
-    pub(super) fn add_to(&mut self, mut pages: Vec<pb::Assignments>, state: &State) -> Vec<pb::Assignments> {
-        if state.feature_level() < feature::LOCAL_DATA {
-            self.was_ignored = true;
-            return pages;
+    /// Adds the paths and the bound copies to the assignments if they have changed.
+    pub(super) fn add_to(
+        &mut self,
+        mut pages: Vec<pb::Assignments>,
+        node: NodeId,
+        state: &State,
+    ) -> Vec<pb::Assignments> {
+        let watched_paths = self.changed_paths(state);
+        let bound_copies = self.changed_copies(node, state);
+        if watched_paths.is_some() || bound_copies.is_some() {
+            if pages.is_empty() {
+                pages.push(pb::Assignments::default());
+            }
+            (pages[0].watched_paths, pages[0].bound_copies) = (watched_paths, bound_copies);
         }
+        pages
+    }
+
+    fn changed_paths(&mut self, state: &State) -> Option<pb::WatchedPaths> {
+        let level = state.feature_level();
+        self.was_ignored |= level < feature::LOCAL_DATA || (self.paths.is_some() && level != self.level);
         let wanted = state.watched_paths();
-        if self.paths.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, wanted)) {
-            return pages;
+        let is_known = !self.was_ignored && self.paths.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, wanted));
+        if level < feature::LOCAL_DATA || is_known {
+            return None;
         }
-        self.paths = Some(Arc::clone(wanted));
+        (self.paths, self.level) = (Some(Arc::clone(wanted)), level);
         let mut bytes = 0;
         let paths = wanted.iter().take_while(|path| {
             bytes += path.len();
             bytes <= DATA_BYTES_MAX
         });
-        let describe_again = std::mem::take(&mut self.was_ignored);
-        let watched_paths = Some(pb::WatchedPaths { paths: paths.cloned().collect(), describe_again });
-        match pages.first_mut() {
-            Some(page) => page.watched_paths = watched_paths,
-            None => pages.push(pb::Assignments { watched_paths, ..Default::default() }),
+        Some(pb::WatchedPaths {
+            paths: paths.cloned().collect(),
+            describe_again: std::mem::take(&mut self.was_ignored),
+        })
+    }
+
+    fn changed_copies(&mut self, node: NodeId, state: &State) -> Option<pb::BoundCopies> {
+        let copies = (state.feature_level() >= feature::DATA_IDENTITY).then(|| state.bound_copies(node));
+        if copies == self.copies {
+            return None;
         }
-        pages
+        self.copies.clone_from(&copies);
+        copies
     }
 }

@@ -144,7 +144,7 @@ impl NodeSession {
         let certificate_policy = self.certificate_policy(state).map(ToAgent::CertificatePolicy);
         let pages = self.sent.update(self.node, state, news);
         let pages = self.networks.add_to(pages, self.node, state);
-        let pages = self.paths.add_to(pages, state).into_iter().map(ToAgent::Assignments);
+        let pages = self.paths.add_to(pages, self.node, state).into_iter().map(ToAgent::Assignments);
         certificate_policy.into_iter().chain(pages).map(say).collect()
     }
 

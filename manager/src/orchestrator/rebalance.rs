@@ -33,7 +33,7 @@ const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     let (state, service) = (view.state, view.service);
     let Some(every) = service.spec.task.placement.rebalance_every else { return };
-    if draft.changes_left() < CHANGES_MAX || balance::obstacle(service).is_some() {
+    if draft.changes_left() < CHANGES_MAX || balance::obstacle_in(view.state, service).is_some() {
         return;
     }
     // The last move may have a future timestamp, if the leader that recorded it had a fast clock.

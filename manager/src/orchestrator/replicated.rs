@@ -143,6 +143,8 @@ fn surplus_slots(
             let first = ordered.iter().position(|&index| only_node(&slots[index]) == home).unwrap_or(0);
             ordered[..=first].rotate_right(1);
         }
+        let ages: BTreeMap<Slot, usize> = view.state.slots_by_data_age(view.service).into_iter().zip(0..).collect();
+        ordered.sort_by_key(|&index| ages.get(&slots[index].slot).copied().unwrap_or(usize::MAX));
         ended.extend(ordered.split_off(replicas));
     }
     ended
@@ -195,9 +197,9 @@ fn only_node(tasks: &SlotTasks<'_>) -> Option<NodeId> {
     if wanted.next().is_some() { None } else { node }
 }
 
-/// Creates the missing tasks in the lowest free slots, and returns how many tasks were missing. If
-/// an earlier task of a slot is still stopping, the new task starts after the earlier task has
-/// stopped.
+/// Creates the missing tasks in the free slots that have data, and then in the lowest ones. Returns how
+/// many tasks were missing. If an earlier task of a slot is still stopping, the new task starts after
+/// the earlier task has stopped.
 fn grow(
     view: &PlannerView<'_>,
     slots: &[SlotTasks<'_>],
@@ -212,15 +214,16 @@ fn grow(
     }
     let count = missing.min(draft.changes_left());
     let mut changes: Vec<Change> = Vec::with_capacity(count);
-    let mut known = slots.iter().zip(phases).peekable();
-    for number in (1..=u32::MAX).map(Slot::Replica) {
+    let with_data = if count > 0 { view.state.slots_by_data_age(view.service) } else { Vec::new() };
+    let listed: BTreeSet<Slot> = with_data.iter().copied().collect();
+    let others = (1..=u32::MAX).map(Slot::Replica).filter(|number| !listed.contains(number));
+    for number in with_data.into_iter().chain(others) {
         if changes.len() == count {
             break;
         }
-        // `known` is sorted by slot number, so only its next item can match this slot.
-        let here = known.next_if(|(tasks, _)| tasks.slot == number);
-        if here.is_none_or(|(_, phase)| *phase == SlotPhase::Vacant) {
-            changes.push(slot::fill(view, number, here.map(|(tasks, _)| tasks), draft));
+        let here = slots.binary_search_by_key(&number, |tasks| tasks.slot).ok();
+        if here.is_none_or(|index| phases[index] == SlotPhase::Vacant) {
+            changes.push(slot::fill(view, number, here.map(|index| &slots[index]), draft));
         }
     }
     draft.add_independent(changes, || format!("{missing} slots need a task"));

@@ -93,6 +93,9 @@ pub(super) fn has_room(view: &PlannerView<'_>, new: &Task) -> bool {
     if let Some(only) = view.state.only_node(view.service, new, view.now) {
         return view.state.node(only).is_some_and(|node| suits(node));
     }
+    if wanted.task.data_mounts().next().is_some() && data.has_ties() {
+        return view.state.nodes().any(|node| suits(node));
+    }
     let mut rooms = view.rooms.borrow_mut();
     *rooms.entry(new.spec_version).or_insert_with(|| view.state.nodes().any(|node| suits(node)))
 }

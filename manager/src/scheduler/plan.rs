@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::{Moment, NodeId, Seed, Service, ServiceId, Slot, Task};
+use skep_proto::model::{Moment, NodeId, Revision, Seed, Service, ServiceId, Slot, Task};
 
 use super::addresses::AddressBudget;
 use super::explain::explain;
@@ -12,7 +12,7 @@ use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
-use super::volumes::{has_other_writer, report_deadline, waits_for_removed_service};
+use super::volumes::{by_ties, has_other_writer, report_deadline, waits_for_removed_service};
 use crate::store::{Change, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
@@ -142,24 +142,13 @@ impl<'a> PassBuilder<'a> {
         for (service, _, group, tasks) in groups {
             let Some(revision) = service.revisions.get(&group.1) else { continue };
             self.nodes.select_service(service.id);
-            let mut tasks = tasks.peekable();
-            let data = tasks.peek().map(|task| state.data_needs(service, task, self.now)).unwrap_or_default();
-            let need = TaskRequirements { data, ..TaskRequirements::new(state, service, revision, &self.nodes) };
-            let (waiting, placed_before) = (tasks.len(), self.plan.placed.len());
-            let room = self.addresses.room(state, revision);
-            let count = if need.data.undecided.is_empty() { room } else { room.min(1) };
-            let left = self.place_group(service, &need, tasks.take(count));
-            if !need.data.undecided.is_empty() && self.plan.placed.len() > placed_before {
-                self.decided.extend(&need.data.undecided);
-                self.wake_at(self.now);
+            if revision.task.data_mounts().any(|mount| mount.is_written) {
+                for tasks in by_ties(state, service, revision, tasks) {
+                    waits_for_neighbor |= self.place_tasks(service, revision, group.1, tasks.into_iter());
+                }
+            } else {
+                waits_for_neighbor |= self.place_tasks(service, revision, group.1, tasks);
             }
-            self.addresses.spend(revision, self.plan.placed.len() - placed_before);
-            let mut reasons = self.handle_unplaced(service, &need, left);
-            if let Some(reason) = self.addresses.explain(state, revision).filter(|_| room < waiting) {
-                reasons.entry(None).or_insert(reason);
-            }
-            waits_for_neighbor |= !reasons.is_empty() && need.neighbors.iter().any(|(rule, _)| !rule.is_anti);
-            self.plan.waiting.extend(reasons.into_iter().map(|(node, reason)| ((group.0, group.1, node), reason)));
             if self.remaining() == 0 {
                 return false;
             }
@@ -170,6 +159,37 @@ impl<'a> PassBuilder<'a> {
             self.wake_at(self.now);
         }
         true
+    }
+
+    /// Places tasks of one spec version that have the same requirements. Returns whether some of them
+    /// wait for a task of another service.
+    fn place_tasks(
+        &mut self,
+        service: &'a Service,
+        revision: &'a Revision,
+        version: u64,
+        tasks: impl ExactSizeIterator<Item = &'a Task>,
+    ) -> bool {
+        let state = self.state;
+        let mut tasks = tasks.peekable();
+        let data = tasks.peek().map(|task| state.data_needs(service, task, self.now)).unwrap_or_default();
+        let need = TaskRequirements { data, ..TaskRequirements::new(state, service, revision, &self.nodes) };
+        let (waiting, placed_before) = (tasks.len(), self.plan.placed.len());
+        let room = self.addresses.room(state, revision);
+        let count = if need.data.undecided.is_empty() { room } else { room.min(1) };
+        let left = self.place_group(service, &need, tasks.take(count));
+        if !need.data.undecided.is_empty() && self.plan.placed.len() > placed_before {
+            self.decided.extend(&need.data.undecided);
+            self.wake_at(self.now);
+        }
+        self.addresses.spend(revision, self.plan.placed.len() - placed_before);
+        let mut reasons = self.handle_unplaced(service, &need, left);
+        if let Some(reason) = self.addresses.explain(state, revision).filter(|_| room < waiting) {
+            reasons.entry(None).or_insert(reason);
+        }
+        let waits_for_neighbor = !reasons.is_empty() && need.neighbors.iter().any(|(rule, _)| !rule.is_anti);
+        self.plan.waiting.extend(reasons.into_iter().map(|(node, reason)| ((service.id, version, node), reason)));
+        waits_for_neighbor
     }
 
     /// Places the tasks of one group. Tasks that are bound to a specific node are placed first.
@@ -187,7 +207,7 @@ impl<'a> PassBuilder<'a> {
         // A task whose slot owns data must run on the node that has it, so it is placed before the
         // tasks that can run anywhere. Searching for such tasks is cheap, because the API limits
         // the number of slots with data.
-        let has_volumes = is_tied_to_data(service, need.revision);
+        let has_volumes = is_tied_to_data(service, need.revision) || need.data.has_ties();
         for task in tasks {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
                 break;

@@ -1,16 +1,35 @@
 //! Protects the data in volumes. A task should find its data again, and should not write to a volume
 //! while its predecessor still does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{DesiredState, Moment, NodeId, Service, Slot, Task};
+use skep_proto::model::{DesiredState, Moment, NodeId, Revision, Service, Slot, Task};
 
 use crate::store::{DataView, State};
 
 /// Maximum time for which a task waits until the nodes have reported on its host paths. A node
 /// answers within a second, unless its daemon is away. The task then goes to the nodes that are known.
 const REPORT_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Splits the waiting tasks of a revision into lists with the same needs. The tasks that are tied to
+/// their data come first, because the others can run elsewhere.
+pub(super) fn by_ties<'a>(
+    state: &State,
+    service: &Service,
+    revision: &Revision,
+    tasks: impl Iterator<Item = &'a Task>,
+) -> Vec<Vec<&'a Task>> {
+    let view = DataView::of(state, service, revision);
+    let mut lists: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
+    for task in tasks {
+        let ties: Vec<_> = view.ties(task.slot).into_iter().map(|tie| (tie.source, tie.nodes)).collect();
+        // A tie that ends after some time ends for each task at another moment.
+        let waits_since = revision.task.placement.volume_move_after.filter(|_| !ties.is_empty());
+        lists.entry((ties, waits_since.map(|_| task.meta.created_at))).or_default().push(task);
+    }
+    lists.into_values().rev().collect()
+}
 
 /// Returns whether a task would start at once beside another task of its slot, on the same volumes.
 /// This can happen if a node returns during a drain. Only an update with `start-first` may do that.

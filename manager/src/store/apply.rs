@@ -151,7 +151,10 @@ impl<'a> ApplyContext<'a> {
             Change::AddObjectVersion { id, if_version, content } => self.add_object_version(id, if_version, content),
             Change::SetAttachment(node, container) => self.set_attachment(node, *container),
             Change::SetVolumeMove(next) => self.set_volume_move(*next),
-            Change::SetDataClaims(claims) => self.set_data_claims(claims),
+            Change::SetDataClaims(claims) => {
+                self.set_data_claims(claims);
+                Ok(())
+            }
             Change::CreateApiToken(token) => self.create_api_token(*token),
             Change::RemoveApiToken(id) => {
                 self.write_api_token(id, None);
@@ -246,7 +249,8 @@ impl<'a> ApplyContext<'a> {
     /// know the claim.
     pub(super) fn write_claim(&mut self, key: ClaimKey, claim: Option<DataClaim>) {
         let (source, _, service) = &key;
-        let holders = self.state.data_holders(source).map(|(node, _)| node);
+        let holders = self.state.data_holders(source).filter(|_| claim.as_ref().is_none_or(|claim| claim.is_shared));
+        let holders = holders.map(|(node, _)| node);
         self.effects.changed.assignments.extend(holders.chain(claim.as_ref().map(|claim| claim.node)));
         self.effects.changed.services.extend(self.state.service_by_name(service).map(|service| service.id));
         self.freed = true;
@@ -271,6 +275,10 @@ impl<'a> ApplyContext<'a> {
         let before = self.state.set_service(id, service.map(Arc::new));
         if !Arc::ptr_eq(&paths, self.state.watched_paths()) {
             self.notify_all_nodes();
+        }
+        let after = self.state.service(id).cloned();
+        if let Some(after) = after.filter(|it| before.as_ref().is_none_or(|old| old.spec_version != it.spec_version)) {
+            self.announce_claims(&after);
         }
         // If an anti-affinity ends, a global service may need more tasks.
         let avoided = before.iter().flat_map(|before| before.spec.task.placement.avoided_services());

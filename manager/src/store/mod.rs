@@ -101,6 +101,7 @@ pub use chunk::{StateBuildError, StateBuilder};
 #[doc(hidden)]
 pub use data::DataClaim;
 pub use data::{DataNeed, DataNeeds, DataView, KeptVolumeIndex, VolumeBinding, is_tied_to_data, prefers_last_node};
+pub(crate) use data::{DataTie, TieCause, mark_on, repository_of};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{FileError, ResolvedFiles};
 pub use fit::ResolvedAffinity;

@@ -232,6 +232,12 @@ impl TaskSpec {
         self.container.mounts.iter().filter_map(DataMount::of)
     }
 
+    /// Returns the mounts that can hold data, each with its path in the container.
+    #[doc(hidden)]
+    pub fn data_targets(&self) -> impl Iterator<Item = (DataMount, &str)> {
+        self.container.mounts.iter().filter_map(|mount| Some((DataMount::of(mount)?, mount.target.as_str())))
+    }
+
     /// Returns whether each slot has a volume or a host path of its own.
     #[must_use]
     pub fn has_slot_data(&self) -> bool {

@@ -31,7 +31,9 @@ pub(super) async fn deploy(
     check_caller(channel, &request.name).await?;
     let (mut stack, request) = read(request).await?;
     let (spec, prune, no_rollback) = (Some(std::mem::take(&mut stack.spec)), request.prune, request.no_rollback);
-    let mut deploy = pb::DeployStackRequest { spec, prune, no_rollback, ..Default::default() };
+    let pb::DeployComposeRequest { allow_new_data, allow_second_writer, .. } = request;
+    let mut deploy =
+        pb::DeployStackRequest { spec, prune, no_rollback, allow_new_data, allow_second_writer, ..Default::default() };
     // The managers must accept the stack before any registry is contacted.
     let mut plan = channel.control().get_stack_plan(deploy.clone()).await?.into_inner();
     let problems = problems(&stack, &plan);

@@ -38,6 +38,7 @@ pub(super) async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::Ser
 
 async fn list(call: Call) -> Answer {
     let (filters, has_status) = (service_filters(&call.query)?, call.query.flag("status"));
+    filters.values("label").for_each(|label| call.client.deploy.begin(label));
     let daemon = DaemonConnection::to_manager(&call).await?;
     let [id_prefixes, name_prefixes] = ["id", "name"].map(|name| filters.values(name).map(str::to_owned).collect());
     let request = pb::ListServicesRequest { refs: Vec::new(), id_prefixes, name_prefixes };
@@ -72,7 +73,9 @@ async fn create(mut call: Call) -> Answer {
     let name = spec.name.clone();
     let daemon = DaemonConnection::to_manager(&call).await?;
     let unpinned = pin_images(&call, &daemon, &mut spec, None).await?;
-    let request = pb::CreateServiceRequest { spec: Some(Box::new(spec)), registry_login: registry_login(&call) };
+    let deployed_with = call.client.deploy.add(&spec);
+    let request =
+        pb::CreateServiceRequest { spec: Some(Box::new(spec)), registry_login: registry_login(&call), deployed_with };
     match daemon.control().create_service(request).await.map(tonic::Response::into_inner) {
         Ok(reply) => {
             let created =
@@ -125,6 +128,7 @@ async fn update(mut call: Call) -> Answer {
         body.apply(&mut spec)?;
         unpinned = pin_images(&call, &daemon, &mut spec, old.as_ref()).await?;
     }
+    let deployed_with = call.client.deploy.add(&spec);
     for _ in 0..TRIES_MAX {
         if stored.spec_version != spec_version {
             break;
@@ -134,7 +138,11 @@ async fn update(mut call: Call) -> Answer {
             daemon.control().rollback_service(pb::RollbackServiceRequest { r#ref, version, ..Default::default() }).await
         } else {
             let (spec, registry_login) = (Some(spec.clone()), registry_login(&call));
-            daemon.control().update_service(pb::UpdateServiceRequest { r#ref, version, spec, registry_login }).await
+            let deployed_with = deployed_with.clone();
+            daemon
+                .control()
+                .update_service(pb::UpdateServiceRequest { r#ref, version, spec, registry_login, deployed_with })
+                .await
         };
         match written {
             Ok(reply) => {

@@ -82,6 +82,12 @@ impl ChangeCheck<'_> {
             }
             Change::AddObjectVersion { id, .. } => any_object(state, *id).map_or(Ok(()), |object| self.content(object)),
             Change::ChangeStack { change, .. } => self.stack(change),
+            Change::SetDataClaims(claims) => claims.iter().try_for_each(|claim| {
+                let stack = Some(claim.stack.as_str()).filter(|stack| !stack.is_empty());
+                scope.require_stack(stack, "service", &claim.service)?;
+                state.service_by_name(&claim.service).map_or(Ok(()), |service| scope.require_service(&service.spec))?;
+                self.deployer("choose the data of a service")
+            }),
             _ => scope.require_role(ApiRole::Admin, "change the swarm or its nodes"),
         }
     }

@@ -91,9 +91,25 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
             let way = format!("from {} to {}", hostname(state, it.source), hostname(state, it.target));
             Some(about(format!("volume {}", it.volumes.join(",")), None, way))
         }
+        Change::SetDataClaims(claims) => {
+            let claim = claims.last()?;
+            let stack = Some(claim.stack.as_str()).filter(|stack| !stack.is_empty());
+            let choices: Vec<String> = claims.iter().map(data_choice).collect();
+            Some(about(format!("service {}", claim.service), stack, choices.join(", ")))
+        }
         Change::CreateApiToken(token) => Some(about(format!("token {}", token.name), None, token_flags(token))),
         Change::RemoveApiToken(id) => Some(about(format!("token {}", state.api_token(*id)?.name), None, "removed")),
         _ => None,
+    }
+}
+
+fn data_choice(claim: &crate::store::DataClaim) -> String {
+    let source = skep_proto::model::data::source_text(&claim.source);
+    let place = if claim.hostname.is_empty() { String::new() } else { format!(" on {}", claim.hostname) };
+    match claim.is_filled() {
+        _ if !claim.rival.is_empty() => format!("waits until {} leaves {source}", claim.rival),
+        true => format!("uses the copy of {source}{place}"),
+        false => format!("starts without its data in {source}{place}"),
     }
 }
 

@@ -10,6 +10,7 @@ use tonic::Status;
 
 use super::control::{PAGE_MAX, PeerStatus, ReplyStream, propose, propose_newest, stream_entries};
 use super::service::{PROGRESS_MAX, pause_after, with_producer};
+use crate::api::data::explain::bound_data;
 use crate::api::node_progress::node_progress;
 use crate::api::single_writer::check_removal;
 use crate::api::{ApiError, lookup, validate};
@@ -38,7 +39,9 @@ pub(super) fn list(
 
 pub(super) fn get(store: &Store, peers: &PeerStatus, word: &str, connected: NodeId) -> Result<pb::NodeEntry, ApiError> {
     let (state, leader_state) = (store.read(), store.leader_state());
-    Ok(node_entry(peers, lookup::node(&state, word)?, &state, &leader_state, connected))
+    let node = lookup::node(&state, word)?;
+    let bound_data = bound_data(state.claims_bound_to(node.id));
+    Ok(pb::NodeEntry { bound_data, ..node_entry(peers, node, &state, &leader_state, connected) })
 }
 
 pub(super) fn watch(store: &Store, word: &str) -> Result<ReplyStream<pb::NodeProgress>, ApiError> {
@@ -114,8 +117,9 @@ fn node_entry(
     let leader = *peers.leader.borrow();
     let raft_id = node.manager.as_ref().map(|manager| manager.raft_id);
     let mut described = pb::Node::from(node);
-    // Only the scheduler needs this list, and it can be long.
+    // Only the scheduler needs these lists, and they can be long.
     described.status.iter_mut().for_each(|status| status.kept_volumes.clear());
+    described.description.iter_mut().flat_map(|it| &mut it.data).for_each(|data| data.marks = None);
     pb::NodeEntry {
         node: Some(described),
         tasks: state.usage(node.id).active,
@@ -124,6 +128,7 @@ fn node_entry(
         self_: node.id == connected,
         clock_ahead_ms: leader_state.clock_ahead_ms(node.id),
         disk: leader_state.load.disk(node.id),
+        bound_data: Vec::new(),
     }
 }
 

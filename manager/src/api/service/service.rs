@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use crate::api::changes::login_change;
+use crate::api::data::{self, conflicts};
 use crate::api::rollout::{self, RolloutError};
 use crate::api::service_progress::{
     JobCount, can_have_warnings, check_external_volumes, count_tasks, service_progress, warnings,
@@ -32,6 +33,10 @@ pub(super) const PROGRESS_MAX: usize = 1;
 /// factor. The pause limits the load from clients that watch very large services.
 const PAUSE_FACTOR: u32 = 10;
 
+/// A user may choose a copy right after filling it. So a refusal waits this long for the node's next
+/// report.
+const REPORT_WAIT: Duration = Duration::from_secs(3);
+
 pub(super) async fn create(
     store: &Store,
     mut request: pb::CreateServiceRequest,
@@ -47,7 +52,9 @@ pub(super) async fn create(
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();
     let login = login_change(service, &spec, request.registry_login)?;
-    let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
+    let (claims, conflicts) = admit(store, (service, &spec), request.deployed_with.as_ref())?;
+    idle.extend(conflicts);
+    let changes = [Change::CreateService { service, spec }].into_iter().chain(login).chain(claims).collect();
     let version = store.propose(Transaction { changes, at }).await?;
     let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
     // Most services have no warnings, so avoid the lock for them.
@@ -70,14 +77,28 @@ pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> 
         return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
     let login = login_change(service, &spec, request.registry_login)?;
-    let idle = spec.ineffective_warnings();
+    let (claims, conflicts) = admit(store, (service, &spec), request.deployed_with.as_ref())?;
+    let idle = [spec.ineffective_warnings(), conflicts].concat();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
-    store.propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() }).await?;
+    let changes = [change].into_iter().chain(login).chain(claims).collect();
+    store.propose(Transaction { changes, at: sys::now() }).await?;
     let reply = reply(store, service)?;
     let state = store.read();
     let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
     Ok(pb::ServiceReply { warnings: [idle, warnings].concat(), ..reply })
+}
+
+/// Checks what a spec does to data. Most specs mount none, and need no lock on the state.
+fn admit(
+    store: &Store,
+    (id, spec): (ServiceId, &ServiceSpec),
+    deployed: Option<&pb::DeployedServices>,
+) -> Result<(Option<Change>, Vec<String>), ApiError> {
+    match spec.task.data_mounts().next() {
+        Some(_) => conflicts::admit(&store.read(), (id, spec), deployed),
+        None => Ok((None, Vec::new())),
+    }
 }
 
 pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {
@@ -236,8 +257,21 @@ pub(super) async fn rebind_data(
     store: &Store,
     request: &pb::RebindDataRequest,
 ) -> Result<pb::RebindDataReply, ApiError> {
-    let state = store.read();
-    Err(not_possible("rebind", lookup::service(&state, &request.r#ref)?, "none of its tasks waits for data"))
+    let deadline = tokio::time::Instant::now() + REPORT_WAIT;
+    let mut subscription = store.subscribe();
+    loop {
+        let planned = data::rebind(&store.read(), request);
+        match planned {
+            Ok((changes, sentences)) => {
+                store.propose(Transaction { changes, at: sys::now() }).await?;
+                return Ok(pb::RebindDataReply { changes: sentences });
+            }
+            Err(refusal @ ApiError::NotPossible { .. }) => {
+                tokio::time::timeout_at(deadline, subscription.changed()).await.map_err(|_| refusal)?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
 }
 
 fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb::ServiceEntry> {
@@ -326,7 +360,7 @@ fn plan_rebalance(
     request: &pb::RebalanceRequest,
 ) -> Result<(pb::RebalanceReply, Option<Transaction>), ApiError> {
     let service = lookup::service(state, &request.r#ref)?;
-    if let Some(reason) = balance::obstacle(service) {
+    if let Some(reason) = balance::obstacle_in(state, service) {
         return Err(not_possible("rebalance", service, reason));
     }
     let unfinished = balance::unfinished(state, service);

@@ -3,69 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{is_path, source_text};
-use skep_proto::model::{
-    Availability, DataKind, Mode, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskSpec,
-};
+use skep_proto::model::{DataKind, Mode, NodeId, Service, ServiceId, ServiceSpec, Task};
 
 use crate::api::ApiError;
-use crate::store::{DataNeed, DataView, State};
+use crate::api::data::explain::{DataStory, name_of};
+use crate::store::{DataView, State};
 
 /// Maximum number of nodes, and of slots, that a message names.
 const NAMED_MAX: usize = 3;
 
-/// Returns a message if a task waits for a node that has its data and is away.
+/// Returns a message if a task waits for its data.
 pub(super) fn wait_reason(state: &State, service: &Service, task: &Task) -> Option<String> {
-    let revision = service.revision_of(task).filter(|_| task.node.is_none() || !service.spec.mode.is_global())?;
+    let revision = service.revision_of(task).filter(|it| it.task.data_mounts().next().is_some())?;
     let view = DataView::of(state, service, revision);
-    absence(state, view, (&service.spec, &revision.task), (task.slot, task.replaces))
-}
-
-/// Returns a message if all nodes with some data of a slot are away.
-fn absence(
-    state: &State,
-    view: DataView<'_>,
-    (spec, task): (&ServiceSpec, &TaskSpec),
-    (slot, replaced): (Slot, Option<TaskId>),
-) -> Option<String> {
-    let why = |node: NodeId| match state.node(node) {
-        None => Some(("was removed", "join the machine to the swarm again")),
-        Some(node) if node.status.state == NodeState::Down => Some(("is down", "start the node")),
-        Some(node) if node.spec.availability == Availability::Drain => Some(("is drained", "make the node active")),
-        Some(node) if !task.placement.allows(node) => {
-            Some(("does not satisfy the constraints", "change the constraints"))
-        }
-        Some(_) => None,
-    };
-    let (node, source, may_end) = match view.home(slot, replaced) {
-        Some((node, source)) => (node, source, true),
-        None => {
-            let is_away = |need: &DataNeed| need.nodes.iter().all(|node| why(*node).is_some());
-            let need = view.needs(None).needs.into_iter().find(is_away)?;
-            (*need.nodes.first()?, need.source, need.may_end)
-        }
-    };
-    let (what, first_way) = why(node)?;
-    let mut ways = vec![first_way.to_owned()];
-    if !is_path(&source) && state.node(node).is_some_and(|node| node.has_contact()) {
-        ways.push(format!("move the data with `skep volume move {} --to NODE`", source.escape_debug()));
-    }
-    ways.push(match task.placement.volume_move_after {
-        _ if !may_end => "create it on another node".to_owned(),
-        // The task does not wait for this node, so the scheduler has the real reason.
-        Some(after) if after.is_zero() => return None,
-        Some(after) => format!("wait: after {}s, it starts on another node without this data", after.as_secs()),
-        None => format!("start without this data with `skep service update --volume-move after=0s {}`", spec.name),
-    });
-    Some(format!(
-        "waits for node {}, which has {} and {what}; {}",
-        name_of(state, node),
-        source_text(&source),
-        ways.join(", or ")
-    ))
-}
-
-fn name_of(state: &State, node: NodeId) -> String {
-    state.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
+    DataStory { state, view, spec: &service.spec, task: &revision.task }.reason(task.slot, task.replaces)
 }
 
 fn names(state: &State, nodes: &BTreeSet<NodeId>) -> String {
@@ -124,20 +75,12 @@ struct DataCheck<'a> {
 }
 
 impl DataCheck<'_> {
-    /// Returns a warning for the first slots whose data is on a node that is away.
+    /// Returns a warning for the first slots that wait for their data.
     fn absences(&self) -> Vec<String> {
-        let slots = match self.spec.mode {
-            Mode::Global | Mode::GlobalJob => Vec::new(),
-            Mode::Replicated { replicas: count } | Mode::ReplicatedJob { total_completions: count, .. }
-                if self.spec.task.has_slot_data() =>
-            {
-                (1..=count).map(Slot::Replica).collect()
-            }
-            _ => vec![self.state.service(self.id).map_or(Slot::Replica(1), |service| self.state.only_slot(service))],
-        };
-        let reasons = slots
-            .into_iter()
-            .filter_map(|slot| absence(self.state, self.view, (self.spec, &self.spec.task), (slot, None)));
+        let story = DataStory::of_spec(self.state, self.id, self.spec);
+        let mut seen = BTreeSet::new();
+        let reasons = story.slots().into_iter().filter_map(|slot| story.reason(slot, None));
+        let reasons = reasons.filter(|reason| seen.insert(reason.clone()));
         reasons.take(NAMED_MAX).map(|reason| format!("service {} {reason}", self.spec.name)).collect()
     }
 
@@ -189,7 +132,7 @@ impl DataCheck<'_> {
                 }
                 None => format!(
                     "each node has its own copy of {text}, so tasks of service {name} on different nodes do not see \
-                     the same files; use one replica, or shared storage"
+                     the same files, while tasks on one node write the same copy; use one replica, or shared storage"
                 ),
             });
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_proto::model::{RestartCondition, Service, ServiceId, Task, TaskState};
 
 use super::{JobCount, TaskCount, data, desired, task_progress, to_u32};
-use crate::store::{LeaderState, State, is_tied_to_data};
+use crate::store::{LeaderState, State};
 
 /// A service with the numbers of its tasks.
 #[derive(Clone, Debug)]
@@ -45,12 +45,13 @@ fn waiting_for_data(state: &State) -> BTreeMap<ServiceId, u32> {
     for ((id, version), tasks) in state.unassigned() {
         let Some(service) = state.service(id) else { continue };
         let waits = |task: &&Task| data::wait_reason(state, service, task).is_some();
-        let count = if service.revisions.get(&version).is_some_and(|revision| is_tied_to_data(service, revision)) {
-            tasks.filter(waits).count()
-        } else {
-            // No slot has data of its own, so the first task stands for all.
-            tasks.len() * tasks.take(1).filter(waits).count()
-        };
+        let count =
+            if service.revisions.get(&version).is_some_and(|revision| revision.task.data_mounts().next().is_some()) {
+                tasks.filter(waits).count()
+            } else {
+                // No slot has data of its own, so the first task stands for all.
+                tasks.len() * tasks.take(1).filter(waits).count()
+            };
         *counts.entry(id).or_default() += to_u32(count);
     }
     counts

@@ -64,8 +64,8 @@ fn affinity_warning(state: &State, service: &Service) -> Option<String> {
 fn moved_volume_warning(spec: &ServiceSpec) -> Option<String> {
     let volume = spec.task.placement.rebalance_every.and(spec.task.written_volumes().next())?;
     Some(format!(
-        "service {} is rebalanced automatically, but the data in volume {volume} does not move; a moved task uses the \
-         volume of its new node",
+        "service {} is rebalanced automatically, but the data in volume {volume} does not move; its tasks stay on their \
+         nodes once it has files",
         spec.name
     ))
 }

@@ -66,6 +66,7 @@ pub fn deploy(
         }
     }
     draft.handle_other_services(request.prune);
+    draft.check_data(&specs, request);
     let dependencies = draft.dependencies(spec);
     Ok(draft.finish(pb::StackRevision { created_at: now.0, dependencies, ..Default::default() }, None))
 }

@@ -5,17 +5,19 @@
 //! stores these nodes. A later revision that creates the service copies them to the new service.
 //! That revision stores an empty list, because the nodes may change from then on.
 //!
-//! This module also adds the notices about data to a plan.
+//! This module also adds the problems and notices about data to a plan.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::mount::VolumeOptions;
 use skep_proto::model::{MountKind, Service, ServiceSpec, Slot};
 use skep_proto::pb;
 
-use super::draft::StackDraft;
+use super::draft::{StackDraft, Stage};
+use crate::api::data::conflicts::NewData;
+use crate::api::data::explain::DataStory;
 use crate::api::service_progress::data_warnings;
-use crate::store::State;
+use crate::store::{Change, DataClaim, State};
 
 impl StackDraft<'_> {
     /// Returns the volume nodes that the new revision must store, and the volume nodes of the
@@ -32,12 +34,81 @@ impl StackDraft<'_> {
         (stored, restored)
     }
 
+    /// Refuses the services that would start on new data in place of old data, or write beside a service
+    /// that is not in the files, unless the request allows that. `specs` are those of the files.
+    pub(super) fn check_data(&mut self, specs: &[ServiceSpec], request: &pb::DeployStackRequest) {
+        let is_declared = |name: &str| specs.iter().any(|spec| spec.name.as_str().eq_ignore_ascii_case(name));
+        let dropped: BTreeSet<String> = self.live.keys().filter(|name| !is_declared(name)).cloned().collect();
+        let is_settled = |name: &str| is_declared(name) || (request.prune && dropped.contains(name));
+        for spec in specs.iter().filter(|spec| spec.task.data_mounts().next().is_some()) {
+            let Some((id, _)) = self.wanted.get(&spec.name.folded()) else { continue };
+            let story = DataStory::of_spec(self.state, *id, spec);
+            let name = spec.name.as_str();
+            if let Some(reason) = story.split() {
+                self.problem(name, format!("update service {name}: {reason}"), false);
+            }
+            let mut claims = story.released_claims(&|other| request.allow_second_writer || is_declared(other));
+            let new_data = story.replaced_data(&|other| dropped.contains(other)).into_iter().chain(story.lost_data());
+            claims.extend(self.allow_new_data(name, new_data.collect(), request.allow_new_data));
+            for other in story.other_writers(&is_settled) {
+                let text = other.text(self.state);
+                let cure = match dropped.contains(&other.service.spec.name.folded()) {
+                    true => "deploy with --prune to replace that service",
+                    false => "give one of them other data",
+                };
+                if other.is_rival && !request.allow_second_writer {
+                    let why = format!("it would write {text}, which is not in the files");
+                    self.problem(
+                        name,
+                        format!("start service {name}: {why}; {cure}, or use --allow-second-writer"),
+                        false,
+                    );
+                } else {
+                    self.notice_for(name, &format!("service {name} writes {text}"));
+                }
+            }
+            if !claims.is_empty() {
+                self.add(Stage::Creations, Change::SetDataClaims(claims));
+            }
+        }
+    }
+
+    /// Returns the claims with which a service starts on new data, or records why it must not.
+    fn allow_new_data(&mut self, name: &str, all: Vec<NewData>, is_allowed: bool) -> Vec<DataClaim> {
+        let Some(NewData { message, .. }) = all.first() else { return Vec::new() };
+        let message = message.clone();
+        let cure = "bring that data back, or use --allow-new-data".to_owned();
+        let permits = all.into_iter().map(|new| if is_allowed { new.permit } else { Err(cure.clone()) });
+        match permits.collect::<Result<Vec<_>, _>>() {
+            Ok(claims) => {
+                self.notice_for(name, &format!("service {name} starts with {message}"));
+                claims.concat()
+            }
+            Err(reason) => {
+                self.problem(name, format!("start service {name}: it would get {message}; {reason}"), false);
+                Vec::new()
+            }
+        }
+    }
+
+    fn notice_for(&mut self, service: &str, text: &str) {
+        for step in self.plan.steps.iter_mut().filter(|step| step.kind == "service" && step.name == service) {
+            step.notice = if step.notice.is_empty() { text.to_owned() } else { format!("{}; {text}", step.notice) };
+        }
+    }
+
     /// Adds the warnings about data to the steps of the services. They depend on the whole stack.
     pub(super) fn add_data_notices(&mut self) {
         let with_data = self.wanted.values().filter(|(_, spec)| spec.task.data_mounts().next().is_some());
         let with_data: Vec<&ServiceSpec> = with_data.map(|(_, spec)| spec).collect();
         for step in self.plan.steps.iter_mut().filter(|step| step.kind == "service") {
             let Some((id, spec)) = self.wanted.get(&step.name.to_ascii_lowercase()) else { continue };
+            // The warnings would say that the service waits, which the problem or the claims replace.
+            let is_refused = self.plan.problems.iter().any(|problem| problem.subject == step.name);
+            let is_bound_anew = |(_, change): &(Stage, Change)| matches!(change, Change::SetDataClaims(claims) if claims.iter().any(|it| it.service == spec.name.folded()));
+            if is_refused || self.changes.iter().any(is_bound_anew) {
+                continue;
+            }
             let earlier = Some(std::mem::take(&mut step.notice)).filter(|notice| !notice.is_empty());
             let notices: Vec<String> =
                 earlier.into_iter().chain(data_warnings(self.state, (*id, spec), &with_data)).collect();

@@ -7,6 +7,7 @@ use skep_proto::model::{Availability, DataKind, Node, NodeId, NodeState, Seed, S
 use skep_proto::pb;
 
 use super::MoveError;
+use crate::api::data::explain::bound_data;
 use crate::api::lookup;
 use crate::feature;
 use crate::store::{State, VolumeUser, is_tied_to_data};
@@ -60,8 +61,26 @@ pub(super) fn start(
             group.volumes.into_iter().collect(),
         ));
     }
+    if is_whole_node {
+        check_complete(state, source, &moves)?;
+    }
     staying.retain(|name| !moves.iter().any(|it| it.volumes.contains(name)));
     Ok((moves, staying.into_iter().cloned().collect()))
+}
+
+/// Refuses a drain that would stop a service whose data stays on the node.
+fn check_complete(state: &State, source: &Node, moves: &[VolumeMove]) -> Result<(), MoveError> {
+    let mut left = state.claims_bound_to(source.id);
+    left.retain(|claim| !moves.iter().any(|it| it.volumes.contains(&claim.source)));
+    if left.is_empty() {
+        return Ok(());
+    }
+    let reason = format!(
+        "only volumes can move, so the drain would strand {}; put that data into a volume first, or drain without \
+         --move-volumes, and let these services wait",
+        bound_data(left).join(", ")
+    );
+    Err(refusal(&format!("data of node {}", source.description.hostname))(reason))
 }
 
 fn refusal(volume: &str) -> impl FnOnce(String) -> MoveError + '_ {
@@ -99,7 +118,7 @@ fn only_holder<'a>(state: &'a State, volume: &str, target: Option<&Node>) -> Res
 const UPGRADE_MANAGERS: &str = "a manager runs an older version of skep; upgrade all managers first";
 
 /// Returns whether a drain must take the volume along. A volume of which each node has its own copy
-/// stays.
+/// stays, unless a slot has left files in it.
 fn ties_a_service(state: &State, users: &[VolumeUser<'_>], source: &Node, volume: &String) -> bool {
     let is_only_copy =
         || !state.nodes().any(|node| node.id != source.id && kind(node, volume) == Some(DataKind::Local));
@@ -107,6 +126,7 @@ fn ties_a_service(state: &State, users: &[VolumeUser<'_>], source: &Node, volume
         is_tied_to_data(user.service, user.service.current()) || (!user.service.spec.mode.is_global() && is_only_copy())
     };
     users.iter().any(|user| user.volumes.contains(volume) && is_tied(user))
+        || state.claims_bound_to(source.id).iter().any(|claim| claim.source == *volume)
 }
 
 /// Volumes of one node that must move together, and their users.

@@ -88,7 +88,7 @@ fn single_replica_waits_for_the_node_with_its_data_and_names_the_ways_out() {
             reason.starts_with(&format!("waits for node n{home}, which has {text} and is down; start")),
             "{reason}"
         );
-        assert!(reason.ends_with("`skep service update --volume-move after=0s db`"), "{reason}");
+        assert!(reason.ends_with("`skep service start-empty db`"), "{reason}");
         assert_eq!(world.warnings_of(db), format!("service db {reason}"));
         world.update(db, |spec| spec.task.placement.volume_move_after = Some(Duration::ZERO));
         world.plan_all(db);

@@ -1,4 +1,8 @@
-//! Binds a slot that owns data to the node on which it has used that data.
+//! Binds a slot that owns data to a node.
+//!
+//! A claim decides if there is one (`tie.rs`). Otherwise the slot is bound to the node on which it has
+//! run. That covers the moment before the node's first report, nodes of older versions, and the logs of
+//! earlier feature levels, whose rules must never change.
 
 use skep_proto::model::{
     Availability, DataKind, DesiredState, Mode, Moment, NodeId, NodeState, Revision, Service, Slot, Task, TaskId,
@@ -6,7 +10,7 @@ use skep_proto::model::{
 };
 
 use super::super::state::State;
-use super::DataView;
+use super::{DataTie, DataView, TieCause};
 use crate::feature;
 
 /// Binds a task to the node that stores the data of the task's slot.
@@ -47,6 +51,14 @@ fn never_ran(task: &Task) -> bool {
 /// Returns the node on which a task may have written data.
 fn used_node(task: &Task) -> Option<NodeId> {
     task.node.filter(|_| task.status.state >= TaskState::Assigned && !never_ran(task))
+}
+
+/// Returns the first tie to data on a disk, with the node that has it or has had it last.
+fn local_tie<'t, 'a>(ties: &'t [DataTie<'a>]) -> Option<(NodeId, &'t DataTie<'a>)> {
+    ties.iter().find_map(|tie| match tie.cause {
+        TieCause::Claim(claim) if !claim.is_shared => Some((tie.nodes.first().copied().unwrap_or(claim.node), tie)),
+        _ => None,
+    })
 }
 
 impl State {
@@ -105,7 +117,8 @@ impl State {
     #[must_use]
     pub fn only_slot(&self, service: &Service) -> Slot {
         let stays = |task: &&Task| task.desired != DesiredState::Remove;
-        self.tasks_of(service.id).find(stays).map_or(Slot::Replica(1), |task| task.slot)
+        let occupied = self.tasks_of(service.id).find(stays).map(|task| task.slot);
+        occupied.or_else(|| self.slots_by_data_age(service).first().copied()).unwrap_or(Slot::Replica(1))
     }
 
     /// Returns a record of the node on which a single replica has last run, if the service lacks one.
@@ -125,6 +138,10 @@ impl State {
     #[must_use]
     pub fn volume_binding(&self, service: &Service, task: &Task) -> Option<VolumeBinding> {
         let view = DataView::of(self, service, service.revision_of(task)?);
+        let ties = view.ties(task.slot);
+        if let Some((node, tie)) = local_tie(&ties).filter(|_| matches!(task.slot, Slot::Replica(_))) {
+            return Some(VolumeBinding { node, ends_at: view.end_of(tie, task.meta.created_at) });
+        }
         let (node, _) = view.home(task.slot, task.replaces)?;
         Some(VolumeBinding { node, ends_at: view.gives_up_at(node, task.meta.created_at) })
     }
@@ -144,8 +161,13 @@ impl DataView<'_> {
     #[must_use]
     pub fn home(&self, slot: Slot, replaced: Option<TaskId>) -> Option<(NodeId, String)> {
         let Slot::Replica(number) = slot else { return None };
-        let owned = self.task.owned_mounts(self.spec.mode);
-        let sources: Vec<String> = owned.map(|mount| mount.source_of(self.id, self.spec, number)).collect();
+        let ties = self.ties(slot);
+        if let Some((node, tie)) = local_tie(&ties) {
+            return Some((node, tie.source.clone()));
+        }
+        let owned = self.task.owned_mounts(self.spec.mode).filter(|mount| self.own_claim(mount, slot).is_none());
+        let mut sources: Vec<String> = owned.map(|mount| mount.source_of(self.id, self.spec, number)).collect();
+        sources.retain(|source| ties.iter().all(|tie| tie.source != *source));
         if sources.is_empty() {
             return None;
         }

@@ -1,10 +1,10 @@
 //! The claims of slots on their data, and the table that stores them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::convert::ConvertError;
-use skep_proto::model::data_mark::DataMark;
+use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::{Moment, NodeId, Slot};
 use skep_proto::pb;
 
@@ -20,6 +20,8 @@ pub struct DataClaim {
     pub service: String,
     /// The stack of the service, or an empty string.
     pub stack: String,
+    /// The repository of the service's image. It shows that a service with another name is the same.
+    pub image: String,
     /// The path of the mount in the container.
     pub target: String,
     /// The node on which the slot has last used the data.
@@ -34,100 +36,121 @@ pub struct DataClaim {
     pub since: u64,
     /// For a removed node, the time at which it went down.
     pub lost_at: Moment,
+    /// The Raft index at which the service was removed, or 0.
+    pub left: u64,
+    /// The service waits while this other service writes the data. Usually empty.
+    pub rival: String,
 }
 
 /// The source, the slot and the service of a claim.
 pub(in crate::store) type ClaimKey = (String, Slot, String);
 
 impl DataClaim {
+    /// The node of a claim that lets its slot start on new data on any node.
+    pub(crate) const ANY_NODE: NodeId = NodeId::new(0);
+
     pub(in crate::store) fn key(&self) -> ClaimKey {
         (self.source.clone(), self.slot, self.service.clone())
+    }
+
+    /// Returns whether the slot has left files in its copy.
+    pub(crate) fn is_filled(&self) -> bool {
+        self.mark.content == DataContent::Filled
     }
 }
 
 /// All claims, with indexes by service and by node.
 #[derive(Clone, Debug, Default)]
-pub(in crate::store) struct ClaimTable {
+pub(crate) struct ClaimTable {
     claims: BTreeMap<ClaimKey, Arc<DataClaim>>,
-    by_service: BTreeMap<String, BTreeSet<ClaimKey>>,
-    by_node: BTreeMap<NodeId, BTreeSet<ClaimKey>>,
+    /// The keys are the service, the slot and the source.
+    by_service: BTreeMap<ClaimKey, Arc<DataClaim>>,
+    by_node: BTreeMap<NodeId, BTreeMap<ClaimKey, Arc<DataClaim>>>,
 }
 
 impl ClaimTable {
     /// Stores a claim, or removes it if `claim` is `None`. Returns the previous one.
     pub(in crate::store) fn set(&mut self, key: ClaimKey, claim: Option<Arc<DataClaim>>) -> Option<Arc<DataClaim>> {
+        let reversed = (key.2.clone(), key.1, key.0.clone());
         let before = self.claims.remove(&key);
-        if let Some(before) = &before {
-            unlist(&mut self.by_service, &before.service, &key);
-            unlist(&mut self.by_node, &before.node, &key);
+        self.by_service.remove(&reversed);
+        if let Some(node) = before.as_ref().map(|before| before.node)
+            && self.by_node.get_mut(&node).is_some_and(|claims| claims.remove(&key).is_some() && claims.is_empty())
+        {
+            self.by_node.remove(&node);
         }
         if let Some(claim) = claim {
-            self.by_service.entry(claim.service.clone()).or_default().insert(key.clone());
-            self.by_node.entry(claim.node).or_default().insert(key.clone());
+            self.by_service.insert(reversed, Arc::clone(&claim));
+            self.by_node.entry(claim.node).or_default().insert(key.clone(), Arc::clone(&claim));
             self.claims.insert(key, claim);
         }
         before
     }
 
-    pub(in crate::store) fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<DataClaim>> {
+    /// Returns all claims.
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<DataClaim>> {
         self.claims.values()
     }
 
-    pub(in crate::store) fn get(&self, source: &str, slot: Slot, service: &str) -> Option<&DataClaim> {
+    /// Returns the claim of one slot of a service on a source.
+    pub(crate) fn get(&self, source: &str, slot: Slot, service: &str) -> Option<&DataClaim> {
         self.claims.get(&(source.to_owned(), slot, service.to_owned())).map(Arc::as_ref)
     }
 
     /// Returns the claims on a source, ordered by slot.
     pub(crate) fn on_source<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
-        self.starting_at(source, Slot::Replica(0))
+        starting_at(&self.claims, source, Slot::Replica(0))
     }
 
     /// Returns the claims that one slot of any service has on a source.
-    pub(super) fn on_slot<'a>(&'a self, source: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
-        self.starting_at(source, slot).take_while(move |claim| claim.slot == slot)
+    pub(crate) fn on_slot<'a>(&'a self, source: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+        starting_at(&self.claims, source, slot).take_while(move |claim| claim.slot == slot)
     }
 
-    fn starting_at<'a>(&'a self, source: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
-        let source = source.to_owned();
-        let later = self.claims.range((source.clone(), slot, String::new())..).map(|(_, claim)| claim.as_ref());
-        later.take_while(move |claim| claim.source == source)
+    /// Returns the claims of a service, ordered by slot.
+    pub(crate) fn of_service<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+        starting_at(&self.by_service, name, Slot::Replica(0))
     }
 
-    pub(in crate::store) fn of_service<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
-        self.listed(self.by_service.get(name))
+    /// Returns the claims of one slot of a service.
+    pub(crate) fn of_slot<'a>(&'a self, name: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+        starting_at(&self.by_service, name, slot).take_while(move |claim| claim.slot == slot)
     }
 
-    pub(in crate::store) fn on_node(&self, node: NodeId) -> impl Iterator<Item = &DataClaim> {
-        self.listed(self.by_node.get(&node))
-    }
-
-    fn listed<'a>(&'a self, keys: Option<&'a BTreeSet<ClaimKey>>) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
-        keys.into_iter().flatten().filter_map(|key| self.claims.get(key)).map(Arc::as_ref)
+    /// Returns the claims whose slots have last used their data on a node, ordered by source.
+    pub(crate) fn on_node(&self, node: NodeId) -> impl Iterator<Item = &DataClaim> {
+        self.by_node.get(&node).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
     }
 }
 
-fn unlist<K: Ord>(index: &mut BTreeMap<K, BTreeSet<ClaimKey>>, owner: &K, key: &ClaimKey) {
-    if index.get_mut(owner).is_some_and(|keys| keys.remove(key) && keys.is_empty()) {
-        index.remove(owner);
-    }
+/// Returns the claims whose key begins with `first`, from a slot on.
+fn starting_at<'a>(
+    claims: &'a BTreeMap<ClaimKey, Arc<DataClaim>>,
+    first: &str,
+    slot: Slot,
+) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+    let first = first.to_owned();
+    let later = claims.range((first.clone(), slot, String::new())..);
+    later.take_while(move |(key, _)| key.0 == first).map(|(_, claim)| claim.as_ref())
 }
 
 impl From<&DataClaim> for pb::DataClaim {
     fn from(claim: &DataClaim) -> Self {
-        let DataClaim { source, slot, service, stack, target, node, hostname, mark, is_shared, since, lost_at } =
-            claim.clone();
         Self {
-            source,
-            slot: if let Slot::Replica(number) = slot { number } else { 0 },
-            service,
-            stack,
-            target,
-            node: node.to_bytes(),
-            hostname,
-            mark: Some(mark.into()),
-            is_shared,
-            since,
-            lost_at: lost_at.0,
+            source: claim.source.clone(),
+            slot: if let Slot::Replica(number) = claim.slot { number } else { 0 },
+            service: claim.service.clone(),
+            stack: claim.stack.clone(),
+            image: claim.image.clone(),
+            target: claim.target.clone(),
+            node: claim.node.to_bytes(),
+            hostname: claim.hostname.clone(),
+            mark: Some(claim.mark.into()),
+            is_shared: claim.is_shared,
+            since: claim.since,
+            left: claim.left,
+            lost_at: claim.lost_at.0,
+            rival: claim.rival.clone(),
         }
     }
 }
@@ -136,12 +159,22 @@ impl TryFrom<pb::DataClaim> for DataClaim {
     type Error = ConvertError;
 
     fn try_from(claim: pb::DataClaim) -> Result<Self, ConvertError> {
-        let pb::DataClaim { source, slot, service, stack, target, node, hostname, mark, is_shared, since, lost_at } =
-            claim;
-        let node = NodeId::from_bytes(&node)?;
-        let slot = if slot == 0 { Slot::Node(node) } else { Slot::Replica(slot) };
-        let mark = mark.unwrap_or_default().into();
-        let lost_at = Moment(lost_at);
-        Ok(Self { source, slot, service, stack, target, node, hostname, mark, is_shared, since, lost_at })
+        let node = NodeId::from_bytes(&claim.node)?;
+        Ok(Self {
+            source: claim.source,
+            slot: if claim.slot == 0 { Slot::Node(node) } else { Slot::Replica(claim.slot) },
+            service: claim.service,
+            stack: claim.stack,
+            image: claim.image,
+            target: claim.target,
+            node,
+            hostname: claim.hostname,
+            mark: claim.mark.unwrap_or_default().into(),
+            is_shared: claim.is_shared,
+            since: claim.since,
+            left: claim.left,
+            lost_at: Moment(claim.lost_at),
+            rival: claim.rival,
+        })
     }
 }

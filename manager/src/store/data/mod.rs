@@ -1,34 +1,39 @@
 //! Decides on which nodes a task finds its data.
 //!
-//! - **Input.** Each node reports its named volumes, and answers for the host paths that services
-//!   mount ([`skep_proto::model::NodeData`]). Services record the node of each slot that owns data.
-//!   Nodes record the data of removed services.
-//! - **Two rules.** A slot that owns data is bound to the node on which it was started
-//!   (`binding.rs`). Every task runs only on a node that has its other sources, and beside the
-//!   services that share them (`needs.rs`).
-//! - **Invariant.** A task starts without its data only if its spec has `--volume-move after=…`,
-//!   or if a user has deleted the data. A source about which a node has not reported counts as
-//!   local data.
-//! - **Why both records and reports?** A report arrives after the task has started, an older agent
-//!   sends none, and several nodes can have a volume of one name. A record knows nothing about the
-//!   volumes that users create, or about shared storage.
+//! - **Input.** Each node reports the identity of its volumes, and of the host paths that services
+//!   mount ([`skep_proto::model::NodeData`]). `apply` records in a claim which data each slot has used
+//!   (`store/rule/data_claim.rs`).
+//! - **The rule.** A slot starts only on a node that sees the data of its claim (`tie.rs`,
+//!   `identity.rs`). So a failed mount, a deleted volume, a namesake and an old state of the managers
+//!   need no rules of their own. Each node gets its claims, and checks them again before a start.
+//! - **Names** find the data only the first time, and for tasks that only read (`needs.rs`).
+//! - **Invariant.** A slot leaves its files only if a user has said so, once or in the spec.
+//! - **Why a claim names its service.** It must outlive the service and the node, so it cannot be a
+//!   part of either.
+//! - **Without identities.** Nodes of older versions report none, and earlier feature levels store
+//!   none. A slot is then bound to a node (`binding.rs`, `kept.rs`).
 //!
 //! The scheduler, the orchestrator and the API all ask a [`DataView`], so they get the same answers.
 
 mod binding;
 mod claim;
+mod identity;
 mod index;
 mod kept;
 mod needs;
+mod tie;
 
 use skep_proto::model::{DataKind, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
 pub use binding::{VolumeBinding, is_tied_to_data, prefers_last_node};
+pub(super) use claim::ClaimKey;
+pub(crate) use claim::ClaimTable;
 pub use claim::DataClaim;
-pub(super) use claim::{ClaimKey, ClaimTable};
+pub(crate) use identity::mark_on;
 pub(super) use index::DataIndex;
 pub use kept::KeptVolumeIndex;
 pub use needs::{DataNeed, DataNeeds};
+pub(crate) use tie::{DataTie, TieCause, repository_of};
 
 use super::state::State;
 

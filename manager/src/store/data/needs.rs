@@ -6,13 +6,13 @@
 //! - **A single replica goes to the data that services write.** Services that share a source with it
 //!   run on its node. Services with several replicas alone have a copy on each node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::is_path;
 use skep_proto::model::{DataKind, DataMount, Moment, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Task};
 
 use super::super::state::State;
-use super::DataView;
+use super::{DataClaim, DataView};
 
 /// A source, and the nodes on which tasks find it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,8 +32,12 @@ pub struct DataNeed {
 pub struct DataNeeds {
     /// A node must satisfy all of these.
     pub needs: Vec<DataNeed>,
+    /// The number of needs at the beginning of the list that come from the ties of the slot.
+    ties: usize,
     /// The volumes of which some node has an old copy.
     moved: Vec<String>,
+    /// The nodes that lack the data which other slots have used there under one of the names.
+    lost: BTreeMap<NodeId, String>,
     /// The services that must run together, if their node is not chosen yet. The first task that
     /// gets a node decides for all.
     pub undecided: BTreeSet<ServiceId>,
@@ -50,7 +54,13 @@ impl DataNeeds {
             need.nodes.contains(&node.id) || (need.admits_unknown && data.kind(&need.source).is_none())
         };
         let unmet = self.needs.iter().find(|need| !is_met(need)).map(|need| &need.source);
+        let unmet = unmet.or_else(|| self.lost.get(&node.id));
         unmet.or_else(|| self.moved.iter().find(|name| data.kind(name) == Some(DataKind::Old))).map(String::as_str)
+    }
+
+    /// Returns whether the slot is tied to data that it has used.
+    pub(crate) fn has_ties(&self) -> bool {
+        self.ties > 0
     }
 
     /// Returns the only node that the needs allow, if there is such a node.
@@ -67,7 +77,16 @@ impl State {
         let Some(revision) = service.revision_of(task) else { return DataNeeds::default() };
         let view = DataView::of(self, service, revision);
         let binding = self.volume_binding(service, task).filter(|it| service.spec.mode.is_single() && it.holds(now));
-        let mut all = view.needs(binding.map(|binding| binding.node));
+        let (mut tied, mut ends_at) = (Vec::new(), None::<Moment>);
+        for tie in view.ties(task.slot) {
+            let end = view.end_of(&tie, task.meta.created_at);
+            if end.is_none_or(|end| end > now) {
+                ends_at = ends_at.into_iter().chain(end).min();
+                tied.push(DataNeed { source: tie.source, nodes: tie.nodes, admits_unknown: false, may_end: false });
+            }
+        }
+        let tied = DataNeeds { ties: tied.len(), needs: tied, ends_at, ..DataNeeds::default() };
+        let mut all = view.needs_besides(tied, binding.map(|binding| binding.node));
         let has_node = binding.is_some() || service.spec.mode.is_global();
         let allows_moves = revision.task.placement.volume_move_after.is_some();
         all.needs.retain(|need| {
@@ -98,8 +117,15 @@ impl<'a> DataView<'a> {
     /// replica is bound.
     #[must_use]
     pub fn needs(&self, home: Option<NodeId>) -> DataNeeds {
-        let (mut all, mut joins) = (DataNeeds::default(), false);
-        for (mount, source) in self.common_mounts() {
+        self.needs_besides(DataNeeds::default(), home)
+    }
+
+    /// Adds the needs for the sources that `all` does not have yet.
+    pub(crate) fn needs_besides(&self, mut all: DataNeeds, home: Option<NodeId>) -> DataNeeds {
+        let tied: Vec<String> = all.needs.iter().map(|need| need.source.clone()).collect();
+        let mut joins = false;
+        for (mount, source) in self.common_mounts().filter(|(_, source)| !tied.contains(source)) {
+            all.lost.extend(self.lost_claims(&mount, &source).map(|claim| (claim.node, source.clone())));
             if self.state.data_holders(&source).any(|(_, kind)| kind == DataKind::Old) {
                 all.moved.push(source.clone());
             }
@@ -118,10 +144,13 @@ impl<'a> DataView<'a> {
                 add(self.copies(&source), false);
                 joins |= home.is_none();
             }
+            if is_shared && !self.spec.mode.is_global() {
+                add(self.nodes_that_share(&source), false);
+            }
             if is_shared || self.must_exist(&mount, &source) {
                 add(self.nodes_with(&mount, &source, is_shared), true);
             }
-            if self.has_vanished(&source) {
+            if self.has_vanished(&source) && self.state.claims.on_source(&source).next().is_none() {
                 all.needs.push(DataNeed { source, nodes: BTreeSet::new(), admits_unknown: false, may_end });
             }
         }
@@ -129,6 +158,24 @@ impl<'a> DataView<'a> {
             self.join_partners(&mut all);
         }
         all
+    }
+
+    /// Returns the claims on a source whose nodes now have other data under this name, or none. A
+    /// reader ignores the claims of removed services, because it has no way to give them up.
+    pub(crate) fn lost_claims(&self, mount: &DataMount, source: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+        let (state, is_written) = (self.state, mount.is_written);
+        let is_strict = self.task.placement.volume_move_after.is_none();
+        let counts = move |claim: &&DataClaim| state.has_lost(claim) && (is_written || state.claimant(claim).is_some());
+        state.claims.on_source(source).take_while(move |_| is_strict).filter(counts)
+    }
+
+    /// Returns the nodes that see the shared storage which services write under this name.
+    fn nodes_that_share(&self, source: &str) -> BTreeSet<NodeId> {
+        let mut ids = BTreeSet::new();
+        let claims = self.state.claims.on_source(source).filter(|claim| claim.is_shared && claim.is_filled());
+        let claims = claims.filter(|claim| self.state.claimant(claim).is_some() && ids.insert(claim.mark.id));
+        let nodes = claims.flat_map(|claim| self.state.nodes_with_data(claim));
+        nodes.filter(|node| self.allows(*node)).collect()
     }
 
     /// Returns whether tasks must not get an empty source while the source exists on another node.
@@ -262,10 +309,11 @@ impl<'a> DataView<'a> {
         let kept = self.node_that_keeps(source, 1);
         // A service that is created again returns to its own copy, unless it has used another since.
         let is_new = self.spec.mode.is_single() && !self.state.tasks_of(self.id).any(|task| task.node.is_some());
-        let ranks: [BTreeSet<NodeId>; 5] = [
+        let ranks: [BTreeSet<NodeId>; 6] = [
             usable(&mut kept.into_iter().filter(|(is_own, _)| *is_own && is_new).map(|(_, node)| node)),
             self.nodes_in_use(source),
             usable(&mut kept.into_iter().map(|(_, node)| node)),
+            usable(&mut self.local_holders(source).filter(|node| self.has_files(*node, source))),
             usable(&mut self.local_holders(source)),
             usable(&mut empty),
         ];

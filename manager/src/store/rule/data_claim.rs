@@ -1,15 +1,257 @@
 //! Records which data each slot has used, and applies the choices of users.
 
+use std::collections::BTreeSet;
+
+use skep_proto::model::data_mark::DataMark;
+use skep_proto::model::{DataKind, DataMount, Node, NodeId, NodeState, Service, Slot, Task, TaskState, VolumeMove};
+
 use super::super::apply::ApplyContext;
-use super::super::data::DataClaim;
-use super::super::error::Refusal;
+use super::super::data::{DataClaim, DataView, mark_on};
+use super::super::state::State;
+use super::super::task_table::Handle;
+use crate::feature;
+
+/// Maximum number of claims of removed services. The oldest ones are forgotten first.
+const LEFT_CLAIMS_MAX: usize = 16_384;
+
+/// Returns whether the program of a task has started.
+fn has_run(task: &Task) -> bool {
+    task.status.running_since.is_some() || matches!(task.status.state, TaskState::Complete | TaskState::Failed)
+}
+
+/// One slot's use of its data on a node.
+#[derive(Clone, Copy)]
+struct DataUse<'a> {
+    view: DataView<'a>,
+    service: &'a Service,
+    slot: Slot,
+    node: &'a Node,
+    has_run: bool,
+    /// Whether the program uses the data now, or has done so until this transaction.
+    is_current: bool,
+}
+
+impl DataUse<'_> {
+    /// Returns the new claim on the source of a mount, or `None` if the stored one stays.
+    fn claim(&self, state: &State, mount: &DataMount, target: &str) -> Option<DataClaim> {
+        let source = self.view.source_on(mount, self.slot, self.node.id, "");
+        let reported = mark_on(self.node, &source);
+        let mark = reported.unwrap_or_default();
+        let seen = DataClaim { mark, ..self.view.new_claim(&source, target, self.slot, self.node.id) };
+        let own = self.view.own_claim(mount, self.slot).filter(|own| own.node != DataClaim::ANY_NODE);
+        let known = own.or_else(|| self.view.inherited_claim(mount, &source, self.slot));
+        if self.node.description.data.kind(&source) == Some(DataKind::Old) || (known.is_some() && !self.has_run) {
+            return None;
+        }
+        let next = match known {
+            None => self.first_claim(state, seen, mount)?,
+            Some(known) if known.mark.id.is_none() && known.node == self.node.id => {
+                DataClaim { since: known.since, ..seen }
+            }
+            Some(_) if !self.is_current => return None,
+            Some(known) if known.mark.id.is_some() && mark.satisfies(known.mark) => {
+                let mark = DataMark { content: mark.content.max(known.mark.content), ..mark };
+                DataClaim { mark, since: known.since, ..seen }
+            }
+            // The disk can vanish below a running task, so only the spec lets a slot leave its files.
+            Some(known) if self.may_leave(known) && (reported.is_some() || known.node != self.node.id) => seen,
+            Some(_) => return None,
+        };
+        let is_kept = !self.service.removing || next.is_filled();
+        let left = if self.service.removing { own.map_or(state.index(), |own| own.left) } else { 0 };
+        Some(DataClaim { left, ..next }).filter(|next| is_kept && Some(next) != own)
+    }
+
+    fn may_leave(&self, known: &DataClaim) -> bool {
+        let is_empty = !known.is_filled() && known.mark.id.is_some();
+        is_empty || self.service.spec.task.placement.volume_move_after.is_some()
+    }
+
+    /// Returns the claim of a slot that has none yet.
+    fn first_claim(&self, state: &State, seen: DataClaim, mount: &DataMount) -> Option<DataClaim> {
+        // A node reports a path that depends on the node only after a claim has named it.
+        let is_unwatched = self.view.source_in(mount, Slot::Replica(1)).contains("{{");
+        let is_known = seen.mark.id.is_some() || (is_unwatched && mark_on(self.node, &seen.source).is_none());
+        // The node may still reject a task that has not run, because it finds other data.
+        let is_used = self.has_run || (seen.is_filled() && state.claims.on_source(&seen.source).next().is_none());
+        // A service from an earlier level knows only the node of its original data.
+        let original = state.volume_node(self.service, Slot::Replica(1)).or(self.service.placement_status.last_node);
+        let since = if original == Some(seen.node) && !self.service.spec.mode.is_single() { 0 } else { seen.since };
+        (is_known && is_used).then_some(DataClaim { since, ..seen })
+    }
+
+    fn claims(&self, state: &State) -> Vec<DataClaim> {
+        let written = self.view.written_targets();
+        written.filter_map(|(mount, target)| self.claim(state, &mount, target)).collect()
+    }
+}
+
+impl State {
+    /// Returns the claims that a task adds or changes. Only the last task of a slot that has run counts.
+    fn claims_of_task(&self, task: &Task, is_reported: bool) -> Vec<DataClaim> {
+        let find = || {
+            let service = self.service(task.service)?;
+            let revision = service.revision_of(task).filter(|it| !it.task.container.mounts.is_empty())?;
+            let mut later = self.slot(service.id, task.slot).skip_while(|other| other.id != task.id).skip(1);
+            let is_replaced = service.removing && self.service_by_name(service.spec.name.as_str()).is_some();
+            let counts = (has_run(task) || task.holds_resources()) && !is_replaced && !later.any(has_run);
+            counts.then_some(DataUse {
+                view: DataView::of(self, service, revision),
+                service,
+                slot: task.slot,
+                node: self.node(task.node?)?,
+                has_run: has_run(task),
+                is_current: task.desired.is_live() && (is_reported || task.holds_resources()),
+            })
+        };
+        find().map(|it| it.claims(self)).unwrap_or_default()
+    }
+
+    /// Returns the claims for the slots that an earlier level has bound to a node, and that have no task.
+    fn claims_of_idle_slots(&self, node: &Node) -> Vec<DataClaim> {
+        let mut all = Vec::new();
+        for service in self.services().filter(|service| !service.removing) {
+            let view = DataView::of(self, service, service.current());
+            for slot in service.placement_status.volume_nodes.keys().copied().map(Slot::Replica) {
+                let is_idle = self.slot(service.id, slot).next().is_none()
+                    && (service.spec.task.has_slot_data() || self.tasks_of(service.id).next().is_none());
+                if is_idle && self.volume_node(service, slot) == Some(node.id) {
+                    all.extend(DataUse { view, service, slot, node, has_run: true, is_current: false }.claims(self));
+                }
+            }
+        }
+        all
+    }
+}
 
 impl ApplyContext<'_> {
-    pub(in super::super) fn set_data_claims(&mut self, claims: Vec<DataClaim>) -> Result<(), Refusal> {
-        for claim in claims {
-            self.state.node(claim.node).ok_or(Refusal::NoNode(claim.node))?;
-            self.write_claim(claim.key(), Some(claim));
+    pub(in super::super) fn set_data_claims(&mut self, claims: Vec<DataClaim>) {
+        claims.into_iter().for_each(|claim| self.put_claim(claim));
+    }
+
+    fn put_claim(&mut self, claim: DataClaim) {
+        self.write_claim(claim.key(), Some(claim));
+    }
+
+    /// Stores the claim of a slot that uses its data. The slot's service takes over from the services
+    /// that have left this data behind, with the copies of their other slots.
+    fn record(&mut self, claim: DataClaim) {
+        let state = &*self.state;
+        let is_left = |other: &&DataClaim| other.service != claim.service && state.claimant(other).is_none();
+        let here = state.claims.on_node(claim.node).filter(|other| other.source == claim.source);
+        let same = state.claims.on_slot(&claim.source, claim.slot).filter(|other| other.mark.id == claim.mark.id);
+        let former: BTreeSet<&String> = here.chain(same).filter(is_left).map(|other| &other.service).collect();
+        let left = former.into_iter().flat_map(|name| state.claims.of_service(name));
+        let left: Vec<DataClaim> = left.filter(|other| other.source == claim.source).cloned().collect();
+        for old in left {
+            self.write_claim(old.key(), None);
+            let is_free = self.state.claims.get(&old.source, old.slot, &claim.service).is_none();
+            if is_free && old.slot != claim.slot && (old.node != claim.node || old.since > claim.since) {
+                self.put_claim(DataClaim {
+                    service: claim.service.clone(),
+                    stack: claim.stack.clone(),
+                    left: 0,
+                    ..old
+                });
+            }
         }
-        Ok(())
+        self.put_claim(claim);
+    }
+
+    /// Records the data of a task whose state a node has reported.
+    pub(super) fn record_data_of_task(&mut self, handle: Handle) {
+        if self.state.feature_level() >= feature::DATA_IDENTITY {
+            let claims = self.state.claims_of_task(self.state.tasks.get(handle), true);
+            claims.into_iter().for_each(|claim| self.record(claim));
+        }
+    }
+
+    /// Updates the claims after a node has reported other data than `before`.
+    pub(super) fn record_data_of_node(&mut self, before: &Node) {
+        let Some(node) = self.state.node(before.id).cloned() else { return };
+        let marks = &node.description.data.marks;
+        if *marks == before.description.data.marks {
+            return;
+        }
+        let deleted: BTreeSet<_> = marks.deleted.iter().collect();
+        for claim in self.state.claims.on_node(node.id).cloned().collect::<Vec<_>>() {
+            let mark = marks.sources.get(&claim.source).filter(|mark| mark.id.is_some() && mark.id == claim.mark.id);
+            if claim.mark.id.is_some_and(|id| deleted.contains(&id)) {
+                self.write_claim(claim.key(), None);
+            } else if let Some(content) = mark.map(|mark| mark.content).filter(|it| *it > claim.mark.content) {
+                self.put_claim(DataClaim { mark: DataMark { content, ..claim.mark }, ..claim });
+            }
+        }
+        let tasks = self.state.tasks_on(node.id);
+        let mut claims: Vec<_> = tasks.flat_map(|task| self.state.claims_of_task(task, false)).collect();
+        let had_paths = before.description.data.marks.sources.keys().any(|source| source.starts_with('/'));
+        if before.description.data.marks.sources.is_empty() || (!had_paths && !node.description.data.paths.is_empty()) {
+            claims.extend(self.state.claims_of_idle_slots(&node));
+        }
+        claims.into_iter().for_each(|claim| self.record(claim));
+        self.effects.changed.assignments.insert(node.id);
+        self.freed = true;
+    }
+
+    /// Tells the nodes that a service has begun or ceased to use its claims. Wakes its rivals.
+    pub(in super::super) fn announce_claims(&mut self, service: &Service) {
+        for claim in self.state.claims.of_service(&service.spec.name.folded()) {
+            self.effects.changed.assignments.insert(claim.node);
+            self.freed = true;
+        }
+    }
+
+    /// Keeps the claims of a removed service on its files, so that a later service finds them.
+    pub(super) fn leave_claims(&mut self, removed: &Service) {
+        let claims: Vec<DataClaim> = self.state.claims.of_service(&removed.spec.name.folded()).cloned().collect();
+        for claim in claims {
+            // A service that has waited for a rival has never used the data.
+            let is_kept = claim.is_filled() && claim.rival.is_empty();
+            self.write_claim(claim.key(), is_kept.then_some(DataClaim { left: self.state.index, ..claim }));
+        }
+        if self.state.claims.iter().len() > LEFT_CLAIMS_MAX {
+            let is_left = |claim: &DataClaim| self.state.service_by_name(&claim.service).is_none();
+            let left = self.state.claims.iter().filter(|claim| is_left(claim));
+            let mut left: Vec<_> = left.map(|claim| (claim.left, claim.key())).collect();
+            left.sort_unstable();
+            left.truncate(left.len().saturating_sub(LEFT_CLAIMS_MAX));
+            left.into_iter().for_each(|(_, key)| self.write_claim(key, None));
+        }
+    }
+
+    /// Records in the claims of a removed node since when it is gone. The slots of global services end
+    /// with their node.
+    pub(super) fn orphan_claims(&mut self, removed: &Node) {
+        let lost_at = if removed.status.state == NodeState::Down { removed.status.since } else { self.at };
+        for claim in self.state.claims.on_node(removed.id).cloned().collect::<Vec<_>>() {
+            let is_kept = matches!(claim.slot, Slot::Replica(_));
+            self.write_claim(claim.key(), is_kept.then_some(DataClaim { lost_at, ..claim }));
+        }
+    }
+
+    /// Lets the claims and the marks follow the volumes of a committed move.
+    pub(super) fn move_claims(&mut self, it: &VolumeMove) {
+        for name in &it.volumes {
+            let Some(old) = self.state.node(it.source).and_then(|node| mark_on(node, name)) else { continue };
+            let generation = old.generation.saturating_add(1);
+            let is_moved = |claim: &&DataClaim| {
+                self.state.nodes_with_data(claim).contains(&it.source) && matches!(claim.slot, Slot::Replica(_))
+            };
+            let claims: Vec<DataClaim> = self.state.claims.on_source(name).filter(is_moved).cloned().collect();
+            let hostname = self.hostname(it.target);
+            for claim in claims {
+                let mark = DataMark { generation, ..claim.mark };
+                self.put_claim(DataClaim { node: it.target, hostname: hostname.clone(), mark, ..claim });
+            }
+            if old.id.is_some() {
+                self.edit_node_quietly(it.target, |target| {
+                    target.description.data.marks.sources.insert(name.clone(), DataMark { generation, ..old });
+                });
+            }
+        }
+    }
+
+    fn hostname(&self, node: NodeId) -> String {
+        self.state.node(node).map(|node| node.description.hostname.clone()).unwrap_or_default()
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_proto::model::data_mark::DataMarks;
 use skep_proto::model::token::is_same_secret;
 use skep_proto::model::{
     Availability, Cluster, FeatureLevel, Meta, Node, NodeData, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus,
@@ -121,6 +122,7 @@ impl ApplyContext<'_> {
             self.write_node(id, Some(Node { description, ..Node::clone(&before) }));
             self.mark_services_changed(id);
         }
+        self.record_data_of_node(&before);
         Ok(())
     }
 
@@ -130,6 +132,7 @@ impl ApplyContext<'_> {
         self.mark_services_changed(id);
         self.orphan_tasks_on(id);
         self.release_moves_to(&before);
+        self.orphan_claims(&before);
         self.write_node(id, None);
         self.effects.changed.assignments.insert(id);
         Ok(())
@@ -190,7 +193,10 @@ impl ApplyContext<'_> {
 
     /// Returns the node description without the fields that need a higher feature level than the
     /// cluster has.
-    fn known_at_level(&self, description: NodeDescription) -> NodeDescription {
+    fn known_at_level(&self, mut description: NodeDescription) -> NodeDescription {
+        if self.state.feature_level() < crate::feature::DATA_IDENTITY {
+            description.data.marks = DataMarks::default();
+        }
         if self.state.feature_level() >= crate::feature::LOCAL_DATA {
             return description;
         }

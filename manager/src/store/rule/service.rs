@@ -141,6 +141,7 @@ impl ApplyContext<'_> {
         let after = Service { meta: self.new_meta(Some(&before.meta)), removing: true, ..Service::clone(&before) };
         self.freed |= !before.virtual_addresses.is_empty();
         self.record_kept_volumes(&before);
+        self.leave_claims(&before);
         self.write_without_unused(after);
         Ok(())
     }

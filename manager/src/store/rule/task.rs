@@ -131,6 +131,9 @@ impl ApplyContext<'_> {
             if has_started {
                 self.record_last_node(handle);
             }
+            if has_started || (before.is_none() && item.node.is_some()) {
+                self.record_data_of_task(handle);
+            }
         }
     }
 }

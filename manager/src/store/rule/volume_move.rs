@@ -76,6 +76,7 @@ impl ApplyContext<'_> {
             status.last_node = status.last_node.map(|node| if node == it.source { it.target } else { node });
             self.write_service(id, Some(after));
         }
+        self.move_claims(it);
         for (id, is_here) in [(it.source, false), (it.target, true)] {
             self.edit_node_quietly(id, |node| {
                 for name in &it.volumes {
@@ -94,6 +95,9 @@ impl ApplyContext<'_> {
                 let (moved, volumes) = (&mut node.status.moved_volumes, &mut description.data.volumes);
                 moved.retain(|name, is_here| (volumes.get(name) == Some(&DataKind::Local)) != *is_here);
                 volumes.extend(moved.iter().map(|(name, is_here)| (name.clone(), kind_after_move(*is_here))));
+                let stored = &node.description.data.marks.sources;
+                let marks = moved.keys().filter_map(|name| Some((name.clone(), *stored.get(name)?)));
+                description.data.marks.sources.extend(marks);
             });
         }
         description
@@ -107,7 +111,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    fn edit_node_quietly(&mut self, id: NodeId, edit: impl FnOnce(&mut Node)) {
+    pub(super) fn edit_node_quietly(&mut self, id: NodeId, edit: impl FnOnce(&mut Node)) {
         let Some(mut node) = self.state.node(id).map(|node| Node::clone(node)) else { return };
         edit(&mut node);
         self.write_node(id, Some(node));

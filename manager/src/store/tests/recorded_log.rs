@@ -12,14 +12,15 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use prost::Message;
 use ring::digest::{Context, SHA256};
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark, DataMarks};
 use skep_proto::model::{
     Cluster, DataKind, FeatureLevel, Mode, Moment, Mount, NetworkAttachment, NodeData, NodeDescription, ObjectContent,
-    ObjectId, ObjectKind,
+    ObjectId, ObjectKind, Slot,
 };
 use skep_proto::pb;
 
 use super::super::fixture::{service_id, task_id, transaction};
-use super::super::{Change, ChangedObjects, State, StateBuilder, Store, Transaction, codec};
+use super::super::{Change, ChangedObjects, DataView, State, StateBuilder, Store, Transaction, codec};
 use super::random_changes::random_change;
 use crate::feature::NEWEST;
 use crate::fixture::World;
@@ -27,11 +28,12 @@ use crate::fixture::network::create_network;
 
 /// The recorded feature levels. Each entry has the level, its Raft log and the expected digest. The
 /// digest covers the final state and all results.
-const RECORDED: [(u32, &[u8], &str); 4] = [
+const RECORDED: [(u32, &[u8], &str); 5] = [
     (1, include_bytes!("level-1.log"), "1aa292a00bdd85dec2bad2be0b13dcd2892c04ce42029f442719c1c30e5a8b17"),
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),
     (3, include_bytes!("level-3.log"), "57e9027a407813160427ad56a0297b561e0a60802df5e8369679d96368817773"),
     (4, include_bytes!("level-4.log"), "28ec5f1b14280593eae21d54a129cf9679356d924239341bc5e4783b5a3dd5a5"),
+    (5, include_bytes!("level-5.log"), "dd52fa468ae9292546e32fc238e0b7dbab2603dca811e2a20e5f6ffeed25bdb1"),
 ];
 
 /// Number of transactions in a recorded log.
@@ -127,6 +129,26 @@ fn data_change(state: &State, draw: u64) -> Change {
     }
 }
 
+/// Returns a random change that concerns the identity of data in feature level 5.
+fn identity_change(state: &State, draw: u64) -> Change {
+    let Some(node) = state.nodes().nth(usize::try_from(draw % 3).unwrap()) else { return data_change(state, draw) };
+    let content =
+        [DataContent::Empty, DataContent::Filled, DataContent::Filled][usize::try_from(draw / 3 % 3).unwrap()];
+    let mark =
+        DataMark { id: DataId::new(node.id.bits().try_into().unwrap_or(1) + draw / 9 % 2), generation: 0, content };
+    let volumes = ["data0", "data1"].map(str::to_owned);
+    if let Some(service) = state.service(service_id(u128::from(draw / 5 % 3 + 1))).filter(|_| draw.is_multiple_of(5)) {
+        let view = DataView::of(state, service, service.current());
+        return Change::SetDataClaims(vec![view.new_claim(&volumes[0], "/data", Slot::Replica(1), node.id)]);
+    }
+    let deleted = mark.id.filter(|_| draw.is_multiple_of(13)).into_iter().collect();
+    let marks = DataMarks { sources: volumes.clone().map(|name| (name, mark)).into(), deleted };
+    let volumes = volumes.map(|name| (name, DataKind::Local)).into();
+    let data = NodeData { is_complete: true, volumes, marks, ..NodeData::default() };
+    let description = Some(Box::new(NodeDescription { data, ..node.description.clone() }));
+    Change::SetNodeStatus { node: node.id, status: node.status.clone(), description }
+}
+
 /// Creates a log with random changes that are allowed at this feature level.
 fn record(level: FeatureLevel) -> Vec<u8> {
     let mut world = World::new(0);
@@ -142,6 +164,9 @@ fn record(level: FeatureLevel) -> Vec<u8> {
             _ if level >= crate::feature::OBJECTS && index % 4 == 0 => vec![object_change(&state, index * 7_919)],
             _ if level >= crate::feature::WORKLOADS && index % 5 == 0 => vec![workload_change(&state, index * 7_919)],
             _ if level >= crate::feature::LOCAL_DATA && index % 7 == 0 => vec![data_change(&state, index * 7_919)],
+            _ if level >= crate::feature::DATA_IDENTITY && index % 9 == 0 => {
+                vec![identity_change(&state, index / 9 * 7_919)]
+            }
             _ if index % 3 == 0 => vec![random().change(&state), random().change(&state)],
             _ => vec![random().change(&state)],
         };

@@ -1,0 +1,203 @@
+//! Finds what a new spec would do to data, before the spec is stored.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::data::source_text;
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{Mode, Service, ServiceId, ServiceSpec, Slot};
+use skep_proto::pb::{self, DataChoice};
+
+use super::explain::{DataStory, name_of, place_of};
+use crate::api::ApiError;
+use crate::store::{Change, DataClaim, DataView, State, TieCause, repository_of};
+
+/// A slot would start on new, empty data in place of old data.
+pub(in crate::api) struct NewData {
+    /// The words after "starts with".
+    pub(in crate::api) message: String,
+    /// The claims that let it start, or the reason why it cannot.
+    pub(in crate::api) permit: Result<Vec<DataClaim>, String>,
+}
+
+/// A service would begin to write data that another service writes.
+pub(in crate::api) struct OtherWriter<'a> {
+    claim: &'a DataClaim,
+    target: &'a str,
+    pub(in crate::api) service: &'a Service,
+    /// Whether the other service looks like a former self: it is in the same stack, or it has the same
+    /// image and mounts the data at the same place. Other services share the data on purpose.
+    pub(in crate::api) is_rival: bool,
+}
+
+impl OtherWriter<'_> {
+    /// Returns the data and its writer, as in `volume data on node n2 beside service db`.
+    pub(in crate::api) fn text(&self, state: &State) -> String {
+        format!("{} beside service {}", place_of(state, self.claim), self.service.spec.name)
+    }
+}
+
+impl<'a> DataStory<'a> {
+    /// Returns the story of a spec that a service has, or is about to get.
+    pub(in crate::api) fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
+        Self { state, view: DataView::of_spec(state, id, spec), spec, task: &spec.task }
+    }
+
+    fn live(&self) -> Option<&'a Service> {
+        self.state.service_by_name(self.spec.name.as_str()).map(AsRef::as_ref)
+    }
+
+    /// Returns the slots that would wait for their data.
+    fn careful_slots(&self) -> Vec<Slot> {
+        let is_idle = self.spec.mode == (Mode::Replicated { replicas: 0 });
+        if is_idle || self.task.placement.volume_move_after.is_some() { Vec::new() } else { self.slots() }
+    }
+
+    /// Returns the sources that would be new and empty in place of old data. `leaves` says which
+    /// services no longer count as the users of their data.
+    pub(in crate::api) fn replaced_data(&self, leaves: &dyn Fn(&str) -> bool) -> Vec<NewData> {
+        let mut all = Vec::new();
+        for slot in self.careful_slots() {
+            for (mount, target) in self.view.written_targets() {
+                let source = self.view.source_in(&mount, slot);
+                let Some(old) = self.view.replaced_claim(&source, target, slot, leaves) else { continue };
+                let node = if let Slot::Node(node) = slot { node } else { DataClaim::ANY_NODE };
+                let message = format!(
+                    "a new, empty {} at {}, while the data is in {}",
+                    source_text(&source),
+                    target.escape_debug(),
+                    place_of(self.state, old)
+                );
+                all.push(NewData { message, permit: Ok(vec![self.view.new_claim(&source, target, slot, node)]) });
+            }
+        }
+        all
+    }
+
+    /// Returns the data that a service had before its removal, and that no node has any more.
+    pub(in crate::api) fn lost_data(&self) -> Vec<NewData> {
+        let slots = if self.live().is_none() { self.careful_slots() } else { Vec::new() };
+        slots.into_iter().filter_map(|slot| self.lost_in(slot)).collect()
+    }
+
+    fn lost_in(&self, slot: Slot) -> Option<NewData> {
+        let message = self.view.ties(slot).into_iter().filter(|tie| tie.nodes.is_empty()).find_map(|tie| {
+            let text = source_text(&tie.source);
+            match tie.cause {
+                TieCause::Claim(old) => Some(format!("new data, because its {text} on node {} is gone", old.hostname)),
+                TieCause::Moved(old) => {
+                    Some(format!("new data, because node {} has only an old copy of {text}", name_of(self.state, old)))
+                }
+                _ => None,
+            }
+        })?;
+        let claims = |choice| self.new_claims(slot, choice, None);
+        Some(NewData { message, permit: claims(DataChoice::StartEmpty).or_else(|_| claims(DataChoice::UseCopy)) })
+    }
+
+    /// Returns the services that write data which this spec begins to write. `is_declared` says which
+    /// services the user deploys together with this one.
+    pub(in crate::api) fn other_writers(&self, is_declared: &dyn Fn(&str) -> bool) -> Vec<OtherWriter<'a>> {
+        let name = self.spec.name.folded();
+        let mut all: Vec<OtherWriter<'a>> = Vec::new();
+        for (mount, target) in self.view.written_targets() {
+            let source = self.view.source_in(&mount, Slot::Replica(1));
+            let claims = || self.state.claims().on_source(&source);
+            let is_held = claims().any(|claim| claim.service == name && !claim.rival.is_empty());
+            let is_writer = self.live().is_some_and(|live| {
+                let view = DataView::of(self.state, live, live.current());
+                view.written_targets().any(|(mount, _)| view.source_in(&mount, Slot::Replica(1)) == source)
+            });
+            if is_writer && !is_held {
+                continue;
+            }
+            let mut seen = BTreeSet::new();
+            for claim in claims().filter(|claim| claim.service != name && !is_declared(&claim.service)) {
+                let is_reachable = |node| self.state.node(node).is_some_and(|node| self.task.placement.allows(node));
+                let is_same_copy = self.state.nodes_with_data(claim).into_iter().any(is_reachable);
+                let is_active = |other: &&Service| self.state.slot(other.id, claim.slot).any(|task| task.is_live());
+                let other = self.state.claimant(claim).filter(is_active).filter(|other| !self.view.avoids(&other.spec));
+                let Some(service) =
+                    other.filter(|_| is_same_copy && claim.rival.is_empty() && seen.insert(&claim.service))
+                else {
+                    continue;
+                };
+                let is_twin = claim.image == repository_of(self.spec) && claim.target == target;
+                let is_rival = is_twin || stack_of(&self.spec.labels) == Some(&claim.stack);
+                all.push(OtherWriter { claim, target, service, is_rival });
+            }
+        }
+        all
+    }
+
+    /// Returns the claims that end the waits between services which the user has deployed together.
+    pub(in crate::api) fn released_claims(&self, is_declared: &dyn Fn(&str) -> bool) -> Vec<DataClaim> {
+        let name = self.spec.name.folded();
+        let sources = self.view.written_targets().map(|(mount, _)| self.view.source_in(&mount, Slot::Replica(1)));
+        let claims = sources.flat_map(|source| self.state.claims().on_slot(&source, Slot::Replica(1)));
+        let is_released = |claim: &&DataClaim| {
+            let is_own = claim.service == name && !claim.rival.is_empty() && is_declared(&claim.rival);
+            is_own || (claim.rival == name && is_declared(&claim.service))
+        };
+        claims.filter(is_released).map(|claim| DataClaim { rival: String::new(), ..claim.clone() }).collect()
+    }
+
+    /// Returns why a running service would stop for a task that no node can take, because its new
+    /// sources are not where its data is.
+    pub(in crate::api) fn split(&self) -> Option<String> {
+        let live = self.live().filter(|_| self.task.placement.volume_move_after.is_none())?;
+        let task = self.state.tasks_of(live.id).find(|task| task.is_live() && task.holds_resources())?;
+        let (home, kept) = self.view.home(task.slot, None).filter(|(home, _)| task.node == Some(*home))?;
+        let node = self.state.node(home)?;
+        let elsewhere =
+            self.view.ties(task.slot).into_iter().find(|tie| !tie.nodes.is_empty() && !tie.nodes.contains(&home));
+        let needs = self.view.needs(Some(home));
+        let source = elsewhere.map(|tie| tie.source).or_else(|| needs.lacking(node).map(str::to_owned))?;
+        let before = DataView::of(self.state, live, live.current());
+        let is_new = !live.spec.task.data_mounts().any(|mount| before.source_in(&mount, task.slot) == source);
+        let (other, _) = self.state.data_holders(&source).find(|(other, _)| is_new && *other != home)?;
+        Some(format!(
+            "its {} is on node {}, but {} is on node {}; bring both to one node first, for example with `skep volume move`",
+            source_text(&kept),
+            node.description.hostname,
+            source_text(&source),
+            name_of(self.state, other)
+        ))
+    }
+}
+
+/// Checks the spec of a call that creates or updates one service. Returns the changes that belong into
+/// the same transaction, and the warnings. `deployed` is set if the call is a part of a deploy.
+///
+/// # Errors
+/// If the service would stop, and could not start again.
+pub(in crate::api) fn admit(
+    state: &State,
+    (id, spec): (ServiceId, &ServiceSpec),
+    deployed: Option<&pb::DeployedServices>,
+) -> Result<(Option<Change>, Vec<String>), ApiError> {
+    let story = DataStory::of_spec(state, id, spec);
+    let name = &spec.name;
+    if let Some(reason) = story.split() {
+        return Err(ApiError::NotPossible { action: "update", name: name.to_string(), reason });
+    }
+    let is_declared = |other: &str| deployed.is_some_and(|it| it.names.iter().any(|it| it.eq_ignore_ascii_case(other)));
+    let mut claims = story.released_claims(&is_declared);
+    let mut warnings = Vec::new();
+    for other in story.other_writers(&is_declared) {
+        let text = other.text(state);
+        if !other.is_rival || deployed.is_none() {
+            warnings.push(format!("service {name} writes {text}; most databases lose data with two writers"));
+            continue;
+        }
+        let old = other.claim;
+        let own = story.view.new_claim(&old.source, other.target, Slot::Replica(1), old.node);
+        claims.push(DataClaim { mark: old.mark, since: old.since, rival: old.service.clone(), ..own });
+        warnings.push(format!("service {name} would write {text}, so it waits unless this deploy has both services"));
+    }
+    // The tasks of a stack wait for a decision instead, and say so themselves.
+    if stack_of(&spec.labels).is_none() {
+        let replaced = story.replaced_data(&|_| false).into_iter();
+        warnings.extend(replaced.take(1).map(|new| format!("service {name} starts with {}", new.message)));
+    }
+    Ok(((!claims.is_empty()).then_some(Change::SetDataClaims(claims)), warnings))
+}

@@ -1,0 +1,232 @@
+//! Explains why a slot waits for its data, and names the ways out.
+
+use skep_proto::model::data::{is_path, source_text};
+use skep_proto::model::data_mark::DataContent;
+use skep_proto::model::{Availability, DataKind, Mode, NodeId, NodeState, ServiceSpec, Slot, TaskId, TaskSpec};
+
+use crate::feature;
+use crate::store::{DataClaim, DataNeed, DataTie, DataView, State, TieCause, mark_on};
+
+/// Maximum number of sources that the list of a node's data names.
+const LISTED_MAX: usize = 10;
+
+/// The data of one revision of a service, for messages.
+#[derive(Clone, Copy)]
+pub(in crate::api) struct DataStory<'a> {
+    pub(in crate::api) state: &'a State,
+    pub(in crate::api) view: DataView<'a>,
+    pub(in crate::api) spec: &'a ServiceSpec,
+    pub(in crate::api) task: &'a TaskSpec,
+}
+
+/// What a slot waits for.
+struct Wait {
+    /// The words after "waits for".
+    subject: String,
+    source: String,
+    /// The ways to get the data back.
+    cures: Vec<String>,
+    /// Whether the slot can give the data up.
+    may_end: bool,
+}
+
+/// Returns the hostname of a node, or its id if it was removed.
+pub(in crate::api) fn name_of(state: &State, node: NodeId) -> String {
+    state.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
+}
+
+/// Returns the source of a claim and its place, as in `volume data on node n2`.
+pub(in crate::api) fn place_of(state: &State, claim: &DataClaim) -> String {
+    let node = state.nodes_with_data(claim).first().map(|node| name_of(state, *node));
+    format!("{} on node {}", source_text(&claim.source), node.as_ref().unwrap_or(&claim.hostname))
+}
+
+/// Returns the data that services can use only on this node, as in `volume data of service db`.
+pub(in crate::api) fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) -> Vec<String> {
+    let text = |claim: &DataClaim| format!("{} of service {}", source_text(&claim.source), claim.service);
+    let mut all: Vec<String> = claims.into_iter().map(text).collect();
+    all.sort();
+    all.dedup();
+    if all.len() > LISTED_MAX {
+        let more = all.split_off(LISTED_MAX).len();
+        all.push(format!("{more} more"));
+    }
+    all
+}
+
+impl DataStory<'_> {
+    /// Returns the slots that the spec asks for.
+    pub(in crate::api) fn slots(&self) -> Vec<Slot> {
+        let service = self.state.service_by_name(self.spec.name.as_str());
+        match self.spec.mode {
+            Mode::Global | Mode::GlobalJob => {
+                let nodes = self.state.nodes().filter(|node| node.accepts_tasks() && self.task.placement.allows(node));
+                nodes.map(|node| Slot::Node(node.id)).collect()
+            }
+            Mode::Replicated { replicas: count } | Mode::ReplicatedJob { total_completions: count, .. } => {
+                let mut slots = service.map(|service| self.state.slots_by_data_age(service)).unwrap_or_default();
+                if let Some(service) = service.filter(|_| self.spec.mode.is_single() && !self.task.has_slot_data()) {
+                    slots.insert(0, self.state.only_slot(service));
+                }
+                let taken: std::collections::BTreeSet<Slot> = slots.iter().copied().collect();
+                let free = (1..=count.max(1)).map(Slot::Replica).filter(|slot| !taken.contains(slot));
+                slots.into_iter().chain(free).take(count.max(1) as usize).collect()
+            }
+        }
+    }
+
+    /// Returns a message if a slot cannot start because of its data. `replaced` is the task that the
+    /// slot's next task replaces.
+    pub(in crate::api) fn reason(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
+        let ties = self.view.ties(slot);
+        let wait = ties.iter().find_map(|tie| self.wait_for_tie(tie));
+        let wait = wait.or_else(|| self.wait_by_name(slot, replaced, &ties))?;
+        let is_rival = ties.iter().any(|tie| matches!(tie.cause, TieCause::Rival(_)));
+        let name = &self.spec.name;
+        let mut ways = wait.cures;
+        match self.task.placement.volume_move_after.filter(|_| !is_rival) {
+            _ if !wait.may_end => {}
+            // The task does not wait for this data, so the scheduler has the real reason.
+            Some(after) if after.is_zero() => return None,
+            Some(after) => ways.push(format!("wait: after {}s, it starts without this data", after.as_secs())),
+            None if self.state.feature_level() < feature::DATA_IDENTITY => ways.push(format!(
+                "start without this data with `skep service update --start-without-data after=0s {name}`"
+            )),
+            None => {
+                let copy = self.other_copy(slot, &wait.source).map(|node| name_of(self.state, node));
+                let command =
+                    |node| format!("use the files on {node} with `skep service use-copy {name} --node {node}`");
+                ways.extend(copy.map(command));
+                ways.push(format!("start without this data with `skep service start-empty {name}`"));
+            }
+        }
+        Some(format!("waits for {}; {}", wait.subject, ways.join(", or ")))
+    }
+
+    /// Returns why a node takes no task of this revision for the time being, and the cure.
+    fn absence(&self, node: NodeId) -> Option<(&'static str, &'static str)> {
+        match self.state.node(node) {
+            None => Some(("was removed", "join the machine to the swarm again")),
+            Some(node) if node.status.state == NodeState::Down => Some(("is down", "start the node")),
+            Some(node) if node.spec.availability == Availability::Drain => Some(("is drained", "make the node active")),
+            Some(node) if !self.task.placement.allows(node) => {
+                Some(("does not satisfy the constraints", "change the constraints"))
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// Returns whether a slot can use the data of a tie now.
+    pub(super) fn is_available(&self, tie: &DataTie<'_>) -> bool {
+        tie.nodes.iter().any(|node| self.absence(*node).is_none())
+    }
+
+    /// Returns a usable node with files under this name.
+    fn other_copy(&self, slot: Slot, source: &str) -> Option<NodeId> {
+        let is_usable =
+            |node: &NodeId| self.absence(*node).is_none() && !matches!(slot, Slot::Node(own) if own != *node);
+        let holders = self.state.data_holders(source).map(|(node, _)| node);
+        holders.filter(is_usable).find(|node| self.view.has_files(*node, source))
+    }
+
+    fn wait_for_node(&self, node: NodeId, hostname: &str, source: &str) -> Option<Wait> {
+        let (what, cure) = self.absence(node)?;
+        let mut cures = vec![cure.to_owned()];
+        if !is_path(source) && self.state.node(node).is_some_and(|node| node.has_contact()) {
+            cures.push(format!("move the data with `skep volume move {} --to NODE`", source.escape_debug()));
+        }
+        let subject = format!("node {hostname}, which has {} and {what}", source_text(source));
+        Some(Wait { subject, source: source.to_owned(), cures, may_end: true })
+    }
+
+    fn wait_for_tie(&self, tie: &DataTie<'_>) -> Option<Wait> {
+        let text = source_text(&tie.source);
+        let (subject, cure) = match (tie.cause, tie.nodes.first()) {
+            _ if self.is_available(tie) => return None,
+            (_, Some(node)) => return self.wait_for_node(*node, &name_of(self.state, *node), &tie.source),
+            (TieCause::Claim(claim), _) => return self.wait_for_lost(claim),
+            (TieCause::Moved(node), _) => return Some(self.wait_for_newer(node, &tie.source)),
+            (TieCause::Replaces(old), _) => (
+                format!(
+                    "a decision, because {text} is new and empty, and its data is in {}",
+                    place_of(self.state, old)
+                ),
+                "mount that data again".to_owned(),
+            ),
+            (TieCause::Rival(claim), _) => (
+                format!("service {}, which still writes {}", claim.rival, place_of(self.state, claim)),
+                format!("remove it with `skep service rm {}`, or deploy both services in the same files", claim.rival),
+            ),
+        };
+        Some(Wait { subject, source: tie.source.clone(), cures: vec![cure], may_end: true })
+    }
+
+    /// Describes data that no node sees.
+    fn wait_for_lost(&self, claim: &DataClaim) -> Option<Wait> {
+        let source = &claim.source;
+        let Some(node) = self.state.node(claim.node) else {
+            return self.wait_for_node(claim.node, &claim.hostname, source);
+        };
+        if node.description.data.kind(source) == Some(DataKind::Old) {
+            return Some(self.wait_for_newer(node.id, source));
+        }
+        let mark = mark_on(node, source).unwrap_or_default();
+        let found = match mark.id {
+            None => "is missing",
+            Some(_) if mark.id == claim.mark.id && mark.content == DataContent::Empty => "is empty again",
+            Some(_) if mark.content == DataContent::Empty => "is only an empty directory with the same name",
+            Some(_) => "is other data with the same name",
+        };
+        let subject = format!("its data: {} on node {} {found}", source_text(source), node.description.hostname);
+        let cures = vec!["mount its disk if it has one".to_owned()];
+        Some(Wait { subject, source: source.clone(), cures, may_end: true })
+    }
+
+    fn wait_for_newer(&self, old: NodeId, source: &str) -> Wait {
+        let host = name_of(self.state, old);
+        let subject =
+            format!("the node to which {} has moved, because {host} has only an old copy", source_text(source));
+        let restore = format!("make the old copy usable with `skep volume restore --node {host} {source}`");
+        Wait {
+            subject,
+            source: source.to_owned(),
+            cures: vec!["start or join that node".into(), restore],
+            may_end: true,
+        }
+    }
+
+    /// Describes the wait for a source that the slot finds by its name.
+    fn wait_by_name(&self, slot: Slot, replaced: Option<TaskId>, ties: &[DataTie<'_>]) -> Option<Wait> {
+        let is_tied = |source: &str| ties.iter().any(|tie| tie.source == source);
+        let untied = || self.view.common_mounts().filter(|(_, source)| !is_tied(source));
+        let lost: Vec<&DataClaim> =
+            untied().flat_map(|(mount, source)| self.view.lost_claims(&mount, &source)).collect();
+        let wait_for_partner = |claim: &DataClaim| {
+            let is_written = untied().any(|(mount, source)| mount.is_written && source == claim.source);
+            Some(Wait { may_end: is_written, ..self.wait_for_lost(claim)? })
+        };
+        if let Slot::Node(node) = slot {
+            return wait_for_partner(lost.into_iter().find(|claim| claim.node == node)?);
+        }
+        if let Some((node, source)) = self.view.home(slot, replaced) {
+            let here = lost.into_iter().find(|claim| claim.node == node);
+            let away = self.wait_for_node(node, &name_of(self.state, node), &source).filter(|_| !is_tied(&source));
+            return away.or_else(|| wait_for_partner(here?));
+        }
+        let needs = self.view.needs(None);
+        let is_away =
+            |need: &&DataNeed| !is_tied(&need.source) && need.nodes.iter().all(|it| self.absence(*it).is_some());
+        if let Some((need, node)) =
+            needs.needs.iter().filter(is_away).find_map(|need| Some((need, *need.nodes.first()?)))
+        {
+            let mut wait = self.wait_for_node(node, &name_of(self.state, node), &need.source)?;
+            let is_written = untied().any(|(mount, source)| mount.is_written && source == need.source);
+            wait.may_end = need.may_end && (is_written || self.task.placement.volume_move_after.is_some());
+            wait.cures.extend((!need.may_end).then(|| "create it on another node".to_owned()));
+            return Some(wait);
+        }
+        let has_node =
+            || self.state.nodes().any(|node| self.absence(node.id).is_none() && needs.lacking(node).is_none());
+        wait_for_partner(lost.first().filter(|_| !has_node())?)
+    }
+}

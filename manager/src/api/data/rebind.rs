@@ -1,0 +1,221 @@
+//! Binds waiting slots to the copy that a user has chosen, or to a new, empty one.
+
+use std::cmp::Reverse;
+
+use skep_proto::convert::ConvertError;
+use skep_proto::model::data::source_text;
+use skep_proto::model::{DataKind, DataMount, Node, Service, Slot};
+use skep_proto::pb::{self, DataChoice};
+
+use super::explain::{DataStory, name_of};
+use crate::api::{ApiError, lookup};
+use crate::store::{Change, DataClaim, DataTie, DataView, State, TieCause, mark_on};
+
+/// A source whose data the slot does not find on a node.
+struct OpenSource<'a> {
+    mount: DataMount,
+    source: String,
+    target: &'a str,
+}
+
+/// Returns the changes for a request, and a sentence for each slot and source.
+///
+/// # Errors
+/// If no slot waits for its data, or if no node has suitable data.
+pub fn rebind(state: &State, request: &pb::RebindDataRequest) -> Result<(Vec<Change>, Vec<String>), ApiError> {
+    let service = lookup::service(state, &request.r#ref)?;
+    let choice = request.choice();
+    let action = match choice {
+        DataChoice::UseCopy => "choose a copy for",
+        DataChoice::StartEmpty => "give empty data to",
+        DataChoice::Unspecified => return Err(ConvertError::Missing { message: "request", field: "choice" }.into()),
+    };
+    let refuse = |reason: String| ApiError::NotPossible { action, name: service.spec.name.to_string(), reason };
+    let node = (!request.node.is_empty()).then(|| lookup::node(state, &request.node)).transpose()?;
+    let view = DataView::of(state, service, service.current());
+    let story = DataStory { state, view, spec: &service.spec, task: &service.current().task };
+    let (slots, is_waiting) = chosen_slots(&story, service, request, node).map_err(refuse)?;
+    let results = slots.iter().map(|slot| story.new_claims(*slot, choice, node));
+    let (found, failed): (Vec<_>, Vec<_>) = results.partition(Result::is_ok);
+    // The chosen node may have the copies of only some slots. The others keep waiting.
+    let is_enough = choice == DataChoice::UseCopy && !found.is_empty();
+    if let Some(reason) = failed.into_iter().find_map(Result::err).filter(|_| !is_enough) {
+        return Err(refuse(reason));
+    }
+    let claims: Vec<DataClaim> = found.into_iter().flatten().flatten().collect();
+    let sentences = claims.iter().map(|claim| sentence(state, claim)).collect();
+    let mut changes = vec![Change::SetDataClaims(claims)];
+    if !is_waiting && state.tasks_of(service.id).any(|task| task.is_live()) {
+        let mut spec = Box::new(service.spec.clone());
+        spec.task.force_update = spec.task.force_update.wrapping_add(1);
+        changes.push(Change::UpdateService { service: service.id, if_version: service.meta.version, spec });
+    }
+    Ok((changes, sentences))
+}
+
+/// Returns the slots that a request means, and whether they wait. A slot that runs can only change to
+/// a copy that the user names.
+fn chosen_slots(
+    story: &DataStory<'_>,
+    service: &Service,
+    request: &pb::RebindDataRequest,
+    node: Option<&Node>,
+) -> Result<(Vec<Slot>, bool), String> {
+    let mut slots = story.slots();
+    slots.extend(story.state.tasks_of(service.id).filter(|task| task.is_live()).map(|task| task.slot));
+    slots.sort();
+    slots.dedup();
+    slots.retain(|slot| match slot {
+        Slot::Replica(number) => request.slot == 0 || request.slot == *number,
+        Slot::Node(own) => node.is_none_or(|node| node.id == *own),
+    });
+    let runs = |slot: Slot| has_placed_task(story.state, service, slot);
+    let waiting: Vec<Slot> =
+        slots.iter().copied().filter(|it| !runs(*it) && story.reason(*it, None).is_some()).collect();
+    match (waiting.is_empty(), &slots[..]) {
+        (false, _) => Ok((waiting, true)),
+        (true, [_]) if request.choice() == DataChoice::UseCopy && node.is_some() => Ok((slots, false)),
+        (true, _) => Err(format!("none of its tasks waits for data; see `skep service ps {}`", service.spec.name)),
+    }
+}
+
+/// Returns whether the newest task of a slot has a node. An older one may be on a node that is down.
+fn has_placed_task(state: &State, service: &Service, slot: Slot) -> bool {
+    state.slot(service.id, slot).last().is_some_and(|task| task.is_live() && task.holds_resources())
+}
+
+fn sentence(state: &State, claim: &DataClaim) -> String {
+    let slot = if let Slot::Replica(number) = claim.slot { format!(".{number}") } else { String::new() };
+    let what = if claim.is_filled() { "uses the files in" } else { "starts with an empty" };
+    format!("{}{slot} {what} {} on node {}", claim.service, source_text(&claim.source), name_of(state, claim.node))
+}
+
+impl<'a> DataStory<'a> {
+    /// Returns the claims that let a slot start. The error says why no node is suitable.
+    pub(super) fn new_claims(
+        &self,
+        slot: Slot,
+        choice: DataChoice,
+        node: Option<&Node>,
+    ) -> Result<Vec<DataClaim>, String> {
+        let ties = self.view.ties(slot);
+        let node = self.choose_node(slot, &ties, choice, node)?;
+        let mut claims = Vec::new();
+        for open in self.open_sources(slot, &ties, node) {
+            let mut claim = self.view.new_claim(&open.source, open.target, slot, node.id);
+            if self.view.has_files(node.id, &open.source) {
+                claim.mark = mark_on(node, &open.source).unwrap_or_default();
+            }
+            match ties.iter().find(|tie| tie.target == open.target).map(|tie| tie.cause) {
+                Some(TieCause::Claim(old)) => claims.extend(self.partners_of(old, &claim)),
+                Some(TieCause::Rival(hold)) if hold.slot != slot => {
+                    claims.push(DataClaim { rival: String::new(), ..hold.clone() });
+                }
+                _ => {}
+            }
+            claims.push(claim);
+        }
+        Ok(claims)
+    }
+
+    /// Returns new claims for the idle services of the same stack that have shared the data of `old`.
+    fn partners_of(&self, old: &DataClaim, new: &DataClaim) -> Vec<DataClaim> {
+        let runs = |other: &DataClaim| {
+            self.state.claimant(other).is_some_and(|it| has_placed_task(self.state, it, other.slot))
+        };
+        let is_partner = |other: &&DataClaim| {
+            let is_same_copy = (other.node, other.mark.id) == (old.node, old.mark.id);
+            let can_follow = matches!(other.slot, Slot::Replica(_)) || other.node == new.node;
+            is_same_copy && can_follow && other.service != new.service && other.stack == new.stack && !runs(other)
+        };
+        let partners = self.state.claims().on_source(&old.source).filter(is_partner).cloned();
+        let DataClaim { node, mark, is_shared, since, .. } = *new;
+        partners.map(|it| DataClaim { node, hostname: new.hostname.clone(), mark, is_shared, since, ..it }).collect()
+    }
+
+    /// Returns the sources of a slot whose data is not on a node.
+    fn open_sources(&self, slot: Slot, ties: &[DataTie<'_>], node: &Node) -> Vec<OpenSource<'a>> {
+        let is_there = |target: &str| ties.iter().any(|tie| tie.target == target && tie.nodes.contains(&node.id));
+        let open = self.view.written_targets().filter(|(_, target)| !is_there(target));
+        open.map(|(mount, target)| OpenSource { source: self.view.source_on(&mount, slot, node.id, ""), mount, target })
+            .collect()
+    }
+
+    /// Returns the node that the user has named, or else the best suitable one.
+    fn choose_node<'n>(
+        &self,
+        slot: Slot,
+        ties: &[DataTie<'_>],
+        choice: DataChoice,
+        named: Option<&'n Node>,
+    ) -> Result<&'n Node, String>
+    where
+        'a: 'n,
+    {
+        let own = if let Slot::Node(own) = slot { self.state.node(own).map(AsRef::as_ref) } else { None };
+        if let Some(node) = named.or(own) {
+            return self.check_node(slot, ties, choice, node).map(|()| node);
+        }
+        let is_former = |node: &Node| {
+            ties.iter()
+                .any(|tie| matches!(tie.cause, TieCause::Claim(it) | TieCause::Replaces(it) if it.node == node.id))
+        };
+        let kept = |node: &Node| ties.iter().filter(|tie| tie.nodes.contains(&node.id)).count();
+        let mut nodes: Vec<&Node> = self.state.nodes().map(AsRef::as_ref).collect();
+        nodes.retain(|node| node.accepts_tasks() && self.task.placement.allows(node));
+        nodes.sort_by_key(|node| (Reverse(kept(node)), !is_former(node), self.state.usage(node.id).active));
+        let best = *nodes.first().ok_or("no node takes its tasks; see `skep node ls`")?;
+        // The slot keeps the data that it can still use.
+        nodes.retain(|node| kept(node) == kept(best) && self.check_node(slot, ties, choice, node).is_ok());
+        match nodes[..] {
+            [] => self.check_node(slot, ties, choice, best).map(|()| best),
+            [first, second, ..] if choice == DataChoice::UseCopy && !self.is_shared_on(slot, ties, first) => {
+                Err(format!(
+                    "nodes {} and {} each have a copy; choose one with --node",
+                    first.description.hostname, second.description.hostname
+                ))
+            }
+            [first, ..] => Ok(first),
+        }
+    }
+
+    /// Returns whether all nodes with files under the open sources see the same files as this node.
+    fn is_shared_on(&self, slot: Slot, ties: &[DataTie<'_>], node: &Node) -> bool {
+        self.open_sources(slot, ties, node).iter().all(|open| {
+            let id = |node: &Node| mark_on(node, &open.source).and_then(|mark| mark.id);
+            let mut others = self.state.nodes().filter(|other| self.view.has_files(other.id, &open.source));
+            id(node).is_some() && others.all(|other| id(other) == id(node))
+        })
+    }
+
+    fn check_node(&self, slot: Slot, ties: &[DataTie<'_>], choice: DataChoice, node: &Node) -> Result<(), String> {
+        let (host, name) = (&node.description.hostname, &self.spec.name);
+        if !node.accepts_tasks() || !self.task.placement.allows(node) {
+            return Err(format!("node {host} takes no task of it; see `skep node ls` and its constraints"));
+        }
+        let open = self.open_sources(slot, ties, node);
+        let kind = |open: &OpenSource<'_>| node.description.data.kind(&open.source);
+        if let Some(old) = open.iter().find(|it| kind(it) == Some(DataKind::Old)).map(|it| &it.source) {
+            return Err(format!(
+                "node {host} has an old copy of volume {old}; make it usable with `skep volume restore --node {host} \
+                 {old}`, or choose another node"
+            ));
+        }
+        if let Some(open) = open.iter().find(|it| !it.mount.is_created && kind(it) == Some(DataKind::Missing)) {
+            return Err(format!("node {host} has no {}; create it first", source_text(&open.source)));
+        }
+        let Some(first) = open.first() else { return Err(format!("it writes no data that node {host} lacks")) };
+        match (choice, open.iter().find(|it| self.view.has_files(node.id, &it.source))) {
+            (DataChoice::UseCopy, None) => Err(format!(
+                "node {host} has no files in {}; put them there, or run `skep service start-empty {name}`",
+                source_text(&first.source)
+            )),
+            (DataChoice::StartEmpty, Some(filled)) => Err(format!(
+                "node {host} has files in {}; use them with `skep service use-copy {name} --node {host}`, or remove \
+                 them, or choose another node",
+                source_text(&filled.source)
+            )),
+            _ => Ok(()),
+        }
+    }
+}

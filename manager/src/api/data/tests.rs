@@ -1,0 +1,534 @@
+//! Tests of the rule for data, with the real orchestrator and scheduler, on nodes with simulated disks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark, DataMarks};
+use skep_proto::model::mount::BindOptions;
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::model::{
+    Availability, DataKind, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName, ServiceSpec,
+    Slot, Task, TaskState,
+};
+use skep_proto::pb::{self, DataChoice};
+
+use super::conflicts::admit;
+use super::rebind;
+use crate::api::service_progress::placement_reason;
+use crate::api::single_writer::check_removal;
+use crate::api::stack::deploy::deploy;
+use crate::fixture::{World, node_id, nodes, replicated};
+use crate::store::{Change, DataView};
+use crate::{orchestrator, scheduler};
+
+const SOURCES: [&str; 2] = ["data", "/srv/db"];
+
+type Disk = BTreeMap<String, (DataKind, DataMark)>;
+
+/// A cluster whose running tasks write to the disks of their nodes.
+struct Swarm {
+    world: World,
+    disks: BTreeMap<u32, Disk>,
+    deleted: Vec<DataId>,
+    last_id: u64,
+}
+
+fn spec(name: &str, mode: Mode, source: &str) -> ServiceSpec {
+    let bind = MountKind::Bind(BindOptions { create_source: true, ..BindOptions::default() });
+    let kind = if source.starts_with('/') { bind } else { MountKind::default() };
+    let mut spec = ServiceSpec { name: ServiceName::new(name).unwrap(), mode, ..replicated(1) };
+    spec.task.container.image = "postgres:17".into();
+    spec.task.container.mounts = vec![Mount { kind, source: source.into(), target: "/d".into(), ..Mount::default() }];
+    spec
+}
+
+fn replicas(replicas: u32) -> Mode {
+    Mode::Replicated { replicas }
+}
+
+fn db(source: &str) -> ServiceSpec {
+    spec("db", replicas(1), source)
+}
+
+fn in_stack(stack: &str, service: &str, source: &str) -> ServiceSpec {
+    let mut spec = spec(&format!("{stack}_{service}"), replicas(1), source);
+    spec.labels.insert(NAMESPACE_LABEL.to_owned(), stack.to_owned());
+    spec
+}
+
+fn number(task: &Task) -> u32 {
+    u32::try_from(task.node.unwrap().bits()).unwrap()
+}
+
+impl Swarm {
+    fn new() -> Self {
+        let mut world = World::new(3);
+        world.create_cluster(2);
+        Self { world, disks: (1..=3).map(|node| (node, Disk::new())).collect(), deleted: Vec::new(), last_id: 0 }
+    }
+
+    /// Starts a service, and returns the node and the id of its first copy.
+    fn with(spec: ServiceSpec) -> (Self, ServiceId, (u32, u64)) {
+        let mut swarm = Self::new();
+        let service = swarm.start(spec);
+        let copy = swarm.copies(service)[0];
+        (swarm, service, copy)
+    }
+
+    fn start(&mut self, spec: ServiceSpec) -> ServiceId {
+        let service = self.world.create(spec);
+        self.settle();
+        service
+    }
+
+    fn new_mark(&mut self, content: DataContent) -> DataMark {
+        self.last_id += 1;
+        DataMark { id: DataId::new(self.last_id), generation: 0, content }
+    }
+
+    fn put(&mut self, node: u32, source: &str, content: DataContent) -> u64 {
+        let mark = self.new_mark(content);
+        self.disk(node).insert(source.to_owned(), (DataKind::Created, mark));
+        self.last_id
+    }
+
+    fn disk(&mut self, node: u32) -> &mut Disk {
+        self.disks.entry(node).or_default()
+    }
+
+    fn report(&mut self) {
+        for (node, disk) in &self.disks {
+            let Some(node) = self.world.state.node(node_id(*node)).filter(|it| it.has_contact()) else { continue };
+            let Node { id, status, mut description, .. } = Node::clone(node);
+            let mut disk = disk.clone();
+            disk.entry("/srv/db".to_owned()).or_insert((DataKind::Missing, DataMark::default()));
+            let sources = disk.iter().map(|(source, (_, mark))| (source.clone(), *mark)).collect();
+            let marks = DataMarks { sources, deleted: self.deleted.clone() };
+            let (paths, volumes) =
+                disk.into_iter().map(|(name, it)| (name, it.0)).partition(|it| it.0.starts_with('/'));
+            description.data = NodeData { is_complete: true, volumes, paths, marks, ..NodeData::default() };
+            self.world.apply(vec![Change::SetNodeStatus {
+                node: id,
+                status,
+                description: Some(Box::new(description)),
+            }]);
+        }
+    }
+
+    /// Returns the node and the source of each task that a reachable node has got.
+    fn uses(&self, service: ServiceId) -> Vec<(u32, String)> {
+        let state = &self.world.state;
+        let Some(service) = state.service(service) else { return Vec::new() };
+        let is_reachable = |task: &Task| task.node.and_then(|it| state.node(it)).is_some_and(|it| it.has_contact());
+        let tasks = state.tasks_of(service.id).filter(|it| it.is_live() && it.holds_resources() && is_reachable(it));
+        let source = |task: &Task| {
+            let view = DataView::of(state, service, service.revision_of(task).unwrap());
+            view.source_in(&service.revision_of(task).unwrap().task.data_mounts().next().unwrap(), task.slot)
+        };
+        tasks.map(|task| (number(task), source(task))).collect()
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..12 {
+            self.report();
+            let services: Vec<ServiceId> = self.world.state.services().map(|service| service.id).collect();
+            for service in &services {
+                let seed = self.world.seed();
+                let plan =
+                    orchestrator::plan(&self.world.state, *service, (self.world.now, self.world.led_since), seed);
+                self.world.commit(&plan.transactions);
+            }
+            let seed = self.world.seed();
+            let pass = scheduler::Scheduler::default().run_pass(&self.world.state, self.world.now, seed);
+            self.world.commit(pass.transaction.as_slice());
+            for (node, source) in services.iter().flat_map(|service| self.uses(*service)).collect::<Vec<_>>() {
+                let new = self.new_mark(DataContent::Filled);
+                self.disk(node).entry(source).or_insert((DataKind::Created, new)).1.content = DataContent::Filled;
+            }
+            self.world.run_agents();
+            self.world.wait(Duration::from_secs(20));
+        }
+    }
+
+    /// Returns the node and the id of the data of each running task.
+    fn copies(&self, service: ServiceId) -> Vec<(u32, u64)> {
+        let copy = |(node, source): (u32, String)| (node, self.disks[&node][&source].1.id.unwrap().get());
+        self.uses(service).into_iter().map(copy).collect()
+    }
+
+    fn reason(&self, service: ServiceId) -> String {
+        let state = &self.world.state;
+        state.tasks_of(service).filter(|it| it.is_live()).find_map(|it| placement_reason(state, it)).unwrap_or_default()
+    }
+
+    /// Ends the tasks of a node, and lets it come back with another disk. Returns the old disk.
+    fn reboot(&mut self, node: u32, disk: Disk) -> Disk {
+        let tasks = self.world.state.tasks_on(node_id(node)).filter(|task| task.holds_resources());
+        tasks
+            .map(|task| task.id)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|it| self.world.report(it, TaskState::Failed));
+        let old = std::mem::replace(self.disk(node), disk);
+        self.settle();
+        old
+    }
+
+    fn scale(&mut self, service: ServiceId, count: u32) {
+        self.world.update(service, |spec| spec.mode = replicas(count));
+        self.settle();
+    }
+
+    fn remove(&mut self, service: ServiceId) {
+        self.world.remove(service);
+        self.settle();
+    }
+
+    fn lose(&mut self, node: u32) {
+        self.world.set_node_state(node, NodeState::Down);
+        self.settle();
+    }
+
+    fn choose(&mut self, name: &str, choice: DataChoice, node: &str) -> Result<(), String> {
+        let request = pb::RebindDataRequest { r#ref: name.into(), choice: choice.into(), node: node.into(), slot: 0 };
+        let (changes, _) = rebind(&self.world.state, &request).map_err(|error| error.to_string())?;
+        self.world.apply(changes);
+        self.settle();
+        Ok(())
+    }
+
+    /// Deploys the specs as the files of their stack. Returns the first problem.
+    fn deploy(&mut self, specs: &[ServiceSpec], flags: pb::DeployStackRequest) -> Result<(), String> {
+        let services = specs.iter().map(|it| pb::StackService { spec: Some(it.into()), dependencies: Vec::new() });
+        let name = specs[0].labels[NAMESPACE_LABEL].clone();
+        let spec = Some(pb::StackSpec { name, services: services.collect(), objects: Vec::new() });
+        let seed = self.world.seed();
+        let planned =
+            deploy(&self.world.state, &pb::DeployStackRequest { spec, ..flags }, self.world.now, seed).unwrap();
+        if let Some(problem) = planned.plan.problems.first() {
+            return Err(problem.message.clone());
+        }
+        self.world.apply(planned.changes);
+        self.settle();
+        Ok(())
+    }
+
+    /// Sends one service as `docker stack deploy` does, after the services in `before`.
+    fn send(&mut self, spec: ServiceSpec, before: &[&str]) -> ServiceId {
+        let deployed = pb::DeployedServices { names: before.iter().map(|name| (*name).to_owned()).collect() };
+        let live = self.world.state.service_by_name(spec.name.as_str()).map(|service| service.id);
+        let claims = admit(&self.world.state, (live.unwrap_or(ServiceId::new(0)), &spec), Some(&deployed)).unwrap().0;
+        self.world.apply(claims.into_iter().collect());
+        let service = live.unwrap_or_else(|| self.world.create(spec.clone()));
+        self.world.update(service, |stored| *stored = spec);
+        self.settle();
+        service
+    }
+
+    fn named(&self, name: &str) -> ServiceId {
+        self.world.state.service_by_name(name).unwrap().id
+    }
+}
+
+#[test]
+fn slot_waits_for_a_missing_disk_in_every_mode() {
+    let table = [
+        (replicas(1), "data"),
+        (replicas(1), "/srv/db"),
+        (replicas(3), "data"),
+        (replicas(3), "data-{{.Task.Slot}}"),
+        (Mode::Global, "/srv/db"),
+        (Mode::Global, "data-{{.Node.Hostname}}"),
+    ];
+    for (mode, source) in table {
+        let (mut swarm, service, (home, _)) = Swarm::with(spec("db", mode, source));
+        let before = swarm.copies(service);
+        let disk = swarm.reboot(home, Disk::new());
+        let others: Vec<_> = before.iter().copied().filter(|(node, _)| *node != home).collect();
+        assert_eq!(swarm.copies(service), others, "{mode:?} {source}");
+        assert!(swarm.reason(service).contains(&format!("on node n{home} is missing")), "{}", swarm.reason(service));
+        swarm.reboot(home, disk);
+        assert_eq!(swarm.copies(service), before, "{mode:?} {source}");
+    }
+}
+
+#[test]
+fn reason_says_what_the_node_has_in_place_of_the_data() {
+    let table = [
+        (true, DataContent::Empty, "is empty again"),
+        (false, DataContent::Empty, "is only an empty directory with the same name"),
+        (false, DataContent::Filled, "is other data with the same name"),
+    ];
+    for (is_same, content, words) in table {
+        let (mut swarm, service, (home, id)) = Swarm::with(db("/srv/db"));
+        let mark = DataMark { id: DataId::new(if is_same { id } else { 999 }), generation: 0, content };
+        swarm.reboot(home, [("/srv/db".to_owned(), (DataKind::Created, mark))].into());
+        assert!(swarm.reason(service).contains(words), "{}", swarm.reason(service));
+    }
+}
+
+#[test]
+fn slot_remembers_its_data_at_zero_replicas_and_after_the_removal_of_its_service() {
+    for (source, next) in SOURCES.into_iter().flat_map(|source| [None, Some("db"), Some("pg")].map(|it| (source, it))) {
+        let (mut swarm, mut service, copy) = Swarm::with(db(source));
+        swarm.scale(service, 0);
+        let disk = swarm.reboot(copy.0, Disk::new());
+        match next {
+            None => swarm.scale(service, 1),
+            Some(name) => {
+                swarm.remove(service);
+                service = swarm.start(spec(name, replicas(1), source));
+            }
+        }
+        assert_eq!(swarm.copies(service), [], "{source} {next:?}");
+        swarm.reboot(copy.0, disk);
+        assert_eq!(swarm.copies(service), [copy], "{source} {next:?}");
+    }
+}
+
+#[test]
+fn slot_follows_its_data_to_a_machine_that_has_joined_again_but_not_to_a_namesake() {
+    let (mut swarm, service, (home, id)) = Swarm::with(db("data"));
+    swarm.lose(home);
+    swarm.world.remove_node(home);
+    swarm.world.apply(nodes(5).split_off(3));
+    swarm.put(5, "data", DataContent::Filled);
+    swarm.settle();
+    assert!(swarm.reason(service).contains(&format!("node n{home}, which has volume data and was removed")));
+    *swarm.disk(4) = swarm.disk(home).clone();
+    swarm.settle();
+    assert_eq!(swarm.copies(service), [(4, id)]);
+}
+
+#[test]
+fn slot_does_not_fail_over_to_the_clone_of_its_machine() {
+    let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
+    *swarm.disk(home % 3 + 1) = swarm.disk(home).clone();
+    swarm.settle();
+    swarm.lose(home);
+    assert_eq!(swarm.copies(service), []);
+}
+
+#[test]
+fn old_copy_makes_a_slot_wait_for_the_newer_one() {
+    for is_known in [true, false] {
+        let (mut swarm, mut service, (home, id)) = Swarm::with(db("data"));
+        let mut copy = swarm.disk(home)["data"];
+        let old: Disk = [("data".to_owned(), (DataKind::Old, copy.1))].into();
+        if !is_known {
+            swarm = Swarm { last_id: 99, ..Swarm::new() };
+            service = swarm.world.create(db("data"));
+        }
+        swarm.reboot(home, old);
+        assert!(swarm.reason(service).contains("has only an old copy"), "{}", swarm.reason(service));
+        copy.1.generation += 1;
+        swarm.reboot(home % 3 + 1, [("data".to_owned(), copy)].into());
+        assert_eq!(swarm.copies(service), [(home % 3 + 1, id)]);
+    }
+}
+
+#[test]
+fn slot_fails_over_only_to_nodes_that_see_the_same_shared_data() {
+    for is_same in [true, false] {
+        let mut swarm = Swarm::new();
+        for node in 1..=3 {
+            let mark =
+                DataMark { id: DataId::new(if is_same { 50 } else { 50 + u64::from(node) }), ..DataMark::default() };
+            let mark = DataMark { content: DataContent::Filled, ..mark };
+            swarm.disk(node).insert("/srv/db".to_owned(), (DataKind::Shared, mark));
+        }
+        let service = swarm.start(db("/srv/db"));
+        swarm.lose(swarm.copies(service)[0].0);
+        assert_eq!(swarm.copies(service).len(), usize::from(is_same));
+    }
+}
+
+#[test]
+fn service_that_shrinks_to_one_replica_keeps_its_original_data() {
+    let (mut swarm, service, copy) = Swarm::with(db("data"));
+    swarm.scale(service, 2);
+    swarm.world.set_availability(copy.0, Availability::Drain);
+    swarm.settle();
+    swarm.scale(service, 1);
+    swarm.world.set_availability(copy.0, Availability::Active);
+    for count in [1, 3, 0, 1] {
+        swarm.scale(service, count);
+    }
+    assert_eq!(swarm.copies(service), [copy]);
+}
+
+#[test]
+fn cache_does_not_wait_for_a_missing_disk() {
+    let mut cache = db("data");
+    cache.task.placement.volume_move_after = Some(Duration::ZERO);
+    let (mut swarm, service, (home, _)) = Swarm::with(cache);
+    swarm.reboot(home, Disk::new());
+    assert_eq!(swarm.copies(service).len(), 1);
+}
+
+#[test]
+fn deleted_volume_of_a_removed_service_is_not_awaited() {
+    let (mut swarm, service, (home, id)) = Swarm::with(db("data"));
+    swarm.remove(service);
+    swarm.deleted.extend(DataId::new(id));
+    swarm.reboot(home, Disk::new());
+    let service = swarm.start(db("data"));
+    assert_eq!(swarm.copies(service).len(), 1);
+}
+
+#[test]
+fn use_copy_binds_a_waiting_slot_to_the_files_of_a_node() {
+    for source in SOURCES {
+        let (mut swarm, service, (home, _)) = Swarm::with(db(source));
+        swarm.lose(home);
+        assert!(swarm.choose("db", DataChoice::UseCopy, "").unwrap_err().contains("has no files"));
+        let restored = (home % 3 + 1, swarm.put(home % 3 + 1, source, DataContent::Filled));
+        swarm.settle();
+        assert!(swarm.reason(service).contains(&format!("use-copy db --node n{}", restored.0)));
+        swarm.choose("db", DataChoice::UseCopy, "").unwrap();
+        swarm.world.set_node_state(home, NodeState::Ready);
+        swarm.reboot(restored.0, swarm.disks[&restored.0].clone());
+        assert_eq!(swarm.copies(service), [restored]);
+    }
+}
+
+#[test]
+fn start_empty_avoids_namesakes_and_holds_once() {
+    let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
+    assert!(swarm.choose("db", DataChoice::StartEmpty, "").unwrap_err().contains("none of its tasks waits"));
+    swarm.put(home % 3 + 1, "data", DataContent::Filled);
+    swarm.lose(home);
+    swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
+    let third = (home + 1) % 3 + 1;
+    assert_eq!(swarm.copies(service)[0].0, third);
+    swarm.reboot(third, Disk::new());
+    assert_eq!(swarm.copies(service), []);
+}
+
+#[test]
+fn services_that_share_data_start_empty_together() {
+    let (mut swarm, first, (home, _)) = Swarm::with(db("data"));
+    let second = swarm.start(spec("worker", replicas(1), "data"));
+    swarm.lose(home);
+    swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
+    assert!(swarm.copies(first).len() == 1 && swarm.copies(first) == swarm.copies(second));
+}
+
+#[test]
+fn reader_does_not_start_on_a_bare_mount_point() {
+    let (mut swarm, _, (home, _)) = Swarm::with(db("/srv/db"));
+    let mut backup = spec("backup", replicas(1), "/srv/db");
+    backup.task.container.mounts[0].read_only = true;
+    let bare = swarm.new_mark(DataContent::Empty);
+    swarm.reboot(home, [("/srv/db".to_owned(), (DataKind::Empty, bare))].into());
+    let backup = swarm.start(backup);
+    assert_eq!(swarm.copies(backup), []);
+}
+
+#[test]
+fn deploy_refuses_a_second_writer_that_is_not_in_the_files() {
+    let flags = pb::DeployStackRequest::default;
+    let table = [
+        (vec![in_stack("a", "pg", "data")], flags(), false),
+        (vec![in_stack("b", "db", "data")], flags(), false),
+        (vec![in_stack("a", "pg", "data")], pb::DeployStackRequest { prune: true, ..flags() }, true),
+        (vec![in_stack("a", "pg", "data")], pb::DeployStackRequest { allow_second_writer: true, ..flags() }, true),
+        (vec![in_stack("a", "pg", "data"), in_stack("a", "db", "data")], flags(), true),
+    ];
+    for (specs, flags, is_allowed) in table {
+        let (mut swarm, _, copy) = Swarm::with(in_stack("a", "db", "data"));
+        match swarm.deploy(&specs, flags) {
+            Ok(()) => assert!(is_allowed && swarm.copies(swarm.named("a_pg")) == [copy]),
+            Err(problem) => assert!(!is_allowed && problem.contains("beside service a_db"), "{problem}"),
+        }
+    }
+}
+
+#[test]
+fn deploy_refuses_new_data_in_place_of_old_data_until_it_is_allowed() {
+    let table = [
+        (in_stack("a", "db", "other"), false),
+        (in_stack("a", "pg", "other"), false),
+        (in_stack("a", "db", "other"), true),
+        (in_stack("b", "db", "other"), true),
+    ];
+    for (next, is_removed) in table {
+        let (mut swarm, service, copy) = Swarm::with(in_stack("a", "db", "data"));
+        if is_removed {
+            swarm.remove(service);
+        }
+        let next = [next];
+        let problem = swarm.deploy(&next, pb::DeployStackRequest::default()).unwrap_err();
+        assert!(problem.contains(&format!("the data is in volume data on node n{}", copy.0)), "{problem}");
+        swarm.deploy(&next, pb::DeployStackRequest { allow_new_data: true, ..Default::default() }).unwrap();
+        assert_eq!(swarm.copies(swarm.named(next[0].name.as_str())).len(), 1);
+    }
+}
+
+#[test]
+fn second_stack_from_the_same_files_gets_its_own_data_without_a_question() {
+    let (mut swarm, ..) = Swarm::with(in_stack("a", "db", "a_data"));
+    swarm.deploy(&[in_stack("b", "db", "b_data")], pb::DeployStackRequest::default()).unwrap();
+    assert_eq!(swarm.copies(swarm.named("b_db")).len(), 1);
+}
+
+#[test]
+fn renamed_service_of_a_docker_deploy_waits_until_its_former_self_is_gone() {
+    let (mut swarm, old, copy) = Swarm::with(in_stack("a", "db", "data"));
+    let new = swarm.send(in_stack("a", "pg", "data"), &[]);
+    assert!(swarm.reason(new).starts_with("waits for service a_db, which still writes volume data"));
+    swarm.remove(old);
+    assert_eq!(swarm.copies(new), [copy]);
+}
+
+#[test]
+fn services_of_one_docker_deploy_share_a_volume_in_either_order() {
+    for is_old_first in [true, false] {
+        let (mut swarm, _, copy) = Swarm::with(in_stack("a", "db", "data"));
+        let new = swarm.send(in_stack("a", "worker", "data"), if is_old_first { &["a_db"] } else { &[] });
+        if !is_old_first {
+            swarm.send(in_stack("a", "db", "data"), &["a_worker"]);
+        }
+        assert_eq!(swarm.copies(new), [copy]);
+    }
+}
+
+#[test]
+fn task_of_a_docker_deploy_waits_if_its_new_source_is_empty() {
+    let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
+    swarm.send(in_stack("a", "db", "other"), &[]);
+    assert!(swarm.reason(service).contains("volume other is new and empty"), "{}", swarm.reason(service));
+    swarm.choose("a_db", DataChoice::StartEmpty, "").unwrap();
+    assert_eq!(swarm.copies(service).len(), 1);
+}
+
+#[test]
+fn update_that_needs_volumes_of_two_nodes_is_refused() {
+    let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
+    swarm.put(home % 3 + 1, "uploads", DataContent::Filled);
+    swarm.settle();
+    let mut next = db("data");
+    next.task.container.mounts.push(Mount { source: "uploads".into(), target: "/u".into(), ..Mount::default() });
+    let refusal = admit(&swarm.world.state, (service, &next), None).unwrap_err().to_string();
+    assert!(refusal.contains(&format!("volume uploads is on node n{}", home % 3 + 1)), "{refusal}");
+}
+
+#[test]
+fn removal_of_a_node_with_data_names_the_data_and_needs_force() {
+    let (mut swarm, _, (home, _)) = Swarm::with(db("data"));
+    swarm.lose(home);
+    let check = |force| check_removal(&swarm.world.state, swarm.world.state.node(node_id(home)).unwrap(), force);
+    assert!(check(false).unwrap_err().to_string().contains("volume data of service db"));
+    check(true).unwrap();
+}
+
+#[test]
+fn node_learns_which_of_its_data_is_bound_and_whether_the_service_exists() {
+    let (mut swarm, service, (home, id)) = Swarm::with(db("data"));
+    let copy =
+        |is_in_use| pb::BoundCopy { source: "data".into(), service: "db".into(), id, is_filled: true, is_in_use };
+    assert_eq!(swarm.world.state.bound_copies(node_id(home)).copies, [copy(true)]);
+    swarm.remove(service);
+    assert_eq!(swarm.world.state.bound_copies(node_id(home)).copies, [copy(false)]);
+    assert!(swarm.world.state.claims().get("data", Slot::Replica(1), "db").is_some());
+}

@@ -1,0 +1,147 @@
+//! Answers the one question about a claim: which nodes see its data?
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::data_mark::DataMark;
+use skep_proto::model::{DataKind, Node, NodeId, NodeState, Service, Slot};
+use skep_proto::pb;
+
+use super::super::state::State;
+use super::{ClaimTable, DataClaim, DataView};
+
+/// Returns the mark that a node has reported for a source, or `None` if it is unknown.
+pub(crate) fn mark_on(node: &Node, source: &str) -> Option<DataMark> {
+    let data = &node.description.data;
+    let is_missing = data.kind(source) == Some(DataKind::Missing);
+    data.marks.sources.get(source).copied().or(is_missing.then(DataMark::default))
+}
+
+/// Returns whether a node has the data of a claim, or `None` if the node has not said so.
+fn has_data(node: &Node, claim: &DataClaim) -> Option<bool> {
+    if node.description.data.kind(&claim.source) == Some(DataKind::Old) {
+        return Some(false);
+    }
+    mark_on(node, &claim.source).map(|mark| mark.satisfies(claim.mark))
+}
+
+impl State {
+    /// Returns the claims of all slots.
+    pub(crate) fn claims(&self) -> &ClaimTable {
+        &self.claims
+    }
+
+    /// Returns the nodes that see the data of a claim at its newest generation. A node that is down
+    /// counts with its last report.
+    pub(crate) fn nodes_with_data(&self, claim: &DataClaim) -> BTreeSet<NodeId> {
+        // A node that cannot say what it has checks the identity itself before it starts a task.
+        let home = self.node(claim.node).filter(|node| has_data(node, claim) != Some(false));
+        let home = home.map(|node| node.id);
+        if claim.mark.id.is_none() || matches!(claim.slot, Slot::Node(_)) {
+            return home.into_iter().collect();
+        }
+        let holders = self.data_holders(&claim.source).filter_map(|(node, _)| self.node(node));
+        let holders = holders.filter(|node| has_data(node, claim) == Some(true));
+        if claim.is_shared {
+            return holders.map(|node| node.id).chain(home).collect();
+        }
+        let generation = |node: &Node| mark_on(node, &claim.source).map_or(0, |mark| mark.generation);
+        let heirs = holders.filter(|node| generation(node) > claim.mark.generation || self.has_rejoined(node, claim));
+        let heir = heirs.max_by_key(|node| (generation(node), node.meta.created_at));
+        heir.map(|node| node.id).or(home).into_iter().collect()
+    }
+
+    /// Returns whether a node with the data of a claim is the claim's machine, which has joined again.
+    /// The clone of a machine has the same ids, but it works beside the original, under another name.
+    fn has_rejoined(&self, node: &Node, claim: &DataClaim) -> bool {
+        let lost_at = match self.node(claim.node) {
+            Some(home) if home.status.state == NodeState::Down => home.status.since,
+            Some(_) => return false,
+            None => claim.lost_at,
+        };
+        node.description.hostname == claim.hostname || node.meta.created_at >= lost_at
+    }
+
+    /// Returns the service of a claim, if it exists and still writes the source.
+    pub(crate) fn claimant(&self, claim: &DataClaim) -> Option<&Service> {
+        let service = self.service_by_name(&claim.service)?;
+        DataView::of(self, service, service.current()).writes_data_of(claim).then_some(service.as_ref())
+    }
+
+    /// Returns whether a claim keeps tasks away from other data with its name. A copy without files
+    /// binds no slot of a service whose replicas mount the same name.
+    pub(crate) fn is_binding(&self, claim: &DataClaim) -> bool {
+        let has_own_copy = |service: &Service| {
+            service.spec.mode.is_single() || service.spec.mode.is_global() || service.spec.task.has_slot_data()
+        };
+        claim.node != DataClaim::ANY_NODE
+            && (claim.is_filled() || claim.mark.id.is_none() || self.claimant(claim).is_some_and(has_own_copy))
+    }
+
+    /// Returns whether a node lacks the data that slots have used there under this name.
+    pub(super) fn has_lost(&self, claim: &DataClaim) -> bool {
+        let Some(node) = self.node(claim.node) else { return false };
+        let is_unmet = |claim: &DataClaim| has_data(node, claim) == Some(false);
+        let mut others = self.claims.on_node(node.id).filter(|other| other.source == claim.source);
+        is_unmet(claim) && self.is_binding(claim) && others.all(is_unmet)
+    }
+
+    /// Returns the claims whose services can run only on this node, and would wait for it forever.
+    pub(crate) fn claims_bound_to(&self, node: NodeId) -> Vec<&DataClaim> {
+        let waits = |service: &Service| {
+            !service.spec.mode.is_global() && service.spec.task.placement.volume_move_after.is_none()
+        };
+        let is_bound = |claim: &&DataClaim| {
+            let nodes = self.nodes_with_data(claim);
+            let is_only_here = nodes.iter().all(|other| *other == node) && (claim.node == node || !nodes.is_empty());
+            is_only_here && self.is_binding(claim) && self.claimant(claim).is_some_and(waits)
+        };
+        self.claims_concerning(node).into_iter().filter(is_bound).collect()
+    }
+
+    /// Returns the claims that were made on a node, and those whose data the node sees.
+    fn claims_concerning(&self, id: NodeId) -> Vec<&DataClaim> {
+        let mut all: Vec<&DataClaim> = self.claims.on_node(id).collect();
+        for (source, mark) in self.node(id).iter().flat_map(|node| &node.description.data.marks.sources) {
+            // The slots of a global service come last, and never leave their nodes.
+            let claims = self.claims.on_source(source).take_while(|claim| matches!(claim.slot, Slot::Replica(_)));
+            all.extend(claims.filter(|claim| claim.node != id && mark.id.is_some() && claim.mark.id == mark.id));
+        }
+        all
+    }
+
+    /// Returns the list with which a node checks and protects its data.
+    pub(crate) fn bound_copies(&self, node: NodeId) -> pb::BoundCopies {
+        let mut seen = BTreeSet::new();
+        let mut claims = self.claims_concerning(node);
+        claims.retain(|claim| seen.insert((&claim.source, &claim.service, claim.mark.id, claim.is_filled())));
+        let copy = |claim: &DataClaim| pb::BoundCopy {
+            source: claim.source.clone(),
+            service: claim.service.clone(),
+            id: claim.mark.id.filter(|_| self.is_binding(claim)).map_or(0, Into::into),
+            is_filled: claim.is_filled(),
+            is_in_use: self.claimant(claim).is_some(),
+        };
+        pb::BoundCopies { copies: claims.into_iter().map(copy).collect() }
+    }
+
+    /// Returns whether a slot of the service has left files on the disk of a node.
+    pub(crate) fn has_local_data(&self, service: &Service) -> bool {
+        let mut claims = self.claims.of_service(&service.spec.name.folded());
+        claims.any(|claim| claim.is_filled() && !claim.is_shared && self.claimant(claim).is_some())
+    }
+
+    /// Returns the slots that have left files under a name which all replicas mount. The slot with
+    /// the oldest copy comes first, so a service that shrinks keeps its original data.
+    pub(crate) fn slots_by_data_age(&self, service: &Service) -> Vec<Slot> {
+        if service.spec.task.container.mounts.is_empty() || service.spec.task.has_slot_data() {
+            return Vec::new();
+        }
+        let view = DataView::of(self, service, service.current());
+        let claims = self.claims.of_service(&service.spec.name.folded());
+        let claims = claims.filter(|claim| matches!(claim.slot, Slot::Replica(_)) && claim.is_filled());
+        let mut claims: Vec<&DataClaim> = claims.filter(|claim| view.writes_data_of(claim)).collect();
+        claims.sort_by_key(|claim| claim.since);
+        let mut seen = BTreeSet::new();
+        claims.into_iter().map(|claim| claim.slot).filter(|slot| seen.insert(*slot)).collect()
+    }
+}

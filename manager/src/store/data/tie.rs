@@ -1,0 +1,255 @@
+//! The rule: a slot starts on the data that it has used, or it waits.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use skep_proto::model::data_mark::{DataContent, DataMark};
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::template::TaskValues;
+use skep_proto::model::{DataKind, DataMount, Moment, NodeId, Service, ServiceSpec, Slot, TaskId};
+
+use super::identity::mark_on;
+use super::{DataClaim, DataView};
+
+/// Decides where a slot finds one of the sources that it writes.
+#[derive(Clone, Debug)]
+pub(crate) struct DataTie<'a> {
+    /// The volume or path.
+    pub(crate) source: String,
+    /// The path of the mount in the container.
+    pub(crate) target: &'a str,
+    /// The nodes on which the slot may start. Without any, it waits.
+    pub(crate) nodes: BTreeSet<NodeId>,
+    pub(crate) cause: TieCause<'a>,
+}
+
+/// The reason for a [`DataTie`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TieCause<'a> {
+    /// The slot has used this data, or takes it over from another service.
+    Claim(&'a DataClaim),
+    /// The source would be new and empty, in place of this data.
+    Replaces(&'a DataClaim),
+    /// This node has an old copy, and no node has the newer one.
+    Moved(NodeId),
+    /// The rival in this claim still writes the data.
+    Rival(&'a DataClaim),
+}
+
+/// Returns the name of an image without its tag and digest.
+pub(crate) fn repository_of(spec: &ServiceSpec) -> &str {
+    let name = spec.task.container.image.split('@').next().unwrap_or_default();
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
+}
+
+/// Returns the name that a service has in the files of its stack.
+fn short_name<'n>(service: &'n str, stack: &str) -> &'n str {
+    service.get(stack.len()..).unwrap_or(service)
+}
+
+impl<'a> DataView<'a> {
+    /// Returns the ties of a slot. A source without a tie is found by its name (`needs.rs`).
+    pub(crate) fn ties(&self, slot: Slot) -> Vec<DataTie<'a>> {
+        self.written_targets().filter_map(|(mount, target)| self.tie(&mount, target, slot)).collect()
+    }
+
+    /// Returns the mounts that tasks write, each with its path in the container.
+    pub(crate) fn written_targets(&self) -> impl Iterator<Item = (DataMount, &'a str)> + use<'a> {
+        self.task.data_targets().filter(|(mount, _)| mount.is_written)
+    }
+
+    fn tie(&self, mount: &DataMount, target: &'a str, slot: Slot) -> Option<DataTie<'a>> {
+        let own = self.own_claim(mount, slot);
+        let source = own.map_or_else(|| self.source_in(mount, slot), |claim| claim.source.clone());
+        let cause = match (self.hold(mount), own) {
+            (Some(hold), _) => TieCause::Rival(hold),
+            (None, Some(own)) if self.state.is_binding(own) => TieCause::Claim(own),
+            (None, Some(_)) => return None,
+            (None, None) => self.first_cause(mount, &source, target, slot)?,
+        };
+        let nodes =
+            if let TieCause::Claim(claim) = cause { self.state.nodes_with_data(claim) } else { BTreeSet::new() };
+        Some(DataTie { source, target, nodes, cause })
+    }
+
+    /// Returns what ties a slot to a source that it has never used.
+    fn first_cause(&self, mount: &DataMount, source: &str, target: &str, slot: Slot) -> Option<TieCause<'a>> {
+        if let Some(claim) = self.inherited_claim(mount, source, slot) {
+            return Some(TieCause::Claim(claim));
+        }
+        if let Some(node) = self.moved_from(source).filter(|_| !self.spec.mode.is_global()) {
+            return Some(TieCause::Moved(node));
+        }
+        // A user who changes a mount of a single service names the new source on purpose.
+        stack_of(&self.spec.labels)?;
+        self.replaced_claim(source, target, slot, &|_| false).map(TieCause::Replaces)
+    }
+
+    /// Returns the source of a mount in a slot. It keeps the placeholders of an unknown node.
+    pub(crate) fn source_in(&self, mount: &DataMount, slot: Slot) -> String {
+        match slot {
+            Slot::Replica(number) => mount.source_of(self.id, self.spec, number),
+            Slot::Node(node) => self.source_on(mount, slot, node, ""),
+        }
+    }
+
+    /// Returns the source of a mount on a node. `hostname` stands in for a node that was removed.
+    pub(crate) fn source_on(&self, mount: &DataMount, slot: Slot, node: NodeId, hostname: &str) -> String {
+        if !mount.source.contains("{{") {
+            return mount.source.clone();
+        }
+        let description = self.state.node(node).map(|node| &node.description);
+        let values = TaskValues {
+            service: self.id,
+            service_name: self.spec.name.as_str(),
+            service_labels: &self.spec.labels,
+            node,
+            hostname: description.map_or(hostname, |it| &it.hostname),
+            architecture: description.map_or("", |it| &it.platform.architecture),
+            task: TaskId::new(0),
+            slot: if let Slot::Replica(number) = slot { number } else { 0 },
+        };
+        values.expand(&mount.source).unwrap_or_else(|_| mount.source.clone())
+    }
+
+    fn is_mount_of(&self, mount: &DataMount, claim: &DataClaim) -> bool {
+        self.source_on(mount, claim.slot, claim.node, &claim.hostname) == claim.source
+    }
+
+    /// Returns whether the claim's slot writes the claim's source under this spec.
+    pub(crate) fn writes_data_of(&self, claim: &DataClaim) -> bool {
+        self.task.data_mounts().any(|mount| mount.is_written && self.is_mount_of(&mount, claim))
+    }
+
+    /// Returns the claim of a slot on the source of a mount.
+    pub(crate) fn own_claim(&self, mount: &DataMount, slot: Slot) -> Option<&'a DataClaim> {
+        let claims = self.state.claims.of_slot(&self.spec.name.folded(), slot);
+        claims.filter(|claim| self.is_mount_of(mount, claim)).max_by_key(|claim| claim.since)
+    }
+
+    /// Returns the claim that keeps all slots of this service away from the data of a rival.
+    fn hold(&self, mount: &DataMount) -> Option<&'a DataClaim> {
+        let claim = self.own_claim(mount, Slot::Replica(1)).filter(|claim| !claim.rival.is_empty())?;
+        let rival = self.state.service_by_name(&claim.rival)?;
+        let writes = DataView::of(self.state, rival, rival.current()).writes_data_of(claim);
+        (writes && self.state.tasks_of(rival.id).any(|task| task.is_live())).then_some(claim)
+    }
+
+    /// Returns the claim of another service whose data a new slot uses: that of a single replica
+    /// with the same source, or else the last one that a service has left behind.
+    pub(in crate::store) fn inherited_claim(
+        &self,
+        mount: &DataMount,
+        source: &str,
+        slot: Slot,
+    ) -> Option<&'a DataClaim> {
+        let claims = &self.state.claims;
+        let is_alone = !self.spec.mode.is_global() && (self.spec.mode.is_single() || mount.is_per_slot);
+        let candidates: Vec<&DataClaim> =
+            if is_alone { claims.on_source(source).collect() } else { claims.on_slot(source, slot).collect() };
+        let rank = |claim: &'a DataClaim| {
+            let owner = self.state.claimant(claim).filter(|owner| owner.id != self.id);
+            let is_partner = |owner: &Service| {
+                let has_one_copy = owner.spec.mode.is_single() || owner.spec.task.has_slot_data();
+                is_alone && has_one_copy && !self.avoids(&owner.spec) && self.is_current_claim(owner, claim)
+            };
+            let is_allowed = match self.state.node(claim.node) {
+                Some(node) => claim.is_shared || self.task.placement.allows(node),
+                None => !self.task.placement.is_constrained(),
+            };
+            let is_own = claim.service == self.spec.name.folded();
+            let fits = owner.map_or(claim.is_filled(), is_partner) && (is_allowed || is_own);
+            (fits && self.state.is_binding(claim)).then_some((
+                is_own,
+                owner.is_some(),
+                claim.left,
+                Reverse(claim.since),
+            ))
+        };
+        let ranked = candidates.into_iter().filter_map(|claim| Some((rank(claim)?, claim)));
+        ranked.max_by_key(|(rank, _)| *rank).map(|(_, claim)| claim)
+    }
+
+    /// Returns whether a service uses the copy of this claim, and not only did so with more replicas.
+    fn is_current_claim(&self, owner: &Service, claim: &DataClaim) -> bool {
+        let current = self.state.slots_by_data_age(owner).first().copied();
+        owner.spec.task.has_slot_data() || claim.slot == current.unwrap_or_else(|| self.state.only_slot(owner))
+    }
+
+    /// Returns whether a node has files under this name. An unknown content counts as files.
+    pub(crate) fn has_files(&self, node: NodeId, source: &str) -> bool {
+        let mark = self.state.node(node).and_then(|node| mark_on(node, source));
+        let exists = self.kind(node, source).is_some_and(|kind| kind.is_local() || kind == DataKind::Shared);
+        exists && mark.is_none_or(|mark| mark.content == DataContent::Filled)
+    }
+
+    /// Returns a node with an old copy of a volume, if the newer copy is on no node and was not deleted.
+    fn moved_from(&self, source: &str) -> Option<NodeId> {
+        let holders = || self.state.data_holders(source);
+        let id_on = |node: NodeId| mark_on(self.state.node(node)?, source)?.id;
+        let (old, _) = holders().find(|(node, kind)| *kind == DataKind::Old && id_on(*node).is_some())?;
+        let id = id_on(old)?;
+        let is_newer = |node: NodeId| self.has_files(node, source) || id_on(node) == Some(id);
+        let is_found = holders().any(|(node, kind)| kind != DataKind::Old && is_newer(node));
+        let is_deleted = || self.state.nodes().any(|node| node.description.data.marks.deleted.contains(&id));
+        (!is_found && !is_deleted()).then_some(old)
+    }
+
+    /// Returns the data that a slot has had at this place in its container, if the new source is
+    /// empty. It may have had it under another name, in this stack or in a removed one. `leaves` says
+    /// which services no longer count as the users of their data.
+    pub(crate) fn replaced_claim(
+        &self,
+        source: &str,
+        target: &str,
+        slot: Slot,
+        leaves: &dyn Fn(&str) -> bool,
+    ) -> Option<&'a DataClaim> {
+        let claims = &self.state.claims;
+        let name = self.spec.name.folded();
+        let stack = stack_of(&self.spec.labels).unwrap_or_default();
+        let is_replaced =
+            |old: &&DataClaim| old.slot == slot && old.target == target && old.is_filled() && !self.writes_data_of(old);
+        let is_renamed = |old: &&DataClaim| {
+            let is_related = old.stack == stack || short_name(&old.service, &old.stack) == short_name(&name, stack);
+            let is_left = self.state.service_by_name(&old.service).is_none() || leaves(&old.service);
+            is_related && is_left && !old.stack.is_empty() && old.image == repository_of(self.spec)
+        };
+        let own = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.since);
+        // One slot is enough to notice a new name, and the search reads all claims.
+        let others = claims.iter().map(AsRef::as_ref).take_while(|_| slot == Slot::Replica(1) && !stack.is_empty());
+        let old = own.or_else(|| others.filter(is_replaced).filter(is_renamed).max_by_key(|old| old.left))?;
+        let is_usable = |node: NodeId| self.allows(node) && !matches!(slot, Slot::Node(own) if own != node);
+        let is_filled =
+            self.state.data_holders(source).any(|(node, _)| is_usable(node) && self.has_files(node, source));
+        let is_allowed = claims.get(source, slot, &name).is_some() || self.task.placement.volume_move_after.is_some();
+        (!is_filled && !is_allowed && !source.contains("{{")).then_some(old)
+    }
+
+    /// Returns the time at which a slot stops waiting for its data, if its spec allows that.
+    pub(super) fn end_of(&self, tie: &DataTie<'_>, waits_since: Moment) -> Option<Moment> {
+        let after = self.task.placement.volume_move_after.filter(|_| !matches!(tie.cause, TieCause::Rival(_)))?;
+        let ends: Option<Vec<Moment>> = tie.nodes.iter().map(|node| self.gives_up_at(*node, waits_since)).collect();
+        Some(ends?.into_iter().max().unwrap_or(waits_since + after))
+    }
+
+    /// Returns a claim of a slot on whatever a node has under the name of a source.
+    pub(crate) fn new_claim(&self, source: &str, target: &str, slot: Slot, node: NodeId) -> DataClaim {
+        DataClaim {
+            source: source.to_owned(),
+            slot,
+            service: self.spec.name.folded(),
+            stack: stack_of(&self.spec.labels).unwrap_or_default().to_owned(),
+            image: repository_of(self.spec).to_owned(),
+            target: target.to_owned(),
+            node,
+            hostname: self.state.node(node).map(|node| node.description.hostname.clone()).unwrap_or_default(),
+            mark: DataMark::default(),
+            is_shared: self.kind(node, source) == Some(DataKind::Shared),
+            since: self.state.index(),
+            lost_at: Moment(0),
+            left: 0,
+            rival: String::new(),
+        }
+    }
+}
