@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::model::UpdateConfig;
+use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::pb;
 
 use super::format::progress::{Overall, ProgressSnapshot, SlotLine, SlotState, WaitPhase, node_label, slot_label};
@@ -102,6 +103,19 @@ pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget
         format!(
             "WARNING: service {name} was updated stop-first, because the new task could not start beside the old one: \
              both need the same port or resources, or the limit of replicas per node is reached"
+        )
+    })
+}
+
+/// Returns a warning if some tasks run, and all others wait for their data.
+pub(crate) fn data_warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> Option<String> {
+    let waiting = progress.slots.iter().filter(|slot| is_wait_for_data(&slot.error)).count();
+    let missing = progress.desired.saturating_sub(progress.running + progress.done);
+    (waiting > 0 && progress.running > 0 && u32::try_from(waiting) == Ok(missing)).then(|| {
+        format!(
+            "WARNING: {missing} of the tasks of service {} still wait: {}",
+            target.name,
+            reasons(progress).join("; ")
         )
     })
 }

@@ -82,7 +82,33 @@ pub(crate) async fn converge_until(
     flags: &WaitFlags,
     deadline: Instant,
 ) -> anyhow::Result<Exit> {
-    let result = wait_for_version(daemon, service, flags, deadline).await;
+    wait_and_explain(daemon, ServiceWait::new(service, flags.quiet), flags, deadline).await
+}
+
+/// Same as [`converge_until`], but ends with a warning if some tasks run and all others wait for
+/// their data.
+///
+/// # Errors
+/// Same as [`converge`].
+pub(crate) async fn converge_where_data_is(
+    daemon: &Daemon,
+    service: &pb::Service,
+    flags: &WaitFlags,
+    deadline: Instant,
+) -> anyhow::Result<Exit> {
+    let wait = ServiceWait { skips_missing_data: true, ..ServiceWait::new(service, flags.quiet) };
+    wait_and_explain(daemon, wait, flags, deadline).await
+}
+
+/// Waits, and prints the last log lines of a task that has failed.
+async fn wait_and_explain(
+    daemon: &Daemon,
+    wait: ServiceWait,
+    flags: &WaitFlags,
+    deadline: Instant,
+) -> anyhow::Result<Exit> {
+    let service = &wait.asked.clone();
+    let result = wait_for_version(daemon, wait, flags, deadline).await;
     if result.as_ref().is_err_and(|error| !error.is::<Status>() && exit(error) != Exit::TimedOut) {
         let request = pb::ListTasksRequest { services: vec![service::id(service)], ..Default::default() };
         let mut last_lines = LastLines::default();
@@ -94,14 +120,14 @@ pub(crate) async fn converge_until(
 
 async fn wait_for_version(
     daemon: &Daemon,
-    service: &pb::Service,
+    mut wait: ServiceWait,
     flags: &WaitFlags,
     deadline: Instant,
 ) -> anyhow::Result<Exit> {
+    let service = &wait.asked.clone();
     if service::job::wait::is_job(service) {
         return service::job::wait::after_change(daemon, service, flags, deadline).await;
     }
-    let mut wait = ServiceWait::new(service, flags.quiet);
     let id = service::id(service);
     tokio::select! {
         done = follow(daemon, &id, &mut wait) => done?,
@@ -169,12 +195,23 @@ struct ServiceWait {
     pending_reason: Option<String>,
     /// Whether to wait until the tasks have run for the monitor time.
     watches: bool,
+    /// Whether the wait may end while some tasks wait for their data.
+    skips_missing_data: bool,
 }
 
 impl ServiceWait {
     fn new(service: &pb::Service, quiet: bool) -> Self {
         let (screen, target) = (Screen::new(progress_output()), ConvergenceTarget::new(service));
-        Self { quiet, screen, target, asked: service.clone(), last: None, pending_reason: None, watches: true }
+        Self {
+            quiet,
+            screen,
+            target,
+            asked: service.clone(),
+            last: None,
+            pending_reason: None,
+            watches: true,
+            skips_missing_data: false,
+        }
     }
 
     /// Handles a progress message. Returns whether the wait is over.
@@ -197,6 +234,9 @@ impl ServiceWait {
         }
         if let Some(warning) = convergence::warning(&progress, &self.target).filter(|_| done) {
             print_to_stderr(&warning)?;
+        }
+        if let Some(warning) = convergence::data_warning(&progress, &self.target).filter(|_| self.skips_missing_data) {
+            return print_to_stderr(&warning).map(|()| true);
         }
         self.last = Some(progress);
         Ok(done)

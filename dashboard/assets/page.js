@@ -142,6 +142,10 @@ addEventListener("click", async (event) => {
 
 addEventListener("input", ({ target }) => {
   if (target.name === "replicas") find("output", target.form).value = target.value;
+  if (target.matches("select")) {
+    const chosen = [...target.form.querySelectorAll("option:checked")];
+    find("output", target.form).value = chosen.map((option) => option.dataset.flag ?? "").join("");
+  }
   if (target.name === "q") history.replaceState(null, "", `?${new URLSearchParams({ q: target.value })}`);
 });
 

@@ -7,7 +7,8 @@ use axum::http::StatusCode;
 use axum::{Extension, Form};
 use maud::{Markup, html};
 use serde::Deserialize;
-use skep_proto::pb::{self, ApiRole, Availability, UpdateAction};
+use skep_proto::model::data_mark::is_wait_for_data;
+use skep_proto::pb::{self, ApiRole, Availability, DataChoice, UpdateAction};
 use tonic::Status;
 
 use crate::client::{UserClient, explain, http_status, is_outage, reference, within};
@@ -15,11 +16,14 @@ use crate::diff;
 use crate::html::{encode, quote, sentence, url};
 use crate::layout::WebPage;
 use crate::server::Visitor;
-use crate::summary::word;
+use crate::summary::{task_name, word};
 use crate::view::ClusterView;
 
 /// After this time, the user reads that the result of a change is unknown.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// How long a drain is watched for warnings. Later ones appear only on the overview.
+const DRAIN_WATCH_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -34,6 +38,8 @@ pub(crate) enum PageAction {
     RollbackStack,
     Drain,
     Activate,
+    UseCopy,
+    StartEmpty,
 }
 
 #[derive(Deserialize)]
@@ -41,6 +47,10 @@ pub(crate) struct ActionForm {
     replicas: Option<String>,
     #[serde(default)]
     to: u64,
+    #[serde(default)]
+    node: String,
+    #[serde(default)]
+    slot: u32,
 }
 
 impl PageAction {
@@ -67,6 +77,16 @@ impl PageAction {
                 "Its tasks move to other nodes. Tasks with data on this node stop and wait for it.",
             ),
             Self::Activate => ("Activate", "node update --availability active", "The node takes tasks again."),
+            Self::UseCopy => (
+                "Use a copy",
+                "service use-copy",
+                "The waiting tasks start on the files that the node has, and stay with them. This copy may lack the newest data. Nothing is deleted.",
+            ),
+            Self::StartEmpty => (
+                "Start empty",
+                "service start-empty",
+                "The waiting tasks start without their data, and do not return to it. Nothing is deleted.",
+            ),
         }
     }
 
@@ -74,8 +94,16 @@ impl PageAction {
         matches!(self, Self::Drain | Self::Activate)
     }
 
+    fn is_for_data(self) -> bool {
+        matches!(self, Self::UseCopy | Self::StartEmpty)
+    }
+
     fn role(self) -> ApiRole {
-        if self.is_for_node() { ApiRole::Admin } else { ApiRole::Operator }
+        match self {
+            _ if self.is_for_node() => ApiRole::Admin,
+            _ if self.is_for_data() => ApiRole::Deployer,
+            _ => ApiRole::Operator,
+        }
     }
 
     pub(crate) fn button(self, view: &ClusterView<'_>, name: &str) -> Markup {
@@ -113,6 +141,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         }
     };
     let history = if action == PageAction::Rollback { view.history(name).await? } else { Vec::new() };
+    let choices = if action.is_for_data() { data_choices(view, name).await? } else { Markup::default() };
     let versions = history.last().zip(history.iter().find(|record| record.spec_version == to));
     let unit = if action == PageAction::RollbackStack { "revision" } else { "version" };
     let is_harmful = !matches!(
@@ -125,12 +154,14 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
             p { (effect) }
             @if let Some((current, target)) = versions { (diff::between(view.site.spec_format, current, target)) }
             @if let Some(count) = replicas { label { "Replicas" input type="number" name="replicas" min="0" value=(count) required; } }
+            (choices)
             input type="hidden" name="to" value=(to);
             div {
                 small { "The same on the command line" }
                 pre {
                     "skep " (command) @if to > 0 { " --to " (to) } " " (quote(&shown))
                     @if let Some(count) = replicas { "=" output { (count) } }
+                    @if action.is_for_data() { output {} }
                 }
             }
             p.bad role="alert" {}
@@ -138,6 +169,27 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         }
     };
     Ok(WebPage { is_static: true, ..WebPage::new(label, body) })
+}
+
+/// Lets the user choose a node, and a replica if several wait. An option has its flag for the command.
+async fn data_choices(view: &ClusterView<'_>, service: &str) -> Result<Markup, Status> {
+    let (nodes, progress) = tokio::try_join!(view.nodes(), view.progress(service))?;
+    let waiting = progress.slots.iter().filter(|it| it.slot > 0 && is_wait_for_data(&it.error));
+    let slots: Vec<u32> = waiting.map(|it| it.slot).collect();
+    Ok(html! {
+        label { "Node" select name="node" {
+            option value="" { "The managers choose" }
+            @for node in nodes.iter().filter(|node| node.status.state() != pb::NodeState::Down) {
+                option value=(node.id) data-flag={ " --node " (quote(node.name())) } { (node.name()) }
+            }
+        } }
+        @if slots.len() > 1 {
+            label { "Replica" select name="slot" {
+                option value="0" { "All that wait" }
+                @for slot in slots { option data-flag={ " --slot " (slot) } { (slot) } }
+            } }
+        }
+    })
 }
 
 pub(crate) async fn run(
@@ -184,11 +236,29 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
             let node = control.get_node(reference(&name)).await?.into_inner().node.unwrap_or_default();
             let (version, mut spec) = (node.meta.unwrap_or_default().version, node.spec.unwrap_or_default());
             spec.set_availability(if action == PageAction::Drain { Availability::Drain } else { Availability::Active });
-            return control
-                .update_node(pb::UpdateNodeRequest { r#ref: name, version, spec: Some(spec) })
-                .await
-                .map(|_| Vec::new());
+            control.update_node(pb::UpdateNodeRequest { r#ref: name.clone(), version, spec: Some(spec) }).await?;
+            return Ok(within(DRAIN_WATCH_MAX, stranded_tasks(client, &name)).await.unwrap_or_default());
+        }
+        PageAction::UseCopy | PageAction::StartEmpty => {
+            let choice = if action == PageAction::UseCopy { DataChoice::UseCopy } else { DataChoice::StartEmpty };
+            let request =
+                pb::RebindDataRequest { r#ref: name, choice: choice.into(), node: form.node, slot: form.slot };
+            return Ok(control.rebind_data(request).await?.into_inner().changes);
         }
     };
     Ok(reply?.into_inner().warnings)
+}
+
+/// Follows a drain until the managers name tasks that wait for data, and returns their reasons.
+async fn stranded_tasks(client: &UserClient, node: &str) -> Result<Vec<String>, Status> {
+    let mut stream = client.control().watch_node(reference(node)).await?.into_inner();
+    while let Some(progress) = stream.message().await? {
+        let waiting = progress.moves.iter().filter(|task| is_wait_for_data(&task.reason));
+        let reasons: Vec<String> =
+            waiting.map(|task| format!("task {}: {}", task_name(&task.service_name, task.slot), task.reason)).collect();
+        if !reasons.is_empty() || progress.converged || progress.availability() != Availability::Drain {
+            return Ok(reasons);
+        }
+    }
+    Ok(Vec::new())
 }

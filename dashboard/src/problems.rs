@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use maud::{Markup, Render, html};
+use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, NodeState, RunState, StackState, TaskState};
 
@@ -219,6 +220,9 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
     }
     problem.buttons = html! {
         (last_logs(cause))
+        @if progress.slots.iter().any(|slot| is_wait_for_data(&slot.error)) {
+            (PageAction::UseCopy.button(view, name)) (PageAction::StartEmpty.button(view, name))
+        }
         @if service.is_paused() { (PageAction::Resume.button(view, name)) (PageAction::Abort.button(view, name)) }
         @if service.job.is_some() && problem.tone == Tone::Bad { (PageAction::Run.button(view, name)) }
     };

@@ -305,8 +305,13 @@ impl Control for FakeService {
         Err(Status::unimplemented("the fake daemon has no jobs"))
     }
 
-    async fn rebind_data(&self, _: Request<pb::RebindDataRequest>) -> Result<Response<pb::RebindDataReply>, Status> {
-        Err(Status::unimplemented("the fake daemon has no data"))
+    async fn rebind_data(
+        &self,
+        request: Request<pb::RebindDataRequest>,
+    ) -> Result<Response<pb::RebindDataReply>, Status> {
+        let request = request.into_inner();
+        let changes = vec![format!("{:?} for slot {} on {:?}", request.choice(), request.slot, request.node)];
+        Ok(Response::new(pb::RebindDataReply { changes }))
     }
 
     async fn rebalance_service(

@@ -125,6 +125,25 @@ fn update_is_retried_after_a_conflict() {
 }
 
 #[test]
+fn ways_out_wait_for_the_tasks_that_have_data() {
+    let error = "waits for volume data-2; see `skep service start-empty db`".to_owned();
+    let waiting = pb::SlotProgress { slot: 2, state: pb::TaskState::Pending.into(), error, ..Default::default() };
+    let slots = [running(1).slots, vec![waiting]].concat();
+    let partly = pb::ServiceProgress { desired: 2, converged: false, slots, ..running(1) };
+    for (line, progress, code, out, err) in [
+        ("use-copy -q db", running(1), 0, "UseCopy for slot 0 on \"\"\n", ""),
+        ("use-copy -d db", stuck(), 0, "UseCopy for slot 0 on \"\"\n", ""),
+        ("start-empty -q --timeout 1s db", stuck(), 4, "StartEmpty for slot 0 on \"\"\n", "not enough memory"),
+        ("start-empty -q --slot 1 --node n2 db", partly, 0, "StartEmpty for slot 1 on \"n2\"\n", "volume data-2"),
+        ("start-empty --slot 0 db", running(1), 2, "", "--slot"),
+    ] {
+        let result = FakeDaemon::start(state(&["db"], vec![progress])).run(&format!("service {line}"));
+        assert_exit_code(&result, code);
+        assert!(result.out == out && result.err.contains(err), "{line}: {result:?}");
+    }
+}
+
+#[test]
 fn scale_command_prints_a_result_for_each_service() {
     let fake = FakeDaemon::start(state(&["a", "b"], vec![running(2)]));
     let result = fake.run("service scale -q a=3 nosuch=1 b=0");

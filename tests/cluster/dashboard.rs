@@ -70,7 +70,7 @@ fn browser_explains_and_changes_a_swarm_within_the_rights_of_its_user() {
     swarm.machines[3 - own - leader].kill();
     browser.see("The managers do not answer. This data is");
     browser.wait_until("no old advice", |text| {
-        !["at risk", "Check the machine", "after=0s"].iter().any(|it| text.contains(it))
+        !["at risk", "Check the machine", "start-empty", "Start empty"].iter().any(|it| text.contains(it))
     });
     browser.open(&format!("{remote}/ui/services"));
     browser.wait_until("old services", |text| text.contains("seconds old") && text.contains("web"));
@@ -80,6 +80,33 @@ fn browser_explains_and_changes_a_swarm_within_the_rights_of_its_user() {
     browser.wait_until("a new connection", |text| !text.contains("not answer") && text.contains("web"));
     assert_eq!(browser.errors(), [Value::Null; 0]);
     drop(server);
+}
+
+#[test]
+fn browser_starts_a_task_without_the_data_for_which_it_waits() {
+    if !can_run() || !has_browser() {
+        return;
+    }
+    let swarm = Swarm::with(1, 1, |_| {});
+    swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
+    let (machine, browser) = (&swarm.machines[0], Browser::start(&swarm.network));
+    let (own, other) = (&machine.hostname, &swarm.machines[1].hostname);
+    skep(machine, &format!("node update --availability pause {own}"));
+    create(machine, "--name db --mount src=rows,dst=/data", "touch /data/row; exec sleep 600");
+    skep(machine, &format!("node update --availability active {own}"));
+    let (_server, link) = serve(&swarm.network, machine);
+    browser.open(&link);
+    browser.see("No problems");
+    browser.open(&format!("{LOCAL}/ui/nodes/{other}"));
+    browser.click("header", "Drain");
+    browser.click("dialog", "Drain");
+    browser.see("volume rows");
+    browser.open(&format!("{LOCAL}/ui/services/db"));
+    browser.click("main", "Start empty");
+    browser.type_into("select[@name='node']", own);
+    browser.see(&format!("skep service start-empty db --node {own}"));
+    browser.click("dialog", "Start empty");
+    browser.see("1 of 1 running");
 }
 
 fn curl(network: &TestNetwork, arguments: &[&str]) -> String {

@@ -7,7 +7,7 @@ use skep_proto::pb;
 
 use super::job::runs;
 use super::pretty::pretty;
-use super::{create, list, logs, rebalance, scale, tasks, update};
+use super::{create, list, logs, rebalance, rebind, scale, tasks, update};
 use crate::connect::Daemon;
 use crate::deferred::Deferred;
 use crate::error::{all, split_results};
@@ -49,8 +49,12 @@ pub(crate) enum ServiceCommand {
     Runs(runs::JobRunsFlags),
     /// Scale one or multiple replicated services
     Scale(scale::ScaleFlags),
+    /// Start the tasks that wait for their data with new, empty data, once; deletes nothing
+    StartEmpty(rebind::RebindFlags),
     /// Update a service
     Update(Deferred<update::ServiceUpdateFlags>),
+    /// Start the tasks that wait for their data on the copy that a node has, once; deletes nothing
+    UseCopy(rebind::RebindFlags),
 }
 
 /// Flags of `service inspect`.
@@ -92,7 +96,9 @@ pub(crate) async fn run(daemon: &Daemon, command: ServiceCommand) -> anyhow::Res
         ServiceCommand::Rm(flags) => remove(daemon, &flags).await,
         ServiceCommand::Rollback(flags) => super::rollback::run(daemon, &flags).await,
         ServiceCommand::Scale(flags) => scale::run(daemon, &flags).await,
+        ServiceCommand::StartEmpty(flags) => rebind::run(daemon, &flags, pb::DataChoice::StartEmpty).await,
         ServiceCommand::Update(flags) => update::run(daemon, &flags).await,
+        ServiceCommand::UseCopy(flags) => rebind::run(daemon, &flags, pb::DataChoice::UseCopy).await,
     }
 }
 

@@ -29,6 +29,7 @@ pub(crate) mod pretty;
 mod pretty_container;
 pub(crate) mod pretty_placement;
 mod rebalance;
+mod rebind;
 pub(crate) mod registry;
 mod resume;
 mod rollback;

@@ -22,8 +22,8 @@ pub(crate) struct PlacementSettings {
     priority: Option<u32>,
     /// Whether a task may start on another node without its data, if the node with its volumes or
     /// host paths is away (default: never)
-    #[arg(long, value_name = "never|after=DURATION", value_parser = parse_volume_move)]
-    volume_move: Option<VolumeMove>,
+    #[arg(long, alias = "volume-move", value_name = "never|after=DURATION", value_parser = parse_data_wait)]
+    start_without_data: Option<DataWait>,
     /// Move tasks to less loaded nodes automatically, at most once per this interval (0: never)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     rebalance_every: Option<Duration>,
@@ -87,17 +87,16 @@ enum StrategyArg {
     Binpack,
 }
 
-/// The value of `--volume-move`: the time to wait before a move. If `None`, tasks never move away
-/// from their volumes.
+/// The value of `--start-without-data`: how long a task waits for its data. `None` means for ever.
 #[derive(Clone, Copy, Debug)]
-struct VolumeMove(Option<Duration>);
+struct DataWait(Option<Duration>);
 
-fn parse_volume_move(text: &str) -> Result<VolumeMove, String> {
+fn parse_data_wait(text: &str) -> Result<DataWait, String> {
     if text == "never" {
-        return Ok(VolumeMove(None));
+        return Ok(DataWait(None));
     }
     let span = text.strip_prefix("after=").ok_or("the value must be never or after=DURATION, such as after=10m")?;
-    parse_duration(span).map(|after| VolumeMove(Some(after))).map_err(|error| error.to_string())
+    parse_duration(span).map(|after| DataWait(Some(after))).map_err(|error| error.to_string())
 }
 
 impl PlacementSettings {
@@ -109,7 +108,7 @@ impl PlacementSettings {
             None => placement.strategy,
         };
         placement.priority = self.priority.unwrap_or(placement.priority);
-        placement.volume_move_after = self.volume_move.map_or(placement.volume_move_after, |given| given.0);
+        placement.volume_move_after = self.start_without_data.map_or(placement.volume_move_after, |given| given.0);
         if let Some(every) = self.rebalance_every {
             placement.rebalance_every = (!every.is_zero()).then_some(every);
         }

@@ -39,7 +39,7 @@ pub(super) fn rules(lines: &mut Vec<String>, task: &Value) {
     }
     lines.extend(generic_resources(&task["Resources"]["Reservations"]));
     add(lines, part, word, &[("Strategy", "Strategy"), ("Priority", "Priority")]);
-    add(lines, part, span, &[("VolumeMoveAfter", "Volume Move After"), ("RebalanceEvery", "Rebalance Every")]);
+    add(lines, part, span, &[("VolumeMoveAfter", "Start Without Data After"), ("RebalanceEvery", "Rebalance Every")]);
 }
 
 /// Returns one line for each generic resource of a node or a reservation.

@@ -112,10 +112,22 @@ fn placement(converter: &Converter<'_>, fields: &Fields<'_>, placement: &mut pb:
     placement.binpack = fields.get("strategy").choice(&[("spread", false), ("binpack", true)])?.unwrap_or(false);
     placement.priority = fields.get("priority").number()?.unwrap_or(0);
     placement.rebalance_every_ms = fields.get("rebalance_every").duration_ms()?.unwrap_or(0);
-    let volume_move = fields.get("volume_move").parsed("never, or a time as in after=10m", |text| match text {
-        "never" => Some(None),
-        _ => text::duration_ms(text.strip_prefix("after=")?).map(Some),
-    });
-    placement.volume_move_after_ms = volume_move?.flatten();
+    placement.volume_move_after_ms = data_wait_ms(fields)?;
     fields.finish()
+}
+
+/// Returns how long a task waits for its data. The key has two names.
+fn data_wait_ms(fields: &Fields<'_>) -> Result<Option<u64>> {
+    let read = |key| {
+        fields.get(key).parsed("never, or a time as in after=10m", |text| match text {
+            "never" => Some(None),
+            _ => text::duration_ms(text.strip_prefix("after=")?).map(Some),
+        })
+    };
+    match (read("start_without_data")?, read("volume_move")?) {
+        (Some(new), Some(old)) if new != old => Err(fields
+            .get("volume_move")
+            .error("is a second name of \"start_without_data\", but has another value; remove it")),
+        (new, old) => Ok(new.or(old).flatten()),
+    }
 }

@@ -165,6 +165,20 @@ fn compose_extension_sets_skep_specific_options() {
 }
 
 #[test]
+fn both_names_of_start_without_data_must_agree() {
+    for (keys, expected) in [
+        ("start_without_data: after=2s", Some(Some(2_000))),
+        ("start_without_data: after=1m, volume_move: after=60s", Some(Some(60_000))),
+        ("start_without_data: never", Some(None)),
+        ("start_without_data: never, volume_move: after=0s", None),
+    ] {
+        let text = web(&format!("x-skep: {{placement: {{{keys}}}}}"));
+        let stack = try_stack(&[("compose.yaml", &text)]).ok();
+        assert_eq!(stack.map(|it| it.task("web").placement.as_ref().unwrap().volume_move_after_ms), expected, "{keys}");
+    }
+}
+
+#[test]
 fn default_network_can_be_configured_without_a_declaration() {
     let stack = stack(&web("networks: {default: {aliases: [www], priority: 1}}"));
     assert_eq!(stack.task("web").networks[0].aliases, ["web", "www"]);

@@ -52,6 +52,13 @@ pub struct DataMarks {
     pub deleted: Vec<DataId>,
 }
 
+/// Returns whether the managers give this reason for a task that waits for its data. Each such
+/// reason names the way out.
+#[must_use]
+pub fn is_wait_for_data(reason: &str) -> bool {
+    reason.contains("skep service start-empty")
+}
+
 #[cfg(test)]
 mod tests {
     use super::DataContent::{Empty, Filled, Scratch};

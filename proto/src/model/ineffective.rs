@@ -57,7 +57,7 @@ impl ServiceSpec {
                         .task
                         .data_mounts()
                         .any(|mount| mount.is_written || mount.is_per_slot || !is_path(&mount.source)),
-                "--volume-move",
+                "--start-without-data",
                 "the tasks mount no local volume, and write to no host path",
             ),
             (

@@ -177,7 +177,7 @@ impl VolumeChecker {
         }
     }
 
-    /// A task never starts without its data unless a user allowed it, with `--volume-move` or with
+    /// A task never starts without its data unless a user allowed it, with `--start-without-data` or with
     /// several replicas. This check uses the machines, and not the state of the managers. So it also
     /// covers programs that failed before the managers heard of them.
     pub(super) fn invariant_task_never_starts_without_its_data(

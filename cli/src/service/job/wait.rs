@@ -65,7 +65,7 @@ pub(crate) async fn after_change(
 /// # Errors
 /// If the run does not complete successfully, if the wait exceeds the deadline, or if the daemon
 /// stops answering.
-pub(super) async fn wait_for_run(
+pub(crate) async fn wait_for_run(
     daemon: &Daemon,
     (service, iteration): (&pb::Service, u64),
     flags: &WaitFlags,

@@ -118,7 +118,7 @@ impl ApplyContext<'_> {
     /// series could then stop one more running task.
     ///
     /// If a user has paused the old update, the new one starts paused too, provided that the task
-    /// spec and the ports are unchanged. A change of `--volume-move` does not count, because it
+    /// spec and the ports are unchanged. `--start-without-data` does not count, because it
     /// replaces no task.
     fn replaced_update(&self, service: &Service, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let before = service.update_status.as_ref().filter(|it| it.replaces && it.state != UpdateState::Completed)?;
