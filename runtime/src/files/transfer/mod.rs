@@ -3,9 +3,14 @@
 //! The copy has the owners, modes, times, extended attributes, links, special files and holes of the
 //! original. Nothing may change the original while it is sent. Memory does not grow with the tree.
 //!
-//! **Verification.** The sender computes a checksum of all that it reads. The receiver reads its copy
-//! with the same code, and compares the checksums. The checksum does not depend on the order of
+//! **Verification.** The sender computes a checksum of all that it reads. The receiver keeps a
+//! list of all that has arrived. It reads its copy with the sender's code, and compares each file with
+//! the list, and the sum with the sender's checksum. The checksum does not depend on the order of
 //! directory entries or on the block size, so the two filesystems may differ.
+//!
+//! **Attributes of a filesystem**, such as `btrfs.compression`, are neither copied nor compared. The
+//! receiver drops them, not the sender: a receiver of the release 1bdd662d expects them in the checksum
+//! if both sides have the same filesystem.
 //!
 //! **The stream is untrusted.** It contains single names, never paths. The receiver only creates new
 //! files, in directories that it has created itself, and never follows a link.
@@ -13,12 +18,13 @@
 //! **Why not tar?** The archives of this crate sort each directory in memory, and leave out sockets,
 //! holes and most extended attributes.
 //!
-//! Read next: [`wire`] for the format, then [`send`] and [`receive`].
+//! Read next: [`wire`] for the format, then [`send`], [`receive`] and [`verify`].
 
 mod receive;
 mod send;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod wire;
 
 use std::ffi::CStr;
@@ -27,8 +33,9 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-pub use receive::{ReceivedTree, receive_tree};
+pub use receive::receive_tree;
 pub use send::{measure_tree, send_tree};
+pub use verify::ReceivedTree;
 
 use super::file::magic_path;
 use super::walk::shown;

@@ -1,40 +1,31 @@
-//! Builds a tree from a stream, and verifies it.
+//! Builds a tree from a stream.
 
 use std::ffi::{CStr, CString};
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, BufWriter, Read, Write};
 use std::num::NonZeroU64;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{
     Advice, AtFlags, FileType, Gid, Mode, OFlags, Timestamps, Uid, XattrFlags, chmodat, chownat, fadvise, linkat,
-    lsetxattr, mkdirat, mknodat, openat, symlinkat, syncfs, utimensat,
+    lsetxattr, mkdirat, mknodat, openat, symlinkat, utimensat,
 };
 use rustix::io::Errno;
-use skep_common::disk::remove_tree;
 
-use super::send::checksum;
-use super::wire::{FileHeader, PART_BYTES_MAX, invalid, read_bytes, read_length, read_number};
+use super::send::add_part;
+use super::verify::{LIST, ReceivedTree, SAME_AS_LINK};
+use super::wire::{
+    FileHeader, PART_BYTES_MAX, invalid, read_bytes, read_length, read_number, write_bytes, write_number,
+};
 use super::{DEPTH_MAX, TransferMeter, enter, path_error, path_in, tree_error};
 use crate::files::FilesError;
 
 /// The kernel is asked to write a large file to the disk after each of these many bytes. So the disk
 /// works while the stream arrives, and the sync at the end is short.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
-
-/// A tree that has arrived, but is not verified yet.
-#[derive(Debug)]
-#[must_use]
-pub struct ReceivedTree {
-    root: PathBuf,
-    /// A directory with one more name for each file that has hard links.
-    links: PathBuf,
-    /// The sender's checksum.
-    checksum: u64,
-}
 
 /// Creates the directory `root` from the output of [`super::send_tree`]. The parent of `root` must be
 /// a directory that nothing else uses. After an error, the caller removes the parent.
@@ -48,27 +39,12 @@ pub fn receive_tree(root: &Path, input: &mut dyn Read, meter: &TransferMeter) ->
     let _ = rustix::fs::fremovexattr(&parent, "system.posix_acl_default");
     let made = fs::create_dir(&links).and_then(|()| File::open(&links));
     let links_dir = made.map_err(|error| path_error("create", &links, error))?;
-    let mut writer = TreeWriter { input, meter, path: Vec::new(), links: links_dir, part: vec![0; PART_BYTES_MAX] };
+    let list = BufWriter::new(File::create(links.join(LIST)).map_err(|error| path_error("create", &links, error))?);
+    let mut writer =
+        TreeWriter { input, meter, path: Vec::new(), links: links_dir, list, part: vec![0; PART_BYTES_MAX] };
     let name = CString::new(root.file_name().unwrap_or_default().as_bytes()).unwrap_or_default();
     let checksum = writer.root(parent.as_fd(), &name).map_err(|error| tree_error("write", &writer.path, error))?;
     Ok(ReceivedTree { root: root.to_owned(), links, checksum })
-}
-
-impl ReceivedTree {
-    /// Reads the tree again, compares it with the sender's checksum, and syncs it to the disk.
-    ///
-    /// # Errors
-    /// If the tree differs from the original, if the disk fails, or if `meter` is cancelled.
-    pub fn verify(self, meter: &TransferMeter) -> Result<(), FilesError> {
-        // The sync reports only the write errors that occur after the descriptor was opened, or that
-        // no program has seen yet.
-        let dir = File::open(&self.root).map_err(|error| path_error("open", &self.root, error))?;
-        if checksum(&self.root, meter)? != self.checksum {
-            return Err(path_error("verify", &self.root, io::Error::other("the copy differs from the original")));
-        }
-        remove_tree(&self.links).map_err(|error| path_error("remove", &self.links, error))?;
-        syncfs(&dir).map_err(|error| path_error("sync", &self.root, error))
-    }
 }
 
 struct TreeWriter<'a> {
@@ -79,6 +55,8 @@ struct TreeWriter<'a> {
     /// Has a link to each file with several names, named after the sender's inode. So the table of
     /// hard links needs no memory.
     links: File,
+    /// The file [`LIST`].
+    list: BufWriter<File>,
     part: Vec<u8>,
 }
 
@@ -91,6 +69,7 @@ impl TreeWriter<'_> {
             return Err(invalid("no directory"));
         }
         self.entry(parent, name, &header, 0)?;
+        self.list.flush()?;
         read_number(self.input)
     }
 
@@ -101,11 +80,13 @@ impl TreeWriter<'_> {
         if name.contains(&b'/') || matches!(&name[..], b"." | b"..") {
             return Err(invalid("a path instead of a name"));
         }
+        write_bytes(&mut self.list, &name)?;
         Ok(Some(CString::new(name)?).filter(|name| !name.is_empty()))
     }
 
     fn entry(&mut self, dir: BorrowedFd<'_>, name: &CStr, header: &FileHeader, depth: usize) -> io::Result<()> {
         self.meter.count(0)?;
+        header.write(&mut self.list)?;
         let link = header.inode.map(|(device, inode)| format!("{device}-{inode}"));
         if let Some(link) = &link {
             match linkat(&self.links, link, dir, name, AtFlags::empty()) {
@@ -150,15 +131,17 @@ impl TreeWriter<'_> {
     /// Writes the parts of a file, or skips them if `file` is `None`.
     fn content(&mut self, file: Option<&File>) -> io::Result<()> {
         let mut written_back = 0;
+        let mut checksum = crc32fast::Hasher::new();
         loop {
             let (offset, length) = (read_number(self.input)?, read_length(self.input)?);
             if length == 0 {
-                return Ok(());
+                return write_number(&mut self.list, file.map_or(SAME_AS_LINK, |_| checksum.finalize().into()));
             }
             self.input.read_exact(&mut self.part[..length])?;
             self.meter.count(length)?;
             let Some(file) = file else { continue };
             file.write_all_at(&self.part[..length], offset)?;
+            add_part(&mut checksum, offset, &self.part[..length]);
             if offset.saturating_sub(written_back) >= WRITE_BACK_BYTES {
                 // This advice starts the writing of changed pages, and does not drop them. It is
                 // only advice, so a failure does no harm.
@@ -176,7 +159,7 @@ fn set_attributes(dir: BorrowedFd<'_>, name: &CStr, header: &FileHeader) -> io::
     if header.kind() != FileType::Symlink {
         chmodat(dir, name, Mode::from_raw_mode(header.mode), AtFlags::empty())?;
     }
-    for (key, value) in &header.xattrs {
+    for (key, value) in header.data_xattrs() {
         lsetxattr(&path_in(dir, name)[..], &key[..], value, XattrFlags::empty()).map_err(|error| {
             io::Error::other(format!("set the extended attribute {}: {error}", skep_image::printable(key)))
         })?;

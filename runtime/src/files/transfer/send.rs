@@ -1,4 +1,4 @@
-//! Reads a tree: to send it, to compute its checksum, or to measure it.
+//! Reads a tree: to send it, to verify a copy, or to measure it.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
@@ -25,7 +25,7 @@ const BLOCK: usize = 4096;
 
 /// Maximum number of files whose other hard links are still expected. Above this limit, the content
 /// of a file is sent with each of its names. The receiver still creates links.
-const LINKED_FILES_MAX: usize = 250_000;
+pub(super) const LINKED_FILES_MAX: usize = 250_000;
 
 /// Extended attributes that belong to the machine, not to the data. The kernel sets them.
 const MACHINE_XATTRS: [&[u8]; 4] = [b"security.selinux", b"security.SMACK64", b"security.ima", b"security.evm"];
@@ -39,11 +39,6 @@ pub fn send_tree(root: &Path, out: &mut dyn Write, meter: &TransferMeter) -> Res
     write_number(out, checksum).map_err(|source| path_error("send", root, source))
 }
 
-/// Returns the checksum that [`send_tree`] would send.
-pub(super) fn checksum(root: &Path, meter: &TransferMeter) -> Result<u64, FilesError> {
-    read_tree(root, &mut io::sink(), meter, LINKED_FILES_MAX)
-}
-
 /// Writes the entries of a tree, and returns their checksum.
 pub(super) fn read_tree(
     root: &Path,
@@ -53,8 +48,7 @@ pub(super) fn read_tree(
 ) -> Result<u64, FilesError> {
     let name = CString::new(root.file_name().unwrap_or_default().as_bytes()).unwrap_or_default();
     let parent = File::open(root.parent().unwrap_or(root)).map_err(|error| path_error("open", root, error))?;
-    let (path, linked, part) = (Vec::new(), BTreeMap::new(), vec![0; PART_BYTES_MAX]);
-    let mut reader = TreeReader { out, meter, path, linked, linked_max, part, checksum: 0 };
+    let mut reader = TreeReader::new(out, meter, linked_max);
     let read = reader.entry(parent.as_fd(), &name, 0);
     read.map(|()| reader.checksum).map_err(|error| tree_error("copy", &reader.path, error))
 }
@@ -85,20 +79,25 @@ fn measure(dir: OwnedFd, meter: &TransferMeter, depth: usize) -> io::Result<u64>
     Ok(total)
 }
 
-struct TreeReader<'a> {
+pub(super) struct TreeReader<'a> {
     out: &'a mut dyn Write,
-    meter: &'a TransferMeter,
+    pub(super) meter: &'a TransferMeter,
     /// Path of the current file, below the root.
-    path: Vec<u8>,
+    pub(super) path: Vec<u8>,
     /// For each file with hard links: the checksum of its content, and how many names are missing.
     linked: BTreeMap<FileId, (u32, u64)>,
     linked_max: usize,
     part: Vec<u8>,
     /// The sum of the checksums of all entries so far.
-    checksum: u64,
+    pub(super) checksum: u64,
 }
 
-impl TreeReader<'_> {
+impl<'a> TreeReader<'a> {
+    pub(super) fn new(out: &'a mut dyn Write, meter: &'a TransferMeter, linked_max: usize) -> Self {
+        let part = vec![0; PART_BYTES_MAX];
+        Self { out, meter, path: Vec::new(), linked: BTreeMap::new(), linked_max, part, checksum: 0 }
+    }
+
     fn entry(&mut self, dir: BorrowedFd<'_>, name: &CStr, depth: usize) -> io::Result<()> {
         self.meter.count(0)?;
         let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
@@ -125,7 +124,13 @@ impl TreeReader<'_> {
 
     /// Writes the content of a file, unless it was written with another name of the file. Returns the
     /// checksum of the content.
-    fn content_once(&mut self, dir: BorrowedFd<'_>, name: &CStr, header: &FileHeader, names: u64) -> io::Result<u32> {
+    pub(super) fn content_once(
+        &mut self,
+        dir: BorrowedFd<'_>,
+        name: &CStr,
+        header: &FileHeader,
+        names: u64,
+    ) -> io::Result<u32> {
         let (checksum, missing) = match header.inode.and_then(|inode| self.linked.remove(&inode)) {
             Some(known) => known,
             None => (self.content(&open(dir, name, OFlags::NONBLOCK)?.into(), header.size)?, names),
@@ -150,13 +155,8 @@ impl TreeReader<'_> {
                 file.read_exact_at(part, position)?;
                 write_number(self.out, position)?;
                 write_bytes(self.out, part)?;
-                for bytes in part.chunks(BLOCK) {
-                    if bytes != &[0; BLOCK][..bytes.len()] {
-                        checksum.update(&position.to_le_bytes());
-                        checksum.update(bytes);
-                    }
-                    position += bytes.len() as u64;
-                }
+                add_part(&mut checksum, position, part);
+                position += length as u64;
                 self.meter.count(length)?;
             }
         }
@@ -164,7 +164,7 @@ impl TreeReader<'_> {
     }
 
     /// Adds the current file. Fractions of seconds do not count, because some filesystems have none.
-    fn add_to_checksum(&mut self, header: &FileHeader, content: u32) -> io::Result<()> {
+    pub(super) fn add_to_checksum(&mut self, header: &FileHeader, content: u32) -> io::Result<()> {
         let mut facts = Vec::new();
         write_bytes(&mut facts, &self.path)?;
         write_number(&mut facts, header.modified.tv_sec.cast_unsigned())?;
@@ -173,6 +173,16 @@ impl TreeReader<'_> {
         let first = digest(&SHA256, &facts).as_ref().first_chunk().copied().unwrap_or_default();
         self.checksum = self.checksum.wrapping_add(u64::from_le_bytes(first));
         Ok(())
+    }
+}
+
+/// Adds the part of a file that begins at `offset` to the checksum of the file's content.
+pub(super) fn add_part(checksum: &mut crc32fast::Hasher, offset: u64, part: &[u8]) {
+    for (index, bytes) in part.chunks(BLOCK).enumerate() {
+        if bytes != &[0; BLOCK][..bytes.len()] {
+            checksum.update(&offset.wrapping_add((index * BLOCK) as u64).to_le_bytes());
+            checksum.update(bytes);
+        }
     }
 }
 
@@ -191,12 +201,12 @@ fn each_name(dir: &OwnedFd, depth: usize, mut visit: impl FnMut(&CStr) -> io::Re
     Ok(())
 }
 
-fn open(dir: BorrowedFd<'_>, name: &CStr, flags: OFlags) -> io::Result<OwnedFd> {
+pub(super) fn open(dir: BorrowedFd<'_>, name: &CStr, flags: OFlags) -> io::Result<OwnedFd> {
     let flags = flags | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::NOATIME | OFlags::CLOEXEC;
     Ok(openat(dir, name, flags, Mode::empty())?)
 }
 
-fn header(dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> io::Result<FileHeader> {
+pub(super) fn header(dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> io::Result<FileHeader> {
     let kind = FileType::from_raw_mode(stat.st_mode);
     Ok(FileHeader {
         mode: stat.st_mode,
@@ -225,6 +235,6 @@ fn xattrs(path: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
 }
 
 /// Converts a field of [`Stat`]. Their types depend on the architecture.
-fn wide(number: impl TryInto<u64>) -> u64 {
+pub(super) fn wide(number: impl TryInto<u64>) -> u64 {
     number.try_into().unwrap_or(0)
 }

@@ -3,12 +3,50 @@
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::PathBuf;
+use std::process::Command;
 
 use rustix::fs::{CWD, FileType, Mode, XattrFlags, lgetxattr, lsetxattr, makedev, mknodat};
 use tempfile::{TempDir, tempdir};
 
 use super::wire::{FileHeader, write_bytes, write_number};
 use super::*;
+
+fn is_root() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
+        println!("SKIP: needs root");
+    }
+    is_root
+}
+
+/// A mounted filesystem in a file.
+struct Filesystem {
+    dir: TempDir,
+}
+
+impl Filesystem {
+    /// Returns `None` if the kernel cannot mount this type.
+    fn new(kind: &str) -> Option<Self> {
+        let (dir, image) = (tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        // XFS needs 300 MB. The file is sparse.
+        image.as_file().set_len(320 << 20).unwrap();
+        let made = Command::new(format!("mkfs.{kind}")).arg("-q").arg(image.path()).output().expect(kind);
+        assert!(made.status.success(), "{made:?}");
+        let mounted = Command::new("mount").args(["-o", "loop"]).args([image.path(), dir.path()]).output().unwrap();
+        if !mounted.status.success() {
+            println!("SKIP {kind}: {}", String::from_utf8_lossy(&mounted.stderr));
+            return None;
+        }
+        Some(Self { dir })
+    }
+}
+
+impl Drop for Filesystem {
+    fn drop(&mut self) {
+        let _ = rustix::mount::unmount(self.dir.path(), rustix::mount::UnmountFlags::DETACH);
+    }
+}
 
 /// Returns a directory, and the path of a tree in it.
 fn place() -> (TempDir, PathBuf) {
@@ -40,9 +78,8 @@ fn copy(mut stream: &[u8]) -> Result<(TempDir, PathBuf), FilesError> {
 
 #[test]
 fn copy_keeps_owners_modes_times_links_attributes_special_files_and_holes() {
-    if !rustix::process::geteuid().is_root() {
-        assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
-        return println!("SKIP: needs root");
+    if !is_root() {
+        return;
     }
     let (_source, from) = small_tree();
     let sparse = File::create(from.join("sparse")).unwrap();
@@ -84,6 +121,61 @@ fn copy_keeps_owners_modes_times_links_attributes_special_files_and_holes() {
 }
 
 #[test]
+fn tree_with_an_acl_moves_between_all_filesystems() {
+    const ACL: &str = "system.posix_acl_access";
+    if !is_root() {
+        return;
+    }
+    // The version, and then tag, permissions and id of: the owner, user 33, the group, the mask, others.
+    let entries = [(1, 6, u32::MAX), (2, 7, 33), (4, 4, u32::MAX), (16, 7, u32::MAX), (32, 4, u32::MAX)];
+    let words = entries.into_iter().flat_map(|(tag, permissions, id): (u32, u32, u32)| [tag | permissions << 16, id]);
+    let acl: Vec<u8> = [2].into_iter().chain(words).flat_map(u32::to_le_bytes).collect();
+    let kinds = ["ext4", "xfs", "btrfs"];
+    let disks: Vec<_> = kinds.into_iter().filter_map(|kind| Some((kind, Filesystem::new(kind)?))).collect();
+    for (kind, disk) in &disks {
+        if *kind == "btrfs" {
+            lsetxattr(disk.dir.path(), "btrfs.compression", b"zlib", XattrFlags::empty()).unwrap();
+        }
+        let from = disk.dir.path().join("original");
+        fs::create_dir(&from).unwrap();
+        fs::write(from.join("file"), "content").unwrap();
+        lsetxattr(from.join("file"), ACL, &acl, XattrFlags::empty()).unwrap();
+    }
+    for ((source, from), (target, to)) in disks.iter().flat_map(|from| disks.iter().map(move |to| (from, to))) {
+        let (stream, meter) = (stream_of(&from.dir.path().join("original")), TransferMeter::default());
+        let root = to.dir.path().join(source);
+        let copied = receive_tree(&root, &mut &stream[..], &meter).and_then(|tree| tree.verify(&meter));
+        assert!(copied.is_ok(), "from {source} to {target}: {copied:?}");
+        let read = |name: &str| super::super::file::grow(|buffer| lgetxattr(root.join("file"), name, buffer)).ok();
+        assert_eq!(read(ACL).as_ref(), Some(&acl), "from {source} to {target}");
+        assert_eq!(read("trusted.SGI_ACL_FILE").is_some(), *target == "xfs", "from {source} to {target}");
+    }
+}
+
+#[test]
+fn verification_names_the_first_file_that_differs() {
+    let (_source, from) = small_tree();
+    fs::write(from.join("sub/c"), "second content").unwrap();
+    let change_content = |file: &File| {
+        let modified = file.metadata()?.modified()?;
+        file.write_all_at(b"S", 0)?;
+        file.set_modified(modified)
+    };
+    let changes: [(_, fn(&File) -> _); 3] = [
+        ("content", change_content),
+        ("size", |file| file.set_len(1)),
+        ("type or mode", |file| file.set_permissions(Permissions::from_mode(0o701))),
+    ];
+    for (property, change) in changes {
+        let ((_target, root), meter) = (place(), TransferMeter::default());
+        let tree = receive_tree(&root, &mut &stream_of(&from)[..], &meter).unwrap();
+        change(&File::options().write(true).open(root.join("sub/c")).unwrap()).unwrap();
+        let Err(FilesError::File { path, source, .. }) = tree.verify(&meter) else { panic!("{property}") };
+        assert!(path.ends_with("sub/c") && source.to_string().ends_with(property), "{path}: {source}");
+    }
+}
+
+#[test]
 fn hard_links_survive_a_full_table_of_the_sender() {
     let (_source, from) = small_tree();
     let mut stream = Vec::new();
@@ -100,10 +192,11 @@ fn checksum_does_not_depend_on_holes() {
     let file = File::create(root.join("file")).unwrap();
     file.write_all_at(b"end", 100_000).unwrap();
     let (modified, meter) = (file.metadata().unwrap().modified().unwrap(), TransferMeter::default());
-    let with_hole = send::checksum(&root, &meter).unwrap();
+    let checksum = || send::read_tree(&root, &mut io::sink(), &meter, 0).unwrap();
+    let with_hole = checksum();
     file.write_all_at(&vec![0; 100_000], 0).unwrap();
     file.set_modified(modified).unwrap();
-    assert_eq!(send::checksum(&root, &meter).unwrap(), with_hole);
+    assert_eq!(checksum(), with_hole);
 }
 
 #[test]

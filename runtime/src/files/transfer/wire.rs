@@ -39,6 +39,15 @@ impl FileHeader {
         FileType::from_raw_mode(self.mode)
     }
 
+    /// Returns the extended attributes that belong to the data, and not to its filesystem. XFS lists
+    /// each ACL a second time, as `trusted.SGI_*`. Others, such as btrfs, have a namespace of their own.
+    pub(super) fn data_xattrs(&self) -> impl Iterator<Item = &(Vec<u8>, Vec<u8>)> {
+        let common: [&[u8]; 4] = [b"user.", b"trusted.", b"security.", b"system."];
+        self.xattrs.iter().filter(move |(name, _)| {
+            common.iter().any(|namespace| name.starts_with(namespace)) && !name.starts_with(b"trusted.SGI_")
+        })
+    }
+
     pub(super) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let times = [self.accessed.tv_sec, self.accessed.tv_nsec, self.modified.tv_sec, self.modified.tv_nsec];
         let (device, inode) = self.inode.unwrap_or_default();
