@@ -27,7 +27,11 @@ pub(super) struct BufferedSocket(BufReader<TcpStream>);
 
 impl Read for BufferedSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).map_err(explain_timeout)
+        match self.0.read(buffer) {
+            // The TLS library would report this with a link to its manual.
+            Ok(0) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the other node has closed the connection")),
+            read => read.map_err(explain_timeout),
+        }
     }
 }
 
@@ -136,6 +140,21 @@ mod tests {
         params.distinguished_name.push(DnType::OrganizationalUnitName, WORKER_OU);
         params.distinguished_name.push(DnType::OrganizationName, ClusterId::new(cluster).to_string());
         Identity::new(params.signed_by(&key, root).unwrap().pem(), key.serialize_pem(), root.pem()).unwrap()
+    }
+
+    #[test]
+    fn lost_connection_is_reported_in_plain_words() {
+        let root = root();
+        let (source, target) = (node(1, 1, &root), node(2, 1, &root));
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        std::thread::scope(|scope| {
+            let client = scope.spawn(|| secure_as_source(socket, &source, target.node).unwrap());
+            let mut server = secure_as_target(listener.accept().unwrap().0, &target, source.node).unwrap();
+            let client = client.join().unwrap();
+            client.sock.0.get_ref().shutdown(std::net::Shutdown::Write).unwrap();
+            assert_eq!(server.read(&mut [0]).unwrap_err().to_string(), "the other node has closed the connection");
+        });
     }
 
     #[test]
