@@ -17,3 +17,7 @@ mod take;
 
 pub(crate) use restore::{RestoreFlags, run as restore};
 pub(crate) use take::{BackupFlags, run as take};
+
+/// Both commands print this, because users expect more of a backup than the state of the managers.
+const NOT_INCLUDED: &str = "The backup does not contain the data of volumes and host paths, built or pushed images, or \
+                            the files that a deploy has sent. Only the nodes store them.";

@@ -12,6 +12,7 @@ use skep_proto::pb::swarm_restore_request::Part;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::NOT_INCLUDED;
 use super::format::{BackupFileError, FileHeader, FrameReader};
 use super::key::{Secret, derive};
 use crate::connect::Daemon;
@@ -125,7 +126,9 @@ fn restored(reply: &pb::SwarmInitReply) -> String {
         ),
     };
     format!(
-        "Swarm restored: this node ({node}), at {address}, is its only manager.\n\n{others}Nodes of the backup join again automatically \
+        "Swarm restored: this node ({node}), at {address}, is its only manager.\n\n{NOT_INCLUDED} Tasks that need them start \
+         when a node that has them has joined. If no such node is left, deploy the images and files again.\n\n\
+         {others}Nodes of the backup join again automatically \
          if one of the managers that they know had this address. On every other node, run:\n\n    skep swarm join --token {} {address}\n\nTo \
          add a manager to this swarm, run 'skep swarm join-token manager' and follow the instructions.\n\n",
         reply.worker_token
@@ -145,7 +148,12 @@ mod tests {
             ..Default::default()
         };
         let text = restored(&reply);
-        for part in ["at 10.0.0.9:2377, is its only manager", "Former managers: m1.", "--token TOKEN 10.0.0.9:2377"] {
+        for part in [
+            "at 10.0.0.9:2377, is its only manager",
+            NOT_INCLUDED,
+            "Former managers: m1.",
+            "--token TOKEN 10.0.0.9:2377",
+        ] {
             assert!(text.contains(part), "{text}");
         }
     }

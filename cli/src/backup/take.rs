@@ -8,6 +8,7 @@ use prost::Message as _;
 use skep_proto::pb;
 use skep_proto::pb::backup_part::Part;
 
+use super::NOT_INCLUDED;
 use super::file::AtomicFile;
 use super::format::{FileHeader, FrameWriter};
 use super::key::{Secret, derive, generate_salt};
@@ -101,7 +102,7 @@ impl BackupSummary {
         let size = decimal_size(self.bytes);
         let counts = [(nodes, "node"), (services, "service"), (tasks, "task"), (objects, "other object")];
         let counts = counts.map(|(count, noun)| counted(count, noun)).join(", ");
-        let summary = format!("Backup of swarm {cluster}: {counts}; {size} in {file}.\n");
+        let summary = format!("Backup of swarm {cluster}: {counts}; {size} in {file}.\n{NOT_INCLUDED}\n");
         let key = match generated {
             Some(key) => format!(
                 "\nRecovery key: it is shown only now, and the backup cannot be read without it. Do not keep it together with \
@@ -130,9 +131,12 @@ mod tests {
         let end = Some(pb::BackupEnd { nodes: 3, services: 1, tasks: 9, objects: 1 });
         let summary = BackupSummary { end, bytes: 5_000, ..BackupSummary::default() };
         let text = summary.report(&flags(), Some("skepbak-x"));
-        for part in
-            ["3 nodes, 1 service, 9 tasks, 1 other object; 5kB in /x/b.", "    skepbak-x\n", "skep restore /x/b\n"]
-        {
+        for part in [
+            "3 nodes, 1 service, 9 tasks, 1 other object; 5kB in /x/b.",
+            NOT_INCLUDED,
+            "    skepbak-x\n",
+            "skep restore /x/b\n",
+        ] {
             assert!(text.contains(part), "{text}");
         }
         assert_eq!(summary.report(&BackupFlags { quiet: true, ..flags() }, Some("skepbak-x")), "skepbak-x\n");
