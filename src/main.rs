@@ -22,6 +22,9 @@ fn main() -> ExitCode {
         Some(SHIM_WORD) => skep_runtime::shim::main(&arguments.collect::<Vec<OsString>>()),
         Some(KEEPER_WORD) => skep_agent::keeper::main(),
         Some(HELLO_WORD) => hello::main(),
-        _ => skep_cli::main(),
+        _ => {
+            skep_daemon::COMMIT.get_or_init(|| env!("SKEP_BUILT_COMMIT").to_owned());
+            skep_cli::main()
+        }
     }
 }

@@ -40,6 +40,7 @@ async fn server(host: &str) -> anyhow::Result<pb::InfoReply> {
 fn versions(server: Option<&pb::InfoReply>) -> Value {
     let client = json!({
         "Version": env!("CARGO_PKG_VERSION"),
+        "GitCommit": skep_daemon::COMMIT.get(),
         "Os": std::env::consts::OS,
         "Arch": std::env::consts::ARCH,
     });
@@ -47,6 +48,7 @@ fn versions(server: Option<&pb::InfoReply>) -> Value {
         let platform = info.platform.clone().unwrap_or_default();
         json!({
             "Version": info.version,
+            "GitCommit": info.commit,
             "Os": platform.os,
             "Arch": platform.architecture,
             "KernelVersion": info.kernel,
@@ -56,20 +58,19 @@ fn versions(server: Option<&pb::InfoReply>) -> Value {
 }
 
 fn page(versions: &Value) -> String {
-    let line = |name: &str, value: String| format!(" {:<18}{value}\n", format!("{name}:"));
-    let os = |part: &Value| format!("{}/{}", text(&part["Os"]), text(&part["Arch"]));
-    let client = &versions["Client"];
-    let mut page = format!("Client:\n{}{}", line("Version", text(&client["Version"])), line("OS/Arch", os(client)));
-    let server = &versions["Server"];
-    if !server.is_null() {
-        page.push_str("\nServer:\n");
-        page.push_str(&line("Version", text(&server["Version"])));
-        page.push_str(&line("OS/Arch", os(server)));
-        if server["KernelVersion"] != "" {
-            page.push_str(&line("Kernel", text(&server["KernelVersion"])));
-        }
-    }
-    page
+    let sides = ["Client", "Server"].into_iter().filter(|side| !versions[side].is_null());
+    sides.map(|side| format!("{side}:\n{}", lines(&versions[side]))).collect::<Vec<_>>().join("\n")
+}
+
+/// Returns the lines about the client or the daemon. Leaves out values that an older daemon lacks.
+fn lines(side: &Value) -> String {
+    let values = [
+        ("Version:", text(&side["Version"])),
+        ("Git commit:", text(&side["GitCommit"])),
+        ("OS/Arch:", format!("{}/{}", text(&side["Os"]), text(&side["Arch"]))),
+        ("Kernel:", text(&side["KernelVersion"])),
+    ];
+    values.iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!(" {name:<18}{value}\n")).collect()
 }
 
 fn text(value: &Value) -> String {
@@ -88,9 +89,10 @@ mod tests {
 
     #[test]
     fn versions_of_client_and_daemon_are_shown() {
-        let info = pb::InfoReply { version: "9.9".into(), kernel: "6.1".into(), ..Default::default() };
+        let info =
+            pb::InfoReply { version: "9.9".into(), commit: "abc".into(), kernel: "6.1".into(), ..Default::default() };
         let shown = versions(Some(&info));
-        assert!(page(&shown).contains("\nServer:\n Version:          9.9\n"));
+        assert!(page(&shown).contains("\nServer:\n Version:          9.9\n Git commit:       abc\n"));
         assert_eq!(shown["Server"]["KernelVersion"], "6.1");
     }
 }

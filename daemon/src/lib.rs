@@ -60,3 +60,8 @@ pub const SHIM_WORD: &str = "shim";
 
 /// First argument that starts the keeper of a node.
 pub const KEEPER_WORD: &str = "keeper";
+
+/// The commit from which the binary was built. `main` sets it, so that a new commit does not rebuild
+/// this crate.
+#[doc(hidden)]
+pub static COMMIT: std::sync::OnceLock<String> = std::sync::OnceLock::new();

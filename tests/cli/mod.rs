@@ -278,6 +278,7 @@ fn version_command_shows_the_client_version_without_a_daemon() {
     let result = CommandResult::from(skep("/nowhere.sock".as_ref()).arg("version").output().unwrap());
     assert_exit_code(&result, 1);
     assert!(result.out.starts_with("Client:\n"), "{result:?}");
+    assert!(result.out.contains(concat!(" Git commit:       ", env!("SKEP_BUILT_COMMIT"), "\n")), "{result:?}");
     let wanted = "skep: failed to reach the skep daemon at /nowhere.sock; is it running? (skep daemon, or skep up): No such \
                   file or directory (os error 2)\n";
     assert_eq!(result.err, wanted);

@@ -194,6 +194,7 @@ fn restore_options(options: &pb::RestoreOptions) -> Result<RestoreOptions, Statu
 pub(crate) async fn limited_info(membership: &Membership) -> pb::InfoReply {
     pb::InfoReply {
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        commit: crate::COMMIT.get().cloned().unwrap_or_default(),
         hostname: membership.config().hostname.clone(),
         platform: pb::NodeDescription::from(&membership.description().await.unwrap_or_default()).platform,
         unlock_key_id: String::new(),
@@ -213,6 +214,7 @@ pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::Info
     }
     pb::InfoReply {
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        commit: crate::COMMIT.get().cloned().unwrap_or_default(),
         hostname: config.hostname.clone(),
         pid: std::process::id().into(),
         data_dir: config.data_dir.display().to_string(),
