@@ -68,6 +68,8 @@ impl MachineMount {
     fn new(at: &Path) -> Self {
         std::fs::create_dir_all(at).unwrap();
         mount(Some("tmpfs"), at, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+        // A mount below a shared mount is shared, too. Under systemd, `/` is shared.
+        mount(None::<&str>, at, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>).unwrap();
         Self(at.to_owned())
     }
 
