@@ -1,5 +1,5 @@
-//! Tests the rise of the feature level in a running swarm. All nodes run the current binary, and
-//! `--feature-level-max` stands for the older version. `tests/upgrade` tests the real releases.
+//! Tests the rise of the feature level in a running swarm. `SKEP_TEST_OLD_BINARY` is the path of
+//! the last release. Without it, the current binary with `--feature-level-max` stands for that release.
 //!
 //! The test does not check how long writes stall, because that depends on the machine's load. Two
 //! other checks show that the swarm keeps its quorum. First, writes succeed while each manager is
@@ -30,6 +30,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(20);
 /// Selects the new or the old version for the next start of the daemon.
 fn install(machine: &mut Machine, is_old: bool) {
     machine.options = is_old.then(|| format!("--feature-level-max={OLD_LEVEL}")).into_iter().collect();
+    machine.binary = std::env::var_os("SKEP_TEST_OLD_BINARY").filter(|_| is_old).unwrap_or(SKEP.into()).into();
     machine.serve_metrics();
 }
 
@@ -40,9 +41,11 @@ fn replace(machine: &mut Machine, is_old: bool) {
     machine.start();
 }
 
-/// Makes a change that needs the newest feature level.
-fn set_grace_period(machine: &Machine) -> crate::support::CommandResult {
-    machine.skep(&["swarm", "update", "--daemon-grace-period", "2m"])
+/// Returns the feature level of the swarm as this manager knows it, or 0 if it knows none.
+pub(crate) fn feature_level(manager: &Machine) -> u32 {
+    let info = manager.skep(&["info"]).ok();
+    let level = info.split_once("Feature Level: ").and_then(|(_, rest)| rest.split_whitespace().next());
+    level.map_or(0, |level| level.parse().unwrap())
 }
 
 /// Returns the highest Raft term of the managers.
@@ -127,11 +130,10 @@ fn upgrade(swarm: &mut Swarm, load: &Load) {
     load.wait_for_write("a write before the upgrade");
     let (first_term, mut stopped_leaders) = (term(swarm), 0);
     for (index, is_old) in [(0, false), (1, false), (1, true), (1, false), (2, false)] {
-        // The command must fail, because at least one manager still runs the old version.
-        set_grace_period(&swarm.machines[0]).refused(1);
+        assert_eq!(feature_level(&swarm.machines[0]), OLD_LEVEL, "a manager still runs the old version");
         stopped_leaders += u64::from(replace_manager(swarm, load, index, is_old));
     }
-    wait_for("the new feature level", SOON, || set_grace_period(&swarm.machines[1]).ok_unless(&["this needs level"]));
+    wait_for_value("the feature level", NEWEST.0, || feature_level(&swarm.machines[1]));
     for worker in &mut swarm.machines[3..] {
         replace(worker, false);
         load.wait_for_write("a write after a worker has returned");
@@ -158,9 +160,6 @@ fn acknowledged_changes_survive_the_rise_of_the_feature_level() {
     assert_eq!(before.iter().map(Vec::len).sum::<usize>(), 5);
 
     swarm.machines[0].skep_with(&["config", "create", "old", "-"], b"content").ok();
-    let refused = set_grace_period(&swarm.machines[0]).refused(1);
-    let level = format!("feature level {OLD_LEVEL}");
-    assert!(refused.contains(&level) && refused.contains("on all managers"), "{refused}");
 
     let socket = |manager: &Machine| format!("unix://{}", manager.run_dir().join("skep.sock").display());
     let sockets: Vec<String> = swarm.machines[..3].iter().map(socket).collect();

@@ -135,7 +135,7 @@ impl Fault {
     pub(crate) fn promise(&self) -> Promise {
         match self.action {
             Action::DaemonAway(..) | Action::RestartInTurn | Action::Demote => Promise::Unnoticed,
-            // The old release answers no names while its daemon is away.
+            // The release d8809833 answers no names while its daemon is away.
             Action::Upgrade | Action::FlushRules => Promise::TasksStay,
             _ => Promise::DataStays,
         }

@@ -16,7 +16,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The commits of all releases, oldest first.
-const RELEASES: [&str; 2] = ["3c3fbbc6", "d8809833"];
+const RELEASES: [&str; 3] = ["3c3fbbc6", "d8809833", "1bdd662d"];
 
 /// Returns the path of a fixture.
 fn fixture(release: &str, name: &str) -> PathBuf {

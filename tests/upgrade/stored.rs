@@ -6,9 +6,11 @@
 use std::process::Command;
 
 use serde_json::Value;
+use skep_manager::feature::NEWEST;
 
 use super::{RELEASES, fixture, fixture_text};
-use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+use crate::feature_levels::feature_level;
+use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 /// Repeats the commands in a fixture, and compares their output with that of the release.
 fn assert_same_answers(machine: &Machine, release: &str, file: &str) {
@@ -53,6 +55,27 @@ fn wait_for_output(machine: &Machine, service: &str, line: &str) {
     });
 }
 
+/// Checks the data that the releases have stored since they can move volumes and build images.
+fn check_moves_and_builds(machine: &Machine, release: &str) {
+    wait_for_output(machine, "arrived", "the rows of arrived");
+    wait_for_output(machine, "site_page", "the sent page");
+    // This node has only the old copy, and the other node never returns.
+    wait_for("the service to wait for its volume", SOON, || {
+        let tasks = machine.column(&["service", "ps", "departed", "--no-trunc"], "{{.Error}}");
+        tasks.iter().any(|error| error.contains("waits for") && error.contains("m2")).then_some(())
+    });
+    // Without the cache, the step would run again, and the image would get another id.
+    let built = machine.skep_with(&["build", "-q", "-"], fixture_text(release, "Dockerfile").as_bytes()).ok();
+    assert_eq!(built, fixture_text(release, "built-image"));
+}
+
+/// Checks that the token of the release is valid, and that it is still limited to its stack.
+fn check_token(machine: &Machine, release: &str) {
+    let mut list = machine.skep_command(&["service", "ls", "--format", "{{.Name}}"]);
+    list.env("SKEP_TOKEN", fixture_text(release, "token").trim());
+    assert_eq!(CommandResult::of(list.output().unwrap()).ok(), "shop_db\n");
+}
+
 fn open_data_directory(release: &str) {
     let network = TestNetwork::new();
     let mut machine = network.machine_with(|machine| {
@@ -78,11 +101,14 @@ fn open_data_directory(release: &str) {
     if release != RELEASES[0] {
         wait_for_output(&machine, "reader", "the password");
     }
+    if RELEASES[2..].contains(&release) {
+        check_moves_and_builds(&machine, release);
+        check_token(&machine, release);
+    }
 
     // The newest features work, and the directory opens again after this version has written to it.
-    wait_for("the newest feature level", SOON, || {
-        (machine.skep(&["network", "create", "--driver", "overlay", "new"]).code == 0).then_some(())
-    });
+    wait_for_value("the feature level", NEWEST.0, || feature_level(&machine));
+    machine.skep(&["network", "create", "--driver", "overlay", "new"]).ok();
     machine.stop();
     machine.start();
     unlock(&machine);
@@ -107,5 +133,8 @@ fn backup_of_each_release_is_restored_whole() {
         let [backup, key] = ["backup", "backup-key"].map(|name| fixture(release, name).display().to_string());
         machine.skep(&["restore", "--advertise-addr", &machine.address, "--key-file", &key, &backup]).ok();
         assert_same_answers(&machine, release, "swarm.txt");
+        if RELEASES[2..].contains(&release) {
+            check_token(&machine, release);
+        }
     }
 }

@@ -156,7 +156,7 @@ fn proto_files_are_compatible_with_all_releases() {
 
 #[test]
 fn comparison_finds_each_kind_of_breaking_change() {
-    let [first, second] = RELEASES.map(Schema::of_release);
+    let [first, second, ..] = RELEASES.map(Schema::of_release);
     let lost = breaking_changes(&first, &second, false);
     for name in ["Local/ListContainers", "Raft/Converse", "ClusterReply.nodes", "SwarmState.SWARM_STATE_PENDING"] {
         assert!(lost.iter().any(|problem| problem.ends_with(&format!("{name} is gone"))), "{name}: {lost:#?}");
