@@ -161,7 +161,12 @@ impl Inventory {
     /// Checks that the sources of a task hold the bound data. Returns their marks, and those of `more`.
     async fn check(&self, data: &TaskData, more: Vec<String>) -> Result<BTreeMap<String, Sighting>, ExecError> {
         let bindings = self.0.containers.volumes().bindings();
-        let entries = data.checked.iter().map(|source| (source, required(&bindings, &data.service, source)));
+        let entries = data.checked.iter().map(|source| {
+            let mut copies = required(&bindings, &data.service, source);
+            // A reader has no way to give up the data of a removed service.
+            copies.retain(|copy| copy.is_in_use || data.written.contains_key(source));
+            (source, copies)
+        });
         let entries: Vec<_> = entries.filter(|(_, required)| !required.is_empty()).collect();
         let sources = entries.iter().map(|(source, _)| (*source).clone()).chain(more).collect();
         let seen = self.look_now(sources, RESPONSE_TIME_MAX).await;

@@ -377,6 +377,26 @@ fn deleted_volume_of_a_removed_service_is_not_awaited() {
 }
 
 #[test]
+fn files_that_are_reported_after_the_removal_of_their_service_are_protected() {
+    let mut swarm = Swarm::new();
+    swarm.put(2, "data", DataContent::Empty);
+    swarm.report();
+    let service = swarm.world.create(db("data"));
+    let task = swarm.world.task(service, Slot::Replica(1));
+    let seed = swarm.world.seed();
+    let pass = scheduler::Scheduler::default().run_pass(&swarm.world.state, swarm.world.now, seed);
+    swarm.world.commit(pass.transaction.as_slice());
+    swarm.world.report(task, TaskState::Running);
+    swarm.world.remove(service);
+    swarm.world.report(task, TaskState::Shutdown);
+    swarm.world.remove_task(task);
+    assert_eq!(swarm.world.state.bound_copies(node_id(2)).copies, []);
+    swarm.disk(2).get_mut("data").unwrap().1.content = DataContent::Filled;
+    swarm.report();
+    assert_eq!(swarm.world.state.bound_copies(node_id(2)).copies.len(), 1);
+}
+
+#[test]
 fn use_copy_binds_a_waiting_slot_to_the_files_of_a_node() {
     for source in SOURCES {
         let (mut swarm, service, (home, _)) = Swarm::with(db(source));

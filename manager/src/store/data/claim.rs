@@ -53,9 +53,15 @@ impl DataClaim {
         (self.source.clone(), self.slot, self.service.clone())
     }
 
-    /// Returns whether the slot has left files in its copy.
+    /// Returns whether the slot has written files to its copy.
     pub(crate) fn is_filled(&self) -> bool {
-        self.mark.content == DataContent::Filled
+        self.mark.content != DataContent::Empty
+    }
+
+    /// Returns whether the service was removed before it wrote a file. Such a claim counts only if
+    /// the last report of its node still shows files.
+    pub(super) fn is_void(&self) -> bool {
+        self.left > 0 && !self.is_filled()
     }
 }
 

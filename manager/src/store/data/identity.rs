@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::model::data_mark::DataMark;
+use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::{DataKind, Node, NodeId, NodeState, Service, Slot};
 use skep_proto::pb;
 
@@ -74,6 +74,7 @@ impl State {
             service.spec.mode.is_single() || service.spec.mode.is_global() || service.spec.task.has_slot_data()
         };
         claim.node != DataClaim::ANY_NODE
+            && !claim.is_void()
             && (claim.is_filled() || claim.mark.id.is_none() || self.claimant(claim).is_some_and(has_own_copy))
     }
 
@@ -113,12 +114,14 @@ impl State {
     pub(crate) fn bound_copies(&self, node: NodeId) -> pb::BoundCopies {
         let mut seen = BTreeSet::new();
         let mut claims = self.claims_concerning(node);
-        claims.retain(|claim| seen.insert((&claim.source, &claim.service, claim.mark.id, claim.is_filled())));
+        claims.retain(|claim| {
+            !claim.is_void() && seen.insert((&claim.source, &claim.service, claim.mark.id, claim.mark.content))
+        });
         let copy = |claim: &DataClaim| pb::BoundCopy {
             source: claim.source.clone(),
             service: claim.service.clone(),
             id: claim.mark.id.filter(|_| self.is_binding(claim)).map_or(0, Into::into),
-            is_filled: claim.is_filled(),
+            is_filled: claim.mark.content == DataContent::Filled,
             is_in_use: self.claimant(claim).is_some(),
         };
         pb::BoundCopies { copies: claims.into_iter().map(copy).collect() }

@@ -124,7 +124,7 @@ impl<'a> DataView<'a> {
     /// Returns the claim of a slot on the source of a mount.
     pub(crate) fn own_claim(&self, mount: &DataMount, slot: Slot) -> Option<&'a DataClaim> {
         let claims = self.state.claims.of_slot(&self.spec.name.folded(), slot);
-        claims.filter(|claim| self.is_mount_of(mount, claim)).max_by_key(|claim| claim.since)
+        claims.filter(|claim| !claim.is_void() && self.is_mount_of(mount, claim)).max_by_key(|claim| claim.since)
     }
 
     /// Returns the claim that keeps all slots of this service away from the data of a rival.
@@ -180,7 +180,7 @@ impl<'a> DataView<'a> {
     pub(crate) fn has_files(&self, node: NodeId, source: &str) -> bool {
         let mark = self.state.node(node).and_then(|node| mark_on(node, source));
         let exists = self.kind(node, source).is_some_and(|kind| kind.is_local() || kind == DataKind::Shared);
-        exists && mark.is_none_or(|mark| mark.content == DataContent::Filled)
+        exists && mark.is_none_or(|mark| mark.content != DataContent::Empty)
     }
 
     /// Returns a node with an old copy of a volume, if the newer copy is on no node and was not deleted.
@@ -222,7 +222,8 @@ impl<'a> DataView<'a> {
         let is_usable = |node: NodeId| self.allows(node) && !matches!(slot, Slot::Node(own) if own != node);
         let is_filled =
             self.state.data_holders(source).any(|(node, _)| is_usable(node) && self.has_files(node, source));
-        let is_allowed = claims.get(source, slot, &name).is_some() || self.task.placement.volume_move_after.is_some();
+        let is_allowed = claims.get(source, slot, &name).is_some_and(|own| !own.is_void())
+            || self.task.placement.volume_move_after.is_some();
         (!is_filled && !is_allowed && !source.contains("{{")).then_some(old)
     }
 

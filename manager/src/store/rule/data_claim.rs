@@ -206,7 +206,7 @@ impl ApplyContext<'_> {
         let claims: Vec<DataClaim> = self.state.claims.of_service(&removed.spec.name.folded()).cloned().collect();
         for claim in claims {
             // A service that has waited for a rival has never used the data.
-            let is_kept = claim.is_filled() && claim.rival.is_empty();
+            let is_kept = claim.mark.id.is_some() && claim.rival.is_empty();
             self.write_claim(claim.key(), is_kept.then_some(DataClaim { left: self.state.index, ..claim }));
         }
         if self.state.claims.iter().len() > LEFT_CLAIMS_MAX {
