@@ -21,7 +21,7 @@ const FILTERS: [(&str, &str, &str); 8] = [
     ("insufficient resources on ", "", "reserve less or free resources"),
     ("host-mode port already in use on ", "", "use another port or add a node"),
     ("max replicas per node limit reached on ", "", "raise the limit or add a node"),
-    ("data missing on ", "", "mount or create the path there, or see `skep volume ls --cluster`"),
+    ("data missing on ", "", "provide the volume or path there, or see `skep volume ls --cluster`"),
 ];
 
 fn filter_of(rejection: Rejection<'_>) -> usize {

@@ -89,7 +89,7 @@ impl State {
         let mut users: Vec<_> = tasks.filter_map(|task| self.volume_user(task, node)).collect();
         for service in self.services().filter(|it| !it.removing && !it.spec.task.container.mounts.is_empty()) {
             let (revision, bound) = (service.current(), &service.placement_status.volume_nodes);
-            let claimed = self.slots_by_data_age(service);
+            let claimed = self.next_slots(service);
             let slots = match service.spec.mode {
                 mode if mode.is_global() => Vec::new(),
                 _ if !claimed.is_empty() => claimed,

@@ -8,6 +8,7 @@ use skep_proto::model::{Mode, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb::{self, DataChoice};
 
 use super::explain::{DataStory, name_of, place_of};
+use super::overlap::new_overlap;
 use crate::api::ApiError;
 use crate::store::{Change, DataClaim, DataView, State, TieCause, repository_of};
 
@@ -141,6 +142,11 @@ impl<'a> DataStory<'a> {
         claims.filter(is_released).map(|claim| DataClaim { rival: String::new(), ..claim.clone() }).collect()
     }
 
+    /// Returns why the service's own tasks would begin to corrupt its data.
+    pub(in crate::api) fn overlap(&self) -> Option<String> {
+        new_overlap(self.spec, self.live().map(|live| &live.spec))
+    }
+
     /// Returns why a running service would stop for a task that no node can take, because its new
     /// sources are not where its data is.
     pub(in crate::api) fn split(&self) -> Option<String> {
@@ -169,7 +175,7 @@ impl<'a> DataStory<'a> {
 /// the same transaction, and the warnings. `deployed` is set if the call is a part of a deploy.
 ///
 /// # Errors
-/// If the service would stop, and could not start again.
+/// If the service would stop and could not start again, or would corrupt its own data.
 pub(in crate::api) fn admit(
     state: &State,
     (id, spec): (ServiceId, &ServiceSpec),
@@ -177,8 +183,9 @@ pub(in crate::api) fn admit(
 ) -> Result<(Option<Change>, Vec<String>), ApiError> {
     let story = DataStory::of_spec(state, id, spec);
     let name = &spec.name;
-    if let Some(reason) = story.split() {
-        return Err(ApiError::NotPossible { action: "update", name: name.to_string(), reason });
+    if let Some(reason) = story.split().or_else(|| story.overlap()) {
+        let action = if story.live().is_some() { "update" } else { "create" };
+        return Err(ApiError::NotPossible { action, name: name.to_string(), reason });
     }
     let is_declared = |other: &str| deployed.is_some_and(|it| it.names.iter().any(|it| it.eq_ignore_ascii_case(other)));
     let mut claims = story.released_claims(&is_declared);

@@ -92,6 +92,10 @@ impl DataStory<'_> {
             None if self.state.feature_level() < feature::DATA_IDENTITY => ways.push(format!(
                 "start without this data with `skep service update --start-without-data after=0s {name}`"
             )),
+            None if is_rival => ways.push(format!(
+                "let both write with `skep service use-copy {name}`, or give this one new data with `skep service \
+                 start-empty {name}`"
+            )),
             None => {
                 let copy = self.other_copy(slot, &wait.source).map(|node| name_of(self.state, node));
                 let command =

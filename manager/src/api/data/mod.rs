@@ -10,6 +10,7 @@
 
 pub(super) mod conflicts;
 pub(super) mod explain;
+pub(super) mod overlap;
 mod rebind;
 #[cfg(test)]
 mod tests;

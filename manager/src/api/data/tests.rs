@@ -358,6 +358,15 @@ fn service_that_shrinks_to_one_replica_keeps_its_original_data() {
 }
 
 #[test]
+fn drain_needs_only_the_data_of_the_remaining_slots() {
+    let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
+    swarm.scale(service, 3);
+    swarm.scale(service, 1);
+    let needed = [1, 2, 3].map(|node| swarm.world.state.claims_needed_on(node_id(node)).len());
+    assert_eq!(needed, [1, 2, 3].map(|node| usize::from(node == home)));
+}
+
+#[test]
 fn cache_does_not_wait_for_a_missing_disk() {
     let mut cache = db("data");
     cache.task.placement.volume_move_after = Some(Duration::ZERO);

@@ -7,6 +7,7 @@ use skep_proto::pb::service_spec::Mode as ModeMessage;
 
 use super::control::propose_newest;
 use super::service::{not_possible, reply};
+use crate::api::data::overlap::new_overlap;
 use crate::api::service_progress::warnings;
 use crate::api::{ApiError, lookup, rollout, validate};
 use crate::store::{Change, State, Store};
@@ -53,6 +54,9 @@ async fn edit(
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
         let (spec, if_version) = (Box::new(edited(service)?), service.meta.version);
         validate::service(&spec)?;
+        if let Some(reason) = new_overlap(&spec, Some(&service.spec)) {
+            return Err(not_possible("scale", service, &reason));
+        }
         let in_pause = rollout::scale_in_pause(state, service, if_version, &spec);
         Ok(in_pause.unwrap_or(Change::UpdateService { service: id, if_version, spec }))
     };

@@ -138,6 +138,9 @@ impl DataCheck<'_> {
         }
         let copies = self.view.copies(source);
         if let Some((home, _)) = self.view.only_home() {
+            if !holders.contains(&home) {
+                return None;
+            }
             let is_choice = |node: &NodeId| {
                 *node != home && self.state.node(*node).is_some_and(|it| self.spec.task.placement.allows(it))
             };

@@ -44,8 +44,8 @@ impl StackDraft<'_> {
             let Some((id, _)) = self.wanted.get(&spec.name.folded()) else { continue };
             let story = DataStory::of_spec(self.state, *id, spec);
             let name = spec.name.as_str();
-            if let Some(reason) = story.split() {
-                self.problem(name, format!("update service {name}: {reason}"), false);
+            if let Some(reason) = story.split().or_else(|| story.overlap().filter(|_| !request.allow_second_writer)) {
+                self.problem(name, format!("start service {name}: {reason}"), false);
             }
             let mut claims = story.released_claims(&|other| request.allow_second_writer || is_declared(other));
             let new_data = story.replaced_data(&|other| dropped.contains(other)).into_iter().chain(story.lost_data());
@@ -77,7 +77,8 @@ impl StackDraft<'_> {
     fn allow_new_data(&mut self, name: &str, all: Vec<NewData>, is_allowed: bool) -> Vec<DataClaim> {
         let Some(NewData { message, .. }) = all.first() else { return Vec::new() };
         let message = message.clone();
-        let cure = "bring that data back, or use --allow-new-data".to_owned();
+        let cure =
+            "mount that data again (a volume keeps its old name with \"name:\"), or use --allow-new-data".to_owned();
         let permits = all.into_iter().map(|new| if is_allowed { new.permit } else { Err(cure.clone()) });
         match permits.collect::<Result<Vec<_>, _>>() {
             Ok(claims) => {

@@ -70,7 +70,7 @@ pub(super) fn start(
 
 /// Refuses a drain that would stop a service whose data stays on the node.
 fn check_complete(state: &State, source: &Node, moves: &[VolumeMove]) -> Result<(), MoveError> {
-    let mut left = state.claims_bound_to(source.id);
+    let mut left = state.claims_needed_on(source.id);
     left.retain(|claim| !moves.iter().any(|it| it.volumes.contains(&claim.source)));
     if left.is_empty() {
         return Ok(());
@@ -126,7 +126,7 @@ fn ties_a_service(state: &State, users: &[VolumeUser<'_>], source: &Node, volume
         is_tied_to_data(user.service, user.service.current()) || (!user.service.spec.mode.is_global() && is_only_copy())
     };
     users.iter().any(|user| user.volumes.contains(volume) && is_tied(user))
-        || state.claims_bound_to(source.id).iter().any(|claim| claim.source == *volume)
+        || state.claims_needed_on(source.id).iter().any(|claim| claim.source == *volume)
 }
 
 /// Volumes of one node that must move together, and their users.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::data_mark::{DataContent, DataMark};
-use skep_proto::model::{DataKind, Node, NodeId, NodeState, Service, Slot};
+use skep_proto::model::{DataKind, Mode, Node, NodeId, NodeState, Service, Slot};
 use skep_proto::pb;
 
 use super::super::state::State;
@@ -22,6 +22,14 @@ fn has_data(node: &Node, claim: &DataClaim) -> Option<bool> {
         return Some(false);
     }
     mark_on(node, &claim.source).map(|mark| mark.satisfies(claim.mark))
+}
+
+/// Returns the number of slots of a replicated service. A service without replicas will return.
+fn slot_count(service: &Service) -> u32 {
+    match service.spec.mode {
+        Mode::Replicated { replicas: count } | Mode::ReplicatedJob { total_completions: count, .. } => count.max(1),
+        Mode::Global | Mode::GlobalJob => 0,
+    }
 }
 
 impl State {
@@ -97,6 +105,24 @@ impl State {
             is_only_here && self.is_binding(claim) && self.claimant(claim).is_some_and(waits)
         };
         self.claims_concerning(node).into_iter().filter(is_bound).collect()
+    }
+
+    /// Like [`State::claims_bound_to`], without the slots that a scale-down has removed.
+    pub(crate) fn claims_needed_on(&self, node: NodeId) -> Vec<&DataClaim> {
+        let is_needed = |claim: &&DataClaim| {
+            let Some(service) = self.claimant(claim) else { return false };
+            let is_occupied = self.slot(service.id, claim.slot).any(|task| task.is_live());
+            match claim.slot {
+                Slot::Replica(number) if service.spec.task.has_slot_data() => number <= slot_count(service),
+                slot => is_occupied || self.next_slots(service).contains(&slot),
+            }
+        };
+        self.claims_bound_to(node).into_iter().filter(is_needed).collect()
+    }
+
+    /// Returns the slots with files that a service has or would fill, of a name which all replicas mount.
+    pub(in crate::store) fn next_slots(&self, service: &Service) -> Vec<Slot> {
+        self.slots_by_data_age(service).into_iter().take(slot_count(service) as usize).collect()
     }
 
     /// Returns the claims that were made on a node, and those whose data the node sees.

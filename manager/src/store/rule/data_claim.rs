@@ -76,7 +76,12 @@ impl DataUse<'_> {
         let is_used = self.has_run || (seen.is_filled() && state.claims.on_source(&seen.source).next().is_none());
         // A service from an earlier level knows only the node of its original data.
         let original = state.volume_node(self.service, Slot::Replica(1)).or(self.service.placement_status.last_node);
-        let since = if original == Some(seen.node) && !self.service.spec.mode.is_single() { 0 } else { seen.since };
+        let is_first = || state.claims.on_node(seen.node).all(|other| other.service != seen.service);
+        let since = if original == Some(seen.node) && !self.service.spec.mode.is_single() && is_first() {
+            0
+        } else {
+            seen.since
+        };
         (is_known && is_used).then_some(DataClaim { since, ..seen })
     }
 

@@ -1,0 +1,93 @@
+//! Refuses a spec that would run two tasks of a database on one directory.
+//!
+//! Many programs share a volume between replicas on purpose, and most databases lock their files. But
+//! PostgreSQL's lock does not work across containers, and Redis has none. They start, and lose data.
+
+use skep_proto::model::data::source_text;
+use skep_proto::model::{Mode, ServiceSpec};
+
+use crate::store::repository_of;
+
+/// The places where common images keep the files of PostgreSQL.
+const POSTGRES_DIRECTORIES: [&str; 3] = ["/var/lib/postgresql", "/var/lib/pgsql", "/bitnami/postgresql"];
+
+/// The images that keep the files of Redis in `/data`.
+const REDIS_IMAGES: [&str; 2] = ["redis", "valkey"];
+
+/// Returns whether a mount holds the files of a database without a working lock.
+fn is_database(spec: &ServiceSpec, target: &str) -> bool {
+    let target = std::path::Path::new(target);
+    let image = repository_of(spec).rsplit('/').next().unwrap_or_default();
+    let mut own = spec.task.container.env.iter().filter_map(|entry| entry.strip_prefix("PGDATA="));
+    POSTGRES_DIRECTORIES.iter().any(|directory| target.starts_with(directory))
+        || own.any(|directory| std::path::Path::new(directory).starts_with(target))
+        || (REDIS_IMAGES.contains(&image) && target == "/data")
+}
+
+fn overlap(spec: &ServiceSpec) -> Option<String> {
+    let replicas = if let Mode::Replicated { replicas } = spec.mode { replicas } else { 1 };
+    let most = spec.autoscale.as_ref().map_or(replicas, |autoscale| autoscale.max_replicas);
+    let is_spread = spec.task.placement.max_replicas_per_node == Some(1);
+    let databases = spec.task.data_targets().filter(|(mount, target)| mount.is_written && is_database(spec, target));
+    databases.into_iter().find_map(|(mount, _)| {
+        let cure = match spec.mode {
+            _ if is_spread || spec.mode.is_job() => return None,
+            _ if spec.update.start_first => "use the update order stop-first",
+            _ if most > 1 && !mount.is_per_slot => {
+                "use one replica, or {{.Task.Slot}} in the name, or at most one replica for each node"
+            }
+            _ => return None,
+        };
+        Some(format!(
+            "two of its tasks could write {} at once, which corrupts this database; {cure}",
+            source_text(&mount.source)
+        ))
+    })
+}
+
+/// Returns why a spec must not replace `live`. A service that already has the risk may keep it.
+pub(in crate::api) fn new_overlap(spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
+    overlap(spec).filter(|_| live.and_then(overlap).is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::Mount;
+
+    use super::*;
+    use crate::fixture::replicated;
+
+    fn spec(image: &str, mount: &str, replicas: u32) -> ServiceSpec {
+        let (source, target) = mount.split_once(':').unwrap();
+        let mut spec = replicated(replicas);
+        spec.task.container.image = image.into();
+        spec.task.container.mounts = vec![Mount { source: source.into(), target: target.into(), ..Mount::default() }];
+        spec
+    }
+
+    #[test]
+    fn only_two_tasks_on_the_files_of_an_unlocked_database_are_refused() {
+        let postgres = |replicas, edit: fn(&mut ServiceSpec)| {
+            let mut spec = spec("own/db:1", "pg:/var/lib/postgresql/data", replicas);
+            edit(&mut spec);
+            spec
+        };
+        let mut moved = spec("postgres", "pg:/srv", 2);
+        moved.task.container.env.push("PGDATA=/srv/main".into());
+        let table = [
+            (postgres(1, |_| ()), false),
+            (postgres(2, |_| ()), true),
+            (postgres(1, |spec| spec.update.start_first = true), true),
+            (postgres(2, |spec| spec.task.placement.max_replicas_per_node = Some(1)), false),
+            (postgres(2, |spec| spec.task.container.mounts[0].read_only = true), false),
+            (spec("postgres", "pg-{{.Task.Slot}}:/var/lib/postgresql", 3), false),
+            (moved, true),
+            (spec("example.com:5000/library/redis:7", "cache:/data", 2), true),
+            (spec("web", "uploads:/data", 3), false),
+        ];
+        for (spec, is_refused) in table {
+            assert_eq!(new_overlap(&spec, None).is_some(), is_refused, "{spec:?}");
+            assert_eq!(new_overlap(&spec, Some(&spec)), None);
+        }
+    }
+}
