@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use skep_agent::executor::units::NodeUnits;
-use skep_agent::executor::{TaskSettings, remove_task_files};
+use skep_agent::executor::{TaskSettings, remove_task_files, with_scratch_recorded};
 use skep_agent::network::NodeNetworks;
 use skep_builder::Builder;
 use skep_docker::{ApiConfig, DaemonSettings, DockerApi};
@@ -352,7 +352,7 @@ pub fn halt_node(data_dir: &Path, run_dir: &Path) -> anyhow::Result<usize> {
     let _run_lock = data_dir::lock_run_dir(run_dir)?;
     // Each container needs two file descriptors.
     skep_runtime::raise_open_files();
-    Ok(skep_engine::container::halt(data_dir, run_dir)?)
+    Ok(with_scratch_recorded(data_dir, || skep_engine::container::halt(data_dir, run_dir))?)
 }
 
 /// Returns the address of this machine, if it has exactly one that other machines can use.

@@ -11,6 +11,7 @@ mod build_steps;
 mod certificates;
 mod dashboard;
 mod data;
+mod data_identity;
 mod docker_swarm;
 mod docker_tools;
 mod dual_stack;

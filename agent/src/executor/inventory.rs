@@ -9,6 +9,7 @@
 //! storage. `tasks.rs` follows the data of tasks, with the rules in `admission.rs` and `scratch.rs`.
 
 mod admission;
+mod halt;
 mod scratch;
 mod shared;
 mod source;
@@ -30,6 +31,7 @@ use skep_proto::pb;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+pub use self::halt::with_scratch_recorded;
 pub(super) use self::scratch::WriterPhase;
 use self::shared::SharedProbes;
 pub(super) use self::source::create_source;
@@ -160,7 +162,7 @@ impl InventoryState {
         }
         let seen = self.look(sources);
         data.marks.sources.extend(seen.iter().map(|(name, sighting)| (name.clone(), sighting.mark)));
-        self.tasks.lock().add_scratch(&seen, &mut data.marks.sources);
+        self.tasks.lock().add_scratch(&seen, &bindings.emptied, &mut data.marks.sources);
         if !self.has_bindings.load(Ordering::Relaxed) {
             hide_mount_points(&mut data.paths, &mut self.shared.lock());
         }

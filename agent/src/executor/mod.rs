@@ -56,7 +56,7 @@ mod volume_moves;
 
 pub use api_socket::ApiSocketServer;
 #[doc(hidden)]
-pub use inventory::data_of_services;
+pub use inventory::{data_of_services, with_scratch_recorded};
 pub use load::disk_space;
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};

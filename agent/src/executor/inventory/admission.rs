@@ -72,7 +72,11 @@ mod tests {
                 is_filled: true,
                 is_in_use: true,
             });
-            let bindings = DataBindings { copies: copies.collect(), deleted: DataId::new(9).into_iter().collect() };
+            let bindings = DataBindings {
+                copies: copies.collect(),
+                deleted: DataId::new(9).into_iter().collect(),
+                emptied: Vec::new(),
+            };
             let mark = seen.map(|(id, content)| DataMark { id: DataId::new(id), generation: 0, content });
             let found = refusal(&required(&bindings, "DB", "data"), "DB", mark);
             let fits = found.as_ref().map(|text| expected.is_some_and(|part| text.contains(part)));

@@ -136,7 +136,7 @@ impl Source {
         if volume.is_old() { Self { kind: DataKind::Old, ..found } } else { found }
     }
 
-    fn of_path(path: &Path, table: &MountTable) -> Self {
+    pub(super) fn of_path(path: &Path, table: &MountTable) -> Self {
         let Some(resolved) = table.resolve(path) else {
             return Self::without_path(DataKind::Missing, MarkSubject::Missing);
         };

@@ -53,7 +53,13 @@ impl TaskData {
 impl TaskDataTable {
     /// Shows a check to the running tasks, and marks the scratch space in a report. Forgets the scratch
     /// space that is gone.
-    pub(super) fn add_scratch(&mut self, seen: &BTreeMap<String, Sighting>, marks: &mut BTreeMap<String, DataMark>) {
+    pub(super) fn add_scratch(
+        &mut self,
+        seen: &BTreeMap<String, Sighting>,
+        emptied: &[DataId],
+        marks: &mut BTreeMap<String, DataMark>,
+    ) {
+        self.scratch.extend(emptied);
         for task in self.tasks.values_mut().filter(|task| task.has_started) {
             task.observe(WriterPhase::Running, seen, &mut self.scratch);
         }

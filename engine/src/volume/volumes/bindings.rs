@@ -43,6 +43,9 @@ pub struct DataBindings {
     pub copies: Vec<BoundCopy>,
     /// The ids of the volumes that users have removed while no service used them, oldest first.
     pub deleted: Vec<NonZeroU64>,
+    /// The ids of the data that applications have emptied during a shutdown of the machine. An id stays
+    /// for as long as a binding expects files in it.
+    pub emptied: Vec<NonZeroU64>,
 }
 
 /// The way in which a user removes a volume.
@@ -121,9 +124,21 @@ impl Volumes {
     pub fn bind(&self, copies: Vec<BoundCopy>) {
         let mut state = self.inner.state.lock();
         if state.bindings.copies != copies {
-            Arc::make_mut(&mut state.bindings).copies = copies;
+            let bindings = Arc::make_mut(&mut state.bindings);
+            bindings.emptied.retain(|id| copies.iter().any(|copy| copy.is_filled && copy.id == Some(*id)));
+            bindings.copies = copies;
             state.has_unstored_bindings = true;
         }
+    }
+
+    /// Stores that applications have emptied some data.
+    pub fn add_emptied(&self, ids: impl Iterator<Item = NonZeroU64>) {
+        for id in ids {
+            let mut state = self.inner.state.lock();
+            Arc::make_mut(&mut state.bindings).emptied.push(id);
+            state.has_unstored_bindings = true;
+        }
+        self.store_bindings();
     }
 
     /// Ends all bindings, because the machine has left its swarm. A prune still keeps the volumes.
