@@ -185,7 +185,7 @@ fn service_follows_its_data_and_no_namesake_when_nodes_leave() {
     skep(other, "swarm leave").ok();
     create(manager, "db", "--mount src=data,dst=/d", DB);
     expect_bound(node, "db");
-    skep(other, "run --rm -v data:/d tools touch /d/other").ok();
+    skep(other, "run --rm -v data:/d tools sh -c >/d/other").ok();
     other.join(manager);
 
     let refusal = skep(node, "swarm leave").refused(1);
