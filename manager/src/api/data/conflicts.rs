@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::model::data::source_text;
+use skep_proto::model::data::{is_path, source_text};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Mode, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb::{self, DataChoice};
@@ -61,9 +61,16 @@ impl<'a> DataStory<'a> {
             for (mount, target) in self.view.written_targets() {
                 let source = self.view.source_in(&mount, slot);
                 let Some(old) = self.view.replaced_claim(&source, target, slot, leaves) else { continue };
+                // The nodes report on a path only after a service has begun to mount it.
+                let is_unknown = is_path(&source) && !self.state.watched_paths().contains(&source);
+                // The user may have renamed the directory. If not, the task waits.
+                if is_unknown && self.state.nodes_with_data(old).is_empty() && stack_of(&self.spec.labels).is_some() {
+                    continue;
+                }
                 let node = if let Slot::Node(node) = slot { node } else { DataClaim::ANY_NODE };
                 let message = format!(
-                    "a new, empty {} at {}, while the data is in {}",
+                    "a new, {}empty {} at {}, while the data is in {}",
+                    if is_unknown { "perhaps " } else { "" },
                     source_text(&source),
                     target.escape_debug(),
                     place_of(self.state, old)

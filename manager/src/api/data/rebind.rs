@@ -137,8 +137,14 @@ impl<'a> DataStory<'a> {
     fn open_sources(&self, slot: Slot, ties: &[DataTie<'_>], node: &Node) -> Vec<OpenSource<'a>> {
         let is_there = |target: &str| ties.iter().any(|tie| tie.target == target && tie.nodes.contains(&node.id));
         let open = self.view.written_targets().filter(|(_, target)| !is_there(target));
-        open.map(|(mount, target)| OpenSource { source: self.view.source_on(&mount, slot, node.id, ""), mount, target })
-            .collect()
+        let source = |mount: &DataMount| self.view.source_on(mount, slot, node.id, "");
+        let open = open.map(|(mount, target)| OpenSource { source: source(&mount), mount, target });
+        // A node that reports identities gives none to a socket, a device or `/tmp`.
+        let data = &node.description.data;
+        let holds_no_data = |source: &str| {
+            !data.marks.sources.is_empty() && data.kind(source).is_some() && mark_on(node, source).is_none()
+        };
+        open.filter(|it| ties.iter().any(|tie| tie.target == it.target) || !holds_no_data(&it.source)).collect()
     }
 
     /// Returns the node that the user has named, or else the best suitable one.

@@ -104,6 +104,7 @@ impl Swarm {
             disk.entry("/srv/db".to_owned()).or_insert((DataKind::Missing, DataMark::default()));
             let sources = disk.iter().map(|(source, (_, mark))| (source.clone(), *mark)).collect();
             let marks = DataMarks { sources, deleted: self.deleted.clone() };
+            disk.insert("/srv/agent.sock".to_owned(), (DataKind::Shared, DataMark::default()));
             let (paths, volumes) =
                 disk.into_iter().map(|(name, it)| (name, it.0)).partition(|it| it.0.starts_with('/'));
             description.data = NodeData { is_complete: true, volumes, paths, marks, ..NodeData::default() };
@@ -432,6 +433,18 @@ fn start_empty_avoids_namesakes_and_holds_once() {
     assert_eq!(swarm.copies(service)[0].0, third);
     swarm.reboot(third, Disk::new());
     assert_eq!(swarm.copies(service), []);
+}
+
+#[test]
+fn socket_does_not_keep_a_slot_from_starting_empty() {
+    let mut swarm = Swarm::new();
+    let mut with_socket = db("/srv/db");
+    let socket = db("/srv/agent.sock").task.container.mounts[0].clone();
+    with_socket.task.container.mounts.push(Mount { target: "/agent.sock".into(), ..socket });
+    let service = swarm.start(with_socket);
+    swarm.lose(swarm.copies(service)[0].0);
+    swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
+    assert_eq!(swarm.copies(service).len(), 1);
 }
 
 #[test]

@@ -12,6 +12,9 @@ use crate::store::{DataView, State};
 /// Maximum number of nodes, and of slots, that a message names.
 const NAMED_MAX: usize = 3;
 
+/// Maximum number of slots that the warnings of a service look at. Each task has its own reason, too.
+const CHECKED_MAX: usize = 256;
+
 /// Returns a message if a task waits for its data.
 pub(super) fn wait_reason(state: &State, service: &Service, task: &Task) -> Option<String> {
     let revision = service.revision_of(task).filter(|it| it.task.data_mounts().next().is_some())?;
@@ -79,7 +82,7 @@ impl DataCheck<'_> {
     fn absences(&self) -> Vec<String> {
         let story = DataStory::of_spec(self.state, self.id, self.spec);
         let mut seen = BTreeSet::new();
-        let reasons = story.slots().into_iter().filter_map(|slot| story.reason(slot, None));
+        let reasons = story.slots().into_iter().take(CHECKED_MAX).filter_map(|slot| story.reason(slot, None));
         let reasons = reasons.filter(|reason| seen.insert(reason.clone()));
         reasons.take(NAMED_MAX).map(|reason| format!("service {} {reason}", self.spec.name)).collect()
     }

@@ -213,7 +213,8 @@ impl<'a> DataView<'a> {
         let is_renamed = |old: &&DataClaim| {
             let is_related = old.stack == stack || short_name(&old.service, &old.stack) == short_name(&name, stack);
             let is_left = self.state.service_by_name(&old.service).is_none() || leaves(&old.service);
-            is_related && is_left && !old.stack.is_empty() && old.image == repository_of(self.spec)
+            let is_same = is_related && !old.stack.is_empty() && old.image == repository_of(self.spec);
+            is_same && is_left && !self.state.nodes_with_data(old).is_empty()
         };
         let own = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.since);
         // One slot is enough to notice a new name, and the search reads all claims.

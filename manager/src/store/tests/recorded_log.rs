@@ -15,7 +15,7 @@ use ring::digest::{Context, SHA256};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark, DataMarks};
 use skep_proto::model::{
     Cluster, DataKind, FeatureLevel, Mode, Moment, Mount, NetworkAttachment, NodeData, NodeDescription, ObjectContent,
-    ObjectId, ObjectKind, Slot,
+    ObjectId, ObjectKind, Slot, TaskState,
 };
 use skep_proto::pb;
 
@@ -33,7 +33,7 @@ const RECORDED: [(u32, &[u8], &str); 5] = [
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),
     (3, include_bytes!("level-3.log"), "57e9027a407813160427ad56a0297b561e0a60802df5e8369679d96368817773"),
     (4, include_bytes!("level-4.log"), "28ec5f1b14280593eae21d54a129cf9679356d924239341bc5e4783b5a3dd5a5"),
-    (5, include_bytes!("level-5.log"), "dd52fa468ae9292546e32fc238e0b7dbab2603dca811e2a20e5f6ffeed25bdb1"),
+    (5, include_bytes!("level-5.log"), "f27c0516410ff64095764f965b52889e13440fe532b00c031a5eff122ef8974f"),
 ];
 
 /// Number of transactions in a recorded log.
@@ -129,6 +129,22 @@ fn data_change(state: &State, draw: u64) -> Change {
     }
 }
 
+/// Returns the changes with which a task begins to run on a volume, and its node reports the volume.
+fn identity_changes(state: &State, draw: u64) -> Vec<Change> {
+    let report = identity_change(state, draw);
+    let stored = state.services().find(|service| !service.removing);
+    let (Some(stored), Change::SetNodeStatus { node, .. }) = (stored, &report) else { return vec![report] };
+    let mut spec = Box::new(stored.spec.clone());
+    let source = format!("data{}", draw / 7 % 2);
+    spec.task.container.mounts = vec![Mount { source, target: "/data".to_owned(), ..Mount::default() }];
+    let slot = if spec.mode.is_global() { Slot::Node(*node) } else { Slot::Replica(1 + u32::from(draw % 4 == 1)) };
+    let mut task = crate::fixture::pending(u128::from(draw), stored.id, slot);
+    (task.node, task.spec_version) = (Some(*node), stored.spec_version + 1);
+    (task.status.state, task.status.running_since) = (TaskState::Running, Some(Moment(1)));
+    let update = Change::UpdateService { service: stored.id, if_version: stored.meta.version, spec };
+    vec![update, Change::CreateTask(Box::new(task)), report]
+}
+
 /// Returns a random change that concerns the identity of data in feature level 5.
 fn identity_change(state: &State, draw: u64) -> Change {
     let Some(node) = state.nodes().nth(usize::try_from(draw % 3).unwrap()) else { return data_change(state, draw) };
@@ -165,7 +181,7 @@ fn record(level: FeatureLevel) -> Vec<u8> {
             _ if level >= crate::feature::WORKLOADS && index % 5 == 0 => vec![workload_change(&state, index * 7_919)],
             _ if level >= crate::feature::LOCAL_DATA && index % 7 == 0 => vec![data_change(&state, index * 7_919)],
             _ if level >= crate::feature::DATA_IDENTITY && index % 9 == 0 => {
-                vec![identity_change(&state, index / 9 * 7_919)]
+                identity_changes(&state, index / 9 * 7_919)
             }
             _ if index % 3 == 0 => vec![random().change(&state), random().change(&state)],
             _ => vec![random().change(&state)],
@@ -208,6 +224,17 @@ fn manager_that_starts_from_a_snapshot_reaches_the_same_state() {
         });
         assert_eq!(found, wanted, "entry {index}");
     }
+}
+
+#[test]
+fn recorded_raft_log_of_level_5_has_claims_that_tasks_have_made() {
+    let mut state = State::default();
+    let mut made = std::collections::BTreeSet::new();
+    for (index, transactions) in entries(RECORDED[4].1) {
+        drop(state.apply(index, transactions, &mut ChangedObjects::default()));
+        made.extend(state.claims().iter().filter(|claim| claim.mark.id.is_some()).map(|claim| claim.since));
+    }
+    assert!(made.len() >= 5, "{made:?}");
 }
 
 #[test]
