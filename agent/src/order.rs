@@ -126,3 +126,13 @@ pub struct Fault {
     /// The error message that the user sees in the status of the task.
     pub reason: String,
 }
+
+/// The beginning of the reason if a task must not start on the data that the node has.
+pub(crate) const DATA_REFUSED: &str = "the data check failed";
+
+impl Fault {
+    /// Returns whether the node has refused the task's data, so that no program of the task has run.
+    pub(crate) fn is_refused_data(&self) -> bool {
+        self.reason.starts_with(DATA_REFUSED)
+    }
+}

@@ -7,7 +7,9 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use crate::support::swarm::Swarm;
-use crate::support::{CommandResult, Machine, SKEP, SOON, can_run, wait_for, wait_for_value, write_script};
+use crate::support::{
+    CommandResult, Machine, SKEP, SOON, TestNetwork, can_run, wait_for, wait_for_value, write_script,
+};
 
 /// A database that adds one row at each start.
 const DB: &str = "echo r >>/d/rows; exec sleep 999";
@@ -277,4 +279,28 @@ fn empty_directory_blocks_a_service_unless_the_service_has_emptied_it() {
     assert_eq!(rows(&volume(node, "halted")), 0);
     node.start();
     wait_for_value("the start after a shutdown", 1, || rows(&volume(node, "halted")));
+}
+
+#[test]
+fn node_rejects_a_prepared_task_whose_data_was_replaced() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let node = network.machine();
+    node.init();
+    node.import_busybox("tools");
+    let slow_stop = "echo r >>/d/rows; trap '' TERM; until [ -e /d/end ]; do sleep 0.1; done";
+    create(&node, "db", "--stop-grace-period 10m --mount src=data,dst=/d", slow_stop);
+    expect_bound(&node, "db");
+    let history = || node.column(&["service", "ps", "--no-trunc", "db"], "{{.CurrentState}} {{.Error}}");
+    skep(&node, "service update -d --force db").ok();
+    wait_for("the prepared task", SOON, || history().iter().any(|task| task.starts_with("Ready")).then_some(()));
+
+    let (data, away) = (volume(&node, "data"), node.scratch("away"));
+    fs::rename(&data, &away).and_then(|()| fs::create_dir(&data)).unwrap();
+    fs::write(away.join("end"), "").unwrap();
+    let is_rejected = |task: &String| task.starts_with("Rejected") && task.contains("only has the same name");
+    wait_for("the rejection", SOON, || history().iter().any(is_rejected).then_some(()));
+    assert_eq!([rows(&away), rows(&data)], [1, 0]);
 }

@@ -236,7 +236,7 @@ impl TaskMachine {
         if fault.kind == FaultKind::Temporary && self.tries < TRIES_MAX {
             return self.retry(now, RETRY_DELAY);
         }
-        self.may_still_run = state == TaskState::Failed;
+        self.may_still_run = state == TaskState::Failed || self.state == TaskState::Starting;
         self.end(now, state, fault.reason);
         Vec::new()
     }

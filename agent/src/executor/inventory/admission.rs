@@ -5,6 +5,8 @@ use skep_engine::volume::{BoundCopy, DataBindings};
 use skep_proto::model::data::source_text;
 use skep_proto::model::data_mark::{DataContent, DataMark};
 
+use crate::order::DATA_REFUSED;
+
 /// Returns the entries of which a task's source must satisfy one. The entries of its own service
 /// come before those of other services.
 pub(super) fn required<'a>(bindings: &'a DataBindings, service: &str, source: &str) -> Vec<&'a BoundCopy> {
@@ -34,8 +36,8 @@ pub(super) fn refusal(required: &[&BoundCopy], service: &str, seen: Option<DataM
     };
     let waiting = if copy.is_in_use { owner } else { service };
     Some(format!(
-        "service {owner} had its data in {source}, which {problem} on this node; mount its disk or restore its files, \
-         or run `skep service use-copy {waiting}` or `skep service start-empty {waiting}`"
+        "{DATA_REFUSED}: service {owner} had its data in {source}, which {problem} on this node; mount its disk \
+         or restore its files, or run `skep service use-copy {waiting}` or `skep service start-empty {waiting}`"
     ))
 }
 

@@ -14,6 +14,8 @@ impl TaskMachine {
         }
         match result {
             Ok(started) => self.running(now, started),
+            // The managers bind the slot of a failed task to its data, because it may have written there.
+            Err(fault) if fault.is_refused_data() => self.failed(now, fault, TaskState::Rejected),
             Err(fault) => self.failed(now, fault, TaskState::Failed),
         }
     }
