@@ -1,9 +1,10 @@
-//! `skep volume`: manages the volumes on this machine, and lists and moves those of the swarm.
+//! `skep volume`: manages the volumes on this machine, and those of the other nodes.
 
-mod cluster;
+pub(crate) mod cluster;
 pub(crate) mod moving;
 mod users;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -11,6 +12,7 @@ use skep_docker::model::{Volume, VolumeCreate, VolumeList, VolumeUsage};
 
 use self::moving::VolumeMoveFlags;
 use super::connect::Daemon;
+use super::context::token;
 use super::docker::{ApiRequest, DockerClient};
 use super::error::{all, usage};
 use super::flags::labels::labels as parse_labels;
@@ -39,6 +41,9 @@ pub(crate) enum VolumeCommand {
     Prune(PruneAllFlags),
     /// Let containers use the old copy of a moved volume again
     Restore {
+        /// Restore the copy on this node of the swarm
+        #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+        node: Option<String>,
         /// Name of the volume
         #[arg(value_name = "VOLUME")]
         volume: String,
@@ -94,6 +99,9 @@ pub(crate) struct VolumeRemoveFlags {
     /// Force the removal of one or more volumes, even with the data of a service
     #[arg(short, long)]
     force: bool,
+    /// Remove the volumes on this node of the swarm
+    #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+    node: Option<String>,
     /// Names of volumes
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
@@ -135,7 +143,14 @@ pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeComman
             Ok(Exit::Done)
         }
         VolumeCommand::Move(flags) => moving::run(&Daemon::connect(host).await?, &flags).await,
-        VolumeCommand::Restore { volume } => {
+        // A token has no rights on a single machine, so the managers find the node.
+        VolumeCommand::Restore { node, volume } if node.is_some() || token().is_some() => {
+            cluster::restore(&Daemon::connect(host).await?, node.as_deref(), volume).await
+        }
+        VolumeCommand::Rm(flags) if flags.node.is_some() || token().is_some() => {
+            cluster::remove(&Daemon::connect(host).await?, &flags).await
+        }
+        VolumeCommand::Restore { volume, .. } => {
             client.call(ApiRequest::post("/volumes/{}/restore", &volume)).await?;
             print(&format!("{volume}\n")).map(|()| Exit::Done)
         }

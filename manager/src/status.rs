@@ -14,7 +14,7 @@ use crate::api::ApiError;
 use crate::api::guard::GuardError;
 use crate::api::images::ClusterImageError;
 use crate::api::lookup::LookupError;
-use crate::api::volumes::MoveError;
+use crate::api::volumes::{MoveError, VolumeRequestError};
 use crate::ca::CaError;
 use crate::caller::CallerError;
 use crate::dispatcher::DispatchError;
@@ -185,6 +185,18 @@ impl From<MoveError> for Status {
             MoveError::TooFrequent => Code::ResourceExhausted,
             MoveError::Refused { .. } | MoveError::NotMoving { .. } => Code::FailedPrecondition,
             MoveError::Write(error) => propose_code(error),
+        };
+        status(code, &error)
+    }
+}
+
+impl From<VolumeRequestError> for Status {
+    fn from(error: VolumeRequestError) -> Self {
+        let code = match &error {
+            VolumeRequestError::Lookup(LookupError::None { .. }) | VolumeRequestError::Missing { .. } => Code::NotFound,
+            VolumeRequestError::Lookup(_) => Code::InvalidArgument,
+            VolumeRequestError::Refused { .. } => Code::FailedPrecondition,
+            VolumeRequestError::Unconfirmed { .. } => Code::DeadlineExceeded,
         };
         status(code, &error)
     }

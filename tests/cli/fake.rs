@@ -562,6 +562,13 @@ impl Local for FakeService {
         Ok(Response::new(pb::ResolveImageReply { content, ..Default::default() }))
     }
 
+    async fn list_image_volumes(
+        &self,
+        _: Request<pb::ListImageVolumesRequest>,
+    ) -> Result<Response<pb::ImageVolumes>, Status> {
+        not_implemented()
+    }
+
     /// Accepts only the password `secret`.
     async fn check_registry_login(
         &self,

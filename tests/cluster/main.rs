@@ -18,6 +18,7 @@ mod dual_stack;
 mod environment;
 mod feature_levels;
 mod followers;
+mod image_volumes;
 mod interrupted_joins;
 mod jobs;
 mod joining;
@@ -58,3 +59,4 @@ mod updates;
 #[path = "../upgrade/mod.rs"]
 mod upgrade;
 mod volume_moves;
+mod volume_removal;

@@ -21,6 +21,7 @@
 //!   to which its slot is bound (`inventory.rs`).
 //! - The executor tells the leader what the services use on this node (`load.rs`).
 //! - The logs of a task survive a reboot, and are removed with the task (`run/task_logs.rs`).
+//! - The data in a `VOLUME` of the image passes to the next task of the slot (`run/image_volumes.rs`).
 //! - The executor sends and receives the volumes that move between nodes (`volume_moves`).
 //! - A task can have a read-only API socket (`api_socket.rs`).
 //! - A task can share namespaces with another container of its node (`run/namespaces.rs`).

@@ -1,5 +1,6 @@
 //! An executor that runs tasks as containers of the engine.
 
+mod image_volumes;
 mod images;
 mod namespaces;
 mod pre_start;
@@ -22,6 +23,7 @@ use skep_runtime::logs::{self, LogQuery, Stream};
 use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tonic::transport::Channel;
 
+use self::image_volumes::UnstartedTasks;
 use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
 use super::describe::{describe, machine_hostname, read_machine_facts};
@@ -54,6 +56,7 @@ pub struct RuntimeExecutor {
     networks: NodeNetworks,
     inventory: Inventory,
     mover: VolumeMover,
+    unstarted: UnstartedTasks,
 }
 
 impl RuntimeExecutor {
@@ -72,7 +75,19 @@ impl RuntimeExecutor {
         let exchange = ImageExchange::new(runtime.images().clone());
         let inventory = Inventory::new(containers.clone());
         let mover = VolumeMover::new(containers.clone());
-        Self { containers, runtime, registries, receiver, exchange, hostname, supervisor, networks, inventory, mover }
+        Self {
+            containers,
+            runtime,
+            registries,
+            receiver,
+            exchange,
+            hostname,
+            supervisor,
+            networks,
+            inventory,
+            mover,
+            unstarted: UnstartedTasks::default(),
+        }
     }
 
     /// Lets tasks have API sockets. Without a server, a task that asks for one is rejected.
@@ -104,6 +119,7 @@ impl RuntimeExecutor {
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &hostname)?;
+        self.add_kept_volumes(order, &mut config).await?;
         self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
         let mut steps =
             pre_start::containers(order, &mut config, &hostname).map_err(|error| invalid(Box::new(error)))?;
@@ -239,6 +255,7 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn run_pre_start_steps(&self, task: TaskId) -> Result<(), ExecError> {
+        Box::pin(self.take_image_volumes(task)).await?;
         self.inventory.before_start(task).await?;
         self.run_steps(task).await
     }
@@ -253,6 +270,7 @@ impl Executor for RuntimeExecutor {
             self.inventory.report_on(task);
         }
         let info = self.runtime.inspect(&id).map_err(|error| failed("start the container", error))?;
+        self.unstarted.forget(task);
         Ok(started(&info))
     }
 
@@ -288,6 +306,7 @@ impl Executor for RuntimeExecutor {
     /// when the container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         self.stop_steps(task, grace).await?;
+        self.unstarted.forget(task);
         let rest = self.networks.drain(task, grace).await;
         let exit = self.stop_program(task, rest).await?;
         // A container that was never started holds its generic resources until it is removed.
@@ -301,6 +320,7 @@ impl Executor for RuntimeExecutor {
     async fn remove(&self, task: TaskId) -> Result<(), ExecError> {
         self.networks.close_ports(task);
         self.remove_containers(task).await?;
+        self.unstarted.forget(task);
         self.inventory.forget(task);
         self.remove_kept_logs(task)?;
         self.supervisor.remove(task)
@@ -351,6 +371,7 @@ impl Executor for RuntimeExecutor {
     async fn recover(&self) -> Result<Vec<(TaskId, Recovered)>, ExecError> {
         self.supervisor.recover();
         self.remove_abandoned_steps().await;
+        self.keep_earlier_volumes().await;
         let all = self.runtime.list().into_iter().filter_map(|info| Some((task_id(&info)?, recovered(info))));
         let mut all: Vec<_> = all.map(|(task, found)| (task, self.supervisor.complete(task, found))).collect();
         let running = all.iter().filter(|(_, found)| matches!(found, Recovered::Running(_) | Recovered::Starting(_)));

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::network::ServiceNetworkFlags;
 use super::option_lists::OptionLists;
-use super::registry::{RegistryFlags, image_content, pin_other_images};
+use super::registry::{RegistryFlags, image_content, pin_other_images, warn_of_image_volumes};
 use super::settings::{ServiceSettings, reject_ineffective};
 use crate::connect::Daemon;
 use crate::error::usage;
@@ -182,6 +182,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::
     let registry_login = flags.registry.login(&spec.task.container.image)?;
     let mut spec = pb::ServiceSpec::from(&spec);
     pin_other_images(daemon, &mut spec, &flags.registry).await?;
+    warn_of_image_volumes(daemon, [&spec], !flags.registry.no_resolve_image).await?;
     let request = pb::CreateServiceRequest { spec: Some(Box::new(spec.clone())), registry_login, deployed_with: None };
     let reply = daemon.control().create_service(request).await?.into_inner();
     for warning in &reply.warnings {

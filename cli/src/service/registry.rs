@@ -1,10 +1,12 @@
 //! Resolves the image name of a service to a digest. Also finds the credentials that the nodes need
 //! to pull the image.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::{StreamExt, stream};
 use skep_image_reference::ImageReference;
 use skep_proto::pb;
 use tonic::Code;
@@ -16,6 +18,9 @@ use crate::output::print_to_stderr;
 
 /// After this time, a terminal shows for which image the command waits.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// Maximum number of images that are looked up at the same time.
+pub(crate) const LOOKUPS_MAX: usize = 16;
 
 /// Flags for registries.
 #[derive(Args, Clone, Debug, Default)]
@@ -68,6 +73,34 @@ pub(crate) async fn image_content(daemon: &Daemon, image: &str, flags: &Registry
     let local_only = flags.no_resolve_image;
     let credentials = if local_only { None } else { credentials_for(name.registry())? };
     Ok(resolve(daemon, pb::ResolveImageRequest { credentials, local_only, ..flags.request(image) }).await?.content)
+}
+
+/// Warns about each `VOLUME` of an image at which its service mounts nothing. The specs must be pinned.
+///
+/// # Errors
+/// If the warning cannot be printed.
+pub(crate) async fn warn_of_image_volumes<'a>(
+    daemon: &Daemon,
+    specs: impl IntoIterator<Item = &'a pb::ServiceSpec>,
+    asks_registry: bool,
+) -> anyhow::Result<()> {
+    let image = |spec: &pb::ServiceSpec| {
+        let pb::ListImageVolumesRequest { reference, content, .. } = spec.image_volumes_request();
+        (reference, content)
+    };
+    let specs = Vec::from_iter(specs);
+    let lookups = stream::iter(specs.iter().copied().map(image).collect::<BTreeSet<_>>()).map(|key| async move {
+        let (reference, content) = key.clone();
+        let is_outside = asks_registry && (content.contains('@') || reference.contains('@'));
+        let name = ImageReference::parse(&reference).ok().filter(|_| is_outside);
+        let credentials = name.and_then(|name| stored_credentials(name.registry()).ok()?);
+        let request = pb::ListImageVolumesRequest { reference, content, asks_registry, credentials };
+        let reply = daemon.local().list_image_volumes(request).await;
+        (key, reply.map(|reply| reply.into_inner().paths).unwrap_or_default())
+    });
+    let paths: BTreeMap<_, _> = lookups.buffer_unordered(LOOKUPS_MAX).collect().await;
+    let mut warnings = specs.iter().flat_map(|spec| spec.image_volume_warnings(&paths[&image(spec)]));
+    warnings.try_for_each(|warning| print_to_stderr(&format!("WARNING: {warning}")))
 }
 
 /// Adds digests to the images of mounts and pre-start steps, if the nodes get them from the cluster.

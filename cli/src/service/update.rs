@@ -11,7 +11,7 @@ use tonic::Code;
 use super::conflict::conflicting_field;
 use super::network::ServiceNetworkEdits;
 use super::option_lists::OptionEdits;
-use super::registry::{RegistryFlags, image_content, pin_other_images};
+use super::registry::{RegistryFlags, image_content, pin_other_images, warn_of_image_volumes};
 use super::settings::{ServiceSettings, reject_ineffective};
 use super::{get, paused_scale};
 use crate::connect::{Daemon, TRIES_MAX};
@@ -137,6 +137,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         reject_ineffective(spec, Some(&before))
     };
     let updated = change_with_login(daemon, &flags.service, &edit, &flags.registry).await?;
+    if !keeps_tasks.get() {
+        warn_of_image_volumes(daemon, &updated.spec, named.is_some() && !flags.registry.no_resolve_image).await?;
+    }
     missing
         .take()
         .iter()

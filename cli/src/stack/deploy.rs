@@ -25,11 +25,10 @@ use crate::exit::Exit;
 use crate::format::units::binary_size;
 use crate::output::{print, print_to_stderr};
 use crate::service::history::network_names;
-use crate::service::registry::{RegistryFlags, built_content, content_on_nodes, image_content, pin_image};
+use crate::service::registry::{
+    LOOKUPS_MAX, RegistryFlags, built_content, content_on_nodes, image_content, pin_image, warn_of_image_volumes,
+};
 use crate::wait::WaitFlags;
-
-/// Maximum number of images that are looked up at the same time.
-const LOOKUPS_MAX: usize = 16;
 
 /// Common flags of `stack deploy` and `stack plan`.
 #[derive(Args, Clone, Debug)]
@@ -320,7 +319,7 @@ async fn resolve_images(
             }
         }
     }
-    Ok(())
+    warn_of_image_volumes(daemon, stack.services.iter().flat_map(|it| &it.spec), !flags.no_resolve_image).await
 }
 
 #[cfg(test)]

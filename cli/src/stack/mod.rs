@@ -23,6 +23,7 @@ mod remove;
 mod running;
 mod travel;
 mod verdict;
+mod volumes;
 mod wait;
 
 pub(crate) use command::{StackCommand, run};

@@ -1,5 +1,7 @@
 //! The `stack rm` command.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use skep_proto::model::ObjectKind;
 use skep_proto::pb;
@@ -7,7 +9,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::list::belongs_to;
-use super::wait;
+use super::{volumes, wait};
 use crate::connect::Daemon;
 use crate::error;
 use crate::exit::Exit;
@@ -20,6 +22,9 @@ use crate::wait::WaitFlags;
 pub(crate) struct StackRemoveFlags {
     #[command(flatten)]
     wait: WaitFlags,
+    /// Also remove the volumes of the stack on all nodes, with their data
+    #[arg(short, long)]
+    volumes: bool,
     /// Names of stacks
     #[arg(required = true, value_name = "STACK")]
     stacks: Vec<String>,
@@ -27,10 +32,15 @@ pub(crate) struct StackRemoveFlags {
 
 /// Removes stacks, and waits until their tasks, networks, secrets and configs are gone.
 pub(super) async fn run(daemon: &Daemon, flags: &StackRemoveFlags) -> anyhow::Result<Exit> {
+    if flags.volumes && flags.wait.detach {
+        return Err(error::usage("failed to remove the stack: --volumes must wait for its tasks; leave out --detach"));
+    }
     let (mut removed, mut errors) = (Vec::new(), Vec::new());
     for name in &flags.stacks {
+        let external = if flags.volumes { volumes::external(daemon, name).await? } else { BTreeSet::new() };
         match daemon.control().remove_stack(pb::RefRequest { r#ref: name.clone() }).await {
-            Ok(_) => removed.push(name),
+            Ok(_) => removed.push((name, external)),
+            Err(status) if status.code() == Code::NotFound && flags.volumes => removed.push((name, external)),
             // As in Docker, a missing stack is not an error. So scripts can remove a stack before
             // each deploy.
             Err(status) if status.code() == Code::NotFound => {
@@ -40,11 +50,28 @@ pub(super) async fn run(daemon: &Daemon, flags: &StackRemoveFlags) -> anyhow::Re
         }
     }
     let deadline = flags.wait.deadline();
-    for name in removed {
+    let mut gone = Vec::new();
+    for (name, external) in removed {
         match finish(daemon, name, (&flags.wait, deadline)).await {
-            Ok(Exit::Done) => print(&format!("{name}\n"))?,
+            Ok(Exit::Done) => {
+                print(&format!("{name}\n"))?;
+                gone.push((name, external));
+            }
             Ok(interrupted) => return Ok(interrupted),
-            Err(error) => errors.push(error),
+            Err(error) => {
+                if flags.volumes {
+                    print_to_stderr(&format!("NOTICE: no volume of stack {name} was removed"))?;
+                }
+                errors.push(error);
+            }
+        }
+    }
+    // One of the stacks may have mounted the volumes of another.
+    for (name, external) in gone {
+        if flags.volumes {
+            errors.extend(volumes::remove(daemon, name, &external).await.err());
+        } else if !flags.wait.quiet {
+            volumes::name_staying(daemon, name).await?;
         }
     }
     error::all(errors).map(|()| Exit::Done)

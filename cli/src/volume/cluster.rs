@@ -1,15 +1,20 @@
-//! `skep volume ls --cluster`: lists the volumes of all nodes.
+//! Lists, removes and restores the volumes of all nodes, through a manager.
 
+use anyhow::anyhow;
 use serde_json::json;
 use skep_proto::pb;
+use tonic::{Code, Status};
 
-use crate::connect::Daemon;
+use super::VolumeRemoveFlags;
+use crate::connect::{Daemon, resolve_self};
+use crate::error::all;
 use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::decimal_size;
 use crate::json::id_text;
 use crate::list::ListFlags;
+use crate::output::print;
 
 const COLUMNS: [Column; 5] = [
     Column { header: "VOLUME NAME", field: "Name" },
@@ -36,6 +41,43 @@ pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<E
     });
     flags.show(&Listing { columns: &COLUMNS, rows: wanted.map(row).collect(), id_field: "Name" })?;
     Ok(Exit::Done)
+}
+
+/// Removes volumes on a node, and prints their names.
+///
+/// # Errors
+/// If a volume stays. The others are still removed.
+pub(super) async fn remove(daemon: &Daemon, flags: &VolumeRemoveFlags) -> anyhow::Result<Exit> {
+    let (node, mut errors) = (resolve_self(daemon, flags.node.as_deref().unwrap_or_default()).await?, Vec::new());
+    for name in &flags.volumes {
+        let (volume, node, force) = (name.clone(), node.clone(), flags.force);
+        let request = pb::RemoveClusterVolumeRequest { volume, node, force, ..Default::default() };
+        match daemon.volumes().remove_cluster_volume(request).await {
+            Ok(_) => print(&format!("{name}\n"))?,
+            Err(status) => errors.push(explained(status)),
+        }
+    }
+    all(errors).map(|()| Exit::Done)
+}
+
+/// Restores the old copy of a volume on a node, and prints its name.
+///
+/// # Errors
+/// If the node has no such copy, or does not answer.
+pub(super) async fn restore(daemon: &Daemon, node: Option<&str>, volume: String) -> anyhow::Result<Exit> {
+    let node = resolve_self(daemon, node.unwrap_or_default()).await?;
+    let request = pb::RestoreClusterVolumeRequest { volume: volume.clone(), node };
+    daemon.volumes().restore_cluster_volume(request).await.map_err(explained)?;
+    print(&format!("{volume}\n")).map(|()| Exit::Done)
+}
+
+/// Returns the error of a call about the volumes of a node, which an older manager does not know.
+pub(crate) fn explained(status: Status) -> anyhow::Error {
+    if status.code() == Code::Unimplemented {
+        anyhow!("reach the volumes of the nodes: a manager runs an older version; upgrade the managers")
+    } else {
+        status.into()
+    }
 }
 
 fn row(volume: &pb::ClusterVolume) -> Row {

@@ -168,6 +168,15 @@ impl Local for LocalService {
         crate::registry::resolve(self, metadata.as_ref(), request).await.map(Response::new)
     }
 
+    async fn list_image_volumes(
+        &self,
+        request: Request<pb::ListImageVolumesRequest>,
+    ) -> Result<Response<pb::ImageVolumes>, Status> {
+        let (metadata, _, request) = request.into_parts();
+        let paths = crate::registry::image_volumes(self, metadata.as_ref(), request).await;
+        Ok(Response::new(pb::ImageVolumes { paths }))
+    }
+
     async fn check_registry_login(
         &self,
         request: Request<pb::CheckRegistryLoginRequest>,

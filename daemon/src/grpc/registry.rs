@@ -85,7 +85,8 @@ pub(crate) async fn check_login(
     Ok(pb::CheckRegistryLoginReply {})
 }
 
-fn credentials(message: pb::RegistryCredentials) -> Credentials {
+/// Converts the credentials of a request.
+pub(crate) fn credentials(message: pb::RegistryCredentials) -> Credentials {
     match message {
         pb::RegistryCredentials { identity_token, .. } if !identity_token.is_empty() => {
             Credentials::IdentityToken(identity_token)

@@ -42,7 +42,9 @@ pub(crate) struct Router {
 fn token_rule(service: &str, method: &str) -> Option<ApiRole> {
     match (service, method) {
         (local_server::SERVICE_NAME, "Info") => Some(ApiRole::Viewer),
-        (local_server::SERVICE_NAME, "ResolveImage" | "CheckRegistryLogin") => Some(ApiRole::Deployer),
+        (local_server::SERVICE_NAME, "ResolveImage" | "ListImageVolumes" | "CheckRegistryLogin") => {
+            Some(ApiRole::Deployer)
+        }
         ("skep.v1.Automation", "WaitForService" | "WaitForStack") => Some(ApiRole::Viewer),
         ("skep.v1.Automation", "DeployCompose") => Some(ApiRole::Deployer),
         ("grpc.health.v1.Health", _) => Some(ApiRole::Viewer),
@@ -122,7 +124,12 @@ mod tests {
         let open: Vec<_> = calls.filter_map(|it| Some((it, token_rule(local_server::SERVICE_NAME, it)?))).collect();
         assert_eq!(
             open,
-            [("Info", ApiRole::Viewer), ("ResolveImage", ApiRole::Deployer), ("CheckRegistryLogin", ApiRole::Deployer)]
+            [
+                ("Info", ApiRole::Viewer),
+                ("ResolveImage", ApiRole::Deployer),
+                ("ListImageVolumes", ApiRole::Deployer),
+                ("CheckRegistryLogin", ApiRole::Deployer)
+            ]
         );
         assert_eq!(token_rule(secret_import_server::SERVICE_NAME, "ImportSecret"), None);
     }

@@ -12,6 +12,7 @@
 
 mod cluster;
 mod error;
+mod image_volumes;
 mod pull;
 mod push;
 mod resolve;
@@ -19,5 +20,6 @@ mod route;
 
 pub(crate) use cluster::ClusterRegistry;
 pub(crate) use error::DistributionError;
+pub(crate) use image_volumes::image_volumes;
 pub(crate) use resolve::resolve;
 pub(crate) use route::{is_registry_path, use_password_as_token};

@@ -68,7 +68,7 @@ pub(super) trait MachineAccess: Debug + Send + Sync {
     fn adopt_volumes(&self, container: &str, names: &[String]);
     async fn unmount_volumes(&self, container: &str);
     /// Releases the volumes that a container has reserved. Then removes each volume in the list
-    /// `unneeded`, unless another container has reserved it.
+    /// `unneeded`, unless another container has reserved it, or it has the data of a task.
     async fn release_volumes(&self, container: &str, unneeded: Vec<String>);
     /// Unmounts all unused volumes that the previous daemon left mounted.
     async fn unmount_unused_volumes(&self);
@@ -230,6 +230,13 @@ impl MachineAccess for LocalMachine {
         let release = move |volumes: &Volumes| {
             volumes.release(&container);
             for name in unneeded {
+                let Some(Volume { labels, .. }) = volumes.get(&name).ok().filter(|it| it.users.is_empty()) else {
+                    continue;
+                };
+                if volumes.has_kept_data(&name) {
+                    tracing::info!(volume = %name, ?labels, "an anonymous volume stays, because a task has written to it");
+                    continue;
+                }
                 match volumes.remove(&name, true) {
                     Ok(()) | Err(VolumeError::InUse { .. }) => {}
                     Err(error) => {

@@ -12,7 +12,8 @@
 //! **Invariants**
 //! - A volume cannot be removed while any container refers to it, even a stopped one.
 //! - A named volume is removed only when a user removes it explicitly. For an anonymous volume, the
-//!   user can also choose to remove it together with its container.
+//!   user can also choose to remove it together with its container. A task's data in a `VOLUME` of its
+//!   image outlives the container (`volumes/kept.rs`).
 //! - A prune keeps the data of services, and only a forced removal deletes the data of an existing
 //!   service (`volumes/bindings.rs`).
 //! - A removal never deletes the files of another mount, such as a file server or a second disk.

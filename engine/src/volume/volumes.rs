@@ -22,6 +22,7 @@ use crate::random::random_id;
 mod bindings;
 mod fill;
 mod identity;
+mod kept;
 mod mounts;
 mod moves;
 

@@ -4,7 +4,8 @@ use serde::Deserialize;
 use skep_image_reference::ImageReference;
 
 use super::documents::DocumentSource;
-use super::registries::Registries;
+use super::pull::find;
+use super::registries::{PullRequest, Registries};
 use crate::Digest;
 use crate::oci::{Document, INDEX_TYPES, MANIFEST_TYPES, OciIndex, OciManifest, Platform};
 use crate::registry::client::{FoundRepository, RegistrySession};
@@ -74,6 +75,24 @@ impl Registries {
     ) -> Result<RemoteImage, RegistryError> {
         let ask = |session: RegistrySession| async move {
             describe(DocumentSource { images: &self.images, session: &session }, name).await
+        };
+        self.ask_mirrors_first(name, credentials, ask).await
+    }
+
+    /// Returns the configuration of an image in its registry, for the platform of this machine.
+    ///
+    /// # Errors
+    /// If the registry has no such image, denies access or cannot be reached.
+    #[doc(hidden)]
+    pub async fn config(
+        &self,
+        name: &ImageReference,
+        credentials: Option<&Credentials>,
+    ) -> Result<Document, RegistryError> {
+        let ask = |session: RegistrySession| async move {
+            let request = PullRequest { name: name.clone(), platform: None, credentials: None };
+            let source = DocumentSource { images: &self.images, session: &session };
+            Ok(find(source, &request, &Platform::of_this_processor()).await?.config)
         };
         self.ask_mirrors_first(name, credentials, ask).await
     }

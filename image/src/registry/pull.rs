@@ -23,11 +23,11 @@ use crate::{ImageError, IncomingImage};
 const WAITING_PIECES_MAX: usize = 8;
 
 /// The documents of the chosen image.
-struct FoundImage {
+pub(super) struct FoundImage {
     /// The manifest of the image. If the image name refers to an index, the list contains both the
     /// index and the manifest.
     documents: Vec<Document>,
-    config: Document,
+    pub(super) config: Document,
 }
 
 /// Pulls an image. Tries the mirrors first, and then the registry itself.
@@ -69,7 +69,7 @@ fn log_mirror(mirror: &RegistrySession, error: &RegistryError) {
 }
 
 /// Finds the manifest for the platform and reads the configuration.
-async fn find(
+pub(super) async fn find(
     source: DocumentSource<'_>,
     request: &PullRequest,
     platform: &Platform,

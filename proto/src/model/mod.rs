@@ -42,6 +42,7 @@ pub mod file_template;
 pub mod grant;
 pub mod id;
 pub mod image;
+mod image_volumes;
 pub mod ineffective;
 pub mod job;
 pub mod lock;

@@ -28,7 +28,8 @@ const CALLS: [(&str, &str); 5] = [
         "deployer",
         "CreateService RemoveService CreateObject UpdateObject AddObjectVersion RemoveObject GetStackPlan \
          DeployStack DeployCompose RemoveStack RebindData Local/ResolveImage Local/CheckRegistryLogin \
-         ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage",
+         ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage Local/ListImageVolumes \
+         RemoveClusterVolume RestoreClusterVolume ListStackVolumes",
     ),
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel"),
     (

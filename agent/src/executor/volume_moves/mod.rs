@@ -12,8 +12,10 @@
 //!   complete. The next daemon gets the orders again, and cleans up or finishes the move.
 //!
 //! Read next: [`orders`] for the loop, [`job`] for the copy, and `../peer.rs` for the connection.
+//! [`requests`] removes and restores volumes for the users of a manager.
 
 mod job;
 mod orders;
+mod requests;
 
 pub(super) use orders::VolumeMover;

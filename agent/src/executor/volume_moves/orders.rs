@@ -6,8 +6,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::Fuse;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use skep_engine::container::{ContainerDetails, Containers};
 use skep_engine::volume::{ANONYMOUS, MoveMark, Volumes};
 use skep_proto::chain::chain;
@@ -21,6 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::job::{CopyJob, JobOrder};
+use super::requests;
 use crate::AgentView;
 use crate::identity::Identity;
 
@@ -80,19 +82,23 @@ impl VolumeMover {
     }
 
     async fn follow(&self, mut client: VolumeAgentClient<Channel>) -> Result<Infallible, Status> {
-        let mut stream = client.watch_volume_orders(pb::WatchVolumeOrdersRequest {}).await?.into_inner();
+        let mut stream =
+            client.watch_volume_orders(pb::WatchVolumeOrdersRequest { takes_requests: true }).await?.into_inner();
         let (mut orders, mut sent, mut is_busy) = (None::<pb::VolumeOrders>, Vec::new(), false);
         let mut answering = Box::pin(Fuse::terminated());
+        let mut serving = FuturesUnordered::new();
         loop {
             tokio::select! {
                 message = stream.message() => {
-                    let message = message?.ok_or_else(|| Status::unavailable("the stream has ended"))?;
+                    let mut message = message?.ok_or_else(|| Status::unavailable("the stream has ended"))?;
                     if message.usage_question != 0 {
                         answering.set(self.answer(client.clone(), message.usage_question).fuse());
                     }
+                    serving.extend(message.request.take().map(|it| requests::serve(&self.containers, client.clone(), it)));
                     orders = Some(message);
                 }
                 () = &mut answering => continue,
+                Some(()) = serving.next() => continue,
                 () = self.job_ended.notified() => {}
                 () = sleep(TICK), if is_busy => {}
             }

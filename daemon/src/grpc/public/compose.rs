@@ -96,7 +96,7 @@ fn texts(messages: impl Iterator<Item = String>) -> Vec<String> {
     messages.take(TEXTS_MAX).map(|message| with_client_paths(short(&message))).collect()
 }
 
-/// Adds the digests and the registry logins to a deploy. Returns a warning for each failed lookup.
+/// Adds the digests and the registry logins to a deploy. Returns the warnings about the images.
 async fn resolve_images(
     channel: &CallerChannel,
     request: &pb::DeployComposeRequest,
@@ -126,5 +126,14 @@ async fn resolve_images(
         }
         deploy.registry_logins.extend(login(&container.image).map(|login| (service, login.clone())));
     }
-    Ok(found.into_values().map(|found| found.warning).filter(|warning| !warning.is_empty()).collect())
+    let specs: Vec<_> = deploy.spec.iter().flat_map(|it| &it.services).filter_map(|it| it.spec.clone()).collect();
+    let checks = stream::iter(specs).map(|spec| async move {
+        let asked = spec.image_volumes_request();
+        let (credentials, asks_registry) = (lookup("", login(&asked.reference)).credentials, !request.no_resolve_image);
+        let asked = pb::ListImageVolumesRequest { credentials, asks_registry, ..asked };
+        let reply = pb::local_client::LocalClient::new(channel.clone()).list_image_volumes(asked).await;
+        reply.map(|reply| spec.image_volume_warnings(&reply.get_ref().paths)).unwrap_or_default()
+    });
+    let unmounted = checks.buffered(LOOKUPS_MAX).concat().await;
+    Ok(found.into_values().map(|found| found.warning).filter(|warning| !warning.is_empty()).chain(unmounted).collect())
 }

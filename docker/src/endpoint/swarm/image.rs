@@ -72,6 +72,14 @@ pub(super) async fn pin_images(
             warnings.push(reply.warning);
         }
     }
+    if before != Some(&*container) || is_forced {
+        let credentials = call.registry_credentials().map(credentials_message);
+        let request =
+            pb::ListImageVolumesRequest { credentials, asks_registry: is_new, ..spec.image_volumes_request() };
+        if let Ok(reply) = daemon.local().list_image_volumes(request).await {
+            warnings.extend(spec.image_volume_warnings(&reply.get_ref().paths));
+        }
+    }
     warnings.retain(|warning| !warning.is_empty());
     Ok(warnings)
 }

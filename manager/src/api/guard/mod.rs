@@ -7,7 +7,8 @@
 //!   proposes (`changes`). The default is no.
 //! - **Why check transactions, and not requests?** Many requests lead to a new spec: updates,
 //!   rollbacks, deploys, new versions of secrets. All of them end as the same few changes.
-//! - **Invariant.** A change and its audit record are one transaction.
+//! - **Invariant.** A change and its audit record are one transaction. The record of an order to a
+//!   node is stored before the order is sent.
 //! - **Leader change.** Other records and the uses of tokens wait in memory for a common write
 //!   (`backlog`). A leader that fails loses them.
 //!
@@ -29,4 +30,4 @@ mod service;
 pub(crate) use describe::leader_record;
 pub(crate) use error::GuardError;
 pub use service::ApiTokens;
-pub(crate) use service::Guard;
+pub(crate) use service::{Guard, UserCall};

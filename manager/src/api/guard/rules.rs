@@ -78,7 +78,9 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/CreateService" | "Control/RemoveService" | "Control/CreateObject" => Deploy, _, _;
         "Control/UpdateObject" | "Control/AddObjectVersion" | "Control/RemoveObject" => Deploy, object_ref, _;
         "Control/GetStackPlan" | "Control/DeployStack" => Deploy, deploy, _;
-        "Control/RemoveStack" => Deploy, stack_ref, _;
+        "Control/RemoveStack" | "Volumes/ListStackVolumes" => Deploy, stack_ref, _;
+        // These two check the stack when the node has told it (`service/orders.rs`).
+        "Volumes/RemoveClusterVolume" | "Volumes/RestoreClusterVolume" => Deploy, _, _;
         "ClusterImages/ListClusterImages" => Deploy, repository, listed_image;
         "ClusterImages/RemoveClusterImage" | "ClusterImages/PushImage" => Deploy, repository, _;
         "ClusterImages/ShareImage" => Deploy, shared_image, _;

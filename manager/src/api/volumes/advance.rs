@@ -96,6 +96,7 @@ pub(super) fn orders(state: &State, node: NodeId) -> pb::VolumeOrders {
     pb::VolumeOrders {
         orders: state.volume_moves().filter(|it| it.occupies(node)).map(order).collect(),
         usage_question: 0,
+        request: None,
         old_volumes: moved.filter(|(_, is_here)| !**is_here).map(|(name, _)| name.clone()).collect(),
     }
 }

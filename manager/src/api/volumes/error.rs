@@ -1,4 +1,4 @@
-//! Errors of the calls that move and list volumes.
+//! Errors of the calls that move, list and remove volumes.
 
 use crate::api::lookup::LookupError;
 use crate::store::ProposeError;
@@ -29,4 +29,17 @@ pub enum MoveError {
     /// The change was not stored.
     #[error(transparent)]
     Write(#[from] ProposeError),
+}
+
+/// A removal or a restore of a volume that failed. `action` is "remove" or "restore".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VolumeRequestError {
+    #[error(transparent)]
+    Lookup(#[from] LookupError),
+    #[error("{action} {subject}: there is none with this name; see `skep volume ls --cluster`")]
+    Missing { action: &'static str, subject: String },
+    #[error("{action} {subject}: {reason}")]
+    Refused { action: &'static str, subject: String, reason: String },
+    #[error("{action} {subject}: the node has not confirmed it in time; check `skep volume ls --cluster`")]
+    Unconfirmed { action: &'static str, subject: String },
 }

@@ -1,4 +1,4 @@
-//! Moves local volumes between nodes, and lists the volumes of the cluster.
+//! Moves local volumes between nodes, and lists and removes the volumes of the cluster.
 //!
 //! - **Owns** the moves, which are stored in the status of their target. The nodes copy the bytes.
 //! - **Phases.** A move waits for earlier moves of its nodes. Then both nodes check it, while the
@@ -11,6 +11,8 @@
 //!   together.
 //! - **Crash and leader change.** Every step follows from the stored state, and the nodes repeat their
 //!   reports to the next leader.
+//! - **Removals** are requests to a node, and are not stored. The node must answer while the user
+//!   waits, because a stored order could delete data much later.
 //! - **Why is a move stored with its target?** It must last as long as the target has a copy that is
 //!   not installed, even if an operator removes the source.
 //! - **Why do the orders not come with the assignments?** An older agent ends its session when it
@@ -21,6 +23,7 @@
 mod advance;
 mod error;
 mod listing;
+mod removal;
 mod run;
 mod service;
 mod start;
@@ -28,5 +31,6 @@ mod start;
 mod tests;
 
 pub use error::MoveError;
+pub(crate) use error::VolumeRequestError;
 pub use run::run;
 pub use service::VolumeService;

@@ -1,4 +1,6 @@
-//! The RPCs with which users move and list volumes, and those with which nodes get their orders.
+//! The RPCs with which users manage volumes, and those with which nodes get their orders.
+
+mod requests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +18,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use self::requests::NodeRequests;
 use super::MoveError;
 use super::advance::{after_report, orders};
 use super::listing::{VolumeUsages, cluster_volumes, move_entry};
+use super::removal::VolumeChange;
 use super::start::{AbleNodes, start};
+use crate::api::guard::UserCall;
 use crate::caller::Caller;
 use crate::limits::VOLUME_REPORT_PRICE;
 use crate::rate_limit::RateLimit;
@@ -48,6 +53,7 @@ pub struct VolumeService {
     /// Held during a question, because it makes each node read all its directories.
     asking: Arc<tokio::sync::Mutex<()>>,
     reports: Arc<Mutex<RateLimit<NodeId>>>,
+    requests: Arc<NodeRequests>,
 }
 
 /// The stream of orders of one node.
@@ -56,6 +62,7 @@ struct OrderStream {
     node: NodeId,
     changes: Watch,
     questions: mpsc::Receiver<u64>,
+    requests: mpsc::Receiver<pb::VolumeRequest>,
     sent: Option<pb::VolumeOrders>,
 }
 
@@ -63,15 +70,16 @@ impl OrderStream {
     /// Waits for the next message. Returns `None` if the node has a newer stream or was removed.
     async fn next(&mut self) -> Option<pb::VolumeOrders> {
         loop {
-            let usage_question = tokio::select! {
-                () = self.changes.changed() => 0,
-                question = self.questions.recv() => question?,
+            let (usage_question, request) = tokio::select! {
+                () = self.changes.changed() => (0, None),
+                question = self.questions.recv() => (question?, None),
+                Some(request) = self.requests.recv() => (0, Some(request)),
             };
             let state = self.store.read();
             let current = orders(&state, state.node(self.node)?.id);
-            if usage_question != 0 || self.sent.as_ref() != Some(&current) {
+            if usage_question != 0 || request.is_some() || self.sent.as_ref() != Some(&current) {
                 self.sent = Some(current.clone());
-                return Some(pb::VolumeOrders { usage_question, ..current });
+                return Some(pb::VolumeOrders { usage_question, request, ..current });
             }
         }
     }
@@ -81,8 +89,8 @@ impl VolumeService {
     /// Creates the services. Their streams end when `stop` is cancelled.
     #[must_use]
     pub fn new(store: Store, stop: CancellationToken) -> Self {
-        let (listeners, question, asking, reports) = Default::default();
-        Self { store, stop, listeners, question, asking, reports }
+        let (listeners, question, asking, reports, requests) = Default::default();
+        Self { store, stop, listeners, question, asking, reports, requests }
     }
 
     fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
@@ -202,6 +210,34 @@ impl Volumes for VolumeService {
             moves => Ok(self.reply(&moves, Vec::new())),
         }
     }
+
+    async fn remove_cluster_volume(
+        &self,
+        request: Request<pb::RemoveClusterVolumeRequest>,
+    ) -> Result<Response<pb::ClusterVolumes>, Status> {
+        self.require_manager(&request)?;
+        let call = UserCall::of(&request);
+        let change = VolumeChange { action: pb::VolumeAction::Remove, request: request.into_inner() };
+        self.change(&call, &change).await.map(Response::new)
+    }
+
+    async fn restore_cluster_volume(
+        &self,
+        request: Request<pb::RestoreClusterVolumeRequest>,
+    ) -> Result<Response<pb::ClusterVolumes>, Status> {
+        self.require_manager(&request)?;
+        let (call, pb::RestoreClusterVolumeRequest { volume, node }) = (UserCall::of(&request), request.into_inner());
+        let request = pb::RemoveClusterVolumeRequest { volume, node, ..Default::default() };
+        self.change(&call, &VolumeChange { action: pb::VolumeAction::Restore, request }).await.map(Response::new)
+    }
+
+    async fn list_stack_volumes(
+        &self,
+        request: Request<pb::ListStackVolumesRequest>,
+    ) -> Result<Response<pb::StackVolumes>, Status> {
+        self.require_manager(&request)?;
+        Ok(Response::new(self.stack_volumes(&request.get_ref().stack).await))
+    }
 }
 
 #[tonic::async_trait]
@@ -222,6 +258,7 @@ impl VolumeAgent for VolumeService {
             node,
             changes: self.store.watch_node(node),
             questions,
+            requests: self.requests.listen(node, request.get_ref().takes_requests),
             sent: None,
         };
         let messages = stream::unfold(orders, |mut orders| async { Some((Ok(orders.next().await?), orders)) });
@@ -247,6 +284,14 @@ impl VolumeAgent for VolumeService {
                 _ => {}
             }
         }
+        Ok(Response::new(pb::VolumeReportReply {}))
+    }
+
+    async fn answer_volume_request(
+        &self,
+        request: Request<pb::VolumeAnswer>,
+    ) -> Result<Response<pb::VolumeReportReply>, Status> {
+        self.requests.answer(self.calling_node(&request)?, request.into_inner());
         Ok(Response::new(pb::VolumeReportReply {}))
     }
 

@@ -18,28 +18,37 @@ pub(crate) trait Reviewer: Send + Sync {
 }
 
 tokio::task_local! {
-    static REVIEWER: Arc<dyn Reviewer>;
+    static REVIEWER: Option<Arc<dyn Reviewer>>;
 }
 
 /// Runs a call whose proposals must pass `reviewer`.
 pub(crate) fn reviewed<F: Future>(reviewer: Arc<dyn Reviewer>, call: F) -> impl Future<Output = F::Output> {
-    REVIEWER.scope(reviewer, call)
+    REVIEWER.scope(Some(reviewer), call)
+}
+
+/// Runs a proposal of the reviewer itself.
+pub(crate) fn unreviewed<F: Future>(proposal: F) -> impl Future<Output = F::Output> {
+    REVIEWER.scope(None, proposal)
+}
+
+fn reviewer() -> Option<Arc<dyn Reviewer>> {
+    REVIEWER.try_with(Clone::clone).ok().flatten()
 }
 
 impl Store {
     /// Checks that the current caller could propose these changes.
     pub(crate) fn check_rights(&self, changes: &[Change]) -> Result<(), ProposeError> {
-        REVIEWER.try_with(|reviewer| reviewer.check(&self.read(), changes)).unwrap_or(Ok(()))
+        reviewer().map_or(Ok(()), |reviewer| reviewer.check(&self.read(), changes))
     }
 
     pub(super) fn review(&self, transaction: &mut Transaction) -> Result<(), ProposeError> {
-        let review = |reviewer: &Arc<dyn Reviewer>| {
+        let review = |reviewer: Arc<dyn Reviewer>| {
             let state = self.read();
             reviewer.check(&state, &transaction.changes)?;
             let record = reviewer.record(&state, transaction);
             transaction.changes.extend(record);
             Ok(())
         };
-        REVIEWER.try_with(review).unwrap_or(Ok(()))
+        reviewer().map_or(Ok(()), review)
     }
 }

@@ -45,8 +45,8 @@ pub(crate) struct Guard {
 }
 
 /// One call of a user.
-pub(super) struct UserCall {
-    guard: Guard,
+pub(crate) struct UserCall {
+    pub(super) guard: Guard,
     pub(super) actor: Actor,
     right: Option<Right>,
     action: String,
@@ -154,7 +154,7 @@ impl Guard {
 }
 
 impl UserCall {
-    fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
+    pub(super) fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
         Scope { state, rights: self.actor.rights() }
     }
 
@@ -179,11 +179,11 @@ impl UserCall {
         error.into()
     }
 
-    fn note(&self, kind: AuditKind, record: AuditRecord) {
+    pub(super) fn note(&self, kind: AuditKind, record: AuditRecord) {
         self.guard.backlog.lock().add(self.completed(kind, record), sys::now());
     }
 
-    fn completed(&self, kind: AuditKind, mut record: AuditRecord) -> AuditRecord {
+    pub(super) fn completed(&self, kind: AuditKind, mut record: AuditRecord) -> AuditRecord {
         if let ("", [stack]) = (record.stack.as_str(), &self.actor.rights().stacks[..]) {
             record.stack.clone_from(stack);
         }

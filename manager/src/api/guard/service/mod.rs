@@ -1,10 +1,12 @@
 //! The I/O of the guard. `calls` stands in front of all services, and filters streams with `body`.
 //! `rights` has the RPCs for tokens and the audit log. `tokens` serves the daemon's listener.
+//! `orders` checks and records the calls that change a node without a transaction.
 
 mod body;
 mod calls;
+mod orders;
 mod rights;
 mod tokens;
 
-pub(crate) use calls::Guard;
+pub(crate) use calls::{Guard, UserCall};
 pub use tokens::ApiTokens;

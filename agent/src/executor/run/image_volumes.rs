@@ -1,0 +1,238 @@
+//! Passes the data in a `VOLUME` of the image from one task of a slot to the next.
+//!
+//! **The rule.** A task starts on the volume that its slot has used last for the path, among those
+//! that have data and no running task. If there is none, it gets a new one. So a slot never has more
+//! volumes for a path than it had tasks at the same time. The engine keeps a volume that has data.
+//!
+//! A task is prepared while its predecessor still runs, on the assumption that the predecessor stops
+//! first. The start checks the rule, and prepares the task again if its volumes are the wrong ones.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
+use skep_engine::volume::{ANONYMOUS, Volume, VolumeError};
+use skep_proto::model::TaskId;
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_runtime::rootfs::targets::clean;
+use tokio::task::spawn_blocking;
+
+use super::RuntimeExecutor;
+use crate::executor::container::{container_id, task_id};
+use crate::order::{FaultKind, TaskOrder};
+use crate::sys::{ExecError, Executor};
+use crate::task_container::LABEL_PREFIX;
+
+/// Prefix of the labels of a kept volume. A service cannot set them.
+const KEPT: &str = "skep.kept.";
+const PATH: &str = "skep.kept.path";
+/// Orders the volumes of a slot and path by their last use.
+const TURN: &str = "skep.kept.turn";
+
+/// A task fails after this many preparations during which other tasks have taken its volumes.
+const PREPARATIONS_MAX: usize = 4;
+
+const ACTION: &str = "take over the volumes of the image";
+
+/// The tasks whose image has volumes, from their preparation until their program runs.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UnstartedTasks {
+    tasks: Arc<Mutex<BTreeMap<TaskId, UnstartedTask>>>,
+    /// Held while a task checks and takes its volumes.
+    taking: Arc<Mutex<()>>,
+}
+
+#[derive(Debug, Default)]
+struct UnstartedTask {
+    /// `None` if an earlier daemon has prepared the task.
+    order: Option<TaskOrder>,
+    /// Whether the task should start now, so it cannot wait for another one to stop.
+    is_due: bool,
+    /// The volumes that no other task may take.
+    taken: Vec<String>,
+}
+
+impl UnstartedTasks {
+    pub(super) fn forget(&self, task: TaskId) {
+        self.tasks.lock().remove(&task);
+    }
+
+    fn edit<T>(&self, task: TaskId, edit: impl FnOnce(&mut UnstartedTask) -> T) -> T {
+        edit(self.tasks.lock().entry(task).or_default())
+    }
+}
+
+/// The kept volumes of a task's slot.
+struct SlotVolumes {
+    containers: Containers,
+    unstarted: UnstartedTasks,
+    task: TaskId,
+    /// The labels that name the slot.
+    labels: BTreeMap<String, String>,
+}
+
+impl SlotVolumes {
+    /// Returns the volumes for a path, the last used one first.
+    fn at(&self, path: &str) -> Vec<Volume> {
+        let keys = ["service-id", "slot"].map(|key| format!("{KEPT}{key}"));
+        let mut all = self.containers.volumes().list();
+        all.retain(|it| keys.iter().all(|key| it.labels.get(key) == self.labels.get(key)));
+        all.retain(|it| it.labels.get(PATH).is_some_and(|other| other == path));
+        all.sort_by_key(|it| Reverse(turn(it)));
+        all
+    }
+
+    fn is_free(&self, volume: &Volume) -> bool {
+        // A starting task leaves the list after its container runs, so the list is read first.
+        let is_taken =
+            self.unstarted.tasks.lock().iter().any(|(id, it)| *id != self.task && it.taken.contains(&volume.name));
+        let mut users = volume.users.iter().filter_map(|id| self.containers.get(id).ok());
+        !is_taken && !users.any(|user| matches!(user.state, ContainerState::Running | ContainerState::Paused))
+    }
+
+    /// Returns the volume that the task should have at a path, or `None` for a new one.
+    fn best(&self, path: &str, is_due: bool) -> Option<String> {
+        let fits = |it: &Volume| (!is_due || self.is_free(it)) && self.containers.volumes().has_kept_data(&it.name);
+        self.at(path).into_iter().find(fits).map(|volume| volume.name)
+    }
+
+    /// Takes the volumes of these mounts for a start. Returns false if they do not follow the rule.
+    fn take(&self, mounts: &[VolumeMount]) -> Result<bool, VolumeError> {
+        let _turn = self.unstarted.taking.lock();
+        let is_right = |mount: &VolumeMount| match self.best(&clean(&mount.target), true) {
+            Some(best) => best == mount.name,
+            None => self.containers.volumes().get(&mount.name).is_ok_and(|volume| self.is_free(&volume)),
+        };
+        if !mounts.iter().all(is_right) {
+            return Ok(false);
+        }
+        self.hold(mounts);
+        mounts.iter().try_for_each(|mount| self.label(mount, true)).map(|()| true)
+    }
+
+    fn hold(&self, mounts: &[VolumeMount]) {
+        self.unstarted.edit(self.task, |it| it.taken = mounts.iter().map(|mount| mount.name.clone()).collect());
+    }
+
+    /// Makes the volume of a mount the last used one of its slot and path.
+    fn label(&self, mount: &VolumeMount, is_unused: bool) -> Result<(), VolumeError> {
+        let path = clean(&mount.target);
+        let next = self.at(&path).first().map_or(1, |last| turn(last) + u64::from(last.name != mount.name));
+        let mut labels = self.labels.clone();
+        labels.extend([(PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
+        self.containers.volumes().keep(&mount.name, labels, is_unused)
+    }
+}
+
+fn turn(volume: &Volume) -> u64 {
+    volume.labels.get(TURN).and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+fn failure(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ExecError {
+    ExecError { action: ACTION, kind: FaultKind::Node, source: source.into() }
+}
+
+impl RuntimeExecutor {
+    fn slot_volumes(&self, task: TaskId, config: &ContainerConfig) -> SlotVolumes {
+        let label = |key: &str| config.spec.labels.get(&format!("{LABEL_PREFIX}{key}")).map_or("", String::as_str);
+        let slot = label("task.name").rsplit('.').nth(1).unwrap_or_default();
+        let own = [("service", label("service.name")), ("service-id", label("service.id")), ("slot", slot)];
+        let own = own.into_iter().map(|(key, value)| (format!("{KEPT}{key}"), value.to_owned()));
+        let stack = config.spec.labels.get(NAMESPACE_LABEL).map(|stack| (NAMESPACE_LABEL.to_owned(), stack.clone()));
+        let labels = own.chain(stack).collect();
+        SlotVolumes { containers: self.containers.clone(), unstarted: self.unstarted.clone(), task, labels }
+    }
+
+    fn declared_paths(&self, image: &str) -> Vec<String> {
+        let image = self.runtime.images().get(image);
+        image.map(|image| image.config.volumes.iter().map(|path| clean(path)).collect()).unwrap_or_default()
+    }
+
+    /// Returns the anonymous volumes that a container has at the paths which its image declares.
+    fn image_volumes(&self, container: &ContainerDetails) -> Vec<VolumeMount> {
+        let is_plain = |it: &&VolumeMount| it.labels.contains_key(ANONYMOUS) && it.driver_options.is_empty();
+        let is_declared = |it: &&VolumeMount| {
+            it.labels.contains_key(PATH) || self.declared_paths(&container.image_id).contains(&clean(&it.target))
+        };
+        container.config.volumes.iter().filter(is_plain).filter(is_declared).cloned().collect()
+    }
+
+    /// Mounts the kept volumes of the slot in a new container. The engine adds the missing ones.
+    pub(super) async fn add_kept_volumes(
+        &self,
+        order: &TaskOrder,
+        config: &mut ContainerConfig,
+    ) -> Result<(), ExecError> {
+        config.volumes.iter_mut().for_each(|mount| mount.labels.retain(|key, _| !key.starts_with(KEPT)));
+        for path in self.declared_paths(&config.spec.image) {
+            let own = config.volumes.iter().position(|mount| clean(&mount.target) == path);
+            let is_chosen = own
+                .map(|at| &config.volumes[at])
+                .is_some_and(|it| !it.name.is_empty() || !it.driver_options.is_empty());
+            if is_chosen || config.spec.mounts.iter().any(|mount| clean(&mount.target) == path) {
+                continue;
+            }
+            let is_due = self.unstarted.edit(order.task, |it| {
+                it.order = Some(order.clone());
+                it.is_due
+            });
+            let (slot, target) = (self.slot_volumes(order.task, config), path.clone());
+            let Some(name) = spawn_blocking(move || slot.best(&target, is_due)).await.map_err(failure)? else {
+                continue;
+            };
+            let fresh = || VolumeMount { target: path.clone(), ..VolumeMount::default() };
+            let mut mount = VolumeMount { name, ..own.map_or_else(fresh, |at| config.volumes.remove(at)) };
+            mount.labels.extend([(ANONYMOUS.to_owned(), String::new()), (PATH.to_owned(), path)]);
+            config.volumes.push(mount);
+        }
+        Ok(())
+    }
+
+    /// Gives a task the right volumes before its first program starts.
+    pub(super) async fn take_image_volumes(&self, task: TaskId) -> Result<(), ExecError> {
+        for _ in 0..PREPARATIONS_MAX {
+            let found = self.containers.get(container_id(&self.runtime, task).as_str());
+            let Some(container) = found.ok().filter(|it| it.state == ContainerState::Created) else { return Ok(()) };
+            let mounts = self.image_volumes(&container);
+            if mounts.is_empty() {
+                return Ok(());
+            }
+            let slot = self.slot_volumes(task, &container.config);
+            if self.steps(task).iter().any(|id| self.runtime.inspect(id).is_ok_and(|step| step.started_ms.is_some())) {
+                slot.hold(&mounts);
+                return Ok(());
+            }
+            if spawn_blocking(move || slot.take(&mounts)).await.map_err(failure)?.map_err(failure)? {
+                return Ok(());
+            }
+            let order = self.unstarted.edit(task, |it| {
+                it.is_due = true;
+                it.order.clone()
+            });
+            let Some(order) = order else { break };
+            self.remove_containers(task).await?;
+            self.supervisor.ended(task);
+            self.supervisor.fetch_files(&order).await?;
+            self.prepare(&order).await?;
+        }
+        Err(failure("another task of the slot has used them since this task was prepared"))
+    }
+
+    /// Keeps the volumes of the tasks that an earlier version has started. All their files count as data.
+    pub(super) async fn keep_earlier_volumes(&self) {
+        let mut started: Vec<_> = self.runtime.list().into_iter().filter(|info| info.started_ms.is_some()).collect();
+        started.sort_by_key(|info| info.started_ms);
+        let is_kept = |name: &str| self.containers.volumes().get(name).is_ok_and(|it| it.labels.contains_key(TURN));
+        for info in started {
+            let (Some(task), Ok(container)) = (task_id(&info), self.containers.get(info.id.as_str())) else { continue };
+            for mount in self.image_volumes(&container).into_iter().filter(|mount| !is_kept(&mount.name)) {
+                let slot = self.slot_volumes(task, &container.config);
+                if let Ok(Err(error)) = spawn_blocking(move || slot.label(&mount, false)).await {
+                    tracing::warn!(task.id = %task, %error, "an anonymous volume cannot be kept; it goes with its task");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Removes the volumes that a stack leaves behind, or names them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::anyhow;
+use skep_proto::model::stack::stack_of;
+use skep_proto::pb;
+
+use super::list::specs_of;
+use super::running::container;
+use crate::connect::Daemon;
+use crate::error;
+use crate::json::id_text;
+use crate::output::{print, print_to_stderr};
+use crate::volume::cluster::explained;
+
+/// Maximum number of volumes in a notice. The others are only counted.
+const NAMED_MAX: usize = 10;
+
+/// Returns the volumes that a stack declares as external. One that an earlier version of the stack has
+/// created still has its label.
+pub(super) async fn external(daemon: &Daemon, stack: &str) -> anyhow::Result<BTreeSet<String>> {
+    let specs = specs_of(daemon, stack).await?;
+    let mounts = specs.iter().filter_map(container).flat_map(|container| &container.mounts);
+    let is_labelled = |mount: &pb::Mount| mount.volume.as_ref().is_some_and(|it| stack_of(&it.labels).is_some());
+    let external = mounts.filter(|mount| mount.kind() == pb::MountKind::Volume && !is_labelled(mount));
+    Ok(external.map(|mount| mount.source.clone()).collect())
+}
+
+async fn list(daemon: &Daemon, stack: &str) -> anyhow::Result<pb::StackVolumes> {
+    let mut client = daemon.volumes().max_decoding_message_size(usize::MAX);
+    let reply = client.list_stack_volumes(pb::ListStackVolumesRequest { stack: stack.to_owned() }).await;
+    Ok(reply.map_err(explained)?.into_inner())
+}
+
+/// Removes the volumes of a removed stack on all nodes, and prints each. Fails if one may be left.
+pub(super) async fn remove(daemon: &Daemon, stack: &str, external: &BTreeSet<String>) -> anyhow::Result<()> {
+    let (pb::StackVolumes { volumes, unasked }, mut errors) = (list(daemon, stack).await?, Vec::new());
+    if volumes.is_empty() && unasked.is_empty() {
+        return print_to_stderr(&format!("No volumes found in stack: {stack}"));
+    }
+    for pb::ClusterVolume { name, node, node_name, state, .. } in volumes {
+        if external.contains(&name) {
+            print_to_stderr(&format!("NOTICE: volume {name} stays on {node_name}, because it is external"))?;
+            continue;
+        }
+        // With a stack, `force` only accepts that the volume is already gone.
+        let (volume, node, stack) = (name.clone(), id_text(&node), stack.to_owned());
+        let request = pb::RemoveClusterVolumeRequest { volume, node, stack, force: true };
+        let copy = if state == "old" { "the old copy of " } else { "" };
+        match daemon.volumes().remove_cluster_volume(request).await {
+            Ok(_) => print(&format!("Removed {copy}volume {name} on {node_name}\n"))?,
+            Err(status) => errors.push(status.into()),
+        }
+    }
+    for pb::UnaskedNode { node_name, reason, mut volumes } in unasked {
+        volumes.retain(|name| !external.contains(name));
+        errors.push(match &volumes[..] {
+            [] => anyhow!("look for volumes of stack {stack} on node {node_name}: {reason}"),
+            _ => anyhow!("remove volume {} on node {node_name}: {reason}", volumes.join(", ")),
+        });
+    }
+    error::all(errors)
+}
+
+/// Prints which volumes of a removed stack stay, as far as the managers can tell.
+pub(super) async fn name_staying(daemon: &Daemon, stack: &str) -> anyhow::Result<()> {
+    let pb::StackVolumes { volumes, unasked } = list(daemon, stack).await.unwrap_or_default();
+    let reported = unasked.iter().flat_map(|node| node.volumes.iter().map(|name| (name, &node.node_name)));
+    let mut places: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (name, node) in volumes.iter().map(|it| (&it.name, &it.node_name)).chain(reported) {
+        places.entry(name).or_default().push(node);
+    }
+    if places.is_empty() {
+        return Ok(());
+    }
+    let named = places.iter().take(NAMED_MAX).map(|(name, nodes)| format!("{name} ({})", nodes.join(", ")));
+    let more = (places.len() > NAMED_MAX).then(|| format!("and {} more", places.len() - NAMED_MAX));
+    let names = named.chain(more).collect::<Vec<_>>().join(", ");
+    print_to_stderr(&format!("NOTICE: these volumes stay: {names}; `skep stack rm --volumes {stack}` removes them"))
+}

@@ -1,0 +1,114 @@
+//! Warns if an image declares a `VOLUME` at which its service mounts nothing.
+
+use super::mount::clean_path;
+use super::stack::{PRE_START_LABEL, stack_of};
+use crate::pb;
+use crate::pb::service_spec::Mode;
+
+/// Maximum number of warnings for one service. Further paths get none.
+const WARNINGS_MAX: usize = 16;
+
+impl pb::ServiceSpec {
+    /// Returns the request for the volumes of the service's image.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn image_volumes_request(&self) -> pb::ListImageVolumesRequest {
+        let container = self.task.as_ref().and_then(|task| task.container.as_ref());
+        let (reference, content) = container.map(|it| (it.image.clone(), it.image_digest.clone())).unwrap_or_default();
+        pb::ListImageVolumesRequest { reference, content, ..Default::default() }
+    }
+
+    /// Returns a warning for each of these paths that would get an anonymous volume.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn image_volume_warnings(&self, declared: &[String]) -> Vec<String> {
+        let mounts = self.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
+        let is_anonymous = |mount: &pb::Mount| {
+            let has_options = mount.volume.as_ref().is_some_and(|it| !it.driver_options.is_empty());
+            mount.kind() == pb::MountKind::Volume && mount.source.is_empty() && !has_options
+        };
+        let targets: Vec<String> = mounts.filter(|it| !is_anonymous(it)).map(|it| clean_path(&it.target)).collect();
+        // A pre-start job has the mounts of its service, which gets the warning.
+        let paths = declared.iter().filter(|_| !self.labels.contains_key(PRE_START_LABEL)).map(|path| clean_path(path));
+        let warning = |path: String| {
+            let parent = targets.iter().filter(|target| path.starts_with(&format!("{target}/"))).max();
+            let parent = parent.map(|it| format!(", which the mount at {} does not cover", it.escape_debug()));
+            format!(
+                "the image of service {} has the VOLUME {}{}; the data there goes into an anonymous volume, and a task on \
+                 another node starts without it; to keep it, {}",
+                self.name,
+                path.escape_debug(),
+                parent.unwrap_or_default(),
+                self.mount_advice(&path)
+            )
+        };
+        paths.filter(|path| path != "/" && !targets.contains(path)).take(WARNINGS_MAX).map(warning).collect()
+    }
+
+    /// Returns the flag or the Compose lines that mount a named volume at a path.
+    fn mount_advice(&self, path: &str) -> String {
+        let stack = stack_of(&self.labels);
+        let short = stack.and_then(|it| self.name.strip_prefix(&format!("{it}_"))).unwrap_or(&self.name);
+        let last = path.rsplit('/').next().unwrap_or_default().replace(|it: char| !it.is_ascii_alphanumeric(), "");
+        let (name, path) = (format!("{short}-{last}"), path.escape_debug());
+        // Several replicas must not write to one volume.
+        let has_replicas = matches!(&self.mode, Some(Mode::Replicated(mode)) if mode.replicas > 1);
+        let slot = if has_replicas { "-{{.Task.Slot}}" } else { "" };
+        match stack {
+            Some(stack) => {
+                let options = if has_replicas { format!(" {{name: \"{stack}_{name}{slot}\"}}") } else { String::new() };
+                format!(
+                    "add `- {name}:{path}` to the volumes of the service, and `{name}:{options}` to the top-level volumes"
+                )
+            }
+            None => {
+                let mount = skep_common::terminal::quote(&format!("src={name}{slot},dst={path}"));
+                format!("use `--mount {mount}`, or --mount-add in an update")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::stack::NAMESPACE_LABEL;
+
+    fn spec(mounts: &[(pb::MountKind, &str, &str)]) -> pb::ServiceSpec {
+        let mount = |(kind, source, target): &(pb::MountKind, &str, &str)| pb::Mount {
+            kind: (*kind).into(),
+            source: (*source).to_owned(),
+            target: (*target).to_owned(),
+            ..Default::default()
+        };
+        let container = pb::ContainerSpec { mounts: mounts.iter().map(mount).collect(), ..Default::default() };
+        let task = Some(pb::TaskSpec { container: Some(container), ..Default::default() });
+        pb::ServiceSpec { name: "shop_db".to_owned(), task, ..Default::default() }
+    }
+
+    #[test]
+    fn only_a_mount_at_the_same_path_covers_a_volume_of_the_image() {
+        use pb::MountKind::{Bind, Tmpfs, Volume};
+        let table = [
+            ((Volume, "pg", "/pg/data"), 0),
+            ((Bind, "/srv", "/pg//data/"), 0),
+            ((Tmpfs, "", "/pg/data"), 0),
+            ((Volume, "", "/pg/data"), 1),
+            ((Volume, "pg", "/pg"), 1),
+            ((Volume, "pg", "/pg/data/base"), 1),
+        ];
+        for (mount, count) in table {
+            assert_eq!(spec(&[mount]).image_volume_warnings(&["/pg/data/".to_owned()]).len(), count, "{mount:?}");
+        }
+    }
+
+    #[test]
+    fn replicas_of_a_stack_are_advised_one_volume_each() {
+        let mut spec = spec(&[]);
+        spec.labels.insert(NAMESPACE_LABEL.to_owned(), "shop".to_owned());
+        spec.mode = Some(Mode::Replicated(pb::Replicated { replicas: 2 }));
+        let expected = "add `- db-data:/pg/data` to the volumes of the service, and \
+                        `db-data: {name: \"shop_db-data-{{.Task.Slot}}\"}` to the top-level volumes";
+        assert_eq!(spec.mount_advice("/pg/data"), expected);
+    }
+}

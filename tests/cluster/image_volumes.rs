@@ -1,0 +1,96 @@
+//! Tests the data in a `VOLUME` of an image at which a service mounts nothing.
+
+use std::fs;
+
+use crate::support::{CommandResult, Machine, TestNetwork, busybox_tar, can_run, wait_for_value};
+
+/// Adds one row at each start.
+const DATABASE: &str = "echo r >>/pg/data/rows; exec sleep 999";
+
+fn skep(machine: &Machine, line: &str) -> CommandResult {
+    machine.skep_during_election(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn with_image(network: &TestNetwork) -> Machine {
+    let machine = network.machine();
+    machine.init();
+    let tar = machine.scratch("busybox.tar");
+    busybox_tar(&tar);
+    machine.skep(&["image", "import", "--change", "VOLUME /pg/data", &tar.display().to_string(), "pg"]).ok();
+    machine
+}
+
+fn create(machine: &Machine, flags: &str, script: &str) -> CommandResult {
+    let line = format!("service create --name db --stop-grace-period 0s --update-monitor 1ms {flags} pg sh -c");
+    machine.skep(&line.split_whitespace().chain([script]).collect::<Vec<_>>())
+}
+
+/// Returns the number of rows in each volume, sorted.
+fn rows(machine: &Machine) -> Vec<usize> {
+    let read = |path: String| fs::read_to_string(format!("{path}/rows")).unwrap_or_default().lines().count();
+    let mut rows: Vec<_> = machine.column(&["volume", "ls"], "{{.Mountpoint}}").into_iter().map(read).collect();
+    rows.sort_unstable();
+    rows
+}
+
+#[test]
+fn volume_of_the_image_without_a_mount_gets_a_warning() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = with_image(&network);
+    let warning = create(&machine, "-d --mount src=pg,dst=/pg", DATABASE).err;
+    assert!(
+        warning.contains("at /pg does not cover") && warning.contains("--mount src=db-data,dst=/pg/data"),
+        "{warning}"
+    );
+    assert!(skep(&machine, "service update -d --env-add A=1 db").err.contains("VOLUME /pg/data"));
+    assert!(!skep(&machine, "service update -d --mount-add src=db-data,dst=/pg/data db").err.contains("VOLUME"));
+    let file = machine.scratch("compose.yaml");
+    fs::write(&file, "services: {db: {image: pg, command: [sleep, '999']}}").unwrap();
+    for verb in ["plan", "deploy -d"] {
+        let warning = skep(&machine, &format!("stack {verb} -c {} shop", file.display())).err;
+        assert!(warning.contains("add `- db-data:/pg/data`"), "{warning}");
+    }
+}
+
+#[test]
+fn successor_gets_the_data_in_a_volume_of_the_image() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let mut machine = with_image(&network);
+    create(&machine, "--restart-delay 0s", DATABASE).ok();
+    wait_for_value("the first row", [1], || rows(&machine));
+    machine.lose_power();
+    machine.start();
+    wait_for_value("the row after a reboot", [2], || rows(&machine));
+    skep(&machine, "service update --force db").ok();
+    wait_for_value("the row after an update", [3], || rows(&machine));
+    skep(&machine, "service update --force --update-order start-first db").ok();
+    wait_for_value("a second volume for a second running task", [1, 3], || rows(&machine));
+    wait_for_value("the end of the old task", 1, || machine.container_pids().len());
+    machine.lose_power();
+    machine.start();
+    wait_for_value("the row in the last used volume", [2, 3], || rows(&machine));
+    skep(&machine, "service rm db").ok();
+    wait_for_value("the removal of the containers", "", || skep(&machine, "ps -aq").ok());
+    assert_eq!(rows(&machine), [2, 3]);
+    skep(&machine, "volume prune -f").ok();
+    assert!(rows(&machine).is_empty());
+}
+
+#[test]
+fn unwritten_volume_of_the_image_goes_with_its_task() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = with_image(&network);
+    create(&machine, "", "exec sleep 999").ok();
+    assert_eq!(rows(&machine), [0]);
+    skep(&machine, "service rm db").ok();
+    wait_for_value("the removal of the volume", 0, || rows(&machine).len());
+}
