@@ -334,7 +334,9 @@ fn ready_write(
     let known = known?;
     let address = address.unwrap_or_else(|| known.status.address.clone());
     let is_ready = known.status.state == NodeState::Ready && known.status.message.is_empty();
-    let same = is_latest && is_ready && known.status.address == address && known.description == *description;
+    // The stored description anticipates a committed move, so an equal one is its confirmation.
+    let is_described = known.description == *description && known.status.moved_volumes.is_empty();
+    let same = is_latest && is_ready && known.status.address == address && is_described;
     let status = NodeStatus { since: known.status.since, ..NodeStatus::new(NodeState::Ready, "", &address) };
     (!same).then(|| MonitorEffect::Write(node_write(known, status, Some(description))))
 }
