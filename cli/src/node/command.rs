@@ -120,7 +120,7 @@ async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<
     let r#ref = resolve_self(daemon, word).await?;
     let entry = if force { get(daemon, &r#ref).await? } else { pb::NodeEntry::default() };
     let was_manager = entry.node.as_ref().is_some_and(|node| node.role() == pb::NodeRole::Manager);
-    super::update::warn_about_data(word, &entry)?;
+    update::warn_about_data(word, &entry)?;
     daemon.control().remove_node(pb::RemoveNodeRequest { r#ref, force }).await?;
     print(&format!("{word}\n"))?;
     Ok(was_manager)
