@@ -34,6 +34,7 @@ mod migration_dockerd;
 mod networks;
 mod nodes;
 mod old_spares;
+mod operator;
 mod outages;
 mod overlays;
 mod own_registry;
