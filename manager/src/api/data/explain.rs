@@ -168,7 +168,9 @@ impl DataStory<'_> {
     /// Describes data that no node sees.
     fn wait_for_lost(&self, claim: &DataClaim) -> Option<Wait> {
         let source = &claim.source;
-        let Some(node) = self.state.node(claim.node) else {
+        // The machine of a removed node may have joined again, but without its disk.
+        let successor = || self.state.nodes().find(|node| node.description.hostname == claim.hostname);
+        let Some(node) = self.state.node(claim.node).or_else(successor) else {
             return self.wait_for_node(claim.node, &claim.hostname, source);
         };
         if node.description.data.kind(source) == Some(DataKind::Old) {
