@@ -9,6 +9,8 @@ pub mod duration;
 pub mod kernel;
 pub mod label;
 pub mod name;
+#[doc(hidden)]
+pub mod project_volume;
 pub mod size;
 pub mod sys;
 pub mod terminal;

@@ -2,7 +2,7 @@
 //!
 //! - **Input and output.** [`load()`] reads the files through a [`ProjectFiles`] and returns one merged
 //!   [`Project`]. [`Project::stack`] converts it to the messages of the cluster's API. The crate
-//!   does no I/O and knows nothing about the state of a cluster.
+//!   does no I/O. It needs the state of a cluster only to place the relative paths of mounts.
 //! - **Every value knows its origin.** Each node of the YAML tree keeps its file and line, even
 //!   after aliases, `extends`, `include` and merging. So each error or notice can tell the user
 //!   which line to change.
@@ -30,7 +30,9 @@ mod tests;
 mod text;
 mod yaml;
 
-pub use convert::{BuildSection, ProjectMount, SERVICE_CONTEXT, ServiceBuild, ServiceCheck, Stack};
+pub use convert::{
+    BuildSection, LocalFiles, PathFacts, ProjectMount, SERVICE_CONTEXT, ServiceBuild, ServiceCheck, Stack,
+};
 pub use load::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, absolute as absolute_path, load};
 pub use remark::{ComposeError, Place, Remark, Remarks};
 pub use yaml::compose_text;

@@ -285,10 +285,9 @@ fn files_travel_only_if_the_node_has_no_data_there() {
     let _socket = UnixListener::bind(user.folder.join("run/socket")).unwrap();
     let long = |send| format!("{{type: bind, source: ./data, target: /a, read_only: true, x-skep: {{send: {send}}}}}");
     for (volumes, reason) in [
-        ("./data:/a", "only read-only mounts"),
-        ("..:/a:ro", "in the project folder"),
-        (&format!("{}/data:/a:ro", user.folder.display()), "with a relative path"),
-        ("./data:/a:ro, ./data/uploads:/b", "shop_app writes there"),
+        ("..:/a:ro", "not in the project folder"),
+        (&format!("{}/data:/a:ro", user.folder.display()), "with a relative"),
+        (&format!("./data:/a:ro, {}/data/uploads:/b", user.folder.display()), "shop_app writes there"),
         ("./run:/a:ro", "a socket"),
         ("./out:/a:ro", "a symbolic link"),
         ("./large:/a:ro", "the limit of 1GiB"),
@@ -302,7 +301,7 @@ fn files_travel_only_if_the_node_has_no_data_there() {
     }
     user.skep("stack deploy shop").ok();
     user.mount("./data:/a:ro");
-    has(&user.skep("stack deploy shop").err, "already uses the files there");
+    has(&user.skep("stack deploy shop").err, "./data stays the path");
     user.shell("echo new >data/key; touch -d @1000 data/key");
     expect_output(&swarm, "shop_app", "cat /a/key", "new");
 
@@ -313,8 +312,67 @@ fn files_travel_only_if_the_node_has_no_data_there() {
     expect_output(&swarm, "shop_app", script, "new\n600 7 1000\n755 0 1000");
     user.mount("./run:/a:ro");
     has(&user.skep("stack deploy shop").refused(1), "./run cannot be sent");
-    user.mount("./data:/a");
+    user.mount("{type: bind, source: ./data, target: /a, x-skep: {send: false}}");
     user.skep("stack deploy -d shop").ok();
     user.mount("./data:/a:ro");
-    has(&user.skep("stack plan shop").err, "so its node may have data; \"x-skep: {send: true}");
+    has(&user.skep("stack plan shop").err, "./data stays the path");
+}
+
+#[test]
+fn data_of_a_relative_path_is_the_same_for_each_checkout() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let [ann, bob] = ["ann", "bob"].map(|name| Checkout::new(&swarm, name, "--role deployer --stack shop"));
+    let volumes = "volumes: [./data:/data, ./data/logs:/logs]";
+    for (user, setting) in [(&ann, "first"), (&bob, "second")] {
+        let service = format!("{{image: busybox, {IDLE}, user: '7', environment: [A={setting}], {volumes}}}");
+        user.write("compose.yaml", &format!("services:\n  app: {service}"));
+    }
+    ann.skep("stack deploy shop").ok();
+    expect_output(&swarm, "shop_app", "echo kept >/logs/row; cat /data/logs/row", "kept");
+    bob.shell("mkdir -p data/logs; echo local >data/logs/row");
+    has(&bob.skep("stack deploy shop").err, "the files of this machine are not sent");
+    expect_output(&swarm, "shop_app", "echo $A $(cat /logs/row)", "second kept");
+    bob.skep("stack rm shop").ok();
+    bob.skep("stack deploy shop").ok();
+    expect_output(&swarm, "shop_app", "cat /logs/row", "kept");
+}
+
+#[test]
+fn project_files_arrive_without_the_read_only_option() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let user = Checkout::new(&swarm, "user", "--role deployer --stack shop");
+    user.shell("mkdir plugins; echo one >plugins/a; echo one >init.sql; touch acme.json");
+    user.mount("./init.sql:/init.sql, ./plugins:/plugins, ./acme.json:/acme.json");
+    user.skep("stack deploy shop").ok();
+    let show = "echo $(cat /init.sql /plugins/a /acme.json)";
+    expect_output(&swarm, "shop_app", &format!("chown 7 /plugins/a && echo key >/acme.json; {show}"), "one one key");
+    user.shell("echo two | tee plugins/a init.sql >acme.json");
+    has(&user.skep("stack deploy shop").err, "./plugins stays in the volume");
+    expect_output(&swarm, "shop_app", show, "two one key");
+    user.mount("./init.sql:/init.sql:ro, ./plugins:/plugins:ro, ./acme.json:/acme.json");
+    user.skep("stack deploy shop").ok();
+    expect_output(&swarm, "shop_app", show, "two two key");
+}
+
+#[test]
+fn second_checkout_on_the_node_keeps_the_first_path() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let [first, second] = ["first", "second"].map(|name| Checkout::new(&swarm, name, "--role admin"));
+    first.shell("mkdir data; echo kept >data/row");
+    for checkout in [&first, &second] {
+        checkout.mount("./data:/data");
+        let file = checkout.folder.join("compose.yaml");
+        swarm.machines[0].skep(&["stack", "deploy", "-c", file.to_str().unwrap(), "shop"]).ok();
+    }
+    has(&second.skep("stack deploy shop").ok(), "Stack shop is unchanged");
+    expect_output(&swarm, "shop_app", "cat /data/row", "kept");
 }

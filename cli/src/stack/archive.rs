@@ -7,6 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use ring::digest::{Context, SHA256};
+use skep_common::project_volume::FILE_NAME;
+use skep_compose::LocalFiles;
 use tar::{Builder, EntryType, Header};
 
 use crate::format::units::binary_size;
@@ -21,6 +23,28 @@ pub(super) struct MountedFiles {
     /// The source itself, and then all entries below it in a fixed order.
     entries: Vec<(PathBuf, Metadata)>,
     bytes: u64,
+    /// Whether the files are the first content of a volume.
+    is_seed: bool,
+}
+
+/// The files that only make git keep an empty folder. Databases refuse a folder that has one.
+const KEEP_FILES: [&str; 2] = [".gitkeep", ".keep"];
+
+/// Returns what this machine has at a path. An unreadable folder counts as empty, because it has the
+/// data of a local container.
+pub(super) fn local_files(path: &str) -> LocalFiles {
+    let is_content = |entry: fs::DirEntry| !is_keep_file(&entry.path()) && entry.file_name() != ".gitignore";
+    match fs::metadata(path) {
+        Err(_) => LocalFiles::Missing,
+        Ok(found) if found.is_file() && found.len() == 0 => LocalFiles::EmptyFile,
+        Ok(found) if !found.is_dir() => LocalFiles::File,
+        Ok(_) if fs::read_dir(path).into_iter().flatten().flatten().any(is_content) => LocalFiles::Folder,
+        Ok(_) => LocalFiles::EmptyFolder,
+    }
+}
+
+fn is_keep_file(path: &Path) -> bool {
+    KEEP_FILES.iter().any(|name| path.ends_with(name))
 }
 
 struct Hashing(Context);
@@ -43,7 +67,7 @@ fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
 impl MountedFiles {
     /// Lists `source` without `left_out`. Follows no symbolic link.
     pub(super) fn list(source: &Path, left_out: &Path) -> io::Result<Self> {
-        let (mut files, mut open) = (Self { entries: Vec::new(), bytes: 0 }, vec![source.to_owned()]);
+        let (mut files, mut open) = (Self { entries: Vec::new(), bytes: 0, is_seed: false }, vec![source.to_owned()]);
         while let Some(path) = open.pop() {
             let metadata = fs::symlink_metadata(&path).map_err(with_path(&path))?;
             if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
@@ -64,6 +88,14 @@ impl MountedFiles {
             }
         }
         Ok(files)
+    }
+
+    /// Returns the files as the first content of a volume. They keep their owners and modes, as in a
+    /// bind mount, so that the same users can write.
+    pub(super) fn into_seed(mut self) -> Self {
+        let top = self.entries[0].0.clone();
+        self.entries.retain(|(path, metadata)| *path == top || metadata.is_dir() || !is_keep_file(path));
+        Self { is_seed: true, ..self }
     }
 
     /// Returns whether an entry is a socket, a pipe or a device.
@@ -92,9 +124,11 @@ impl MountedFiles {
 
     fn pack(&self, top: &str, has_times: bool, output: &mut dyn Write) -> io::Result<()> {
         let (mut archive, depth) = (Builder::new(output), self.entries[0].0.iter().count());
+        // A volume is a folder, also if it stands for a file.
+        let top = if self.is_seed && self.entries[0].1.is_file() { Path::new(top).join(FILE_NAME) } else { top.into() };
         for (path, metadata) in &self.entries {
-            let name: PathBuf = Path::new(top).iter().chain(path.iter().skip(depth)).collect();
-            let mut header = header(metadata);
+            let name: PathBuf = top.iter().chain(path.iter().skip(depth)).collect();
+            let mut header = header(metadata, self.is_seed);
             header.set_mtime(if has_times { u64::try_from(metadata.mtime()).unwrap_or(0) } else { 0 });
             append(&mut archive, header, &name, (path, metadata)).map_err(with_path(path))?;
         }
@@ -104,9 +138,9 @@ impl MountedFiles {
 
 /// The owner and the umask of a checkout must not change the archive. But a private file keeps its
 /// owner and mode, because programs check them for keys.
-fn header(metadata: &Metadata) -> Header {
+fn header(metadata: &Metadata, is_exact: bool) -> Header {
     let (mode, user, group) = match metadata.mode() {
-        mode if mode & 0o004 == 0 => (mode & 0o777, metadata.uid(), metadata.gid()),
+        mode if is_exact || mode & 0o004 == 0 => (mode & 0o777, metadata.uid(), metadata.gid()),
         mode if mode & 0o100 == 0 => (0o644, 0, 0),
         _ => (0o755, 0, 0),
     };

@@ -6,6 +6,8 @@ use skep_proto::pb;
 
 use super::list;
 use crate::connect::Daemon;
+use crate::context::token;
+use crate::host::DaemonHost;
 use crate::list::collect;
 
 /// The services before a deploy.
@@ -17,30 +19,49 @@ pub(super) struct RunningServices {
     pub(super) stores_images: bool,
     /// The hostname of a node that runs tasks, but is too old to get images from the cluster.
     old_node: Option<String>,
+    /// The hostname of a node that runs tasks, but is too old to fill a volume with sent files.
+    pub(super) node_without_seeds: Option<String>,
+    /// The volumes and paths of the nodes.
+    pub(super) data: Vec<pb::NodeData>,
+    /// Whether the paths of this machine are those of a node. The holder of a token is a guest there.
+    pub(super) is_on_node: bool,
 }
 
 impl RunningServices {
-    /// Asks the daemon only if the stack has builds or files.
+    /// Asks the daemon only if the stack has builds, files or relative paths.
     pub(super) async fn read(daemon: &Daemon, stack: &Stack) -> anyhow::Result<Self> {
         if stack.builds.is_empty()
             && stack.named_builds.is_empty()
             && stack.unnamed_images.is_empty()
             && stack.project_mounts.is_empty()
+            && !stack.has_relative_paths()
         {
             return Ok(Self::default());
         }
         let all = list::all_specs(daemon).await?.collect();
         let level = daemon.local().info(pb::InfoRequest {}).await?.get_ref().feature_level;
         let nodes = collect(daemon.control().list_nodes(pb::ListNodesRequest::default()).await?.into_inner()).await?;
-        let old_node = nodes.into_iter().find_map(|entry| {
-            let pb::Node { spec, status, description, .. } = entry.node?;
-            let runs_tasks = status?.state() != pb::NodeState::Down && spec?.availability() != pb::Availability::Drain;
+        let nodes = || nodes.iter().filter_map(|entry| entry.node.as_ref());
+        let working = || {
+            nodes().filter_map(|pb::Node { spec, status, description, .. }| {
+                let runs_tasks = status.as_ref()?.state() != pb::NodeState::Down
+                    && spec.as_ref()?.availability() != pb::Availability::Drain;
+                description.as_ref().filter(|it| runs_tasks && !it.engine_version.is_empty())
+            })
+        };
+        Ok(Self {
+            all,
+            stores_images: level >= feature::LOCAL_DATA.0,
             // The versions that get images from the cluster also report their data.
-            description
-                .filter(|it| runs_tasks && it.data.is_none() && !it.engine_version.is_empty())
-                .map(|it| it.hostname)
-        });
-        Ok(Self { all, stores_images: level >= feature::LOCAL_DATA.0, old_node })
+            old_node: working().find(|it| it.data.is_none()).map(|it| it.hostname.clone()),
+            node_without_seeds: working()
+                .find(|it| it.engine_version.starts_with("0.1."))
+                .map(|it| it.hostname.clone()),
+            data: nodes()
+                .map(|node| node.description.as_ref().and_then(|it| it.data.clone()).unwrap_or_default())
+                .collect(),
+            is_on_node: matches!(daemon.docker().host(), DaemonHost::Local(_)) && token().is_none(),
+        })
     }
 
     /// Returns the reason why some nodes cannot get these `things` from the cluster.

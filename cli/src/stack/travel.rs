@@ -1,18 +1,20 @@
 //! Decides which mounts from the project folder travel with the stack, and sends their files.
 //!
 //! Such a mount becomes a mount of the image `STACK/files:PATH`. Its subpath is the fingerprint of
-//! the files, so the spec of a running service shows whether they have changed.
+//! the files, so the spec of a running service shows whether they have changed. The first files
+//! of a volume travel in the same way, as its seed.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
-use skep_compose::{ProjectMount, Remark, Stack};
+use skep_common::project_volume::SEED_FOLDER;
+use skep_compose::{PathFacts, ProjectMount, Remark, Stack};
 use skep_docker::build::StoredFiles;
 use skep_proto::pb::{self, MountKind};
 
-use super::archive::MountedFiles;
+use super::archive::{MountedFiles, local_files};
 use super::running::{RunningServices, container, containers_mut};
 use crate::connect::Daemon;
 use crate::docker::ApiRequest;
@@ -22,6 +24,7 @@ use crate::error::message;
 use crate::output::{print, print_to_stderr};
 
 const TO_KEEP: &str = "to mount the path of the node, write it as an absolute path";
+const TO_START_EMPTY: &str = "to start without these files, move them away or use a named volume";
 const TO_SEND: &str = "\"x-skep: {send: true}\" in the long syntax of the mount sends the files";
 
 /// The files of one source.
@@ -45,38 +48,52 @@ enum Obstacle {
     Unreadable(String),
 }
 
-/// Reads the files that travel. Prints a notice for each mount that stays a path of the node, and
-/// adds unreadable sources to the missing input of the stack.
+/// Places the relative paths, and reads the files that travel. Prints a notice for each mount that
+/// stays a path of the node, and adds unreadable sources to the missing input of the stack.
 pub(super) fn select(stack: &mut Stack, running: &RunningServices) -> anyhow::Result<Vec<TravellingFiles>> {
-    let mut selected = BTreeMap::<String, TravellingFiles>::new();
+    let RunningServices { all, data, is_on_node, .. } = running;
+    let facts = PathFacts { services: all, nodes: data, is_on_node: *is_on_node, local: &local_files };
+    stack.place_paths(&facts).iter().try_for_each(|notice| print_to_stderr(&format!("NOTICE: {notice}")))?;
+    let mut selected = BTreeMap::<(&str, bool), TravellingFiles>::new();
     for mount in &stack.project_mounts {
         let title = match Path::new(&mount.source).strip_prefix(&stack.folder) {
             Ok(rest) => format!("./{}", rest.display()),
             Err(_) => mount.source.clone(),
         };
-        let found = check(stack, running, mount).and_then(|()| match selected.remove(&mount.source) {
+        let key = (mount.source.as_str(), is_seed(mount));
+        let found = check(stack, running, mount).and_then(|()| match selected.remove(&key) {
             Some(known) => Ok(known),
-            None => read(stack, running, &mount.source, &title),
+            None => read(stack, running, mount, &title),
         });
         let prefix = image_name(&stack.spec.name, "");
         let has_travelled = mounts(running.service(&mount.service))
             .any(|old| old.target == mount.target && old.source.starts_with(&prefix));
+        // The path of another machine means nothing on a node, which would create an empty folder.
+        let may_stay = *is_on_node && !mount.is_required && !has_travelled && !is_seed(mount);
         match found {
             Ok(mut files) => {
                 files.users.push((mount.service.clone(), mount.target.clone()));
-                selected.insert(mount.source.clone(), files);
+                selected.insert(key, files);
             }
-            Err(Obstacle::NodePath(why)) if !mount.is_required && !has_travelled => {
+            Err(Obstacle::NodePath(why)) if may_stay => {
                 print_to_stderr(&format!("NOTICE: {}: {title} stays a path on the node: {why}", mount.place))?;
             }
             Err(Obstacle::NodePath(why) | Obstacle::Unreadable(why)) => {
-                let advice = if mount.is_required { "\"send: false\" mounts the path of the node" } else { TO_KEEP };
+                let advice = match mount {
+                    _ if is_seed(mount) => TO_START_EMPTY,
+                    ProjectMount { is_required: true, .. } => "\"send: false\" mounts the path of the node",
+                    _ => TO_KEEP,
+                };
                 let message = format!("{title} cannot be sent to the nodes: {why}; {advice}");
                 stack.remarks.missing.push(Remark { place: mount.place.clone(), message });
             }
         }
     }
     Ok(selected.into_values().collect())
+}
+
+fn is_seed(mount: &ProjectMount) -> bool {
+    mount.target.starts_with(SEED_FOLDER)
 }
 
 fn mounts(spec: Option<&pb::ServiceSpec>) -> impl Iterator<Item = &pb::Mount> {
@@ -101,6 +118,9 @@ fn check(stack: &Stack, running: &RunningServices, mount: &ProjectMount) -> Resu
     if let Some(why) = running.missing_upgrade("files") {
         return Err(Obstacle::NodePath(why));
     }
+    if let Some(name) = running.node_without_seeds.as_ref().filter(|_| is_seed(mount)) {
+        return Err(Obstacle::NodePath(format!("the node {name:?} is too old to fill a volume; upgrade or drain it")));
+    }
     if mount.is_required {
         return Ok(());
     }
@@ -109,13 +129,16 @@ fn check(stack: &Stack, running: &RunningServices, mount: &ProjectMount) -> Resu
     let overlaps =
         |path: PathBuf| path.starts_with(&source) || (source.starts_with(&path) && path.starts_with(&folder));
     let writes = |other: &pb::Mount| !other.read_only && node_path(other).is_some_and(|path| overlaps(real_path(path)));
+    let uses = |old: &pb::Mount| running.is_on_node && node_path(old) == Some(&mount.source);
     let mut all = stack.spec.services.iter().flat_map(|service| &service.spec);
     let why = if let Some(writer) = all.find(|spec| mounts(Some(*spec)).any(writes)) {
         format!("the service {} writes there", writer.name)
-    } else if let Some(writer) = running.all.iter().find(|spec| mounts(Some(*spec)).any(writes)) {
+    } else if let Some(writer) = running.all.iter().find(|spec| running.is_on_node && mounts(Some(*spec)).any(writes)) {
         format!("the service {} was deployed with a writable mount there, so its node may have data", writer.name)
-    } else if mounts(running.service(&mount.service)).any(|old| node_path(old) == Some(&mount.source)) {
+    } else if mounts(running.service(&mount.service)).any(uses) {
         format!("the service {} already uses the files there", mount.service)
+    } else if !Path::new(&mount.source).starts_with(&stack.folder) {
+        "it is not in the project folder".to_owned()
     } else if source.exists() && !source.starts_with(&folder) {
         "a symbolic link leads out of the project folder".to_owned()
     } else {
@@ -124,14 +147,20 @@ fn check(stack: &Stack, running: &RunningServices, mount: &ProjectMount) -> Resu
     Err(Obstacle::NodePath(format!("{why}; {TO_SEND}")))
 }
 
-fn read(stack: &Stack, running: &RunningServices, source: &str, title: &str) -> Result<TravellingFiles, Obstacle> {
+fn read(
+    stack: &Stack,
+    running: &RunningServices,
+    mount: &ProjectMount,
+    title: &str,
+) -> Result<TravellingFiles, Obstacle> {
     let unreadable = |error: std::io::Error| Obstacle::Unreadable(error.to_string());
-    let source = fs::canonicalize(source).map_err(unreadable)?;
+    let source = fs::canonicalize(&mount.source).map_err(unreadable)?;
     let files = MountedFiles::list(&source, &real_path(&stack.folder).join(".git")).map_err(unreadable)?;
     if files.has_special_file() {
         return Err(Obstacle::NodePath("a socket, a pipe or a device works only on its machine".to_owned()));
     }
-    let (fingerprint, image) = (files.fingerprint().map_err(unreadable)?, image_name(&stack.spec.name, &tag(title)));
+    let (files, tag) = if is_seed(mount) { (files.into_seed(), tag(title) + ".seed") } else { (files, tag(title)) };
+    let (fingerprint, image) = (files.fingerprint().map_err(unreadable)?, image_name(&stack.spec.name, &tag));
     let is_same = |old: &&pb::Mount| old.subpath == fingerprint && old.source.starts_with(&format!("{image}@"));
     let deployed = running.all.iter().flat_map(|spec| mounts(Some(spec))).find(is_same).map(|old| old.source.clone());
     Ok(TravellingFiles { title: title.to_owned(), files, fingerprint, image, deployed, users: Vec::new() })

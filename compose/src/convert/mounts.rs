@@ -5,6 +5,7 @@ use std::path::Path;
 use skep_proto::pb;
 
 use super::container::unless_default;
+use super::paths::RelativeMount;
 use super::stack::{Converter, memory_of};
 use crate::field::{Field, Fields};
 use crate::load::RELATIVE_KEY;
@@ -26,6 +27,15 @@ pub struct ProjectMount {
     pub is_required: bool,
     /// The line of the mount.
     pub place: Place,
+}
+
+/// A bind mount, as the Compose file has it.
+pub(super) struct WrittenBind {
+    /// Whether the mount alone suggests to send its files.
+    travels: bool,
+    is_relative: bool,
+    send: Option<bool>,
+    place: Place,
 }
 
 impl Converter<'_> {
@@ -68,8 +78,8 @@ impl Converter<'_> {
         }
         if kind == Bind {
             let service = self.service_name(service_key);
-            let sent = self.project_mount(&fields, &mount, &service)?;
-            self.binds.entry((mount.source.clone(), mount.target.clone())).or_default().insert(service, sent);
+            let bind = self.written_bind(&fields, &mount)?;
+            self.binds.entry((mount.source.clone(), mount.target.clone())).or_default().insert(service, bind);
         }
         fields.finish()?;
         let settings = settings.unwrap_or(item).fields()?;
@@ -91,50 +101,57 @@ impl Converter<'_> {
         Ok(mount)
     }
 
-    /// Returns `None` if a bind mount means the path of the node.
-    fn project_mount(&mut self, fields: &Fields<'_>, mount: &pb::Mount, service: &str) -> Result<Option<ProjectMount>> {
+    fn written_bind(&mut self, fields: &Fields<'_>, mount: &pb::Mount) -> Result<WrittenBind> {
         let (extension, place) = (fields.get("x-skep").fields()?, fields.own.place);
         let (send, is_relative) = (extension.get("send").optional_flag()?, fields.get(RELATIVE_KEY).is_set());
         extension.finish()?;
         let is_inside = self.project.folder != "/" && Path::new(&mount.source).starts_with(&self.project.folder);
         let propagation = fields.get("bind").fields()?.get("propagation").text()?;
         let follows_node = mount.source.contains("{{") || !["", "private", "rprivate"].contains(&propagation.as_str());
-        if send == Some(true) && !mount.read_only {
+        if send == Some(true) && !mount.read_only && (!is_relative || follows_node) {
             return Err(extension.get("send").error("needs a read-only mount; add \"read_only: true\""));
         }
-        if send.unwrap_or(mount.read_only && is_relative && is_inside && !follows_node) {
-            let (service, source, target) = (service.to_owned(), mount.source.clone(), mount.target.clone());
-            return Ok(Some(ProjectMount {
-                service,
-                source,
-                target,
-                is_required: send.is_some(),
-                place: place.clone(),
-            }));
-        }
-        if send.is_none() && (is_inside || is_relative) {
+        if send.is_none() && if is_relative { follows_node } else { is_inside } {
             let message = format!(
-                "if {} exists, the tasks run only on nodes that have it; the nodes get only read-only mounts with a \
-                 relative path in the project folder",
+                "if {} exists, the tasks run only on nodes that have it; the nodes get only mounts with a relative \
+                 path, and without placeholders or propagation",
                 mount.source
             );
             self.remarks.notice(place, message);
         }
-        Ok(None)
+        let travels = mount.read_only && send.unwrap_or(is_relative && is_inside && !follows_node);
+        Ok(WrittenBind { travels, is_relative, send: send.or(follows_node.then_some(false)), place: place.clone() })
     }
 
-    /// Lists the mounts that travel, with their copies from `volumes_from` and in pre-start jobs.
-    pub(super) fn project_mounts(&self, stack: &pb::StackSpec) -> Vec<ProjectMount> {
-        let mut found = Vec::new();
+    /// Lists the mounts that travel, and the mounts with relative paths. Both lists have the copies
+    /// from `volumes_from` and in pre-start jobs.
+    pub(super) fn project_mounts(&self, stack: &pb::StackSpec) -> (Vec<ProjectMount>, Vec<RelativeMount>) {
+        let (mut travelling, mut relative) = (Vec::new(), Vec::new());
         for spec in stack.services.iter().flat_map(|service| &service.spec) {
             let mounts = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
-            for mount in mounts.filter(|mount| mount.read_only) {
-                let Some(users) = self.binds.get(&(mount.source.clone(), mount.target.clone())) else { continue };
-                let written = users.get(&spec.name).or(users.values().min_by_key(|sent| sent.is_some()));
-                found.extend(written.cloned().flatten().map(|it| ProjectMount { service: spec.name.clone(), ..it }));
+            for pb::Mount { source, target, read_only, .. } in mounts {
+                let Some(users) = self.binds.get(&(source.clone(), target.clone())) else { continue };
+                let Some(bind) = users.get(&spec.name).or(users.values().min_by_key(|it| it.travels)) else { continue };
+                let (service, source, target) = (spec.name.clone(), source.clone(), target.clone());
+                let mount = ProjectMount {
+                    service,
+                    source,
+                    target,
+                    is_required: bind.send.is_some(),
+                    place: bind.place.clone(),
+                };
+                if bind.is_relative {
+                    let ProjectMount { service, source, target, place, .. } = mount.clone();
+                    // The read-only copy of a writable mount must show the same files.
+                    let send = bind.send.filter(|send| !send || !read_only || bind.travels);
+                    relative.push(RelativeMount { service, source, target, is_written: !read_only, send, place });
+                }
+                if bind.travels && *read_only {
+                    travelling.push(mount);
+                }
             }
         }
-        found
+        (travelling, relative)
     }
 
     fn bind(settings: &Fields<'_>, mount: &mut pb::Mount) -> Result<()> {

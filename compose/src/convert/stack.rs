@@ -6,7 +6,9 @@ use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use skep_proto::model::{ServiceName, ServiceSpec};
 use skep_proto::pb;
 
+use super::mounts::WrittenBind;
 use super::objects::Declarations;
+use super::paths::RelativeMount;
 use super::ports::PortPlaces;
 use super::{ProjectMount, ServiceBuild, dependencies, extension, ports};
 use crate::field::{Field, Fields};
@@ -35,6 +37,8 @@ pub struct Stack {
     pub named_builds: BTreeSet<String>,
     /// The bind mounts whose files the caller should send to the nodes.
     pub project_mounts: Vec<ProjectMount>,
+    /// The bind mounts with relative paths.
+    pub(super) relative_mounts: Vec<RelativeMount>,
     /// The source line of each port, by service name.
     port_places: BTreeMap<String, PortPlaces>,
 }
@@ -69,9 +73,20 @@ impl Project {
     fn convert(&self, mut converter: Converter<'_>) -> Result<Stack> {
         let spec = converter.stack().map_err(|error| self.remarks.explain(error))?;
         converter.remarks.tidy();
-        let (folder, project_mounts) = (self.folder.clone(), converter.project_mounts(&spec));
+        let (folder, (project_mounts, relative_mounts)) = (self.folder.clone(), converter.project_mounts(&spec));
         let Converter { places, remarks, builds, unnamed_images, named_builds, port_places, .. } = converter;
-        Ok(Stack { spec, places, remarks, folder, builds, unnamed_images, named_builds, project_mounts, port_places })
+        Ok(Stack {
+            spec,
+            places,
+            remarks,
+            folder,
+            builds,
+            unnamed_images,
+            named_builds,
+            project_mounts,
+            relative_mounts,
+            port_places,
+        })
     }
 }
 
@@ -94,8 +109,8 @@ pub(super) struct Converter<'a> {
     pub(super) builds: Vec<ServiceBuild>,
     pub(super) unnamed_images: BTreeMap<String, String>,
     pub(super) named_builds: BTreeSet<String>,
-    /// The bind mounts by source and target, and then by service. `None` is a path of the node.
-    pub(super) binds: BTreeMap<(String, String), BTreeMap<String, Option<ProjectMount>>>,
+    /// The bind mounts by source and target, and then by service.
+    pub(super) binds: BTreeMap<(String, String), BTreeMap<String, WrittenBind>>,
     port_places: BTreeMap<String, PortPlaces>,
 }
 

@@ -3,6 +3,7 @@
 mod input;
 mod keys;
 mod loading;
+mod paths;
 mod refusals;
 
 use std::io;

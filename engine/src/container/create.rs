@@ -10,6 +10,7 @@ use skep_runtime::{ContainerId, RuntimeError};
 use super::engine::Engine;
 use super::instance::Container;
 use super::machine::anonymous_labels;
+use super::project_volumes;
 use super::record_files::StoredState;
 use crate::container::networks::SHORT_ID;
 use crate::container::record::{RECORD_VERSION, Record};
@@ -140,8 +141,15 @@ impl Engine {
         self.save(record, StoredState::default()).await?;
         if !wanted.is_empty() {
             let volumes = self.machine.reserve_volumes(&id, wanted.clone()).await?;
+            let dirs: Vec<PathBuf> = volumes.into_iter().map(|volume| volume.path).collect();
+            if wanted.iter().any(project_volumes::is_project_volume) {
+                let Record { config, image_id, .. } = container.current().record.clone();
+                let (volumes, image, dirs) =
+                    (self.machine.volumes().clone(), self.machine.image(&image_id).await?, dirs.clone());
+                super::blocking(move || project_volumes::prepare(&volumes, &config, &dirs, &image)).await?;
+            }
             self.machine.fill_volumes(wanted, layers).await?;
-            container.current().record.volume_dirs = volumes.into_iter().map(|volume| volume.path).collect();
+            container.current().record.volume_dirs = dirs;
         }
         Ok(())
     }

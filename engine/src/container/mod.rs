@@ -104,6 +104,7 @@ mod name;
 mod networks;
 mod open;
 mod policy;
+mod project_volumes;
 mod record;
 mod record_files;
 mod remove;

@@ -56,6 +56,6 @@ pub(crate) mod walk;
 pub use error::FilesError;
 pub use member::{NewMember, NewMemberKind};
 pub use model::{ChangeKind, ContainerFiles, PathChange, PathStat, WriteOptions};
-pub use operations::{copy_from_image, move_content};
+pub use operations::{copy_from_image, move_content, prepare_directory};
 pub use size::size_bytes;
 pub use transfer::{ReceivedTree, TransferMeter, measure_tree, receive_tree, send_tree};

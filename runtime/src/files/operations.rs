@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::fchown;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, StatVfsMountFlags, fstat, fstatvfs, openat2};
+use rustix::fs::{Mode, OFlags, ResolveFlags, StatVfsMountFlags, fchmod, fstat, fstatvfs, mkdirat, openat, openat2};
 use rustix::io::Errno;
 
 use super::compare::MountPoints;
@@ -238,6 +239,54 @@ pub fn copy_from_image(layers: &[PathBuf], path: &str, target: &Path) -> Result<
     }
     copy_directory(&source, &new)?;
     Ok(true)
+}
+
+/// Creates the directory `subpath` below `top`, and lets a container write to it. `writer` has the
+/// container's layers, the target of its mount, and its user.
+///
+/// Only an empty directory of root with the mode 755 changes. It gets the mode and the owner that the
+/// image has at the target. A user other than root becomes the owner in any case.
+///
+/// # Errors
+/// If a directory cannot be created or changed, or if the image cannot be read.
+#[doc(hidden)]
+pub fn prepare_directory(
+    top: &Path,
+    subpath: &str,
+    writer: Option<(&[PathBuf], &str, &str)>,
+) -> Result<(), FilesError> {
+    const NEW: u32 = 0o755;
+    let failed = |error: Errno| directory_error("prepare", &top.join(subpath), error);
+    let mut dir = open_directory(top)?;
+    for name in subpath.split('/').filter(|name| !matches!(*name, "" | ".")) {
+        if name == ".." {
+            return Ok(());
+        }
+        let created = mkdirat(&dir.fd, name, Mode::from_raw_mode(NEW));
+        let next = match openat(&dir.fd, name, DIRECTORY, Mode::empty()) {
+            // A task has put a file or a link there. The mount decides whether it can be used.
+            Err(Errno::NOTDIR | Errno::LOOP) => return Ok(()),
+            next => next.map_err(|error| failed(created.err().unwrap_or(error)))?,
+        };
+        if created.is_ok() {
+            fchmod(&next, Mode::from_raw_mode(NEW)).map_err(failed)?;
+        }
+        dir = FileHandle::new(next).map_err(failed)?;
+    }
+    let is_new =
+        dir.stat.st_uid == 0 && dir.stat.st_mode & 0o7777 == NEW && is_empty(dir.fd.as_fd()).map_err(failed)?;
+    let Some((layers, target, wanted)) = writer.filter(|(layers, ..)| is_new && !layers.is_empty()) else {
+        return Ok(());
+    };
+    let view = RootView::of_layers(layers.to_vec(), &[])?;
+    let model = find_target(view.root(), target).ok().filter(FileHandle::is_dir).map_or(dir.stat, |found| found.stat);
+    let (passwd, group) = (read_text(view.root(), "/etc/passwd")?, read_text(view.root(), "/etc/group")?);
+    // The start of the container reports an unknown user.
+    let user = user::resolve(wanted, &passwd, &group).ok().filter(|ids| ids.uid != 0);
+    let (uid, gid) = user.map_or((model.st_uid, model.st_gid), |ids| (ids.uid, ids.gid));
+    let path = top.join(subpath).display().to_string();
+    fchown(&dir.fd, Some(uid), Some(gid)).map_err(|source| FilesError::File { action: "prepare", path, source })?;
+    fchmod(&dir.fd, Mode::from_raw_mode(model.st_mode & 0o7777 | 0o700)).map_err(failed)
 }
 
 /// Moves the content and the attributes of the directory `source` to the directory `target`. Both

@@ -125,7 +125,8 @@ def compose(server_file):
             web("configs: [a]") + f"configs: {{a: {{file: {path}}}}}",
         ]:
             refused("INVALID_ARGUMENT", "it was not sent", lambda: deploy(text))
-    refused("INVALID_ARGUMENT", "mount ./html", lambda: deploy(web("volumes: [./html:/html]")))
+    refused("INVALID_ARGUMENT", "mount ./html", lambda: deploy(web("volumes: [./html:/html:ro]")))
+    refused("INVALID_ARGUMENT", "mount ./init.sql", lambda: deploy(web("volumes: [./init.sql:/init.sql]")))
     refused("INVALID_ARGUMENT", "compose.yaml:1", lambda: deploy(web("? " + "ä" * 20_000 + " : 1")))
     refused("INVALID_ARGUMENT", "1024 ports", lambda: deploy(web("ports: [%s]" % ("1-1000," * 2000))))
     sent = "volumes: [{type: bind, source: /html, target: /html, read_only: true, x-skep: {send: true}}]"

@@ -29,7 +29,7 @@ pub(super) async fn deploy(
     request: pb::DeployComposeRequest,
 ) -> Result<pb::DeployComposeReply, Status> {
     check_caller(channel, &request.name).await?;
-    let (mut stack, request) = read(request).await?;
+    let (mut stack, request) = read(request, deployed(channel).await?).await?;
     let (spec, prune, no_rollback) = (Some(std::mem::take(&mut stack.spec)), request.prune, request.no_rollback);
     let pb::DeployComposeRequest { allow_new_data, allow_second_writer, .. } = request;
     let mut deploy =
@@ -66,12 +66,21 @@ async fn check_caller(channel: &CallerChannel, name: &str) -> Result<(), Status>
     }
 }
 
-async fn read(request: pb::DeployComposeRequest) -> Result<(Stack, pb::DeployComposeRequest), Status> {
+/// Returns the services that the caller may see.
+async fn deployed(channel: &CallerChannel) -> Result<Vec<pb::ServiceSpec>, Status> {
+    let entries = channel.control().list_services(pb::ListServicesRequest::default()).await?.into_inner();
+    entries.try_filter_map(|entry| std::future::ready(Ok(entry.service.and_then(|it| it.spec)))).try_collect().await
+}
+
+async fn read(
+    request: pb::DeployComposeRequest,
+    services: Vec<pb::ServiceSpec>,
+) -> Result<(Stack, pb::DeployComposeRequest), Status> {
     let permit = READER.acquire().await;
     let reading = tokio::task::spawn_blocking(move || {
         // The thread holds the permit, because it continues if the client disconnects.
         let _permit = permit;
-        let stack = project::read(&request)?;
+        let stack = project::read(&request, &services)?;
         if stack.spec.encoded_len() > REQUEST_BYTES_MAX {
             let (name, max) = (&request.name, REQUEST_BYTES_MAX >> 20);
             return Err(format!(

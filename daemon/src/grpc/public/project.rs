@@ -3,9 +3,10 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use skep_compose::{LoadOptions, ProjectFiles, Stack, absolute_path};
+use skep_compose::{LoadOptions, LocalFiles, PathFacts, ProjectFiles, Stack, absolute_path};
 use skep_proto::model::ServiceName;
 use skep_proto::pb;
 
@@ -50,8 +51,24 @@ impl ProjectFiles for SentFiles<'_> {
     }
 }
 
-/// Converts the files of the request to a stack. The error completes "failed to".
-pub(super) fn read(request: &pb::DeployComposeRequest) -> Result<Stack, String> {
+impl SentFiles<'_> {
+    /// Returns what the client has at a path, as far as the request shows it. A name with an extension
+    /// counts as a file, so that no task gets a folder in its place.
+    fn look_at(&self, path: &str) -> LocalFiles {
+        let folder = format!("{path}/");
+        if self.files.range(folder.clone()..).next().is_some_and(|(name, _)| name.starts_with(&folder)) {
+            LocalFiles::Folder
+        } else if self.files.contains_key(path) || Path::new(path).extension().is_some() {
+            LocalFiles::File
+        } else {
+            LocalFiles::Missing
+        }
+    }
+}
+
+/// Converts the files of the request to a stack. `services` are the deployed ones. The error
+/// completes "failed to".
+pub(super) fn read(request: &pb::DeployComposeRequest, services: &[pb::ServiceSpec]) -> Result<Stack, String> {
     if ServiceName::new(&request.name).is_err() {
         let rule = "a name has 1 to 63 letters, digits, '-' or '_', and begins and ends with a letter or digit";
         return Err(format!("use {:?} as the name of a stack: {rule}", request.name));
@@ -69,7 +86,10 @@ pub(super) fn read(request: &pb::DeployComposeRequest) -> Result<Stack, String> 
         ..LoadOptions::default()
     };
     let stack = skep_compose::load(&options, &files).and_then(|project| project.stack(&files));
-    let stack = stack.map_err(|error| error.to_string())?;
+    let mut stack = stack.map_err(|error| error.to_string())?;
+    let facts = PathFacts { services, nodes: &[], is_on_node: false, local: &|path| files.look_at(path) };
+    let notices = stack.place_paths(&facts);
+    stack.remarks.notices.extend(notices);
     stack.spec.services.iter().flat_map(|service| &service.spec).try_for_each(check_mounts)?;
     if let Some(mount) = stack.project_mounts.first() {
         return Err(format!("read {}: only `skep stack deploy` sends mounted files; use it, or a config", mount.place));
@@ -77,7 +97,7 @@ pub(super) fn read(request: &pb::DeployComposeRequest) -> Result<Stack, String> 
     Ok(stack)
 }
 
-/// Refuses the mount of a relative path. The task would get an empty folder instead of the client's.
+/// Refuses the mount of the client's files. The task would get an empty folder instead.
 fn check_mounts(spec: &pb::ServiceSpec) -> Result<(), String> {
     let mut mounts = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
     let Some(mount) = mounts.find(|mount| mount.source.starts_with(LEVEL)) else { return Ok(()) };

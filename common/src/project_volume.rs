@@ -1,0 +1,18 @@
+//! Describes a volume that stands for a relative path of a stack. The client writes its mounts, and
+//! the engine of a node prepares the volume.
+
+/// The label of such a volume. Its value is the path, as in `./data`.
+pub const PATH_LABEL: &str = "skep.stack.path";
+
+/// The name of the only file in a volume that stands for a file.
+pub const FILE_NAME: &str = "skep-file";
+
+/// The folder of a container that has the seeds. A seed is an image mount with the first files of a
+/// volume.
+pub const SEED_FOLDER: &str = "/.skep-seeds/";
+
+/// Returns the path of a volume's seed in a container.
+#[must_use]
+pub fn seed_target(volume: &str) -> String {
+    format!("{SEED_FOLDER}{volume}")
+}

@@ -1,0 +1,215 @@
+//! Writes the homes of relative paths into a stack, and explains them to the user.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_common::project_volume::PATH_LABEL;
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::pb::{self, MountKind};
+
+use super::choose::{PathChoice, choose};
+use super::{KEPT_LABEL, PathFacts, PathHome, ProjectPath, RelativeMount, SENT_LABEL, below};
+use crate::convert::{ProjectMount, Stack};
+use crate::remark::Remark;
+
+/// Maximum number of relative paths. A stack with more is refused, because each is compared with all.
+const PATHS_MAX: usize = 2_048;
+
+const SEND_TRUE: &str = "\"x-skep: {send: true}\" in the long syntax of the mount";
+
+impl Stack {
+    /// Returns whether a mount has a relative path.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_relative_paths(&self) -> bool {
+        !self.relative_mounts.is_empty()
+    }
+
+    /// Replaces the client's folder in the mounts with relative paths, and updates `project_mounts`.
+    /// Returns the notices, and adds the refusals to the missing input.
+    #[doc(hidden)]
+    pub fn place_paths(&mut self, facts: &PathFacts<'_>) -> Vec<Remark> {
+        let paths = self.project_paths(facts);
+        if let Some(path) = paths.get(PATHS_MAX) {
+            let message = format!("the stack mounts more than {PATHS_MAX} relative paths; mount their folders");
+            self.remarks.miss(&path.mounts[0].place, message);
+            return Vec::new();
+        }
+        let (choices, mut notices) = (choose(&self.spec, &self.folder, &paths, facts), Vec::new());
+        let mut by_service = BTreeMap::<&str, BTreeMap<&str, &PathChoice<'_>>>::new();
+        for choice in &choices {
+            let place = &choice.path.mounts[0].place;
+            match choices.iter().find_map(|inner| conflict(choice, inner)) {
+                Some(message) => self.remarks.miss(place, message),
+                None => notices.extend(notice(choice, facts).map(|message| Remark { place: place.clone(), message })),
+            }
+            for mount in &choice.path.mounts {
+                by_service.entry(&mount.service).or_default().insert(&mount.target, choice);
+            }
+        }
+        let is_placed =
+            |it: &ProjectMount| by_service.get(&*it.service).is_some_and(|own| own.contains_key(&*it.target));
+        let (placed, others) = std::mem::take(&mut self.project_mounts).into_iter().partition(is_placed);
+        self.project_mounts = others;
+        self.list_files(&choices, placed, facts.is_on_node);
+        for spec in self.spec.services.iter_mut().flat_map(|service| &mut service.spec) {
+            if let Some(own) = by_service.get(spec.name.as_str()) {
+                rewrite(spec, own, &self.spec.name);
+            }
+        }
+        notices.sort();
+        notices
+    }
+
+    /// Groups the relative mounts by their paths. A folder comes before the paths in it.
+    fn project_paths(&self, facts: &PathFacts<'_>) -> Vec<ProjectPath> {
+        let mut by_source = BTreeMap::<&str, Vec<RelativeMount>>::new();
+        // A read-only mount with `send: true` gets the client's files in any case.
+        for mount in self.relative_mounts.iter().filter(|mount| mount.is_written || mount.send != Some(true)) {
+            by_source.entry(&mount.source).or_default().push(mount.clone());
+        }
+        let path = |(source, mut mounts): (&str, Vec<RelativeMount>)| {
+            mounts.sort_by_key(|mount| !mount.is_written);
+            let (name, local) = (relative_name(&self.folder, source), (facts.local)(source));
+            ProjectPath { source: source.to_owned(), name, local, mounts }
+        };
+        by_source.into_iter().map(path).collect()
+    }
+
+    /// Lists the mounts whose files the client should send. `placed` has those that the files alone suggest.
+    fn list_files(&mut self, choices: &[PathChoice<'_>], placed: Vec<ProjectMount>, is_on_node: bool) {
+        let (mut undecided, mut seeds) = (BTreeSet::new(), BTreeSet::new());
+        for PathChoice { path, home, .. } in choices {
+            let is_inside = !path.name.starts_with("..");
+            for mount in &path.mounts {
+                let RelativeMount { service, source, target, place, .. } = mount.clone();
+                let sent = ProjectMount { service, source, target, is_required: false, place };
+                match home {
+                    PathHome::Sent if is_inside || !is_on_node => self.project_mounts.push(sent),
+                    PathHome::Volume(volume, _) => {
+                        let Some(seed) = volume.seed.as_ref().filter(|seed| seed.kind() == MountKind::Bind) else {
+                            continue;
+                        };
+                        let is_required = choices.iter().any(|it| it.path.source == seed.source && it.path.asks(true));
+                        let (source, target) = (seed.source.clone(), seed.target.clone());
+                        if seeds.insert((&mount.service, &seed.target)) {
+                            self.project_mounts.push(ProjectMount { source, target, is_required, ..sent });
+                        }
+                    }
+                    PathHome::Node(_, _) if path.asks(false) && !path.is_written() => {
+                        undecided.insert(&path.source);
+                    }
+                    PathHome::Node(..) | PathHome::Sent => {}
+                }
+            }
+        }
+        // One mount with `send: false` does not decide for the other readers of its path.
+        self.project_mounts.extend(placed.into_iter().filter(|mount| undecided.contains(&mount.source)));
+    }
+}
+
+/// Returns the path relative to `folder`, as in `./data`, `../data` or `.`.
+fn relative_name(folder: &str, source: &str) -> String {
+    let parts = |path| str::split(path, '/').filter(|part: &&str| !part.is_empty());
+    let common = parts(folder).zip(parts(source)).take_while(|(a, b)| a == b).count();
+    let ups = parts(folder).count() - common;
+    let start = if ups == 0 { vec!["."] } else { vec![".."; ups] };
+    start.into_iter().chain(parts(source).skip(common)).collect::<Vec<_>>().join("/")
+}
+
+/// Rewrites the mounts of a service. `choices` has the choice for each target.
+fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>, stack: &str) {
+    let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { return };
+    let (mut seeds, mut lists) = (BTreeMap::<&String, &pb::Mount>::new(), BTreeMap::<&str, BTreeSet<&str>>::new());
+    for mount in &mut container.mounts {
+        let Some(PathChoice { path, home, .. }) = choices.get(mount.target.as_str()) else { continue };
+        match home {
+            PathHome::Node(stored, may_create) => {
+                mount.source.clone_from(stored);
+                let options = mount
+                    .bind
+                    .take()
+                    .map(|it| pb::BindOptions { create_source: it.create_source && *may_create, ..it });
+                mount.bind = options.filter(|options| *options != pb::BindOptions::default());
+                if !path.is_written() && *stored != path.source {
+                    lists.entry(KEPT_LABEL).or_default().insert(&path.name);
+                }
+            }
+            PathHome::Volume(volume, subpath) => {
+                let labels =
+                    [(NAMESPACE_LABEL.to_owned(), stack.to_owned()), (PATH_LABEL.to_owned(), volume.path.clone())];
+                mount.set_kind(MountKind::Volume);
+                (mount.source, mount.subpath, mount.bind) = (volume.name.clone(), subpath.clone(), None);
+                mount.volume = Some(pb::VolumeOptions { no_copy: true, labels: labels.into(), ..Default::default() });
+                seeds.extend(volume.seed.as_deref().map(|seed| (&seed.target, seed)));
+            }
+            PathHome::Sent if mount.read_only => {}
+            PathHome::Sent => {
+                mount.read_only = true;
+                lists.entry(SENT_LABEL).or_default().insert(&path.name);
+            }
+        }
+    }
+    container.mounts.extend(seeds.into_values().cloned());
+    spec.labels.extend(lists.into_iter().map(|(label, names)| (label.to_owned(), Vec::from_iter(names).join(":"))));
+}
+
+/// Returns a refusal if the mount of a folder would not show the volume of a path in it.
+fn conflict(outer: &PathChoice<'_>, inner: &PathChoice<'_>) -> Option<String> {
+    let (PathHome::Volume(own, _), PathHome::Volume(other, _)) = (&outer.home, &inner.home) else { return None };
+    let is_hidden = own.name != other.name && below(&outer.path.source, &inner.path.source).is_some();
+    let (outer, inner) = (&outer.path.name, &inner.path.name);
+    is_hidden.then(|| {
+        format!(
+            "{outer} would not show the files of {inner}, which are in the volume {}; mount {inner} and the other \
+             parts of {outer} one by one, or get only the project's files with \"read_only: true\" and {SEND_TRUE}",
+            other.name
+        )
+    })
+}
+
+fn notice(choice: &PathChoice<'_>, facts: &PathFacts<'_>) -> Option<String> {
+    let PathChoice { path, home, earlier, .. } = choice;
+    let (name, source) = (&path.name, &path.source);
+    let is_free = |volume: &str| volume == name && path.is_written() && !name.starts_with("..");
+    let to_send = |volume: &str| {
+        let way = if is_free(volume) { "\":ro\"".to_owned() } else { format!("\"read_only: true\" and {SEND_TRUE}") };
+        format!("if the tasks only read them, add {way}, and each deploy sends them")
+    };
+    Some(match (home, earlier) {
+        (PathHome::Volume(volume, _), _) if volume.is_new && volume.seed.is_some() => format!(
+            "{name} is in the volume {}; the files of this machine fill only an empty volume, and later changes \
+             are not sent; {}",
+            volume.name,
+            to_send(&volume.path)
+        ),
+        (PathHome::Volume(volume, _), _) if path.local.has_content() => format!(
+            "{name} stays in the volume {}, and the files of this machine are not sent; {}",
+            volume.name,
+            to_send(&volume.path)
+        ),
+        (PathHome::Volume(volume, _), None) => format!("{name} is in the volume {} on the task's node", volume.name),
+        (PathHome::Node(stored, _), _) if stored != source || !(facts.is_on_node || path.asks(false)) => format!(
+            "{name} stays the path {stored} on the node, and the files of this folder are not used; to use another \
+             path, write it as an absolute path; {}",
+            to_send(if path.local.is_file() { name.as_str() } else { "" })
+        ),
+        (PathHome::Node(..), _) if !path.is_written() && !path.asks(false) => format!(
+            "{name} stays a path on the node, because tasks write there or already use it; {SEND_TRUE} sends the files"
+        ),
+        (PathHome::Node(..), None) if !path.asks(false) => {
+            format!("{name} is the path {source} on the node; if it exists, the tasks run only on nodes that have it")
+        }
+        (PathHome::Sent, _) if path.is_written() => format!(
+            "{name} is sent as a read-only file; add \":ro\", or if the tasks write to it, add {SEND_TRUE}, which \
+             copies it into a volume once"
+        ),
+        (PathHome::Sent, Some(PathHome::Node(old, _) | PathHome::Volume(super::PathVolume { name: old, .. }, _))) => {
+            format!("the tasks get {name} from this machine instead of {old}, whose files stay on the node")
+        }
+        (PathHome::Sent, None) if facts.is_on_node && name.starts_with("..") => format!(
+            "if {source} exists, the tasks run only on nodes that have it; {SEND_TRUE} sends a path outside the \
+             project folder"
+        ),
+        _ => return None,
+    })
+}
