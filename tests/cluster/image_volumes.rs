@@ -83,6 +83,24 @@ fn successor_gets_the_data_in_a_volume_of_the_image() {
 }
 
 #[test]
+fn successor_returns_to_the_node_with_the_volume_of_its_image() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let manager = with_image(&network);
+    create(&manager, "--restart-delay 0s", DATABASE).ok();
+    // Without its data, the successor would go to the node that has fewer tasks.
+    skep(&manager, "service create -d --name filler --stop-grace-period 0s pg sleep 999").ok();
+    wait_for_value("the filler", 2, || manager.container_pids().len());
+    let worker = network.machine();
+    worker.join(&manager);
+    worker.wait_until_ready(&manager);
+    skep(&manager, "service update --force db").ok();
+    wait_for_value("the second row", Some(2), || rows(&manager).pop());
+}
+
+#[test]
 fn unwritten_volume_of_the_image_goes_with_its_task() {
     if !can_run() {
         return;

@@ -26,7 +26,7 @@ use skep_engine::volume::{ANONYMOUS, BoundCopy, Volume};
 use skep_proto::model::data::{DATA_BYTES_MAX, is_path, source_text};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, NodeData};
+use skep_proto::model::{DataKind, NodeData, ServiceId};
 use skep_proto::pb;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -37,6 +37,9 @@ use self::shared::SharedProbes;
 pub(super) use self::source::create_source;
 use self::source::{MountTable, Sighting, Source};
 use self::tasks::TaskDataTable;
+
+/// The label that names the service of a volume which a task has got from its image.
+const KEPT_FOR: &str = "skep.kept.service-id";
 
 /// Time between two checks. The kernel sends no event for all the ways in which data can appear or
 /// vanish, such as a mount or a new parent directory.
@@ -117,6 +120,7 @@ impl Inventory {
             }
             let has_work = data.sources().next().is_some()
                 || !data.paths.is_empty()
+                || volumes.list().iter().any(|volume| volume.labels.contains_key(KEPT_FOR))
                 || !volumes.bindings().copies.is_empty()
                 || volumes.has_unstored_bindings();
             tokio::select! {
@@ -138,6 +142,7 @@ impl InventoryState {
     fn read(&self, round: Option<usize>) -> NodeData {
         self.containers.volumes().follow_disk();
         let (mut volumes, bindings) = self.containers.volumes().list_with_bindings();
+        let kept_for = self.services_with_kept_data(&volumes);
         volumes.retain(|volume| !volume.labels.contains_key(ANONYMOUS));
         let bound: BTreeSet<&str> = bindings.copies.iter().map(|copy| copy.source.as_str()).collect();
         let mut paths: BTreeSet<String> = self.paths.borrow().iter().cloned().collect();
@@ -145,6 +150,7 @@ impl InventoryState {
 
         let mut data = NodeData { is_complete: true, stacks: stacks(&volumes), ..NodeData::default() };
         data.marks.deleted.clone_from(&bindings.deleted);
+        data.marks.kept_for = kept_for;
         if let Some(round) = round {
             self.skip_idle(&mut volumes, &bound, round, &mut data);
         }
@@ -168,6 +174,16 @@ impl InventoryState {
         }
         data.truncate(DATA_BYTES_MAX);
         data
+    }
+
+    /// Returns the services whose tasks have written to a volume of their image.
+    fn services_with_kept_data(&self, volumes: &[Volume]) -> BTreeSet<ServiceId> {
+        let known = self.reported.lock().marks.kept_for.clone();
+        let service = |volume: &Volume| {
+            let service: ServiceId = volume.labels.get(KEPT_FOR)?.parse().ok()?;
+            (known.contains(&service) || self.containers.volumes().has_kept_data(&volume.name)).then_some(service)
+        };
+        volumes.iter().filter_map(service).collect()
     }
 
     /// Takes the idle volumes whose turn has not come out of `volumes`, and copies their last report.

@@ -12,7 +12,7 @@ use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
-use super::volumes::{by_ties, has_other_writer, report_deadline, waits_for_removed_service};
+use super::volumes::{by_ties, has_other_writer, node_with_kept_data, report_deadline, waits_for_removed_service};
 use crate::store::{Change, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
@@ -223,7 +223,11 @@ impl<'a> PassBuilder<'a> {
                 continue;
             }
             let Some(node) = node else {
-                free.push(task);
+                let kept = node_with_kept_data(state, task).and_then(|node| self.nodes.find(node));
+                match kept.filter(|index| need.room(&self.nodes, *index).is_ok()) {
+                    Some(index) => self.place(need, task, index),
+                    None => free.push(task),
+                }
                 continue;
             };
             match self.nodes.find(node) {

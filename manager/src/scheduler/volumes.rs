@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{DesiredState, Moment, NodeId, Revision, Service, Slot, Task};
+use skep_proto::model::{DesiredState, Moment, NodeId, Revision, Service, Slot, Task, TaskState};
 
 use crate::store::{DataView, State};
 
@@ -29,6 +29,14 @@ pub(super) fn by_ties<'a>(
         lists.entry((ties, waits_since.map(|_| task.meta.created_at))).or_default().push(task);
     }
     lists.into_values().rev().collect()
+}
+
+/// Returns the node on which the predecessor of a task has left data in a volume of its image. Such a
+/// volume binds no task, but the successor takes it over if it can run there.
+pub(super) fn node_with_kept_data(state: &State, task: &Task) -> Option<NodeId> {
+    let old = state.task(task.replaces?).filter(|old| !old.is_live())?;
+    let node = state.node(old.node?).filter(|_| old.status.state != TaskState::Rejected)?;
+    node.description.data.marks.kept_for.contains(&task.service).then_some(node.id)
 }
 
 /// Returns whether a task would start at once beside another task of its slot, on the same volumes.

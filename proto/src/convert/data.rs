@@ -50,14 +50,16 @@ impl From<&NodeData> for pb::NodeData {
 impl From<pb::DataMarks> for DataMarks {
     fn from(part: pb::DataMarks) -> Self {
         let sources = part.sources.into_iter().map(|(source, mark)| (source, mark.into())).collect();
-        Self { sources, deleted: part.deleted.into_iter().filter_map(DataId::new).collect() }
+        let kept_for = part.kept_for.iter().filter_map(|id| id.parse().ok()).collect();
+        Self { sources, deleted: part.deleted.into_iter().filter_map(DataId::new).collect(), kept_for }
     }
 }
 
 impl From<&DataMarks> for pb::DataMarks {
     fn from(part: &DataMarks) -> Self {
         let sources = part.sources.iter().map(|(source, mark)| (source.clone(), (*mark).into())).collect();
-        Self { sources, deleted: part.deleted.iter().map(|id| id.get()).collect() }
+        let kept_for = part.kept_for.iter().map(ToString::to_string).collect();
+        Self { sources, deleted: part.deleted.iter().map(|id| id.get()).collect(), kept_for }
     }
 }
 

@@ -1,7 +1,9 @@
 //! The identity of data. A name only finds data the first time; afterwards its identity counts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
+
+use super::id::ServiceId;
 
 /// Maximum number of deleted volumes that a node reports. It forgets the oldest first.
 pub const DELETED_MAX: usize = 1_024;
@@ -50,6 +52,8 @@ pub struct DataMarks {
     pub sources: BTreeMap<String, DataMark>,
     /// The volumes that users have removed while no service was bound to them, oldest first.
     pub deleted: Vec<DataId>,
+    /// The services whose tasks have written to a `VOLUME` of their image without a mount.
+    pub kept_for: BTreeSet<ServiceId>,
 }
 
 /// Returns whether the managers give this reason for a task that waits for its data. Each such

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::data::{is_path, source_text};
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Mode, Service, ServiceId, ServiceSpec, Slot};
+use skep_proto::model::{Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb::{self, DataChoice};
 
 use super::explain::{DataStory, name_of, place_of};
@@ -49,8 +49,7 @@ impl<'a> DataStory<'a> {
 
     /// Returns the slots that would wait for their data.
     fn careful_slots(&self) -> Vec<Slot> {
-        let is_idle = self.spec.mode == (Mode::Replicated { replicas: 0 });
-        if is_idle || self.task.placement.volume_move_after.is_some() { Vec::new() } else { self.slots() }
+        if self.task.placement.volume_move_after.is_some() { Vec::new() } else { self.slots() }
     }
 
     /// Returns the sources that would be new and empty in place of old data. `leaves` says which

@@ -103,7 +103,7 @@ impl Swarm {
             let mut disk = disk.clone();
             disk.entry("/srv/db".to_owned()).or_insert((DataKind::Missing, DataMark::default()));
             let sources = disk.iter().map(|(source, (_, mark))| (source.clone(), *mark)).collect();
-            let marks = DataMarks { sources, deleted: self.deleted.clone() };
+            let marks = DataMarks { sources, deleted: self.deleted.clone(), ..DataMarks::default() };
             disk.insert("/srv/agent.sock".to_owned(), (DataKind::Shared, DataMark::default()));
             let (paths, volumes) =
                 disk.into_iter().map(|(name, it)| (name, it.0)).partition(|it| it.0.starts_with('/'));

@@ -88,6 +88,11 @@ impl VolumeChange {
             if live().any(|service| stack_of(&service.spec.labels) == Some(stack)) {
                 return Some(format!("stack {stack} has services; remove the stack first"));
             }
+            let mut claims = state.claims().on_source(volume);
+            if let Some(claim) = claims.find(|claim| claim.is_external || claim.stack != *stack) {
+                let name = &claim.service;
+                return Some(format!("service {name} has used it as external data; remove it with `skep volume rm`"));
+            }
             users.extend(live().filter(|it| it.spec.task.container.mounts.iter().any(|it| it.source == *volume)));
         }
         let names = list(users.iter().map(|service| service.spec.name.as_str()));

@@ -32,6 +32,8 @@ pub struct DataClaim {
     pub mark: DataMark,
     /// Whether other nodes can mount the same data.
     pub is_shared: bool,
+    /// Whether the files of the stack declare the volume as external.
+    pub is_external: bool,
     /// The Raft index at which the slot has got this copy.
     pub since: u64,
     /// For a removed node, the time at which it went down.
@@ -153,6 +155,7 @@ impl From<&DataClaim> for pb::DataClaim {
             hostname: claim.hostname.clone(),
             mark: Some(claim.mark.into()),
             is_shared: claim.is_shared,
+            is_external: claim.is_external,
             since: claim.since,
             left: claim.left,
             lost_at: claim.lost_at.0,
@@ -177,6 +180,7 @@ impl TryFrom<pb::DataClaim> for DataClaim {
             hostname: claim.hostname,
             mark: claim.mark.unwrap_or_default().into(),
             is_shared: claim.is_shared,
+            is_external: claim.is_external,
             since: claim.since,
             left: claim.left,
             lost_at: Moment(claim.lost_at),

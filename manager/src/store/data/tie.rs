@@ -248,6 +248,7 @@ impl<'a> DataView<'a> {
             hostname: self.state.node(node).map(|node| node.description.hostname.clone()).unwrap_or_default(),
             mark: DataMark::default(),
             is_shared: self.kind(node, source) == Some(DataKind::Shared),
+            is_external: self.task.data_mounts().any(|mount| mount.source == source && mount.is_external(self.spec)),
             since: self.state.index(),
             lost_at: Moment(0),
             left: 0,

@@ -158,7 +158,7 @@ fn identity_change(state: &State, draw: u64) -> Change {
         return Change::SetDataClaims(vec![view.new_claim(&volumes[0], "/data", Slot::Replica(1), node.id)]);
     }
     let deleted = mark.id.filter(|_| draw.is_multiple_of(13)).into_iter().collect();
-    let marks = DataMarks { sources: volumes.clone().map(|name| (name, mark)).into(), deleted };
+    let marks = DataMarks { sources: volumes.clone().map(|name| (name, mark)).into(), deleted, ..DataMarks::default() };
     let volumes = volumes.map(|name| (name, DataKind::Local)).into();
     let data = NodeData { is_complete: true, volumes, marks, ..NodeData::default() };
     let description = Some(Box::new(NodeDescription { data, ..node.description.clone() }));
