@@ -47,7 +47,7 @@ pub(crate) enum DriverEvent {
     /// Result of a write of the task list.
     Written(Written),
     /// The new description of the machine, or `None` if its data has changed and must be read.
-    Described(Option<Result<NodeDescription, ExecError>>),
+    Described(Option<Box<Result<NodeDescription, ExecError>>>),
     /// Result of a certificate renewal.
     Renewed(Result<Identity, IdentityError>),
     /// A timer has expired.
@@ -177,7 +177,7 @@ impl Driver {
             (task, input) = self.steps.next() => DriverEvent::Task(task, input),
             event = self.link.next() => DriverEvent::Link(event),
             written = self.storage.next() => DriverEvent::Written(written),
-            description = self.describer.next() => DriverEvent::Described(description),
+            description = self.describer.next() => DriverEvent::Described(description.map(Box::new)),
             renewed = self.renewal.next() => DriverEvent::Renewed(renewed),
             () = tokio::time::sleep(sleep) => DriverEvent::Tick,
         }
@@ -206,7 +206,7 @@ impl Driver {
             DriverEvent::Link(event) => self.handle_link(now, event),
             DriverEvent::Written(result) => self.written(now, result),
             DriverEvent::Described(Some(result)) => {
-                if let Some(description) = self.describer.end(now, result) {
+                if let Some(description) = self.describer.end(now, *result) {
                     let effects = self.machine.set_description(self.config.override_description(description));
                     self.apply(now, effects);
                 }

@@ -78,7 +78,8 @@ impl StackDraft<'_> {
         let Some(NewData { message, .. }) = all.first() else { return Vec::new() };
         let message = message.clone();
         let cure =
-            "mount that data again (a volume keeps its old name with \"name:\"), or use --allow-new-data".to_owned();
+            "mount that data again (a volume with \"name:\", a path in its absolute form), or use --allow-new-data"
+                .to_owned();
         let permits = all.into_iter().map(|new| if is_allowed { new.permit } else { Err(cure.clone()) });
         match permits.collect::<Result<Vec<_>, _>>() {
             Ok(claims) => {
