@@ -16,14 +16,11 @@ use crate::diff;
 use crate::html::{encode, quote, sentence, url};
 use crate::layout::WebPage;
 use crate::server::Visitor;
-use crate::summary::{task_name, word};
+use crate::summary::word;
 use crate::view::ClusterView;
 
 /// After this time, the user reads that the result of a change is unknown.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(30);
-
-/// How long a drain is watched for warnings. Later ones appear only on the overview.
-const DRAIN_WATCH_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -141,7 +138,11 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         }
     };
     let history = if action == PageAction::Rollback { view.history(name).await? } else { Vec::new() };
-    let choices = if action.is_for_data() { data_choices(view, name).await? } else { Markup::default() };
+    let about_data = match action {
+        PageAction::Drain => bound_data(&view.bound_data(name).await?),
+        _ if action.is_for_data() => data_choices(view, name).await?,
+        _ => Markup::default(),
+    };
     let versions = history.last().zip(history.iter().find(|record| record.spec_version == to));
     let unit = if action == PageAction::RollbackStack { "revision" } else { "version" };
     let is_harmful = !matches!(
@@ -154,7 +155,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
             p { (effect) }
             @if let Some((current, target)) = versions { (diff::between(view.site.spec_format, current, target)) }
             @if let Some(count) = replicas { label { "Replicas" input type="number" name="replicas" min="0" value=(count) required; } }
-            (choices)
+            (about_data)
             input type="hidden" name="to" value=(to);
             div {
                 small { "The same on the command line" }
@@ -169,6 +170,18 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         }
     };
     Ok(WebPage { is_static: true, ..WebPage::new(label, body) })
+}
+
+/// Names the data for which tasks will wait after a drain.
+fn bound_data(names: &[String]) -> Markup {
+    html! {
+        @if !names.is_empty() {
+            .banner.warning { p {
+                "Only this node has " (names.join(", ")) ". To take the volumes along, add " code { "--move-volumes" }
+                " to the command."
+            } }
+        }
+    }
 }
 
 /// Lets the user choose a node, and a replica if several wait. An option has its flag for the command.
@@ -236,8 +249,10 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
             let node = control.get_node(reference(&name)).await?.into_inner().node.unwrap_or_default();
             let (version, mut spec) = (node.meta.unwrap_or_default().version, node.spec.unwrap_or_default());
             spec.set_availability(if action == PageAction::Drain { Availability::Drain } else { Availability::Active });
-            control.update_node(pb::UpdateNodeRequest { r#ref: name.clone(), version, spec: Some(spec) }).await?;
-            return Ok(within(DRAIN_WATCH_MAX, stranded_tasks(client, &name)).await.unwrap_or_default());
+            return control
+                .update_node(pb::UpdateNodeRequest { r#ref: name, version, spec: Some(spec) })
+                .await
+                .map(|_| Vec::new());
         }
         PageAction::UseCopy | PageAction::StartEmpty => {
             let choice = if action == PageAction::UseCopy { DataChoice::UseCopy } else { DataChoice::StartEmpty };
@@ -247,18 +262,4 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
         }
     };
     Ok(reply?.into_inner().warnings)
-}
-
-/// Follows a drain until the managers name tasks that wait for data, and returns their reasons.
-async fn stranded_tasks(client: &UserClient, node: &str) -> Result<Vec<String>, Status> {
-    let mut stream = client.control().watch_node(reference(node)).await?.into_inner();
-    while let Some(progress) = stream.message().await? {
-        let waiting = progress.moves.iter().filter(|task| is_wait_for_data(&task.reason));
-        let reasons: Vec<String> =
-            waiting.map(|task| format!("task {}: {}", task_name(&task.service_name, task.slot), task.reason)).collect();
-        if !reasons.is_empty() || progress.converged || progress.availability() != Availability::Drain {
-            return Ok(reasons);
-        }
-    }
-    Ok(Vec::new())
 }

@@ -256,6 +256,12 @@ impl<'a> ClusterView<'a> {
         node.ok_or_else(|| Status::not_found(format!("there is no node {word}")))
     }
 
+    /// Names the data that services can use only on this node.
+    pub(crate) async fn bound_data(&self, node: &str) -> Result<Vec<String>, Status> {
+        let entry = self.read_one(&format!("node {node}"), unary(self.client.control().get_node(reference(node)))).await?;
+        Ok(entry.bound_data)
+    }
+
     /// Returns the objects of a kind by name, without their data.
     pub(crate) async fn objects(&self, kind: pb::ObjectKind) -> Result<Vec<(pb::Meta, pb::ObjectSpec)>, Status> {
         let request = pb::ListObjectsRequest { kind: kind.into(), ..Default::default() };

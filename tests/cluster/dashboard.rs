@@ -99,8 +99,9 @@ fn browser_starts_a_task_without_the_data_for_which_it_waits() {
     browser.see("No problems");
     browser.open(&format!("{LOCAL}/ui/nodes/{other}"));
     browser.click("header", "Drain");
+    browser.see("Only this node has volume rows of service db");
     browser.click("dialog", "Drain");
-    browser.see("volume rows");
+    browser.see("accepted the change");
     browser.open(&format!("{LOCAL}/ui/services/db"));
     browser.click("main", "Start empty");
     browser.type_into("select[@name='node']", own);

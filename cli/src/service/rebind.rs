@@ -33,9 +33,8 @@ pub(crate) struct RebindFlags {
 /// If no slot waits, if the node has no suitable data, or if the tasks do not run in time.
 pub(super) async fn run(daemon: &Daemon, flags: &RebindFlags, choice: pb::DataChoice) -> anyhow::Result<Exit> {
     let deadline = flags.wait.deadline();
-    let service = super::get(daemon, &flags.service).await?;
     let request = pb::RebindDataRequest {
-        r#ref: super::id(&service),
+        r#ref: flags.service.clone(),
         choice: choice.into(),
         node: flags.node.clone().unwrap_or_default(),
         slot: flags.slot.unwrap_or(0),
@@ -46,6 +45,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &RebindFlags, choice: pb::DataCh
     if flags.wait.detach {
         return Ok(Exit::Done);
     }
+    // The choice of a copy for a running task has updated the service.
+    let service = super::get(daemon, &flags.service).await?;
     if is_job(&service) {
         let mut runs = service.job_status.iter().flat_map(|job| &job.runs);
         return match runs.find(|run| run.state() == pb::RunState::Running) {
