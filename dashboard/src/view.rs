@@ -258,7 +258,8 @@ impl<'a> ClusterView<'a> {
 
     /// Names the data that services can use only on this node.
     pub(crate) async fn bound_data(&self, node: &str) -> Result<Vec<String>, Status> {
-        let entry = self.read_one(&format!("node {node}"), unary(self.client.control().get_node(reference(node)))).await?;
+        let entry =
+            self.read_one(&format!("node {node}"), unary(self.client.control().get_node(reference(node)))).await?;
         Ok(entry.bound_data)
     }
 

@@ -10,7 +10,7 @@ use skep_agent::task::TaskInput;
 use skep_agent::worker::TaskList;
 use skep_proto::convert::required;
 use skep_proto::model::{
-    DataKind, Moment, NodeData, NodeDescription, NodeId, Platform, Resources, SteadyTime, TaskId, TaskState, TaskStatus,
+    Moment, NodeDescription, NodeId, Platform, Resources, SteadyTime, TaskId, TaskState, TaskStatus,
 };
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
@@ -113,15 +113,11 @@ impl SimAgent {
 
     fn description(&self) -> NodeDescription {
         NodeDescription {
-            hostname: format!("n{}", self.index),
+            hostname: format!("n{}", self.executor.disk.first_agent.unwrap_or(self.index)),
             platform: Platform { os: "linux".into(), architecture: "x86_64".into() },
             resources: Resources { nano_cpus: CPUS, memory_bytes: MEMORY, pids: 0 },
             engine_labels: self.labels.clone(),
-            data: NodeData {
-                is_complete: true,
-                volumes: self.executor.volumes.iter().map(|name| (name.clone(), DataKind::Local)).collect(),
-                ..NodeData::default()
-            },
+            data: self.executor.disk.report(),
             ..NodeDescription::default()
         }
     }
@@ -133,6 +129,7 @@ impl SimAgent {
         }
         self.incarnation += 1;
         self.executor.incarnation = self.incarnation;
+        self.executor.disk.watched_paths.clear();
         let mut time = SteadyTime::new(monotonic(ctx.now), self.clock.wall(ctx.now));
         let now = time.now(monotonic(ctx.now), self.clock.wall(ctx.now));
         let (managers, seed) = (self.disk.managers.clone(), ctx.rng.seed());
@@ -198,7 +195,7 @@ impl SimAgent {
                 NodeEffect::Send(message) => send_message(ctx, daemon, message),
                 NodeEffect::StoreContact(contact) => self.executor.watchdog_refreshed_at = Some(contact),
                 NodeEffect::SessionOpened => daemon.sent_reports.clear(),
-                // A simulated cluster is never restored from a backup, so its epoch never changes.
+                // The managers of an earlier epoch never return, so the agent need not remember it.
                 NodeEffect::StoreEpoch(_) => {}
                 NodeEffect::StoreManagers(managers) => self.disk.managers = managers,
                 NodeEffect::Disconnect => {
@@ -284,6 +281,7 @@ impl SimAgent {
             // The node has left the cluster and deletes its certificate, even if a container could
             // not be removed.
             self.has_left = true;
+            self.executor.disk.unbind();
             ctx.schedule_in(MS, SimEvent::ApplyRole(self.index));
             self.disk = AgentDisk { list: Vec::new(), managers: std::mem::take(&mut self.disk.managers) };
         } else {
@@ -324,16 +322,19 @@ impl SimAgent {
             observations = self.run_machine(ctx, |machine, now| machine.step(now, task, input));
         }
         // As in the real agent, the report on a new volume follows the step.
-        if self
-            .daemon
-            .as_ref()
-            .is_some_and(|it| it.machine.description().data.volumes.len() < self.executor.volumes.len())
-        {
-            let description = self.description();
-            observations.extend(self.run_machine(ctx, |machine, _| machine.set_description(description)));
-        }
+        observations.extend(self.report_data(ctx));
         observations.extend((outcome == StepOutcome::Started).then_some(Observation::TaskStarted(task)));
         observations
+    }
+
+    /// Sends a new description if the data of the machine has changed.
+    pub(crate) fn report_data(&mut self, ctx: &mut SimContext) -> Vec<Observation> {
+        if self.daemon.as_ref().is_none_or(|it| it.machine.description().data == self.executor.disk.report()) {
+            return Vec::new();
+        }
+        let description = self.description();
+        ctx.log(format_args!("agent {} reports its data: {:?}", self.index, description.data.marks.sources));
+        self.run_machine(ctx, |machine, _| machine.set_description(description))
     }
 
     pub(crate) fn handle_exit(&mut self, ctx: &mut SimContext, task: TaskId) -> Vec<Observation> {
@@ -356,6 +357,9 @@ impl SimAgent {
             Packet::Accept => self.run_machine(ctx, NodeMachine::connected),
             Packet::FromManager(message) => {
                 let Some(message) = message.message else { return Vec::new() };
+                if let FromManager::Assignments(assignments) = &message {
+                    self.executor.disk.receive(assignments);
+                }
                 let acknowledged = take_acknowledged(daemon, &message);
                 if !acknowledged.is_empty() {
                     ctx.log(format_args!("agent {}: acknowledged: {acknowledged:?}", self.index));

@@ -6,10 +6,12 @@ use skep_manager::store::{Change, ProposeError, Transaction};
 use skep_proto::model::NodeRole;
 
 use super::check;
+use super::data::DataRequest;
 use super::queue::{ProposalOwner, ProposalResult, SimEvent};
 use super::requests::{self, ApiAnswer, SimRequest};
 use super::simulation::Simulation;
 use super::time::{MS, Micros};
+use super::workload::Workload;
 
 /// Probability that a response is lost, in permille.
 const LOST_ANSWERS_PERMILLE: u64 = 30;
@@ -25,8 +27,13 @@ impl Simulation {
         if self.ctx.faults.is_off {
             return;
         }
-        let next = self.random_interval();
+        // The data of a slot is at risk only after several requests, so its operator is faster.
+        let has_databases = self.user.workload == Workload::Data;
+        let next = self.random_interval() / if has_databases { 3 } else { 1 };
         self.ctx.schedule_in(next, SimEvent::NextUserRequest);
+        if has_databases && self.operate_machine() {
+            return;
+        }
         let Some(store) = self.newest_store().cloned() else { return };
         let (number, request) = self.user.next_request(&mut self.ctx.rng, &store.read(), self.ctx.now);
         if !self.is_allowed(&request) {
@@ -87,6 +94,9 @@ impl Simulation {
             request => {
                 let now = self.managers[manager].wall(&self.ctx);
                 let changes = requests::changes(&mut self.ctx, &request, (&store.read(), &group), now);
+                if let (SimRequest::Data(DataRequest::Rebind(_)), Ok(changes)) = (&request, &changes) {
+                    self.checker.data.record_choice(&store.read(), changes);
+                }
                 self.propose_changes(manager, number, changes);
             }
         }
@@ -122,6 +132,9 @@ impl Simulation {
         self.ctx.log(format_args!("user: call {number} was committed at version {version}"));
         if let Some(SimRequest::AddNode(node)) = self.user.calls.get(&number).map(|call| call.request.clone()) {
             self.add_agent(node);
+            if self.user.workload == Workload::Data {
+                self.reuse_machine(self.agents.len() - 1);
+            }
         }
         if self.deliver_answer(number, ApiAnswer::Done) {
             self.user.record_acknowledged(number, version);

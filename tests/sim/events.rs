@@ -74,6 +74,7 @@ impl Simulation {
             SimEvent::TransferLeadership(times) => self.transfer_leadership(times),
             SimEvent::NextUserRequest => self.send_user_request(),
             SimEvent::CallArrived(manager, number, hops) => self.handle_call(manager, number, hops),
+            SimEvent::DataTick => self.tick_data(),
             SimEvent::NextFault => self.inject_next_fault(),
             SimEvent::StartManager(manager) => self.start_manager(manager),
             SimEvent::NextUpgrade => self.upgrade_next_manager(),

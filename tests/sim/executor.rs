@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_agent::executor::template::expand;
 use skep_agent::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
 use skep_agent::task::TaskInput;
 use skep_proto::model::disconnect::WATCHDOG_DELAY;
@@ -17,6 +16,7 @@ use skep_runtime::Watchdog;
 use skep_runtime::watchdog::WatchdogAction;
 
 use super::context::SimContext;
+use super::data::{DataDisk, TaskData};
 use super::queue::SimEvent;
 use super::time::{BootClock, MS, Micros, SECOND, micros};
 
@@ -49,23 +49,14 @@ pub(crate) struct FakeContainer {
     /// Uptime at which the watchdog kills the container. Set after the watchdog has sent the stop
     /// signal.
     kill_at: Option<Duration>,
-    /// The service and the volumes of a task that no user has allowed to start without its data.
-    pub(crate) guarded: Vec<(ServiceId, String)>,
+    pub(crate) data: Option<TaskData>,
 }
 
 impl FakeContainer {
     /// Returns a running container with these secrets and configs, for the tests of the invariants.
     pub(crate) fn running_with(files: Vec<pb::TaskFile>) -> Self {
         let image = STEADY.to_owned();
-        Self {
-            phase: Phase::Running,
-            image,
-            has_health_check: false,
-            files,
-            single: None,
-            kill_at: None,
-            guarded: Vec::new(),
-        }
+        Self { phase: Phase::Running, image, has_health_check: false, files, single: None, kill_at: None, data: None }
     }
 }
 
@@ -100,8 +91,7 @@ pub(crate) struct FakeExecutor {
     /// Incarnation of the agent that uses this executor.
     pub(crate) incarnation: u32,
     pub(crate) containers: BTreeMap<TaskId, FakeContainer>,
-    /// The names of the volumes. They survive a power cut.
-    pub(crate) volumes: BTreeSet<String>,
+    pub(crate) disk: DataDisk,
     steps: BTreeMap<u64, (TaskId, ExecutorStep)>,
     steps_started: u64,
     awaited: BTreeSet<TaskId>,
@@ -122,7 +112,7 @@ impl FakeExecutor {
             agent,
             incarnation: 0,
             containers,
-            volumes: BTreeSet::new(),
+            disk: DataDisk::default(),
             steps,
             steps_started: 0,
             awaited,
@@ -277,7 +267,7 @@ impl FakeExecutor {
 
     fn create_container(
         &mut self,
-        ctx: &SimContext,
+        ctx: &mut SimContext,
         order: &TaskOrder,
         files: Option<Vec<pb::TaskFile>>,
         fault: Option<Fault>,
@@ -293,12 +283,10 @@ impl FakeExecutor {
             return Err(Fault { kind: FaultKind::Temporary, reason: "no manager has sent the files".into() });
         }
         let (files, has_health_check) = (files.unwrap_or_default(), spec.health.test != HealthTest::Inherit);
-        let volumes = spec.mounts.iter().map(|mount| expand(&mount.source, order, "").expect("the name is valid"));
-        self.volumes.extend(volumes.clone());
-        let is_guarded = order.template.spec.placement.volume_move_after.is_none();
-        let guarded = volumes.filter(|_| is_guarded).map(|volume| (order.template.service, volume)).collect();
+        let data = TaskData::of(order);
+        data.iter().try_for_each(|data| self.disk.mount(&mut ctx.rng, data).map(drop))?;
         let container =
-            FakeContainer { phase: Phase::Created, image, has_health_check, files, single, kill_at: None, guarded };
+            FakeContainer { phase: Phase::Created, image, has_health_check, files, single, kill_at: None, data };
         self.containers.insert(order.task, container);
         Ok(())
     }
@@ -310,6 +298,13 @@ impl FakeExecutor {
         let uptime = self.clock.uptime(ctx.now);
         if container.single.is_some_and(|single| !single.watchdog.is_fresh(self.watchdog_refreshed_at, uptime)) {
             return Err(Fault { kind: FaultKind::Temporary, reason: "the watchdog was not refreshed".into() });
+        }
+        if let Some(data) = &container.data {
+            let copy = self.disk.mount(&mut ctx.rng, data)?;
+            // A database writes its rows later. Other programs leave one file.
+            if !data.is_database {
+                copy.rows = vec![0];
+            }
         }
         container.phase = Phase::Running;
         if container.single.is_some() {

@@ -198,7 +198,7 @@ impl Simulation {
         self.ctx.now + self.ctx.rng.between(100 * MS, max)
     }
 
-    fn kill_agent(&mut self, agent: usize, is_power_cut: bool) {
+    pub(super) fn kill_agent(&mut self, agent: usize, is_power_cut: bool) {
         let observations = self.agents[agent].crash(&mut self.ctx, is_power_cut);
         self.check_observations(agent, observations);
         if is_power_cut {

@@ -10,8 +10,8 @@
 //! [`simulation`] creates a cluster and runs it, and [`events`] handles its events. [`raft_group`]
 //! connects the Raft members. [`membership`] promotes, demotes and replaces managers. [`upgrade`]
 //! installs newer and older versions on managers. [`fault`] injects faults. [`user`] creates
-//! requests to the control API, and [`workload`] adds the [`jobs`], [`stacks`] and [`secrets`] of a
-//! run. [`check`] contains the invariants, and [`scenarios`] counts how often the situations that
+//! requests to the control API, and [`workload`] adds the [`jobs`], [`stacks`], [`secrets`] and
+//! [`data`] of a run. [`check`] contains the invariants, and [`scenarios`] counts how often the situations that
 //! they check occur. INVARIANTS.md maps each guarantee to its invariant.
 //!
 //! CONTRIBUTING.md explains how to run many seeds, replay one, and add a fault or an invariant.
@@ -20,6 +20,7 @@ mod agent;
 mod calls;
 mod check;
 mod context;
+mod data;
 mod events;
 mod executor;
 mod fault;
@@ -66,7 +67,8 @@ fn number_from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
-/// `SKEP_SIM_SEEDS` sets the number of seeds, and `SKEP_SIM_FIRST` the first seed.
+/// `SKEP_SIM_SEEDS` sets the number of seeds, and `SKEP_SIM_FIRST` the first seed. With
+/// `SKEP_SIM_WORKLOAD=data`, all seeds have the workload with databases.
 #[test]
 fn simulation_keeps_all_invariants_for_every_seed() {
     let first = number_from_env("SKEP_SIM_FIRST").unwrap_or(1);

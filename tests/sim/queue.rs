@@ -28,6 +28,8 @@ pub(crate) enum ProposalOwner {
     Allocator,
     Autoscaler,
     Stacks,
+    /// The loop that advances the moves of volumes, and the reports of nodes on these moves.
+    VolumeMoves,
     /// The dispatcher's loop that commits task reports and node states.
     BatchWriter,
     /// A change that the user has requested, with the number of the API call.
@@ -137,6 +139,8 @@ pub(crate) enum SimEvent {
     NextUserRequest,
     /// An API call reaches a manager. Fields: manager, number of the call, number of redirects.
     CallArrived(usize, u64, u32),
+    /// Databases write rows, and moves of volumes advance.
+    DataTick,
     /// The next fault is injected.
     NextFault,
     /// The daemon of an agent starts.

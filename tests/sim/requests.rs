@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_manager::api::changes::plan_version;
-use skep_manager::api::single_writer::check_removal;
+use skep_manager::api::single_writer::{check_removal, count_single_writers};
 use skep_manager::api::{rollout, validate};
 use skep_manager::group::Group;
 use skep_manager::store::{Change, State};
@@ -18,6 +18,7 @@ use skep_proto::model::{
 };
 
 use super::context::SimContext;
+use super::data::{self, DataRequest};
 use super::stacks::{self, StackRequest};
 use super::time::Micros;
 use super::{CLUSTER, check, secrets};
@@ -45,6 +46,7 @@ pub(crate) enum SimRequest {
     /// Adds the version with this number to a config or secret.
     AddVersion(ObjectId, u32),
     Stack(StackRequest),
+    Data(DataRequest),
     Read,
 }
 
@@ -154,8 +156,8 @@ fn object(state: &State, id: ObjectId) -> Option<&Arc<Object>> {
 }
 
 impl SimRequest {
-    /// Returns the id of the object that the request changes, or `None` for reads and stack
-    /// requests.
+    /// Returns the id of the object that the request changes, or `None` for reads and for
+    /// requests about stacks and data.
     pub(crate) fn target(&self) -> Option<StoredId> {
         match self {
             Self::Create(id, _)
@@ -172,7 +174,7 @@ impl SimRequest {
             Self::CreateObject(id, _) | Self::LabelObject(id, _) | Self::AddVersion(id, _) | Self::RemoveObject(id) => {
                 Some(StoredId::Object(*id))
             }
-            Self::Read | Self::Stack(_) => None,
+            Self::Read | Self::Stack(_) | Self::Data(_) => None,
         }
     }
 
@@ -241,6 +243,7 @@ pub(crate) fn changes(
 ) -> Result<Vec<Change>, ApiAnswer> {
     match request {
         SimRequest::Stack(request) => stacks::changes(ctx, request, state, now).ok_or(ApiAnswer::Failed),
+        SimRequest::Data(request) => data::changes(ctx, request, state).ok_or(ApiAnswer::Failed),
         SimRequest::AddVersion(id, version) => {
             let object = object(state, *id).ok_or(ApiAnswer::Refused)?;
             let planned = plan_version(state, object, &secrets::content(&object.spec.name, *version)).ok();
@@ -295,15 +298,19 @@ fn change(request: &SimRequest, state: &State, group: &Group, now: Moment) -> Re
             check_demotion(node, &spec, group)?;
             Ok(Change::SetNodeSpec { node: *id, if_version: node.meta.version, spec })
         }
-        SimRequest::Read | SimRequest::SpecChanged(..) | SimRequest::AddVersion(..) | SimRequest::Stack(_) => {
-            Err(ApiAnswer::Failed)
-        }
+        SimRequest::Read
+        | SimRequest::SpecChanged(..)
+        | SimRequest::AddVersion(..)
+        | SimRequest::Stack(_)
+        | SimRequest::Data(_) => Err(ApiAnswer::Failed),
         SimRequest::AddNode(id) => Ok(Change::PutNode(Box::new(new_node(*id)))),
         SimRequest::RemoveNode(id) => {
             let node = state.node(*id).ok_or(refused)?;
-            // Never force the removal of a node that is down. That would tell the managers that the
-            // machine is switched off, which the simulated user cannot know.
-            check_removal(state, node, node.status.state != NodeState::Down).map_err(|_| ApiAnswer::Failed)?;
+            // For a node that is down, the user overrides only the refusal about its data. The user
+            // cannot know whether the machine is switched off.
+            let has_only_data = node.role == NodeRole::Worker && count_single_writers(state, *id) == 0;
+            check_removal(state, node, node.status.state != NodeState::Down || has_only_data)
+                .map_err(|_| ApiAnswer::Failed)?;
             Ok(Change::RemoveNode { node: *id, if_version: node.meta.version })
         }
         SimRequest::CreateObject(id, spec) => {

@@ -89,9 +89,11 @@ fn describe_failure(seed: u64, violation: &Violation) -> String {
     let skipped = event_log.lines.len().saturating_sub(SHOWN_LINES_MAX);
     let tail: Vec<&str> = event_log.lines.iter().skip(skipped).map(String::as_str).collect();
     let Violation { invariant, details } = violation;
+    let workload =
+        std::env::var("SKEP_SIM_WORKLOAD").map(|name| format!("SKEP_SIM_WORKLOAD={name} ")).unwrap_or_default();
     format!(
         "seed {seed} violates {invariant}: {details}\n{}\nseed {seed} violates {invariant}: {details}\n\
-         replay: SKEP_SIM_SEED={seed} cargo test --test sim replay -- --nocapture",
+         replay: {workload}SKEP_SIM_SEED={seed} cargo test --test sim replay -- --nocapture",
         tail.join("\n")
     )
 }
@@ -140,7 +142,8 @@ pub(super) fn run_seeds(first: u64, count: u64) {
         panic!("{}\n{} of {count} seeds:\n{}", describe_failure(*seed, violation), failures.len(), others.join("\n"));
     }
     let missing: Vec<&str> = REQUIRED.into_iter().filter(|name| counts.get(name).is_none_or(|it| *it == 0)).collect();
-    assert!(count < SEEDS_DEFAULT || missing.is_empty(), "no run has reached these situations: {missing:?}");
+    let has_all_workloads = count >= SEEDS_DEFAULT && std::env::var_os("SKEP_SIM_WORKLOAD").is_none();
+    assert!(!has_all_workloads || missing.is_empty(), "no run has reached these situations: {missing:?}");
 }
 
 /// Runs one seed. If `is_printed` is set, it prints every event.

@@ -5,10 +5,14 @@
 use std::collections::BTreeMap;
 
 /// The situations that must occur in the default seeds.
-pub(crate) const REQUIRED: [&str; 32] = [
+pub(crate) const REQUIRED: [&str; 40] = [
     "autoscaler steps",
     "autoscaler steps down",
+    "backups restored",
+    "boots without the disk",
     "complete runs",
+    "databases renamed",
+    "databases started on their rows",
     "dependencies met",
     "files delivered",
     "files refused",
@@ -16,6 +20,7 @@ pub(crate) const REQUIRED: [&str; 32] = [
     "health checks failed",
     "health checks passed",
     "levels raised",
+    "machines joined again",
     "moves without an attempt",
     "network changes sent",
     "placements with an anti-affinity",
@@ -38,6 +43,9 @@ pub(crate) const REQUIRED: [&str; 32] = [
     "update steps",
     "updates completed",
     "volume moves",
+    "volumes kept in a prune",
+    "volumes moved with their rows",
+    "ways out taken",
 ];
 
 /// Number of times that each situation has occurred.

@@ -11,6 +11,7 @@ use skep_proto::model::{FeatureLevel, ManagerStatus, NodeId, NodeRole};
 use super::agent::{Observation, SimAgent};
 use super::check::{self, InvariantChecker, Verdict, violated};
 use super::context::{EventLog, FaultSettings, SimContext};
+use super::data::Backup;
 use super::manager::SimManager;
 use super::net::Net;
 use super::queue::{EventQueue, SimEvent};
@@ -20,6 +21,7 @@ use super::rng::SimRng;
 use super::scenarios::Scenarios;
 use super::time::{MS, Micros, SECOND};
 use super::user::User;
+use super::workload::Workload;
 
 /// Maximum time that the cluster may need to converge after all faults have ended. The time is the
 /// sum of rollouts, restart delays and grace periods, plus a margin. [`ROLLOUT_STEP_MAX`] is added
@@ -62,6 +64,8 @@ pub(crate) struct Simulation {
     pub(crate) agents: Vec<SimAgent>,
     pub(crate) user: User,
     pub(crate) checker: InvariantChecker,
+    /// The last backup of the operator.
+    pub(crate) backup: Option<Backup>,
     pub(crate) events: u64,
     /// Index of the newest log entry that any manager has applied.
     pub(super) newest_applied: u64,
@@ -107,6 +111,7 @@ impl Simulation {
             agents: Vec::new(),
             user: User::new(seed),
             checker: InvariantChecker::default(),
+            backup: None,
             events: 0,
             newest_applied: 0,
             leaders: BTreeMap::new(),
@@ -155,6 +160,9 @@ impl Simulation {
         self.ctx.schedule_in(SECOND, SimEvent::NextUserRequest);
         self.ctx.schedule_in(2 * SECOND, SimEvent::NextFault);
         self.ctx.schedule_in(2 * SECOND, SimEvent::NextUpgrade);
+        if self.user.workload == Workload::Data {
+            self.ctx.schedule_in(SECOND, SimEvent::DataTick);
+        }
     }
 
     /// Returns a random clock drift in parts per million. The drift is either zero or the maximum
@@ -210,10 +218,7 @@ impl Simulation {
                     .checker
                     .record_start(node, task)
                     .and_then(|()| check::invariant_single_writer_never_runs_twice(&self.agents, task))
-                    .and_then(|()| {
-                        let container = self.agents[agent].executor.containers.get(&task);
-                        self.checker.record_data_use(node, container.map_or(&[], |it| &it.guarded))
-                    }),
+                    .and_then(|()| self.checker.record_data_use(&self.agents[agent], task)),
                 Observation::ReportsAcknowledged(reports) => match self.newest_store() {
                     Some(store) => check::invariant_acknowledged_reports_are_stored(node, &store.read(), &reports),
                     None => Ok(()),
@@ -306,6 +311,7 @@ impl Simulation {
             self.start_manager(index);
         }
         self.upgrade_all_managers();
+        self.repair_disks();
         for index in 0..self.agents.len() {
             self.agents[index].frozen_until = 0;
             self.ctx.schedule_in(SECOND, SimEvent::StartAgent(index));
@@ -324,6 +330,7 @@ impl Simulation {
         let verdict = match self.leader() {
             Some((leader, store)) => {
                 check::check_converged(&self.agents, &store, self.managers[leader].wall(&self.ctx))
+                    .and_then(|()| self.checker.data.check_converged(&self.agents, &store.read()))
                     .and_then(|()| self.invariant_raft_group_matches_node_roles(leader))
             }
             None => violated("managers_follow_one_leader", format!("{:?}", self.leadership_states())),

@@ -52,7 +52,7 @@ impl WriteHistory {
 #[derive(Debug, Default)]
 pub(crate) struct User {
     count: u64,
-    workload: Workload,
+    pub(crate) workload: Workload,
     /// All API calls, by their number.
     pub(crate) calls: BTreeMap<u64, ApiCall>,
     /// The numbers of the API calls for which a manager has proposed a change.
@@ -68,6 +68,11 @@ impl User {
     /// Creates the user of a run.
     pub(crate) fn new(seed: u64) -> Self {
         Self { workload: Workload::of_seed(seed), ..Self::default() }
+    }
+
+    /// Forgets all calls, because the cluster has returned to these specs.
+    pub(crate) fn forget_history(&mut self, initial_specs: ClusterSpecs) {
+        *self = Self { count: self.count, workload: self.workload, initial_specs, ..Self::default() };
     }
 
     /// Creates a random request based on the current state.

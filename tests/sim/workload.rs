@@ -10,7 +10,7 @@ use skep_proto::model::{Affinity, HealthTest, Mode, Mount, ServiceSpec};
 use super::executor::STEADY;
 use super::requests::{self, SimRequest};
 use super::rng::SimRng;
-use super::{jobs, secrets, stacks};
+use super::{data, jobs, secrets, stacks};
 
 /// The features that a run uses in addition to plain services.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,16 +25,23 @@ pub(crate) enum Workload {
     Secrets,
     /// Priorities, anti-affinities, rebalancing, and volumes.
     Placement,
+    /// Databases, and an operator who puts their data at risk.
+    Data,
 }
 
 impl Workload {
     pub(crate) fn of_seed(seed: u64) -> Self {
+        if let Ok(name) = std::env::var("SKEP_SIM_WORKLOAD") {
+            assert_eq!(name, "data", "SKEP_SIM_WORKLOAD can only select the workload with databases");
+            return Self::Data;
+        }
         match seed % 8 {
             0 | 4 => Self::Jobs,
             1 | 5 => Self::Stacks,
             2 => Self::Secrets,
             3 | 7 => Self::Placement,
-            _ => Self::Plain,
+            _ if seed % 32 == 14 => Self::Plain,
+            _ => Self::Data,
         }
     }
 
@@ -44,6 +51,7 @@ impl Workload {
             Self::Stacks => stacks::random_request(rng, state).map(SimRequest::Stack),
             Self::Secrets => secrets::random_request(rng, state, number),
             Self::Placement => random_placement_request(rng, state, number),
+            Self::Data => Some(data::random_request(rng, state)),
             Self::Plain | Self::Jobs => None,
         }
     }
@@ -57,7 +65,7 @@ impl Workload {
                 add_health_check(rng, spec);
             }
             Self::Placement => add_placement_rules(rng, state, spec),
-            Self::Plain | Self::Jobs | Self::Stacks => {}
+            Self::Plain | Self::Jobs | Self::Stacks | Self::Data => {}
         }
     }
 }

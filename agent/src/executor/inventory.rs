@@ -31,6 +31,7 @@ use skep_proto::pb;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+pub use self::admission::{refusal as data_refusal, required as required_copies};
 pub use self::halt::with_scratch_recorded;
 pub(super) use self::scratch::WriterPhase;
 use self::shared::SharedProbes;

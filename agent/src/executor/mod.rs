@@ -57,7 +57,7 @@ mod volume_moves;
 
 pub use api_socket::ApiSocketServer;
 #[doc(hidden)]
-pub use inventory::{data_of_services, with_scratch_recorded};
+pub use inventory::{data_of_services, data_refusal, required_copies, with_scratch_recorded};
 pub use load::disk_space;
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};

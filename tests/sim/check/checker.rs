@@ -45,6 +45,7 @@ pub(crate) struct InvariantChecker {
     pub(crate) networks: networks::NetworkChecker,
     pub(super) stacks: stacks::StackChecker,
     pub(super) volumes: placement::VolumeChecker,
+    pub(crate) data: super::DataChecker,
     pub(crate) scenarios: Scenarios,
     /// The highest feature level that was seen.
     pub(super) feature_level: FeatureLevel,
@@ -62,6 +63,7 @@ impl InvariantChecker {
         self.invariant_feature_level_never_falls(state)?;
         levels::invariant_objects_exist_only_at_their_level(state)?;
         self.record_unavailable_nodes(state, changes);
+        self.data.record_reports(state);
         let mut ended = Vec::new();
         let mut nodes = BTreeSet::new();
         let mut services = changes.services.clone();

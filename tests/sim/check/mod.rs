@@ -8,12 +8,13 @@
 //! final state, after all faults have ended and the cluster has had time to recover. [`jobs`] has
 //! the invariants of jobs and schedules, [`stacks`] those of stacks, and [`secrets`] those of
 //! secrets and configs. [`plans`] and [`placement`] check each plan of the orchestrator and of the
-//! scheduler before it is proposed.
+//! scheduler before it is proposed. [`data`] follows the rows of databases on the simulated disks.
 
 mod checker;
 mod consistency;
 mod containers;
 mod convergence;
+mod data;
 mod jobs;
 mod levels;
 mod networks;
@@ -37,6 +38,7 @@ pub(crate) use containers::{
     invariant_single_writer_never_runs_twice, invariant_task_runs_only_after_its_health_check,
 };
 pub(crate) use convergence::check_converged;
+pub(crate) use data::DataChecker;
 pub(crate) use placement::check_schedule;
 pub(crate) use plans::{check_plan, invariant_autoscaler_scales_down_only_after_the_quiet_period};
 pub(crate) use secrets::{

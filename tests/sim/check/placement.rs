@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_manager::store::{Change, State};
 use skep_proto::model::{
-    Availability, DesiredState, Mode, Moment, Node, NodeId, Revision, Service, ServiceId, Slot, Task, TaskState,
+    Availability, DesiredState, Mode, Moment, Node, NodeId, Revision, Service, ServiceId, Slot, Task, TaskId, TaskState,
 };
 
+use super::super::agent::SimAgent;
+use super::super::data::is_database;
 use super::super::scenarios::Scenarios;
 use super::convergence::{fits, has_room_on, possible_nodes};
 use super::{InvariantChecker, Verdict, violated};
@@ -30,13 +32,18 @@ pub(crate) fn check_schedule(state: &State, changes: &[Change], now: Moment, see
             seen.count_if(!revision.task.placement.affinities.is_empty(), "placements with an anti-affinity");
             invariant_placement_follows_the_rules(state, (service, revision), node, neighbors)?;
             neighbors.push(service.id);
-            if let Some(home) = data_node(state, task).filter(|_| revision.task.has_slot_volumes()) {
+            if let Some(home) = data_node(state, task).filter(|_| stays_on_its_node(revision)) {
                 seen.count(if home == node.id { "tasks returned to their volumes" } else { "volume moves" });
                 invariant_task_leaves_its_volumes_only_if_allowed(state, task, (home, node.id), now)?;
             }
         }
     }
     invariant_preemption_stops_only_what_it_may(state, &victims)
+}
+
+/// Returns whether each slot has volumes that no operator moves. `data.rs` checks the databases.
+fn stays_on_its_node(revision: &Revision) -> bool {
+    revision.task.has_slot_volumes() && !is_database(&revision.task)
 }
 
 fn spec_of<'a>(state: &'a State, task: &Task) -> Option<(&'a Service, &'a Revision)> {
@@ -161,11 +168,14 @@ pub(super) struct VolumeChecker {
 }
 
 impl InvariantChecker {
-    /// Records that a program has started with these volumes.
-    pub(crate) fn record_data_use(&mut self, node: NodeId, volumes: &[(ServiceId, String)]) -> Verdict {
-        let is_again = volumes.iter().any(|volume| self.volumes.volumes.contains_key(volume));
-        self.scenarios.count_if(is_again, "programs started on their data");
-        volumes.iter().try_for_each(|volume| self.volumes.invariant_task_never_starts_without_its_data(node, volume))
+    /// Checks the data on which a program has started.
+    pub(crate) fn record_data_use(&mut self, agent: &SimAgent, task: TaskId) -> Verdict {
+        self.data.record_start(agent, task, &mut self.scenarios)?;
+        let data = agent.executor.containers.get(&task).and_then(|container| container.data.as_ref());
+        let Some(data) = data.filter(|data| data.is_guarded && !data.is_database) else { return Ok(()) };
+        let volume = (data.service, data.source.clone());
+        self.scenarios.count_if(self.volumes.volumes.contains_key(&volume), "programs started on their data");
+        self.volumes.invariant_task_never_starts_without_its_data(agent.node, &volume)
     }
 }
 
@@ -195,7 +205,7 @@ impl VolumeChecker {
     /// This also holds after the earlier tasks were deleted, for example by scaling down.
     pub(super) fn invariant_slot_stays_with_its_volumes(&mut self, state: &State, task: &Task) -> Verdict {
         let (Some((_, revision)), Some(node)) = (spec_of(state, task), task.node) else { return Ok(()) };
-        if !revision.task.has_slot_volumes() || revision.task.placement.volume_move_after.is_some() {
+        if !stays_on_its_node(revision) || revision.task.placement.volume_move_after.is_some() {
             return Ok(());
         }
         match *self.slots.entry((task.service, task.slot)).or_insert(node) {

@@ -25,7 +25,7 @@ pub(super) struct StackChecker {
 }
 
 fn services(state: &State) -> impl Iterator<Item = &Service> {
-    state.services().map(|service| &**service).filter(|service| stack_of(&service.spec.labels).is_some())
+    state.services().map(|service| &**service).filter(|service| stack_of(&service.spec.labels) == Some(STACK))
 }
 
 fn live_services(state: &State) -> impl Iterator<Item = &Service> {

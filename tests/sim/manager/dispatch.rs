@@ -93,6 +93,12 @@ impl SimManager {
         }
     }
 
+    /// Returns whether this manager has a session on a stream.
+    pub(crate) fn serves(&self, conn: ConnId) -> bool {
+        let term = self.daemon.as_ref().and_then(|daemon| daemon.term.as_ref());
+        term.is_some_and(|term| term.dispatcher.sessions.contains_key(&conn))
+    }
+
     fn find_session(&mut self, conn: ConnId) -> Option<&mut SimSession> {
         self.daemon.as_mut()?.term.as_mut()?.dispatcher.sessions.get_mut(&conn)
     }

@@ -283,8 +283,9 @@ impl SimManager {
             ProposalOwner::Membership => self.handle_membership_result(ctx, &result),
             ProposalOwner::FeatureLevel => self.handle_level_result(ctx, &result),
             ProposalOwner::Admission(conn) => self.handle_admission(ctx, conn, &result),
-            // The autoscaler retries a failed change in its next round.
+            // The autoscaler and the moves retry a failed change in their next round.
             ProposalOwner::Autoscaler
+            | ProposalOwner::VolumeMoves
             | ProposalOwner::UserChange(_)
             | ProposalOwner::UserRead(_)
             | ProposalOwner::Join

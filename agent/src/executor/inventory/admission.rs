@@ -9,7 +9,8 @@ use crate::order::DATA_REFUSED;
 
 /// Returns the entries of which a task's source must satisfy one. The entries of its own service
 /// come before those of other services.
-pub(super) fn required<'a>(bindings: &'a DataBindings, service: &str, source: &str) -> Vec<&'a BoundCopy> {
+#[must_use]
+pub fn required<'a>(bindings: &'a DataBindings, service: &str, source: &str) -> Vec<&'a BoundCopy> {
     let is_deleted = |copy: &BoundCopy| copy.id.is_some_and(|id| bindings.deleted.contains(&id));
     let all = bindings.copies.iter().filter(|copy| copy.source == source && !is_deleted(copy));
     let (own, others): (Vec<_>, Vec<_>) = all.partition(|copy| copy.service.eq_ignore_ascii_case(service));
@@ -18,7 +19,8 @@ pub(super) fn required<'a>(bindings: &'a DataBindings, service: &str, source: &s
 
 /// Returns why a task of `service` must not start, or `None` if it may. `seen` is `None` if the mark
 /// of the source is unknown.
-pub(super) fn refusal(required: &[&BoundCopy], service: &str, seen: Option<DataMark>) -> Option<String> {
+#[must_use]
+pub fn refusal(required: &[&BoundCopy], service: &str, seen: Option<DataMark>) -> Option<String> {
     let used = |copy: &BoundCopy| {
         let content = if copy.is_filled { DataContent::Filled } else { DataContent::Empty };
         DataMark { id: copy.id, generation: 0, content }

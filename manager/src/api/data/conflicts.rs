@@ -182,7 +182,7 @@ impl<'a> DataStory<'a> {
 ///
 /// # Errors
 /// If the service would stop and could not start again, or would corrupt its own data.
-pub(in crate::api) fn admit(
+pub fn admit(
     state: &State,
     (id, spec): (ServiceId, &ServiceSpec),
     deployed: Option<&pb::DeployedServices>,

@@ -15,4 +15,5 @@ mod rebind;
 #[cfg(test)]
 mod tests;
 
+pub use conflicts::admit;
 pub use rebind::rebind;

@@ -16,7 +16,8 @@ pub(super) const STALL_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Returns the changes of the next step of a move, for one transaction. `led_since` is the time when
 /// this manager became the leader.
-pub(super) fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment)) -> Vec<Change> {
+#[must_use]
+pub fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment)) -> Vec<Change> {
     let set = |next| vec![Change::SetVolumeMove(Box::new(next))];
     if it.has_ended() {
         let is_removed = !it.is_source_done && state.node(it.source).is_none();
@@ -79,7 +80,8 @@ fn check(state: &State, it: &VolumeMove) -> Result<(), String> {
 }
 
 /// Returns what a node must do. The orders do not change with the progress of a copy.
-pub(super) fn orders(state: &State, node: NodeId) -> pb::VolumeOrders {
+#[must_use]
+pub fn orders(state: &State, node: NodeId) -> pb::VolumeOrders {
     let order = |it: &VolumeMove| {
         let target = state.node(it.target);
         let plain = VolumeMove::new(it.id, it.source, it.target, it.volumes.clone());
@@ -102,7 +104,8 @@ pub(super) fn orders(state: &State, node: NodeId) -> pb::VolumeOrders {
 }
 
 /// Returns the move after a report of a node, or `None` if the report does not count.
-pub(super) fn after_report(state: &State, node: NodeId, report: &pb::VolumeMoveReport) -> Option<VolumeMove> {
+#[must_use]
+pub fn after_report(state: &State, node: NodeId, report: &pb::VolumeMoveReport) -> Option<VolumeMove> {
     let it = state.volume_moves().find(|it| it.id.to_bytes() == report.id && it.occupies(node))?;
     // A complete copy does not need its source any more.
     if report.phase() != it.phase.into() || (it.is_target_done && !it.has_ended()) {

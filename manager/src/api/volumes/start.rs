@@ -17,7 +17,10 @@ pub(super) type AbleNodes = BTreeSet<NodeId>;
 
 /// Returns the moves for a request. New moves have the version 0, and the others are already under
 /// way. Also returns the local volumes that a request for a whole node leaves there.
-pub(super) fn start(
+///
+/// # Errors
+/// If the volumes cannot move.
+pub fn start(
     state: &State,
     request: &pb::MoveVolumesRequest,
     able: &AbleNodes,

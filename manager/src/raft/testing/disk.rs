@@ -7,7 +7,7 @@ use skep_proto::pb::SnapshotChunk;
 use super::torn_write::{read_after_bit_flip, read_after_crash};
 use crate::raft::log::{Log, new_cluster_base};
 use crate::raft::record::LogRecord;
-use crate::store::{State, StateBuilder};
+use crate::store::{State, StateBuilder, Store};
 
 /// Describes a simulated crash: which write is interrupted, and how much of that write reaches the
 /// disk.
@@ -66,6 +66,20 @@ impl MemoryDisk {
     #[must_use]
     pub fn new_joiner(raft_id: u64) -> Self {
         Self { is_founder: false, ..Self::new_founder(raft_id) }
+    }
+
+    /// Creates the disk of the only member of a cluster that is restored with this state.
+    ///
+    /// # Panics
+    /// Never, because no other thread has the store.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new_restored(raft_id: u64, state: State, term: u64) -> Self {
+        let metadata = SnapshotMetadata { index: state.index(), term, ..new_cluster_base(raft_id) };
+        let (store, _) = Store::with_newest_level(state.feature_level());
+        store.install(state);
+        let chunks = store.snapshot().collect::<Result<_, _>>().expect("no snapshot is installed meanwhile");
+        Self { snapshot: Some((metadata, chunks)), ..Self::new_joiner(raft_id) }
     }
 
     /// Returns the number of stored records.

@@ -23,7 +23,7 @@ pub struct DataNeed {
     pub nodes: BTreeSet<NodeId>,
     /// Whether a node that has not reported on the source may try.
     admits_unknown: bool,
-    /// Whether `--volume-move` can end the need.
+    /// Whether `--start-without-data` can end the need.
     pub may_end: bool,
 }
 
@@ -113,7 +113,7 @@ impl<'a> DataView<'a> {
         })
     }
 
-    /// Returns the needs, without regard to `--volume-move`. `home` is the node to which a single
+    /// Returns the needs, without regard to `--start-without-data`. `home` is the node to which a single
     /// replica is bound.
     #[must_use]
     pub fn needs(&self, home: Option<NodeId>) -> DataNeeds {
