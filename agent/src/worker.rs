@@ -10,6 +10,7 @@
 //! - After a restart, the worker reads the tasks from disk and compares them with the existing
 //!   containers. The worker removes containers whose task is not on disk. If the managers assign
 //!   such a task again, the task waits until its old container is gone.
+//! - A task starts only after the tasks that it replaces on its data have ended (`handover.rs`).
 //! - The worker never restarts a task. Tasks keep running while the managers are unreachable. The
 //!   exception is a *fenced* task, which has the setting
 //!   [`OnDisconnect::StopAfter`](skep_proto::model::OnDisconnect). A fenced task starts only while
@@ -61,7 +62,8 @@ pub enum WorkerEffect {
     Persist(bool),
     /// Begin a new session, because a task refers to an unknown template. The manager then sends
     /// all assignments again (a full sync). If a template is missing during a full sync, the worker
-    /// refuses the task instead, because another full sync would contain the same data.
+    /// refuses the task instead, because another full sync would contain the same data. The worker
+    /// also needs a full sync after it has removed a task that was assigned again.
     Resync,
 }
 
@@ -92,6 +94,10 @@ pub struct Worker {
     contact: LeaderContact,
     /// Tasks that stop when the node is disconnected for too long.
     fenced: BTreeSet<TaskId>,
+    /// Tasks that wait until a predecessor has stopped writing their data.
+    successors: BTreeSet<TaskId>,
+    /// Tasks that the managers have assigned again during their removal, as after a restore.
+    reassigned: BTreeSet<TaskId>,
     /// Snapshot of the task list from just before the node began to leave the cluster.
     before_leaving: TaskList,
 }
@@ -109,6 +115,8 @@ impl Worker {
             unclaimed: Unclaimed::default(),
             contact: LeaderContact::default(),
             fenced: BTreeSet::new(),
+            successors: BTreeSet::new(),
+            reassigned: BTreeSet::new(),
             before_leaving: TaskList::default(),
         }
     }
@@ -172,6 +180,7 @@ impl Worker {
             gone.extend(self.unlisted());
         }
         effects.extend(gone.into_iter().flat_map(|id| self.step(now, id, TaskInput::Forget(false))));
+        effects.extend(self.release_successors(now));
         self.drop_idle_specs();
         effects
     }
@@ -192,7 +201,10 @@ impl Worker {
     }
 
     fn assign(&mut self, now: Moment, order: &TaskAssignment) -> Vec<WorkerEffect> {
-        if self.tasks.contains_key(&order.task) {
+        if let Some(held) = self.tasks.get(&order.task) {
+            if held.machine.is_forgetting() {
+                self.reassigned.insert(order.task);
+            }
             return self.step(now, order.task, TaskInput::Desired(order.desired, order.generation));
         }
         let input = match self.specs.get(&order.template).map(|spec| &spec.body) {
@@ -233,10 +245,18 @@ impl Worker {
         if let Some(effects) = self.unclaimed_step(id, &input) {
             return effects;
         }
+        self.hold_for_predecessors(id);
         let Some(held) = self.tasks.get_mut(&id) else { return Vec::new() };
         held.encoded = None;
-        let effects = held.machine.step(now, input);
-        effects.into_iter().filter_map(|effect| self.translate(id, effect)).collect()
+        let (effects, has_ended) = (held.machine.step(now, input), held.machine.state().is_terminal());
+        let mut effects: Vec<_> = effects.into_iter().filter_map(|effect| self.translate(id, effect)).collect();
+        if !self.tasks.contains_key(&id) && self.reassigned.remove(&id) {
+            effects.push(WorkerEffect::Resync);
+        }
+        if has_ended {
+            effects.extend(self.release_successors(now));
+        }
+        effects
     }
 
     fn translate(&mut self, id: TaskId, effect: TaskEffect) -> Option<WorkerEffect> {
@@ -351,6 +371,7 @@ impl Worker {
 }
 
 mod fence;
+mod handover;
 mod list;
 #[cfg(test)]
 mod tests;

@@ -67,7 +67,8 @@ impl Worker {
 
     pub(super) fn update_start_gate(&mut self, now: Moment, id: TaskId) -> Vec<WorkerEffect> {
         let open = self.stops_after(id).is_some_and(|after| self.contact.allows_start(after));
-        self.step(now, id, TaskInput::StartAllowed(open))
+        self.hold_for_predecessors(id);
+        self.step(now, id, TaskInput::StartAllowed(open && !self.successors.contains(&id)))
     }
 
     /// Returns whether the task may start now. The driver must check this directly before the

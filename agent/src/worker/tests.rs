@@ -1,4 +1,4 @@
-use skep_proto::model::{ContainerSpec, DesiredState, PortConfig, Protocol, ServiceId, TaskSpec};
+use skep_proto::model::{ContainerSpec, DesiredState, Mount, PortConfig, Protocol, ServiceId, TaskSpec};
 
 use super::*;
 use crate::order::{Exited, Started};
@@ -70,6 +70,34 @@ fn running(tasks: &[TaskAssignment]) -> Worker {
 
 fn state(worker: &Worker, bits: u128) -> Option<TaskState> {
     worker.status(TaskId::new(bits)).map(|s| s.state)
+}
+
+#[test]
+fn task_starts_after_the_end_of_a_forgotten_task_on_its_volume() {
+    let on = |source: &str, version, bits| {
+        let mut body = template(version);
+        body.spec.container.mounts = vec![Mount { source: source.into(), target: "/d".into(), ..Mount::default() }];
+        Assignments { templates: vec![(body.key(), Ok(body))], ..page(version, &[task(bits, version)], true) }
+    };
+    let (old, new) = (TaskId::new(1), TaskId::new(2));
+    for (source, waits) in [("data", true), ("other", false)] {
+        let mut worker = Worker::new(NODE);
+        let effects = worker.receive(NOW, on("data", 1, 1));
+        settle(&mut worker, effects);
+        worker.begin_session();
+        worker.receive(NOW, on(source, 2, 2));
+        let inputs = [(new, TaskInput::Prepared(Ok(()))), (old, TaskInput::Stopped(Ok(None)))];
+        let starts = inputs.map(|(id, input)| worker.step(NOW, id, input).contains(&WorkerEffect::Start(new)));
+        assert_eq!(starts, [!waits, waits], "{source}");
+    }
+}
+
+#[test]
+fn worker_asks_again_for_a_task_that_was_assigned_during_its_removal() {
+    let mut worker = running(&[task(1, 1)]);
+    let removal = worker.receive(NOW, delta(&[], &[1]));
+    worker.receive(NOW, delta(&[task(1, 1)], &[]));
+    assert!(settle(&mut worker, removal).contains(&WorkerEffect::Resync));
 }
 
 #[test]
