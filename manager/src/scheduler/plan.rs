@@ -258,6 +258,10 @@ impl<'a> PassBuilder<'a> {
         task: &Task,
         busy: &BTreeSet<(NodeId, Slot)>,
     ) -> Option<&'static str> {
+        // The removal of a service drops the claims that have kept its tasks from the data of others.
+        if service.removing && service.spec.task.data_mounts().next().is_some() {
+            return Some("the service is being removed");
+        }
         if let Some(end) = need.data.ends_at {
             self.wake_at(end);
         }

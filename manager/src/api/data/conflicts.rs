@@ -120,7 +120,9 @@ impl<'a> DataStory<'a> {
             let mut seen = BTreeSet::new();
             for claim in claims().filter(|claim| claim.service != name && !is_declared(&claim.service)) {
                 let is_reachable = |node| self.state.node(node).is_some_and(|node| self.task.placement.allows(node));
-                let is_same_copy = self.state.nodes_with_data(claim).into_iter().any(is_reachable);
+                // Both services would wait for data that is missing, and start together when it returns.
+                let nodes = self.state.nodes_with_data(claim);
+                let is_same_copy = nodes.is_empty() || nodes.into_iter().any(is_reachable);
                 let is_active = |other: &&Service| self.state.slot(other.id, claim.slot).any(|task| task.is_live());
                 let other = self.state.claimant(claim).filter(is_active).filter(|other| !self.view.avoids(&other.spec));
                 let Some(service) =

@@ -524,6 +524,25 @@ fn renamed_service_of_a_docker_deploy_waits_until_its_former_self_is_gone() {
 }
 
 #[test]
+fn service_that_is_renamed_while_its_disk_is_missing_waits_for_its_former_self() {
+    let (mut swarm, old, copy) = Swarm::with(in_stack("a", "db", "data"));
+    let disk = swarm.reboot(copy.0, Disk::new());
+    let new = swarm.send(in_stack("a", "pg", "data"), &[]);
+    swarm.reboot(copy.0, disk);
+    assert_eq!([old, new].map(|service| swarm.copies(service)), [vec![copy], Vec::new()]);
+}
+
+#[test]
+fn removal_of_a_waiting_service_does_not_start_it_beside_its_rival() {
+    let (mut swarm, ..) = Swarm::with(in_stack("a", "db", "data"));
+    let service = swarm.send(in_stack("a", "pg", "data"), &[]);
+    let world = &mut swarm.world;
+    let (if_version, seed) = (world.state.service(service).unwrap().meta.version, world.seed());
+    world.apply(vec![Change::RemoveService { service, if_version }]);
+    assert_eq!(scheduler::plan(&world.state, world.now, seed).placed.len(), 0);
+}
+
+#[test]
 fn services_of_one_docker_deploy_share_a_volume_in_either_order() {
     for is_old_first in [true, false] {
         let (mut swarm, _, copy) = Swarm::with(in_stack("a", "db", "data"));
