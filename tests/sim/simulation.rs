@@ -219,10 +219,13 @@ impl Simulation {
                     .record_start(node, task)
                     .and_then(|()| check::invariant_single_writer_never_runs_twice(&self.agents, task))
                     .and_then(|()| self.checker.record_data_use(&self.agents[agent], task)),
-                Observation::ReportsAcknowledged(reports) => match self.newest_store() {
-                    Some(store) => check::invariant_acknowledged_reports_are_stored(node, &store.read(), &reports),
-                    None => Ok(()),
-                },
+                Observation::ReportsAcknowledged(mut reports) => {
+                    reports.retain(|(task, _)| !self.checker.restored_tasks.contains(task));
+                    let store = self.newest_store();
+                    store.map_or(Ok(()), |it| {
+                        check::invariant_acknowledged_reports_are_stored(node, &it.read(), &reports)
+                    })
+                }
             };
             self.record_verdict(verdict);
         }

@@ -72,7 +72,8 @@ impl User {
 
     /// Forgets all calls, because the cluster has returned to these specs.
     pub(crate) fn forget_history(&mut self, initial_specs: ClusterSpecs) {
-        *self = Self { count: self.count, workload: self.workload, initial_specs, ..Self::default() };
+        let history = WriteHistory { removed: std::mem::take(&mut self.history.removed), ..WriteHistory::default() };
+        *self = Self { count: self.count, workload: self.workload, initial_specs, history, ..Self::default() };
     }
 
     /// Creates a random request based on the current state.

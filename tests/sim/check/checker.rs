@@ -46,6 +46,8 @@ pub(crate) struct InvariantChecker {
     pub(super) stacks: stacks::StackChecker,
     pub(super) volumes: placement::VolumeChecker,
     pub(crate) data: super::DataChecker,
+    /// The tasks of a restored backup. Their nodes may be ahead of the stored state, or run them again.
+    pub(crate) restored_tasks: BTreeSet<TaskId>,
     pub(crate) scenarios: Scenarios,
     /// The highest feature level that was seen.
     pub(super) feature_level: FeatureLevel,
@@ -63,7 +65,7 @@ impl InvariantChecker {
         self.invariant_feature_level_never_falls(state)?;
         levels::invariant_objects_exist_only_at_their_level(state)?;
         self.record_unavailable_nodes(state, changes);
-        self.data.record_reports(state);
+        self.data.record_entry(state);
         let mut ended = Vec::new();
         let mut nodes = BTreeSet::new();
         let mut services = changes.services.clone();
@@ -88,6 +90,7 @@ impl InvariantChecker {
             nodes::invariant_host_port_is_used_once_per_node(state, node)?;
             nodes::invariant_node_usage_matches_its_tasks(state, node)?;
         }
+        ended.retain(|task| !self.restored_tasks.contains(task));
         Ok(ended)
     }
 

@@ -52,8 +52,10 @@ impl SlotRows {
 pub(crate) struct DataChecker {
     slots: BTreeMap<SlotKey, SlotRows>,
     rows: u64,
-    /// The sources for which the operator has taken a way out while two services mounted them.
+    /// The sources on which two services may run. See [`DataChecker::record_entry`].
     shared: BTreeSet<String>,
+    /// The tasks that must stop. A node may still start them before it hears of that.
+    stopped: BTreeSet<TaskId>,
 }
 
 fn key_of(agent: &SimAgent, data: &TaskData) -> SlotKey {
@@ -80,12 +82,37 @@ impl DataChecker {
         }
     }
 
-    /// Notes the rows about which the managers have stored a report.
-    pub(super) fn record_reports(&mut self, state: &State) {
+    /// Notes what the managers know after an entry.
+    pub(super) fn record_entry(&mut self, state: &State) {
+        self.record_reports(state);
+        for service in state.services().filter(|service| is_database(&service.spec.task)) {
+            let stopped = state.tasks_of(service.id).filter(|task| service.removing || !task.is_live());
+            self.stopped.extend(stopped.map(|task| task.id));
+            // The managers keep a second service away only from a live slot with reported rows.
+            let source = &service.spec.task.container.mounts[0].source;
+            let is_guard = |((name, owner, slot), rows): (&SlotKey, &SlotRows)| {
+                let has_task = |owner: &Service| state.slot(owner.id, *slot).any(Task::is_live);
+                name == source
+                    && rows.required().is_some()
+                    && state.service_by_name(owner).is_some_and(|it| has_task(it))
+            };
+            if state.data_users(source).filter(|it| !it.removing).count() > 1 && !self.slots.iter().any(is_guard) {
+                self.shared.insert(source.clone());
+            }
+        }
+    }
+
+    /// Notes the rows about which the managers have stored a report. A report comes too late for a slot
+    /// whose next task is already planned.
+    fn record_reports(&mut self, state: &State) {
+        let is_current = |task: &Task| {
+            let is_last = state.slot(task.service, task.slot).last().is_some_and(|last| last.id == task.id);
+            is_last && task.is_live() && task.status.running_since.is_some()
+        };
         let is_reported = |source: &str, slot: &SlotRows| {
             let mark = state.node(slot.node).and_then(|node| node.description.data.marks.sources.get(source));
             mark.is_some_and(|mark| (mark.id, mark.content) == (Some(slot.copy), DataContent::Filled))
-                && state.task(slot.task).is_some_and(|task| task.status.running_since.is_some())
+                && state.task(slot.task).is_some_and(is_current)
         };
         let new = self.slots.iter().filter(|(key, slot)| !slot.is_reported && is_reported(&key.0, slot));
         for key in new.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
@@ -98,7 +125,7 @@ impl DataChecker {
     pub(crate) fn record_choice(&mut self, state: &State, changes: &[Change]) {
         let Some(Change::SetDataClaims(chosen)) = changes.first() else { return };
         for new in chosen {
-            if state.data_users(&new.source).count() > 1 {
+            if state.data_users(&new.source).filter(|it| !it.removing).count() > 1 {
                 self.shared.insert(new.source.clone());
             }
             for ((source, service, slot), rows) in &mut self.slots {
@@ -116,6 +143,7 @@ impl DataChecker {
 
     /// Notes the restore of a backup. The managers know only the copies that slots had at its time.
     pub(crate) fn record_restore(&mut self, then: &Self) {
+        self.stopped.clone_from(&then.stopped);
         for (key, slot) in &mut self.slots {
             slot.may_leave |= !then.slots.get(key).is_some_and(|old| old.required().is_some() && old.copy == slot.copy);
         }
@@ -135,7 +163,7 @@ impl DataChecker {
     pub(crate) fn record_start(&mut self, agent: &SimAgent, task: TaskId, seen: &mut Scenarios) -> Verdict {
         let Some((_, data)) = running(agent).find(|(id, _)| *id == task) else { return Ok(()) };
         self.invariant_two_services_never_write_one_copy(agent, data)?;
-        if !data.is_guarded {
+        if !data.is_guarded || self.stopped.contains(&task) {
             return Ok(());
         }
         let (key, copy) = (key_of(agent, data), &agent.executor.disk.visible.copies[&data.source]);
@@ -145,6 +173,8 @@ impl DataChecker {
         invariant_database_starts_with_its_rows(&key, &required, copy)?;
         self.slots.retain(|other, _| other.0 != key.0 || other.1 == key.1);
         let (node, id) = (agent.node, copy.id);
+        // A report that arrives after a slot has left its first copy can bind the slot to that copy.
+        let may_leave = self.slots.get(&key).is_some_and(|own| !own.is_reported);
         let next = match self.slots.remove(&key).filter(|own| own.is_in(copy) && own.copy == id) {
             Some(own) => SlotRows { task, node, ..own },
             None => SlotRows {
@@ -154,7 +184,7 @@ impl DataChecker {
                 last: None,
                 is_reported: false,
                 is_original: false,
-                may_leave: false,
+                may_leave,
                 is_erased: false,
             },
         };
@@ -162,8 +192,8 @@ impl DataChecker {
         Ok(())
     }
 
-    /// Two database servers on one directory destroy its data. The operator never declares two services
-    /// on one source, except by a way out.
+    /// Two database servers on one directory destroy its data. The operator renames services, and
+    /// allows two of them on one source only by a way out.
     fn invariant_two_services_never_write_one_copy(&self, agent: &SimAgent, data: &TaskData) -> Verdict {
         match running(agent).find(|(_, other)| other.source == data.source && other.service != data.service) {
             Some(other) if !self.shared.contains(&data.source) => {

@@ -191,8 +191,9 @@ impl Simulation {
         let unmounted: Vec<usize> = unmounted.map(|agent| agent.index).collect();
         match (self.ctx.rng.below(100), self.ctx.rng.pick(&with_data), self.ctx.rng.pick(&unmounted)) {
             (0..4, Some(agent), _) | (4..12, _, Some(agent)) => self.reboot_and_toggle_disk(agent),
-            (12..18, Some(agent), _) => self.prune(agent),
-            (18..21, Some(agent), _) => self.change_volume(agent),
+            // A machine that has joined again has no list of bound data until it has reported its volumes.
+            (12..18, Some(agent), _) if self.agents[agent].executor.disk.first_agent.is_none() => self.prune(agent),
+            (18..21, Some(agent), _) if !self.receives_a_volume(agent) => self.change_volume(agent),
             (21..24, ..) => self.back_up_or_restore(),
             _ => return false,
         }
@@ -211,7 +212,7 @@ impl Simulation {
     fn reboot_and_toggle_disk(&mut self, agent: usize) {
         let observations = self.agents[agent].start(&mut self.ctx);
         self.check_observations(agent, observations);
-        if self.agents[agent].daemon.is_some() {
+        if self.agents[agent].daemon.is_some() && !self.receives_a_volume(agent) {
             self.kill_agent(agent, true);
             let disk = &mut self.agents[agent].executor.disk;
             disk.toggle_mount();
@@ -226,6 +227,14 @@ impl Simulation {
         let is_mounted = |name: &str| executor.containers.values().flat_map(|it| &it.data).any(|it| it.source == name);
         let copies = executor.disk.visible.copies.iter().filter(|(_, it)| !matches!(it.state, CopyState::Leaving(_)));
         copies.map(|(name, _)| name.clone()).filter(|name| !is_path(name) && !is_mounted(name)).collect()
+    }
+
+    /// Returns whether a machine may have a moved volume that it has not reported yet. The operator leaves
+    /// it alone, because the managers would believe in that volume even after its loss.
+    fn receives_a_volume(&self, agent: usize) -> bool {
+        let (agent, Some(store)) = (&self.agents[agent], self.newest_store()) else { return true };
+        let is_unreported = store.read().node(agent.node).is_some_and(|node| !node.status.moved_volumes.is_empty());
+        is_unreported || !agent.executor.disk.visible.incoming.is_empty()
     }
 
     fn prune(&mut self, agent: usize) {

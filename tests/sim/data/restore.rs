@@ -31,7 +31,9 @@ impl Simulation {
             Some(backup) if self.ctx.rng.chance(600) => self.restore(backup),
             _ => {
                 let state = self.newest_store().map(|store| store.read().clone());
-                let state = state.filter(|state| state.feature_level() == NEWEST);
+                // The restored managers would believe in a moved volume until its target reports it.
+                let is_settled = |state: &State| state.nodes().all(|node| node.status.moved_volumes.is_empty());
+                let state = state.filter(|state| state.feature_level() == NEWEST && is_settled(state));
                 self.ctx.log(format_args!("the operator takes a backup: {}", state.is_some()));
                 self.backup = state.map(|state| Backup { state, data: self.checker.data.clone() });
             }
@@ -55,6 +57,7 @@ impl Simulation {
         let InvariantChecker { data: mut rows, scenarios, .. } = std::mem::take(&mut self.checker);
         rows.record_restore(&data);
         (self.checker.data, self.checker.scenarios, self.checker.now) = (rows, scenarios, self.ctx.now);
+        self.checker.restored_tasks = state.tasks().map(|task| task.id).collect();
         self.user.forget_history(specs_of(&state));
 
         let term = self.leaders.keys().max().unwrap_or(&0) + GAP;
