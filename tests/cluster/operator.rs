@@ -7,7 +7,7 @@
 //! | variable | meaning | default |
 //! |---|---|---|
 //! | `SKEP_OPERATOR_BINARY` | the binary of the daemons and commands | this build |
-//! | `SKEP_OPERATOR_SEED` | the seed of the first swarm | 1 |
+//! | `SKEP_OPERATOR_SEED` | the seed of the first swarm | 5 |
 //! | `SKEP_OPERATOR_ACTIONS` | the number of actions of the long form, in all swarms | 1000 |
 //! | `SKEP_OPERATOR_SWARMS` | the number of swarms that the long form runs at once | 4 |
 //!
@@ -29,6 +29,9 @@ use self::actions::{Action, Operator};
 use self::servers::Engine;
 use self::site::Site;
 use crate::support::can_run;
+
+/// With this seed, the release 1bdd662d loses rows in the short form.
+const SEED: u64 = 5;
 
 /// The short form fails if some kind of action has never met data in this many rounds.
 const ROUNDS_MAX: usize = 30;
@@ -70,10 +73,12 @@ fn everyday_work_loses_no_rows() {
     if !can_run() {
         return;
     }
-    play(Engine::File, setting("SEED", 1), |operator| {
+    play(Engine::File, setting("SEED", SEED), |operator| {
         let mut missing = BTreeSet::from(Action::ALL);
         for _ in 0..ROUNDS_MAX {
-            let round: BTreeSet<_> = missing.iter().copied().chain(Action::REPAIRS).collect();
+            // A restore can undo an obstacle before its repair has had a turn.
+            let causes = missing.iter().filter_map(|action| action.cause());
+            let round: BTreeSet<_> = missing.iter().copied().chain(causes).chain(Action::REPAIRS).collect();
             for action in operator.dice.shuffled(round) {
                 if operator.act(action) == Some(true) {
                     missing.remove(&action);
@@ -93,7 +98,7 @@ fn postgres_loses_no_rows_in_a_thousand_actions() {
     if !can_run() {
         return;
     }
-    let (first, swarms) = (setting("SEED", 1), setting("SWARMS", 4));
+    let (first, swarms) = (setting("SEED", SEED), setting("SWARMS", 4));
     let work = |operator: &mut Operator| {
         let mut left = setting("ACTIONS", 1_000).div_ceil(swarms);
         while left > 0 {

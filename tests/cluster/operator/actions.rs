@@ -66,6 +66,17 @@ impl Action {
 
     /// The actions that remove obstacles, in an order that removes all of them.
     pub(super) const REPAIRS: [Self; 5] = [Self::Boot, Self::Join, Self::Activate, Self::MountAgain, Self::ScaleBack];
+
+    /// Returns an action that gives this repair something to do.
+    pub(super) fn cause(self) -> Option<Self> {
+        match self {
+            Self::Boot => Some(Self::PowerOff),
+            Self::Join => Some(Self::RemoveNode),
+            Self::Activate => Some(Self::Drain),
+            Self::ScaleBack => Some(Self::ScaleToZero),
+            _ => None,
+        }
+    }
 }
 
 /// Random numbers from a seed. *Source:* SplitMix64.
@@ -280,15 +291,22 @@ impl Operator {
         Some(true)
     }
 
+    /// Returns the volumes and paths with the rows.
+    fn sources(&self) -> Vec<String> {
+        self.databases.iter().map(|database| database.source.clone()).collect()
+    }
+
     fn mount_again(&mut self) -> Option<bool> {
-        let sources: Vec<_> = self.databases.iter().map(|database| database.source.clone()).collect();
+        let sources = self.sources();
         let project = self.project(|service| !sources.contains(&service.source))?;
         Some(self.deploy(&project, ""))
     }
 
     /// Forgets `--prune` at first.
     fn rename_service(&mut self) -> Option<bool> {
-        let project = Project { key: format!("db{}", self.revision), ..self.project(|_| true)? };
+        let sources = self.sources();
+        let old = self.project(|service| sources.contains(&service.source))?;
+        let project = Project { key: format!("db{}", self.revision), ..old };
         if self.deploy(&project, "") {
             self.check();
         }
@@ -318,10 +336,15 @@ impl Operator {
         if storage == Storage::Volume && self.dice.coin() && self.deploy(&Project { volume, ..new }, "") {
             return Some(true);
         }
+        // A deploy may insist on seeing the data. The copy of a second replica can be gone for good.
+        let old = Project { replicas: old.replicas.min(1), ..old };
         if !self.deploy(&old, "") {
-            // A deploy may insist on seeing the data.
-            assert!(!self.site.hosts[home?].has_disk, "seed {}: the stack cannot return", self.seed);
+            let Host { id, has_disk, .. } = &self.site.hosts[home?];
+            assert!(id.is_none() || !has_disk, "seed {}: the stack cannot return", self.seed);
             self.boot(home?, true);
+            if self.site.hosts[home?].id.is_none() {
+                self.site.join(home?);
+            }
             wait_for("the stack to return", SOON, || self.deploy(&old, "").then_some(()));
         }
         Some(false)

@@ -107,7 +107,12 @@ impl Operator {
         let is_current = |server: &Server| {
             server.revision == service.revision && server.task.starts_with(&format!("{}.", service.name))
         };
-        let first = servers.iter().find(|server| server.is_first());
+        let is_blocked = database.home.is_some_and(|home| !can_serve(&site.hosts[home], database));
+        // A second replica can reach the node before the first one. It then serves the rows in its place.
+        let has_rows = |server: &&Server| {
+            Some(server.node) == database.home && is_current(server) && service.source == database.source && !is_blocked
+        };
+        let first = servers.iter().find(|server| server.is_first()).or_else(|| servers.iter().find(has_rows));
         if let Some(server) = first {
             let rows = site.engine.rows(server).map_err(|error| format!("{server:?} does not answer: {error}"))?;
             let lost = database.rows.difference(&rows).count();
@@ -120,7 +125,6 @@ impl Operator {
         if servers.len() as u64 > service.replicas || !servers.iter().filter(|it| it.is_first()).all(is_current) {
             return Err(format!("{service:?} has the servers {servers:?}"));
         }
-        let is_blocked = database.home.is_some_and(|home| !can_serve(&site.hosts[home], database));
         match first {
             _ if service.replicas == 0 => Ok(()),
             Some(server) if is_blocked => Err(format!("{server:?} still runs")),
