@@ -63,7 +63,8 @@ impl<'a> DataStory<'a> {
                 // The nodes report on a path only after a service has begun to mount it.
                 let is_unknown = is_path(&source) && !self.state.watched_paths().contains(&source);
                 // The user may have renamed the directory. If not, the task waits.
-                if is_unknown && self.state.nodes_with_data(old).is_empty() && stack_of(&self.spec.labels).is_some() {
+                let is_own = old.service == self.spec.name.folded() && stack_of(&self.spec.labels).is_some();
+                if is_unknown && is_own && self.state.nodes_with_data(old).is_empty() {
                     continue;
                 }
                 let node = if let Slot::Node(node) = slot { node } else { DataClaim::ANY_NODE };
@@ -90,6 +91,12 @@ impl<'a> DataStory<'a> {
         let message = self.view.ties(slot).into_iter().filter(|tie| tie.nodes.is_empty()).find_map(|tie| {
             let text = source_text(&tie.source);
             match tie.cause {
+                // A machine that has joined again reports on a path only after this deploy.
+                TieCause::Claim(old)
+                    if is_path(&old.source) && !self.state.node(old.node).is_some_and(|it| it.has_contact()) =>
+                {
+                    None
+                }
                 TieCause::Claim(old) => Some(format!("new data, because its {text} on node {} is gone", old.hostname)),
                 TieCause::Moved(old) => {
                     Some(format!("new data, because node {} has only an old copy of {text}", name_of(self.state, old)))

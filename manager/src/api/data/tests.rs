@@ -508,6 +508,23 @@ fn deploy_refuses_new_data_in_place_of_old_data_until_it_is_allowed() {
 }
 
 #[test]
+fn deploy_refuses_a_renamed_stack_while_its_disk_is_missing() {
+    let (mut swarm, service, (home, _)) = Swarm::with(in_stack("a", "db", "a_data"));
+    swarm.reboot(home, Disk::new());
+    swarm.remove(service);
+    let problem = swarm.deploy(&[in_stack("b", "db", "b_data")], pb::DeployStackRequest::default()).unwrap_err();
+    assert!(problem.contains("the data is in volume a_data"), "{problem}");
+}
+
+#[test]
+fn files_of_a_new_replica_do_not_pass_for_the_old_data() {
+    let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
+    swarm.send(in_stack("a", "db", "other"), &[]);
+    swarm.scale(service, 2);
+    assert!(swarm.reason(service).contains("its data is in volume data"), "{}", swarm.reason(service));
+}
+
+#[test]
 fn second_stack_from_the_same_files_gets_its_own_data_without_a_question() {
     let (mut swarm, ..) = Swarm::with(in_stack("a", "db", "a_data"));
     swarm.deploy(&[in_stack("b", "db", "b_data")], pb::DeployStackRequest::default()).unwrap();

@@ -214,15 +214,18 @@ impl<'a> DataView<'a> {
             let is_related = old.stack == stack || short_name(&old.service, &old.stack) == short_name(&name, stack);
             let is_left = self.state.service_by_name(&old.service).is_none() || leaves(&old.service);
             let is_same = is_related && !old.stack.is_empty() && old.image == repository_of(self.spec);
-            is_same && is_left && !self.state.nodes_with_data(old).is_empty()
+            is_same && is_left
         };
         let own = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.since);
         // One slot is enough to notice a new name, and the search reads all claims.
         let others = claims.iter().map(AsRef::as_ref).take_while(|_| slot == Slot::Replica(1) && !stack.is_empty());
         let old = own.or_else(|| others.filter(is_replaced).filter(is_renamed).max_by_key(|old| old.left))?;
         let is_usable = |node: NodeId| self.allows(node) && !matches!(slot, Slot::Node(own) if own != node);
-        let is_filled =
-            self.state.data_holders(source).any(|(node, _)| is_usable(node) && self.has_files(node, source));
+        // The files that a new slot has written are not the old data.
+        let is_new_slot =
+            |it: &DataClaim| it.service == name && claims.of_slot(&name, it.slot).all(|it| it.source == source);
+        let is_provided = |node: NodeId| self.has_files(node, source) && !claims.on_node(node).any(is_new_slot);
+        let is_filled = self.state.data_holders(source).any(|(node, _)| is_usable(node) && is_provided(node));
         let is_allowed = claims.get(source, slot, &name).is_some_and(|own| !own.is_void())
             || self.task.placement.volume_move_after.is_some();
         (!is_filled && !is_allowed && !source.contains("{{")).then_some(old)

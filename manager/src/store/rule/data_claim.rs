@@ -138,11 +138,12 @@ impl ApplyContext<'_> {
         self.write_claim(claim.key(), Some(claim));
     }
 
-    /// Stores the claim of a slot that uses its data. The slot's service takes over from the services
-    /// that have left this data behind, with the copies of their other slots.
+    /// Stores the claim of a slot that uses its data. The slot's service takes over from the removed
+    /// services that have left this data behind, with the copies of their other slots.
     fn record(&mut self, claim: DataClaim) {
         let state = &*self.state;
-        let is_left = |other: &&DataClaim| other.service != claim.service && state.claimant(other).is_none();
+        let is_left =
+            |other: &&DataClaim| other.service != claim.service && state.service_by_name(&other.service).is_none();
         let here = state.claims.on_node(claim.node).filter(|other| other.source == claim.source);
         let same = state.claims.on_slot(&claim.source, claim.slot).filter(|other| other.mark.id == claim.mark.id);
         let former: BTreeSet<&String> = here.chain(same).filter(is_left).map(|other| &other.service).collect();
