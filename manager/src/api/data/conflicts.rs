@@ -130,7 +130,7 @@ impl<'a> DataStory<'a> {
                 // Both services would wait for data that is missing, and start together when it returns.
                 let nodes = self.state.nodes_with_data(claim);
                 let is_same_copy = nodes.is_empty() || nodes.into_iter().any(is_reachable);
-                let is_active = |other: &&Service| self.state.slot(other.id, claim.slot).any(|task| task.is_live());
+                let is_active = |other: &&Service| self.state.may_write(other);
                 let other = self.state.claimant(claim).filter(is_active).filter(|other| !self.view.avoids(&other.spec));
                 let Some(service) =
                     other.filter(|_| is_same_copy && claim.rival.is_empty() && seen.insert(&claim.service))

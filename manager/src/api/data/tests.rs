@@ -525,6 +525,24 @@ fn files_of_a_new_replica_do_not_pass_for_the_old_data() {
 }
 
 #[test]
+fn service_without_replicas_still_counts_as_a_writer() {
+    let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
+    swarm.scale(service, 0);
+    let problem = swarm.deploy(&[in_stack("a", "pg", "data")], pb::DeployStackRequest::default()).unwrap_err();
+    assert!(problem.contains("beside service a_db"), "{problem}");
+}
+
+#[test]
+fn machine_that_joins_again_without_its_disk_keeps_its_volumes_in_a_prune() {
+    let (mut swarm, _, (home, _)) = Swarm::with(db("data"));
+    swarm.lose(home);
+    swarm.world.remove_node(home);
+    swarm.world.apply(nodes(4).split_off(3));
+    swarm.world.edit_node(4, |node| node.description.hostname = format!("n{home}"));
+    assert_eq!(swarm.world.state.bound_copies(node_id(4)).copies[0].source, "data");
+}
+
+#[test]
 fn second_stack_from_the_same_files_gets_its_own_data_without_a_question() {
     let (mut swarm, ..) = Swarm::with(in_stack("a", "db", "a_data"));
     swarm.deploy(&[in_stack("b", "db", "b_data")], pb::DeployStackRequest::default()).unwrap();

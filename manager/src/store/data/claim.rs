@@ -1,6 +1,6 @@
 //! The claims of slots on their data, and the table that stores them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::convert::ConvertError;
@@ -74,6 +74,8 @@ pub(crate) struct ClaimTable {
     /// The keys are the service, the slot and the source.
     by_service: BTreeMap<ClaimKey, Arc<DataClaim>>,
     by_node: BTreeMap<NodeId, BTreeMap<ClaimKey, Arc<DataClaim>>>,
+    /// The nodes that claims have named with each hostname. Some may have no claim any more.
+    by_hostname: BTreeMap<String, BTreeSet<NodeId>>,
 }
 
 impl ClaimTable {
@@ -88,6 +90,7 @@ impl ClaimTable {
             self.by_node.remove(&node);
         }
         if let Some(claim) = claim {
+            self.by_hostname.entry(claim.hostname.clone()).or_default().insert(claim.node);
             self.by_service.insert(reversed, Arc::clone(&claim));
             self.by_node.entry(claim.node).or_default().insert(key.clone(), Arc::clone(&claim));
             self.claims.insert(key, claim);
@@ -123,6 +126,11 @@ impl ClaimTable {
     /// Returns the claims of one slot of a service.
     pub(crate) fn of_slot<'a>(&'a self, name: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
         starting_at(&self.by_service, name, slot).take_while(move |claim| claim.slot == slot)
+    }
+
+    /// Returns the nodes with this hostname that have or had claims.
+    pub(super) fn nodes_named(&self, hostname: &str) -> impl Iterator<Item = NodeId> + use<'_> {
+        self.by_hostname.get(hostname).into_iter().flatten().copied()
     }
 
     /// Returns the claims whose slots have last used their data on a node, ordered by source.

@@ -75,6 +75,12 @@ impl State {
         DataView::of(self, service, service.current()).writes_data_of(claim).then_some(service.as_ref())
     }
 
+    /// Returns whether a service counts as a writer. One without replicas can return at any time, but
+    /// a job counts only during a run.
+    pub(crate) fn may_write(&self, service: &Service) -> bool {
+        !service.spec.mode.is_job() || self.tasks_of(service.id).any(|task| task.is_live())
+    }
+
     /// Returns whether a claim keeps tasks away from other data with its name. A copy without files
     /// binds no slot of a service whose replicas mount the same name.
     pub(crate) fn is_binding(&self, claim: &DataClaim) -> bool {
@@ -150,7 +156,17 @@ impl State {
             is_filled: claim.mark.content == DataContent::Filled,
             is_in_use: self.claimant(claim).is_some(),
         };
-        pb::BoundCopies { copies: claims.into_iter().map(copy).collect() }
+        let mut copies: Vec<pb::BoundCopy> = claims.into_iter().map(copy).collect();
+        // The machine may have joined again without its disk. A prune must keep the data when it returns.
+        let hostname = self.node(node).map_or("", |node| &node.description.hostname);
+        let former = self.claims.nodes_named(hostname).filter(|id| self.node(*id).is_none_or(|it| !it.has_contact()));
+        for claim in former.filter(|id| *id != node).flat_map(|id| self.claims.on_node(id)).filter(|it| it.is_filled())
+        {
+            if !copies.iter().any(|known| known.source == claim.source) {
+                copies.push(pb::BoundCopy { id: 0, ..copy(claim) });
+            }
+        }
+        pb::BoundCopies { copies }
     }
 
     /// Returns whether a slot of the service has left files on the disk of a node.

@@ -132,7 +132,7 @@ impl<'a> DataView<'a> {
         let claim = self.own_claim(mount, Slot::Replica(1)).filter(|claim| !claim.rival.is_empty())?;
         let rival = self.state.service_by_name(&claim.rival)?;
         let writes = DataView::of(self.state, rival, rival.current()).writes_data_of(claim);
-        (writes && self.state.tasks_of(rival.id).any(|task| task.is_live())).then_some(claim)
+        (writes && self.state.may_write(rival)).then_some(claim)
     }
 
     /// Returns the claim of another service whose data a new slot uses: that of a single replica

@@ -99,14 +99,22 @@ impl State {
             let revision = service.revision_of(task).filter(|it| !it.task.container.mounts.is_empty())?;
             let mut later = self.slot(service.id, task.slot).skip_while(|other| other.id != task.id).skip(1);
             let is_replaced = service.removing && self.service_by_name(service.spec.name.as_str()).is_some();
-            let counts = (has_run(task) || task.holds_resources()) && !is_replaced && !later.any(has_run);
+            let has_moved_on = |next: &Task| has_run(next) || (next.holds_resources() && next.node != task.node);
+            let counts = (has_run(task) || task.holds_resources()) && !is_replaced && !later.any(has_moved_on);
+            // A task that was stopped before the report of its start has still used the data last.
+            let is_last =
+                || !self.slot(service.id, task.slot).any(|it| it.id != task.id && it.is_live() && has_run(it));
             counts.then_some(DataUse {
                 view: DataView::of(self, service, revision),
                 service,
                 slot: task.slot,
                 node: self.node(task.node?)?,
                 has_run: has_run(task),
-                is_current: task.desired.is_live() && (is_reported || task.holds_resources()),
+                is_current: if task.desired.is_live() {
+                    is_reported || task.holds_resources()
+                } else {
+                    is_reported && is_last()
+                },
             })
         };
         find().map(|it| it.claims(self)).unwrap_or_default()
