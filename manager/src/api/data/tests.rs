@@ -368,6 +368,19 @@ fn drain_needs_only_the_data_of_the_remaining_slots() {
 }
 
 #[test]
+fn renamed_service_that_has_never_reached_its_data_keeps_it_in_a_scale_down() {
+    let (mut swarm, old, copy) = Swarm::with(db("data"));
+    swarm.lose(copy.0);
+    swarm.remove(old);
+    let service = swarm.start(spec("pg", replicas(1), "data"));
+    swarm.scale(service, 2);
+    swarm.scale(service, 1);
+    swarm.world.set_node_state(copy.0, NodeState::Ready);
+    swarm.settle();
+    assert_eq!(swarm.copies(service), [copy]);
+}
+
+#[test]
 fn cache_does_not_wait_for_a_missing_disk() {
     let mut cache = db("data");
     cache.task.placement.volume_move_after = Some(Duration::ZERO);

@@ -82,7 +82,10 @@ impl<'a> DataView<'a> {
         }
         // A user who changes a mount of a single service names the new source on purpose.
         stack_of(&self.spec.labels)?;
-        self.replaced_claim(source, target, slot, &|_| false).map(TieCause::Replaces)
+        let replaced = |slot| self.replaced_claim(source, target, slot, &|_| false);
+        // A further replica must not make the decision for which the first one waits.
+        let is_further = matches!(slot, Slot::Replica(2..)) && !mount.is_per_slot;
+        replaced(slot).or_else(|| replaced(Slot::Replica(1)).filter(|_| is_further)).map(TieCause::Replaces)
     }
 
     /// Returns the source of a mount in a slot. It keeps the placeholders of an unknown node.

@@ -6,7 +6,7 @@ use skep_proto::model::data_mark::DataMark;
 use skep_proto::model::{DataKind, DataMount, Node, NodeId, NodeState, Service, Slot, Task, TaskState, VolumeMove};
 
 use super::super::apply::ApplyContext;
-use super::super::data::{DataClaim, DataView, mark_on};
+use super::super::data::{DataClaim, DataView, TieCause, mark_on};
 use super::super::state::State;
 use super::super::task_table::Handle;
 use crate::feature;
@@ -170,6 +170,26 @@ impl ApplyContext<'_> {
             }
         }
         self.put_claim(claim);
+    }
+
+    /// Gives the slot of a new task the claims that it takes over from removed services. So the slot
+    /// keeps its rank in a scale-down, also if it must wait for this data.
+    pub(super) fn inherit_claims(&mut self, handle: Handle) {
+        let (state, task) = (&*self.state, self.state.tasks.get(handle));
+        let Some(service) = state.service(task.service) else { return };
+        let Some(revision) = service.revision_of(task).filter(|it| !it.task.container.mounts.is_empty()) else {
+            return;
+        };
+        let view = DataView::of(state, service, revision);
+        let inherited = view.ties(task.slot).into_iter().filter_map(|tie| match tie.cause {
+            TieCause::Claim(old) if state.service_by_name(&old.service).is_none() => {
+                let DataClaim { mark, is_shared, since, lost_at, .. } = *old;
+                let new = view.new_claim(&tie.source, tie.target, task.slot, old.node);
+                Some(DataClaim { hostname: old.hostname.clone(), mark, is_shared, since, lost_at, ..new })
+            }
+            _ => None,
+        });
+        inherited.collect::<Vec<_>>().into_iter().for_each(|claim| self.record(claim));
     }
 
     /// Records the data of a task whose state a node has reported.

@@ -17,6 +17,7 @@ impl ApplyContext<'_> {
         }
         let handle = self.write_task(Task { meta: self.new_meta(None), ..given });
         self.notify_node(handle);
+        self.inherit_claims(handle);
         Ok(())
     }
 
