@@ -381,6 +381,19 @@ fn renamed_service_that_has_never_reached_its_data_keeps_it_in_a_scale_down() {
 }
 
 #[test]
+fn new_slot_leaves_the_node_with_the_data_to_the_slot_that_waits_for_it() {
+    let (mut swarm, service, copy) = Swarm::with(db("data"));
+    (1..=3).for_each(|node| swarm.world.set_availability(node, Availability::Drain));
+    swarm.world.update(service, |spec| (spec.mode, spec.task.placement.max_replicas_per_node) = (replicas(2), Some(1)));
+    swarm.settle();
+    swarm.world.set_availability(copy.0, Availability::Active);
+    let state = &swarm.world.state;
+    let second = state.slot(service, Slot::Replica(2)).last().unwrap();
+    let needs = state.data_needs(state.service(service).unwrap(), second, swarm.world.now);
+    assert_eq!(needs.lacking(state.node(node_id(copy.0)).unwrap()), Some("data"));
+}
+
+#[test]
 fn cache_does_not_wait_for_a_missing_disk() {
     let mut cache = db("data");
     cache.task.placement.volume_move_after = Some(Duration::ZERO);

@@ -9,7 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::is_path;
-use skep_proto::model::{DataKind, DataMount, Moment, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Task};
+use skep_proto::model::{
+    DataKind, DataMount, Moment, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, Task,
+};
 
 use super::super::state::State;
 use super::{DataClaim, DataView};
@@ -36,7 +38,7 @@ pub struct DataNeeds {
     ties: usize,
     /// The volumes of which some node has an old copy.
     moved: Vec<String>,
-    /// The nodes that lack the data which other slots have used there under one of the names.
+    /// The nodes that lack the data which other slots have used there, or where these slots come first.
     lost: BTreeMap<NodeId, String>,
     /// The services that must run together, if their node is not chosen yet. The first task that
     /// gets a node decides for all.
@@ -71,6 +73,18 @@ impl DataNeeds {
 }
 
 impl State {
+    /// Returns the nodes with the data of the other slots that have no task there yet. A new slot must
+    /// not take their room.
+    fn awaited_by_other_slots(&self, service: &Service, own: Slot) -> Vec<(NodeId, String)> {
+        let name = service.spec.name.folded();
+        let is_placed =
+            |slot: Slot| self.slot(service.id, slot).last().is_some_and(|it| it.is_live() && it.holds_resources());
+        let slots = self.next_slots(service).into_iter().filter(|slot| *slot != own && !is_placed(*slot));
+        let claims = slots.flat_map(|slot| self.claims.of_slot(&name, slot)).filter(|claim| !claim.is_shared);
+        let nodes = |claim: &DataClaim| Some((*self.nodes_with_data(claim).first()?, claim.source.clone()));
+        claims.filter(|claim| self.claimant(claim).is_some()).filter_map(nodes).collect()
+    }
+
     /// Returns the needs of a waiting task at the time `now`.
     #[must_use]
     pub fn data_needs(&self, service: &Service, task: &Task, now: Moment) -> DataNeeds {
@@ -87,6 +101,9 @@ impl State {
         }
         let tied = DataNeeds { ties: tied.len(), needs: tied, ends_at, ..DataNeeds::default() };
         let mut all = view.needs_besides(tied, binding.map(|binding| binding.node));
+        if !all.has_ties() && !view.fits_on_one_node() {
+            all.lost.extend(self.awaited_by_other_slots(service, task.slot));
+        }
         let has_node = binding.is_some() || service.spec.mode.is_global();
         let allows_moves = revision.task.placement.volume_move_after.is_some();
         all.needs.retain(|need| {
