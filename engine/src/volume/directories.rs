@@ -122,12 +122,26 @@ impl VolumesDir {
         })
     }
 
-    fn write(&self, name: &str, record: &VolumeRecord) -> Result<(), VolumeError> {
-        let (volume, data, path) = (self.volume(name), self.data(name), self.volume(name).join(RECORD));
+    /// Creates the directories of a plain volume again if a user has deleted them.
+    pub(super) fn repair(&self, name: &str, record: &VolumeRecord) -> Result<(), VolumeError> {
+        let is_missing = |path: &Path| fs::symlink_metadata(path).is_err_and(|it| it.kind() == io::ErrorKind::NotFound);
+        if record.mark.is_some() || !record.options.is_empty() || !is_missing(&self.data(name)) {
+            return Ok(());
+        }
+        if is_missing(&self.volume(name)) { self.create(name, record) } else { self.create_data(name) }
+    }
+
+    fn create_data(&self, name: &str) -> Result<(), VolumeError> {
+        let data = self.data(name);
         fs::create_dir(&data).map_err(file_error("create", &data))?;
         // All users in containers must be able to open this directory. So its mode must not depend
         // on the umask of the daemon.
-        fs::set_permissions(&data, Permissions::from_mode(0o755)).map_err(file_error("set the mode of", &data))?;
+        fs::set_permissions(&data, Permissions::from_mode(0o755)).map_err(file_error("set the mode of", &data))
+    }
+
+    fn write(&self, name: &str, record: &VolumeRecord) -> Result<(), VolumeError> {
+        let (volume, path) = (self.volume(name), self.volume(name).join(RECORD));
+        self.create_data(name)?;
         let text = serde_json::to_vec_pretty(record).expect("a record can be written as JSON");
         let written = File::create_new(&path).and_then(|mut file| {
             file.write_all(&text)?;

@@ -133,6 +133,7 @@ impl Volumes {
         let _lock = self.lock(&name);
         if let Some(existing) = self.stored(&name) {
             return if existing.record.fits(&request) {
+                self.inner.dir.repair(&name, &existing.record)?;
                 Ok(self.describe(&name, &existing))
             } else {
                 Err(VolumeError::Exists { name })

@@ -1,6 +1,7 @@
 //! Remembers which volumes and paths of this machine hold the data of services, and which volumes
 //! users have deleted. Both lists are stored, so they hold while the managers are away.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -121,8 +122,14 @@ impl Volumes {
     }
 
     /// Replaces the bound data in memory. Does not block. The caller then calls [`Self::store_bindings`].
-    pub fn bind(&self, copies: Vec<BoundCopy>) {
+    /// A prune keeps a volume with files also after its slot has got other data.
+    pub fn bind(&self, mut copies: Vec<BoundCopy>) {
         let mut state = self.inner.state.lock();
+        let listed: BTreeSet<String> = copies.iter().map(|copy| copy.source.clone()).collect();
+        let exists = |name: &String| state.volumes.contains_key(name) || state.unreachable.contains_key(name);
+        let left = state.bindings.copies.iter().filter(|old| old.is_filled && !listed.contains(&old.source));
+        let left = left.filter(|old| exists(&old.source));
+        copies.extend(left.map(|old| BoundCopy { id: None, is_in_use: false, ..old.clone() }));
         if state.bindings.copies != copies {
             let bindings = Arc::make_mut(&mut state.bindings);
             bindings.emptied.retain(|id| copies.iter().any(|copy| copy.is_filled && copy.id == Some(*id)));

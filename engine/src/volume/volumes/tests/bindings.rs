@@ -68,3 +68,26 @@ fn volumes_follow_a_disk_that_is_lost_and_returns() {
     volumes.follow_disk();
     assert_eq!((volumes.identity("db").unwrap(), volumes.get("db").unwrap().users), (identity, vec!["c".to_owned()]));
 }
+
+#[test]
+fn prune_keeps_a_volume_that_its_slot_has_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let volumes = Volumes::open(dir.path(), Events::default()).unwrap();
+    volumes.create(NewVolume { name: "data".into(), ..Default::default() }).unwrap();
+    let id = std::num::NonZeroU64::new(1);
+    volumes.bind(vec![BoundCopy { source: "data".into(), service: "db".into(), id, is_filled: true, is_in_use: true }]);
+    volumes.bind(Vec::new());
+    assert_eq!(volumes.prune(true, &|_| false).unwrap().0, [""; 0]);
+}
+
+#[test]
+fn volume_whose_directory_was_deleted_can_be_used_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let volumes = Volumes::open(dir.path(), Events::default()).unwrap();
+    let create = || volumes.create(NewVolume { name: "data".into(), ..Default::default() }).unwrap().path;
+    let data = create();
+    for deleted in [&data, data.parent().unwrap()] {
+        fs::remove_dir_all(deleted).unwrap();
+        assert!(create().is_dir());
+    }
+}
