@@ -141,8 +141,12 @@ async fn every_rpc_accepts_only_its_allowed_callers() {
     assert!(rpc_paths.len() > 20 && rpc_paths.contains("/skep.v1.Control/RotateToken"), "{rpc_paths:?}");
     let mut failures = Vec::new();
     for kind in ALL {
-        let channel = world.connect(callers[&kind].as_ref()).await;
-        for path in &rpc_paths {
+        let mut channel = world.connect(callers[&kind].as_ref()).await;
+        for (count, path) in (1..).zip(&rpc_paths) {
+            // An anonymous connection is slowed down, and would reach the end of its life.
+            if count % 16 == 0 {
+                channel = world.connect(callers[&kind].as_ref()).await;
+            }
             let Some(lowest_caller) = lowest_caller(path) else {
                 panic!("{path} has no row in the table: add the callers that may use it")
             };
