@@ -14,14 +14,19 @@
 //! - [`allocator`] assigns published ports.
 //! - [`scheduler`] assigns tasks to nodes.
 //! - [`dispatcher`] sends each agent its tasks and receives its reports.
+//! - [`stack`] finishes deploys, which change groups of services together.
+//! - [`volumes`] moves volumes between nodes.
 //!
 //! [`ca`] issues the certificates that identify nodes. [`access`] gives nodes the secrets of their
-//! tasks, and connects users with tasks.
+//! tasks, and connects users with tasks. [`guard`] checks the rights of users, and keeps the audit
+//! log. [`images`] keeps the images of the cluster.
 //!
 //! # Dependencies
 //! Each component makes its decisions in files without I/O. The I/O is in `run.rs` or `service.rs`.
 //! A component may import [`store`] and the model, but no other component. Only [`run`] and
-//! [`leader`] import all components. Every component may use these modules:
+//! [`leader`] import all components. The components that answer users ([`api`], [`guard`],
+//! [`images`], [`stack`] and [`volumes`]) share their checks, so they may import each other.
+//! Every component may use these modules:
 //! - [`caller`]: the caller of a request, and its permissions.
 //! - [`net`]: the listener on the manager's TCP port. It identifies callers by their certificates.
 //! - [`status`]: the gRPC code of each error.
@@ -48,6 +53,10 @@ pub mod feature;
 mod fixture;
 pub mod forward;
 pub mod group;
+#[doc(hidden)]
+pub mod guard;
+#[doc(hidden)]
+pub mod images;
 pub mod leader;
 pub mod limits;
 pub mod logs;
@@ -59,10 +68,14 @@ pub mod raft;
 pub mod rate_limit;
 pub mod run;
 pub mod scheduler;
+#[doc(hidden)]
+pub mod stack;
 pub mod status;
 pub mod store;
 pub mod sys;
+#[doc(hidden)]
+pub mod volumes;
 
-pub use api::guard::ApiTokens;
 pub use ca::NodeIdentity;
+pub use guard::ApiTokens;
 pub use run::{ClusterSummary, LocalApi, Manager, ManagerConfig, ManagerError, NewCluster};

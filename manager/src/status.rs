@@ -11,17 +11,17 @@ use tonic::{Code, Status};
 
 use crate::access::AccessError;
 use crate::api::ApiError;
-use crate::api::guard::GuardError;
-use crate::api::images::ClusterImageError;
 use crate::api::lookup::LookupError;
-use crate::api::volumes::{MoveError, VolumeRequestError};
 use crate::ca::CaError;
 use crate::caller::CallerError;
 use crate::dispatcher::DispatchError;
 use crate::forward::ForwardError;
+use crate::guard::GuardError;
+use crate::images::ClusterImageError;
 use crate::logs::LogError;
 use crate::membership::MembershipError;
 use crate::store::{FileError, ProposeError, Refusal};
+use crate::volumes::{MoveError, VolumeRequestError};
 
 /// Creates a gRPC status. The message is shortened, because it can contain long input from the
 /// caller, and gRPC sends the message in a header of limited size.

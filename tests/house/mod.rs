@@ -170,11 +170,18 @@ fn manager_components_do_not_depend_on_each_other() {
         "dispatcher",
         "ca",
         "api",
+        "guard",
+        "images",
+        "stack",
+        "volumes",
         "logs",
         "forward",
         "membership",
         "raft",
     ];
+    // These components answer users, and share the checks of their requests.
+    let answers_users = |name: &str| ["api", "guard", "images", "stack", "volumes"].contains(&name);
+    let may_use = |user: &str, used: &str| user == used || answers_users(user) && answers_users(used);
     let mut problems = Vec::new();
     for component in components {
         let folder = root().join("manager/src").join(component);
@@ -184,7 +191,7 @@ fn manager_components_do_not_depend_on_each_other() {
         for path in rust_files(&folder) {
             let text = product_code(&path);
             for (number, line) in code_lines(&text) {
-                for sibling in components.iter().filter(|s| **s != component) {
+                for sibling in components.iter().filter(|sibling| !may_use(component, sibling)) {
                     if line.contains(&format!("crate::{sibling}::")) || line.contains(&format!("crate::{sibling};")) {
                         problems.push(format!("{}:{number}: {component} must not use {sibling}", path.display()));
                     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skep_manager::api::stack::{deploy, rollback};
+use skep_manager::stack::{deploy, rollback};
 use skep_manager::store::{Change, State};
 use skep_proto::model::{
     FailureAction, FileContent, FileReference, Moment, NetworkAttachment, NetworkContent, ObjectContent, ObjectSpec,

@@ -7,7 +7,7 @@ use std::io::{self, Read};
 use anyhow::Context;
 use clap::Args;
 use skep_compose::{LoadOptions, Project, ProjectFiles, Remark, STANDARD_INPUT, Stack};
-use skep_manager::api::stack::deploy::service_problem;
+use skep_manager::stack::deploy::service_problem;
 
 use crate::error;
 use crate::exit::Exit;

@@ -8,9 +8,9 @@ use skep_proto::model::{FileContent, Object, ObjectContent, ObjectKind, ObjectSp
 use skep_proto::pb;
 
 use super::ApiError;
-use super::stack::objects::successor;
 use super::validate::Invalid;
 use crate::limits::LOGIN_BYTES_MAX;
+use crate::stack::objects::successor;
 use crate::store::{Change, State};
 
 /// Returns the change that stores the registry login for the service's image. Returns `None` if the

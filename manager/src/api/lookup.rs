@@ -84,7 +84,7 @@ pub fn object<'a>(state: &'a State, kind: ObjectKind, word: &str) -> Result<&'a 
 }
 
 /// Finds an API token.
-pub(super) fn api_token<'a>(state: &'a State, word: &str) -> Result<&'a ApiToken, LookupError> {
+pub(crate) fn api_token<'a>(state: &'a State, word: &str) -> Result<&'a ApiToken, LookupError> {
     let exact = word.parse().ok().and_then(|id| state.api_token(id));
     if let Some(found) = exact.or_else(|| state.api_tokens().find(|token| token.name.eq_ignore_ascii_case(word))) {
         return Ok(found);

@@ -16,17 +16,14 @@
 //! by name. [`service_progress`] and [`node_progress`] report whether a service or a node has
 //! reached its requested state. [`single_writer`] has the rules for services that must never have
 //! two running tasks in one slot. [`service`] implements the RPCs.
-//! [`stack`] changes groups of services together. [`changes`] builds the changes for registry
-//! logins and for new versions of secrets and configs. [`volumes`] moves volumes between nodes.
-//! `data` explains and ends the waits for data. [`guard`] checks the rights of users, and keeps the audit log.
+//! [`changes`] builds the changes for registry logins and for new versions of secrets and configs.
+//! `data` explains and ends the waits for data.
 
 pub mod changes;
 #[doc(hidden)]
 pub mod data;
 mod defaults;
 pub mod error;
-pub mod guard;
-pub mod images;
 pub mod lookup;
 pub mod network;
 pub mod node_progress;
@@ -34,10 +31,11 @@ pub mod rollout;
 pub mod service;
 pub mod service_progress;
 pub mod single_writer;
-pub mod stack;
 pub mod tokens;
 pub mod validate;
-pub mod volumes;
 
+// Releases have these components below `api`.
+#[doc(inline)]
+pub use crate::{guard, images, stack, volumes};
 pub use error::ApiError;
 pub use service::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};

@@ -51,7 +51,7 @@ pub fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
 
 /// Like [`resolve`], but calls `find` to get the id of each network. This lets a stack use networks
 /// that do not exist yet.
-pub(super) fn resolve_with(
+pub(crate) fn resolve_with(
     state: &State,
     spec: &mut ServiceSpec,
     mut find: impl FnMut(&str) -> Result<ObjectId, ApiError>,
@@ -84,7 +84,7 @@ pub(super) fn resolve_with(
 
 /// Validates one network attachment without using the cluster state. `count` is the service's
 /// number of networks.
-pub(super) fn check_attachment(attachment: &NetworkAttachment, count: usize) -> Result<(), ConnectionProblem> {
+pub(crate) fn check_attachment(attachment: &NetworkAttachment, count: usize) -> Result<(), ConnectionProblem> {
     if let Some(rule) = broken_attachment_rule(attachment, count) {
         return Err(ConnectionProblem::Network { network: attachment.network.clone(), rule });
     }
@@ -93,7 +93,7 @@ pub(super) fn check_attachment(attachment: &NetworkAttachment, count: usize) -> 
 }
 
 /// Returns the port that caused an error, or `None` if the error is not about one port.
-pub(super) fn refused_port(error: &(dyn Error + 'static)) -> Option<(Protocol, u16)> {
+pub(crate) fn refused_port(error: &(dyn Error + 'static)) -> Option<(Protocol, u16)> {
     match (error.downcast_ref::<ApiError>(), error.downcast_ref::<Refusal>()) {
         (Some(ApiError::Connection(ConnectionProblem::Port { port, protocol, .. })), _)
         | (_, Some(Refusal::PortTaken { port, protocol, .. })) => Some((*protocol, *port)),

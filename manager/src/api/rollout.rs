@@ -61,9 +61,9 @@ pub fn rollback(service: &Service, to: Option<u64>) -> Result<Change, RolloutErr
 }
 
 /// Like [`rollback`], but also fails if the cluster has lost an image of the earlier spec.
-pub(super) fn checked_rollback(state: &State, service: &Service, to: Option<u64>) -> Result<Change, RolloutError> {
+pub(crate) fn checked_rollback(state: &State, service: &Service, to: Option<u64>) -> Result<Change, RolloutError> {
     let spec = to.map_or(service.previous_spec.as_deref(), |to| service.past_spec(to));
-    match spec.and_then(|spec| super::images::records::lost_image(state, spec, Some(&service.spec))) {
+    match spec.and_then(|spec| crate::images::records::lost_image(state, spec, Some(&service.spec))) {
         Some(image) => Err(RolloutError::LostImage { name: service.spec.name.to_string(), image }),
         None => rollback(service, to),
     }

@@ -13,11 +13,11 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-pub(super) use data::{check_external_volumes, data_warnings};
+pub(crate) use data::{check_external_volumes, data_warnings};
 pub use job::JobCount;
 pub use tally::{ServiceTally, tally_services};
 pub use warnings::warnings;
-pub(super) use warnings::{can_have_warnings, spec_warnings};
+pub(crate) use warnings::{can_have_warnings, spec_warnings};
 
 use super::single_writer::wait_reason;
 use crate::store::{LeaderState, State};

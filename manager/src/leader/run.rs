@@ -14,7 +14,7 @@ use crate::group::Leadership;
 use crate::net::Dialer;
 use crate::store::Store;
 use crate::sys::Consensus;
-use crate::{allocator, api, ca, membership, orchestrator, scheduler};
+use crate::{allocator, ca, membership, orchestrator, scheduler, stack, volumes};
 
 /// Delay before the loops are restarted. It gives this manager time to notice if it has lost
 /// leadership.
@@ -105,10 +105,10 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) ->
     loops.spawn(membership::run::remove_unconnected_nodes(store.clone(), token.clone()));
     loops.spawn(membership::run::feature_level::run(store.clone(), Arc::clone(&context.consensus), token.clone()));
     loops.spawn(ca::run::rotation::run(store.clone(), token.clone()));
-    loops.spawn(api::stack::run::run(store.clone(), token.clone()));
+    loops.spawn(stack::run::run(store.clone(), token.clone()));
     loops.spawn(allocator::run(store.clone(), token.clone()));
     loops.spawn(crate::autoscaler::run(store.clone(), token.clone()));
-    loops.spawn(api::volumes::run(store.clone(), token.clone()));
+    loops.spawn(volumes::run(store.clone(), token.clone()));
     loops.spawn(scheduler::run(store.clone(), token.clone()));
     loops.spawn(orchestrator::run(store, token.clone()));
     loops

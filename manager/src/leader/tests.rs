@@ -63,7 +63,7 @@ fn scheduler_finishes_its_work_despite_any_interruption() {
 fn move_of_a_volume_advances_despite_any_interruption() {
     use skep_proto::model::{DataKind, MovePhase, VolumeMove, VolumeMoveId};
 
-    Trial::new("volume moves", |bed| crate::api::volumes::run(bed.store(), bed.stop()))
+    Trial::new("volume moves", |bed| crate::volumes::run(bed.store(), bed.stop()))
         .given(|world| {
             world.create_cluster(5);
             let source = world.state.node(node_id(1)).unwrap();
@@ -98,7 +98,7 @@ fn orchestrator_finishes_its_work_despite_any_interruption() {
 
 #[test]
 fn stack_loop_finishes_its_work_despite_any_interruption() {
-    Trial::new("stacks", |bed| crate::api::stack::run::run(bed.store(), bed.stop()))
+    Trial::new("stacks", |bed| crate::stack::run::run(bed.store(), bed.stop()))
         .given(|world| {
             world.create_cluster(5);
             let mut spec = replicated(0);
@@ -106,7 +106,7 @@ fn stack_loop_finishes_its_work_despite_any_interruption() {
             let services = vec![pb::StackService { spec: Some((&spec).into()), dependencies: Vec::new() }];
             let spec = Some(pb::StackSpec { name: "shop".to_owned(), services, objects: Vec::new() });
             let (request, seed) = (pb::DeployStackRequest { spec, ..Default::default() }, world.seed());
-            world.apply(crate::api::stack::deploy::deploy(&world.state, &request, world.now, seed).unwrap().changes);
+            world.apply(crate::stack::deploy::deploy(&world.state, &request, world.now, seed).unwrap().changes);
             world.complete_update(world.state.service_by_name("web").unwrap().id);
         })
         .run(|bed| {

@@ -27,12 +27,12 @@ use tokio_util::task::TaskTracker;
 
 use super::services::{LocalApi, ServiceSet, Services};
 use crate::access::AccessService;
-use crate::api::guard::Guard;
 use crate::api::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
 use crate::ca::{CaService, NodeIdentity};
 use crate::dispatcher::Dispatcher;
 use crate::forward::{Forward, ForwardContext};
 use crate::group::{Leadership, Reachability};
+use crate::guard::Guard;
 use crate::leader::{self, lead};
 use crate::limits::{LOG_MESSAGE_BYTES_MAX, TUNNEL_MESSAGE_BYTES_MAX};
 use crate::logs::LogBroker;
@@ -87,10 +87,10 @@ impl ManagerServer {
         let control = ControlService::new(store.clone(), log_reader(&logs), *node, peer_status);
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
         let guard = Guard::new(store.clone(), *node);
-        let images = crate::api::images::ImageService::new(store.clone(), stop.clone());
+        let images = crate::images::ImageService::new(store.clone(), stop.clone());
         let ca = CaService::new(store.clone());
         let access = AccessService::new(store.clone(), *node, stop.clone());
-        let volumes = crate::api::volumes::VolumeService::new(store.clone(), stop.clone());
+        let volumes = crate::volumes::VolumeService::new(store.clone(), stop.clone());
         let services = Services(Arc::new(ServiceSet {
             volumes: VolumesServer::new(volumes.clone()),
             volume_agent: VolumeAgentServer::new(volumes),

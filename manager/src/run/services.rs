@@ -33,15 +33,15 @@ use tower::Service;
 
 use crate::access::AccessService;
 use crate::api::ControlService;
-use crate::api::guard::{ApiTokens, Guard};
-use crate::api::images::ImageService;
-use crate::api::volumes::VolumeService;
 use crate::ca::CaService;
 use crate::dispatcher::Dispatcher;
 use crate::forward::LocalCalls;
+use crate::guard::{ApiTokens, Guard};
+use crate::images::ImageService;
 use crate::logs::LogBroker;
 use crate::membership::MembershipService;
 use crate::raft::RaftService;
+use crate::volumes::VolumeService;
 
 /// All gRPC services of a manager. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skep_manager::api::stack::deploy;
 use skep_manager::feature::NEWEST;
+use skep_manager::stack::deploy;
 use skep_manager::store::{Change, ChangedObjects, ObservedStatus, State, TaskPlacement, Transaction};
 use skep_proto::model::stack::StackContent;
 use skep_proto::model::{

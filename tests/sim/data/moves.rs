@@ -1,8 +1,8 @@
 //! The periodic work on data: databases write rows, nodes report their data, and the leader and the
 //! nodes do their parts of the moves of volumes.
 
-use skep_manager::api::volumes::{advance, after_report, orders};
 use skep_manager::store::{Change, Store, Transaction};
+use skep_manager::volumes::{advance, after_report, orders};
 use skep_proto::model::{MovePhase, VolumeMove};
 use skep_proto::pb;
 

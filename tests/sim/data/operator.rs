@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use skep_manager::api::data::{admit, rebind};
-use skep_manager::api::volumes::start;
 use skep_manager::store::{Change, State};
+use skep_manager::volumes::start;
 use skep_proto::model::data::is_path;
 use skep_proto::model::mount::BindOptions;
 use skep_proto::model::stack::NAMESPACE_LABEL;

@@ -1,6 +1,6 @@
-//! The loop that finishes deploys. It works like the async loop in `api/stack/run.rs`.
+//! The loop that finishes deploys. It works like the async loop in `stack/run.rs`.
 
-use skep_manager::api::stack::advance::{StackAdvance, abandoned, advance, give_up};
+use skep_manager::stack::advance::{StackAdvance, abandoned, advance, give_up};
 use skep_manager::store::{Change, ProposeError, Refusal, Transaction};
 
 use super::super::check;

@@ -13,33 +13,33 @@ use crate::api::ApiError;
 use crate::store::{Change, DataClaim, DataView, State, TieCause, repository_of};
 
 /// A slot would start on new, empty data in place of old data.
-pub(in crate::api) struct NewData {
+pub(crate) struct NewData {
     /// The words after "starts with".
-    pub(in crate::api) message: String,
+    pub(crate) message: String,
     /// The claims that let it start, or the reason why it cannot.
-    pub(in crate::api) permit: Result<Vec<DataClaim>, String>,
+    pub(crate) permit: Result<Vec<DataClaim>, String>,
 }
 
 /// A service would begin to write data that another service writes.
-pub(in crate::api) struct OtherWriter<'a> {
+pub(crate) struct OtherWriter<'a> {
     claim: &'a DataClaim,
     target: &'a str,
-    pub(in crate::api) service: &'a Service,
+    pub(crate) service: &'a Service,
     /// Whether the other service looks like a former self: it is in the same stack, or it has the same
     /// image and mounts the data at the same place. Other services share the data on purpose.
-    pub(in crate::api) is_rival: bool,
+    pub(crate) is_rival: bool,
 }
 
 impl OtherWriter<'_> {
     /// Returns the data and its writer, as in `volume data on node n2 beside service db`.
-    pub(in crate::api) fn text(&self, state: &State) -> String {
+    pub(crate) fn text(&self, state: &State) -> String {
         format!("{} beside service {}", place_of(state, self.claim), self.service.spec.name)
     }
 }
 
 impl<'a> DataStory<'a> {
     /// Returns the story of a spec that a service has, or is about to get.
-    pub(in crate::api) fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
+    pub(crate) fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
         Self { state, view: DataView::of_spec(state, id, spec), spec, task: &spec.task }
     }
 
@@ -54,7 +54,7 @@ impl<'a> DataStory<'a> {
 
     /// Returns the sources that would be new and empty in place of old data. `leaves` says which
     /// services no longer count as the users of their data.
-    pub(in crate::api) fn replaced_data(&self, leaves: &dyn Fn(&str) -> bool) -> Vec<NewData> {
+    pub(crate) fn replaced_data(&self, leaves: &dyn Fn(&str) -> bool) -> Vec<NewData> {
         let mut all = Vec::new();
         for slot in self.careful_slots() {
             for (mount, target) in self.view.written_targets() {
@@ -82,7 +82,7 @@ impl<'a> DataStory<'a> {
     }
 
     /// Returns the data that a service had before its removal, and that no node has any more.
-    pub(in crate::api) fn lost_data(&self) -> Vec<NewData> {
+    pub(crate) fn lost_data(&self) -> Vec<NewData> {
         let slots = if self.live().is_none() { self.careful_slots() } else { Vec::new() };
         slots.into_iter().filter_map(|slot| self.lost_in(slot)).collect()
     }
@@ -110,7 +110,7 @@ impl<'a> DataStory<'a> {
 
     /// Returns the services that write data which this spec begins to write. `is_declared` says which
     /// services the user deploys together with this one.
-    pub(in crate::api) fn other_writers(&self, is_declared: &dyn Fn(&str) -> bool) -> Vec<OtherWriter<'a>> {
+    pub(crate) fn other_writers(&self, is_declared: &dyn Fn(&str) -> bool) -> Vec<OtherWriter<'a>> {
         let name = self.spec.name.folded();
         let mut all: Vec<OtherWriter<'a>> = Vec::new();
         for (mount, target) in self.view.written_targets() {
@@ -146,7 +146,7 @@ impl<'a> DataStory<'a> {
     }
 
     /// Returns the claims that end the waits between services which the user has deployed together.
-    pub(in crate::api) fn released_claims(&self, is_declared: &dyn Fn(&str) -> bool) -> Vec<DataClaim> {
+    pub(crate) fn released_claims(&self, is_declared: &dyn Fn(&str) -> bool) -> Vec<DataClaim> {
         let name = self.spec.name.folded();
         let sources = self.view.written_targets().map(|(mount, _)| self.view.source_in(&mount, Slot::Replica(1)));
         let claims = sources.flat_map(|source| self.state.claims().on_slot(&source, Slot::Replica(1)));
@@ -158,13 +158,13 @@ impl<'a> DataStory<'a> {
     }
 
     /// Returns why the service's own tasks would begin to corrupt its data.
-    pub(in crate::api) fn overlap(&self) -> Option<String> {
+    pub(crate) fn overlap(&self) -> Option<String> {
         new_overlap(self.spec, self.live().map(|live| &live.spec))
     }
 
     /// Returns why a running service would stop for a task that no node can take, because its new
     /// sources are not where its data is.
-    pub(in crate::api) fn split(&self) -> Option<String> {
+    pub(crate) fn split(&self) -> Option<String> {
         let live = self.live().filter(|_| self.task.placement.volume_move_after.is_none())?;
         let task = self.state.tasks_of(live.id).find(|task| task.is_live() && task.holds_resources())?;
         let (home, kept) = self.view.home(task.slot, None).filter(|(home, _)| task.node == Some(*home))?;

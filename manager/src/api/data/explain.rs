@@ -12,11 +12,11 @@ const LISTED_MAX: usize = 10;
 
 /// The data of one revision of a service, for messages.
 #[derive(Clone, Copy)]
-pub(in crate::api) struct DataStory<'a> {
-    pub(in crate::api) state: &'a State,
-    pub(in crate::api) view: DataView<'a>,
-    pub(in crate::api) spec: &'a ServiceSpec,
-    pub(in crate::api) task: &'a TaskSpec,
+pub(crate) struct DataStory<'a> {
+    pub(crate) state: &'a State,
+    pub(crate) view: DataView<'a>,
+    pub(crate) spec: &'a ServiceSpec,
+    pub(crate) task: &'a TaskSpec,
 }
 
 /// What a slot waits for.
@@ -31,18 +31,18 @@ struct Wait {
 }
 
 /// Returns the hostname of a node, or its id if it was removed.
-pub(in crate::api) fn name_of(state: &State, node: NodeId) -> String {
+pub(crate) fn name_of(state: &State, node: NodeId) -> String {
     state.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
 }
 
 /// Returns the source of a claim and its place, as in `volume data on node n2`.
-pub(in crate::api) fn place_of(state: &State, claim: &DataClaim) -> String {
+pub(crate) fn place_of(state: &State, claim: &DataClaim) -> String {
     let node = state.nodes_with_data(claim).first().map(|node| name_of(state, *node));
     format!("{} on node {}", source_text(&claim.source), node.as_ref().unwrap_or(&claim.hostname))
 }
 
 /// Returns the data that services can use only on this node, as in `volume data of service db`.
-pub(in crate::api) fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) -> Vec<String> {
+pub(crate) fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) -> Vec<String> {
     let text = |claim: &DataClaim| format!("{} of service {}", source_text(&claim.source), claim.service);
     let mut all: Vec<String> = claims.into_iter().map(text).collect();
     all.sort();
@@ -56,7 +56,7 @@ pub(in crate::api) fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataCl
 
 impl DataStory<'_> {
     /// Returns the slots that the spec asks for.
-    pub(in crate::api) fn slots(&self) -> Vec<Slot> {
+    pub(crate) fn slots(&self) -> Vec<Slot> {
         let service = self.state.service_by_name(self.spec.name.as_str());
         match self.spec.mode {
             Mode::Global | Mode::GlobalJob => {
@@ -77,7 +77,7 @@ impl DataStory<'_> {
 
     /// Returns a message if a slot cannot start because of its data. `replaced` is the task that the
     /// slot's next task replaces.
-    pub(in crate::api) fn reason(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
+    pub(crate) fn reason(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
         let ties = self.view.ties(slot);
         let wait = ties.iter().find_map(|tie| self.wait_for_tie(tie));
         let wait = wait.or_else(|| self.wait_by_name(slot, replaced, &ties))?;

@@ -8,9 +8,9 @@
 //!
 //! Read next: [`explain`], then [`rebind`](mod@rebind).
 
-pub(super) mod conflicts;
-pub(super) mod explain;
-pub(super) mod overlap;
+pub(crate) mod conflicts;
+pub(crate) mod explain;
+pub(crate) mod overlap;
 mod rebind;
 #[cfg(test)]
 mod tests;

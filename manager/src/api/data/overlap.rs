@@ -46,7 +46,7 @@ fn overlap(spec: &ServiceSpec) -> Option<String> {
 }
 
 /// Returns why a spec must not replace `live`. A service that already has the risk may keep it.
-pub(in crate::api) fn new_overlap(spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
+pub(crate) fn new_overlap(spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
     overlap(spec).filter(|_| live.and_then(overlap).is_none())
 }
 

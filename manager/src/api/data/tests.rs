@@ -16,8 +16,8 @@ use super::conflicts::admit;
 use super::rebind;
 use crate::api::service_progress::placement_reason;
 use crate::api::single_writer::check_removal;
-use crate::api::stack::deploy::deploy;
 use crate::fixture::{World, node_id, nodes, replicated};
+use crate::stack::deploy::deploy;
 use crate::store::{Change, DataView};
 use crate::{orchestrator, scheduler};
 

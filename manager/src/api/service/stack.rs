@@ -8,9 +8,9 @@ use tonic::Status;
 
 use super::control::ReplyStream;
 use super::service::{PROGRESS_MAX, with_producer};
-use crate::api::stack::progress::{pause_after_check, stack_progress};
-use crate::api::stack::{StackTransaction, deploy, rollback};
 use crate::api::{ApiError, lookup};
+use crate::stack::progress::{pause_after_check, stack_progress};
+use crate::stack::{StackTransaction, deploy, rollback};
 use crate::store::{FileError, NetworkRefusal, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 

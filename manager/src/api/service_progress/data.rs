@@ -33,7 +33,7 @@ fn names(state: &State, nodes: &BTreeSet<NodeId>) -> String {
 ///
 /// # Errors
 /// If all nodes have listed their volumes, and one of the volumes is in no list.
-pub(in crate::api) fn check_external_volumes(state: &State, spec: &ServiceSpec) -> Result<(), ApiError> {
+pub(crate) fn check_external_volumes(state: &State, spec: &ServiceSpec) -> Result<(), ApiError> {
     let is_missing = |volume: &str| {
         state.nodes().next().is_some()
             && state
@@ -48,7 +48,7 @@ pub(in crate::api) fn check_external_volumes(state: &State, spec: &ServiceSpec) 
 
 /// Returns the warnings about the data of a service. `planned` contains the specs of the stack that
 /// is deployed with it.
-pub(in crate::api) fn data_warnings(
+pub(crate) fn data_warnings(
     state: &State,
     (id, spec): (ServiceId, &ServiceSpec),
     planned: &[&ServiceSpec],

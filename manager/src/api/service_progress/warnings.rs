@@ -23,12 +23,12 @@ pub fn warnings(state: &State, service: &Service) -> Vec<String> {
 
 /// Returns the warnings that do not depend on other services. A deploy shows only these, because it
 /// may create the other services at the same time.
-pub(in crate::api) fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl Iterator<Item = String> + use<> {
+pub(crate) fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl Iterator<Item = String> + use<> {
     no_node_warning(state, spec).into_iter().chain(moved_volume_warning(spec))
 }
 
 /// Returns `false` if a service with this spec has no warnings in any state of the cluster.
-pub(in crate::api) fn can_have_warnings(spec: &ServiceSpec) -> bool {
+pub(crate) fn can_have_warnings(spec: &ServiceSpec) -> bool {
     spec.mode.is_global() || !spec.task.placement.affinities.is_empty() || spec.task.data_mounts().next().is_some()
 }
 

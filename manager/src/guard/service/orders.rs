@@ -9,7 +9,7 @@ use tonic::{Request, Status};
 
 use super::UserCall;
 use crate::api::ApiError;
-use crate::api::guard::backlog::bounded;
+use crate::guard::backlog::bounded;
 use crate::store::run::review::unreviewed;
 use crate::store::{Change, State, Transaction};
 use crate::{feature, sys};

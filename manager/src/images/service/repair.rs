@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use super::ImageService;
 use super::copies::ImageCopies;
-use crate::api::images::{records, usage};
 use crate::group::Leadership;
+use crate::images::{records, usage};
 use crate::sys;
 
 const ROUND_DELAY: Duration = Duration::from_secs(1);

@@ -17,7 +17,7 @@ use super::changes::with_scale_of;
 use super::hide::{HIDDEN, hide_service, hide_task};
 pub(super) use super::images::{listed_image, repository, shared_image};
 use crate::api::lookup;
-use crate::api::stack::objects::owner_of;
+use crate::stack::objects::owner_of;
 use crate::store::State;
 
 /// The rights of a caller, and the state in which they are checked.

@@ -8,7 +8,7 @@ use skep_proto::pb::image_order::Order;
 use tokio::time::{sleep, timeout};
 
 use super::ImageService;
-use crate::api::images::{ClusterImageError, records};
+use crate::images::{ClusterImageError, records};
 use crate::sys;
 
 /// After this many nodes have failed to store an image, no further node is asked.

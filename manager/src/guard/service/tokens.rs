@@ -6,8 +6,8 @@ use std::time::Duration;
 use skep_proto::model::{ApiToken, ApiTokenId, BearerToken};
 use tonic::Status;
 
-use crate::api::guard::GuardError;
-use crate::api::guard::identity::{authenticate, valid_token};
+use crate::guard::GuardError;
+use crate::guard::identity::{authenticate, valid_token};
 use crate::store::Store;
 use crate::sys;
 

@@ -8,7 +8,7 @@ use skep_proto::pb;
 
 use super::GuardError;
 use super::scope::Scope;
-use crate::api::stack::objects::owner_of;
+use crate::stack::objects::owner_of;
 use crate::store::{Change, State};
 
 /// Checks all changes. `restores` says that the call can only return to stored specs.

@@ -14,11 +14,11 @@ use skep_proto::pb::{self, AuditKind, AuditRecord};
 use tonic::{Request, Response, Status};
 
 use super::calls::{Guard, UserCall};
-use crate::api::guard::backlog::is_selected;
-use crate::api::guard::describe::hostname;
-use crate::api::guard::identity::Actor;
 use crate::api::{ApiError, ReplyStream, lookup};
 use crate::caller::Caller;
+use crate::guard::backlog::is_selected;
+use crate::guard::describe::hostname;
+use crate::guard::identity::Actor;
 use crate::store::{Change, ProposeError, Refusal, Transaction};
 use crate::{feature, sys};
 

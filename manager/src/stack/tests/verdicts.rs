@@ -5,7 +5,7 @@ use skep_proto::verdict::Verdict;
 use skep_proto::verdict::stack::deploy_verdict;
 
 use super::*;
-use crate::api::stack::progress::stack_progress;
+use crate::stack::progress::stack_progress;
 
 /// Number of random orders in which the leader's loops and the agents take their turns.
 const ORDERS: u128 = 30;

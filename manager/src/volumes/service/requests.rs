@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::VolumeService;
-use crate::api::guard::UserCall;
-use crate::api::volumes::VolumeRequestError;
-use crate::api::volumes::removal::{VolumeChange, reported_of_stack};
+use crate::guard::UserCall;
 use crate::store::State;
 use crate::sys;
+use crate::volumes::VolumeRequestError;
+use crate::volumes::removal::{VolumeChange, reported_of_stack};
 
 /// A call fails if a node has not opened its stream after this time, or has not listed its volumes.
 const FIND_TIME_MAX: Duration = Duration::from_secs(5);

@@ -17,8 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
-use crate::api::images::{ClusterImageError, records};
 use crate::caller::Caller;
+use crate::images::{ClusterImageError, records};
 use crate::limits::{IMAGE_COPY_TIME_MAX, IMAGE_REQUEST_PRICE};
 use crate::rate_limit::RateLimit;
 use crate::sys;

@@ -20,7 +20,7 @@ pub(super) const NAME_LABEL: &str = "skep.stack.name";
 const OWNER_LABEL: &str = "skep.owner";
 
 /// Returns the stack whose tokens have the rights to an object.
-pub(in crate::api) fn owner_of(labels: &BTreeMap<String, String>) -> Option<&str> {
+pub(crate) fn owner_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     stack_of(labels).or_else(|| labels.get(OWNER_LABEL).map(String::as_str))
 }
 
@@ -216,7 +216,7 @@ impl StackDraft<'_> {
 
 /// Returns the secret or config that the stack of `object` now uses in its place, if the stack no
 /// longer uses `object` itself.
-pub(in crate::api) fn successor<'s>(state: &'s State, object: &Object) -> Option<&'s Object> {
+pub(crate) fn successor<'s>(state: &'s State, object: &Object) -> Option<&'s Object> {
     let stack = stack_of(&object.spec.labels)?;
     let name_in_file = |object: &Object| object.spec.labels.get(NAME_LABEL).unwrap_or(&object.spec.name).clone();
     let used = services_of(state, stack).filter(|service| !service.removing).flat_map(|service| used_by(&service.spec));

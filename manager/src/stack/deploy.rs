@@ -16,10 +16,10 @@ use super::objects::{KINDS, ObjectNames};
 use super::pre_start::label_jobs;
 use super::progress::stored_progress;
 use crate::api::changes::login_change;
-use crate::api::images::records;
 use crate::api::network::check_attachment;
 use crate::api::service_progress::check_external_volumes;
 use crate::api::{ApiError, validate};
+use crate::images::records;
 use crate::limits::STACK_PARTS_MAX;
 use crate::store::{Change, State};
 

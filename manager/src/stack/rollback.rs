@@ -10,8 +10,8 @@ use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
 use super::revision::without_counters;
 use crate::api::ApiError;
-use crate::api::images::records::lost_image;
 use crate::api::rollout::RolloutError;
+use crate::images::records::lost_image;
 use crate::store::{Change, State};
 
 /// Plans a rollback that a user has requested.

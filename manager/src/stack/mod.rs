@@ -29,7 +29,7 @@
 pub mod advance;
 pub mod deploy;
 mod draft;
-pub(super) mod objects;
+pub(crate) mod objects;
 mod pre_start;
 pub mod progress;
 mod revision;

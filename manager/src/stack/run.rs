@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::advance::{StackAdvance, abandoned, advance, give_up};
 use super::progress::pause_after_check;
-use crate::api::guard::leader_record;
+use crate::guard::leader_record;
 use crate::store::{Change, ChangedObjects, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 

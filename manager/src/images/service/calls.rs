@@ -14,9 +14,9 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
-use crate::api::images::choice::{self, ImageCandidate};
-use crate::api::images::{ClusterImageError, records};
 use crate::caller::Caller;
+use crate::images::choice::{self, ImageCandidate};
+use crate::images::{ClusterImageError, records};
 use crate::{feature, sys};
 
 /// A search for a name ignores the nodes that have not answered after this time.

@@ -6,7 +6,7 @@ use skep_proto::pb;
 
 use super::GuardError;
 use super::scope::{Decision, Passage, Scope};
-use crate::api::images::records;
+use crate::images::records;
 
 /// A node reads a name with this many hex digits as the start of an image id.
 const ID_DIGITS_MIN: usize = 2;

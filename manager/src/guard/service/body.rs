@@ -13,8 +13,8 @@ use tonic::body::Body;
 
 use super::calls::UserCall;
 use super::tokens::until_refused;
-use crate::api::guard::GuardError;
-use crate::api::guard::scope::Filter;
+use crate::guard::GuardError;
+use crate::guard::scope::Filter;
 use crate::limits::REQUEST_BYTES_MAX;
 
 /// Each message follows a compression flag and its length.
