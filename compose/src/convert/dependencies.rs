@@ -1,4 +1,4 @@
-//! Converts `depends_on`, `links` and `volumes_from` to the order in which new services start.
+//! Converts `depends_on`, `links` and `volumes_from` to the order in which services start and change.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,8 @@
 //! Converts `pre_start`: programs that must succeed before a service starts.
 //!
 //! A step with `per_replica: true` runs inside each task. Any other step must run once for the
-//! whole service. If the service has only one task, such a step runs inside that task, so that it
-//! can use the volumes on the task's node. Otherwise the step becomes a separate job in the stack,
-//! and the service depends on that job.
+//! whole service. It becomes a separate job in the stack, and the service depends on that job. The
+//! exception is a single task whose step cannot work outside of it.
 
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, PRE_START_LABEL};
 use skep_proto::model::{ContainerSpec, PreStartStep, RestartPolicy, ServiceName, UpdateConfig};
@@ -32,7 +31,13 @@ impl Converter<'_> {
                 self.remarks
                     .notice(item.place, "this step has its own tmpfs; use a volume for files that the service needs");
             }
-            if is_per_replica || has_one_task(spec) {
+            let tie = tie_to_task(spec, !in_task.is_empty()).filter(|_| !is_per_replica);
+            if let Some(reason) = tie {
+                let effect = "this step runs in each new task, also in a rollback";
+                let cure = "write \"per_replica: true\" to confirm that, or make a migration a service of its own";
+                self.remarks.notice(item.place, format!("{effect}, because {reason}; {cure}"));
+            }
+            if is_per_replica || tie.is_some() || runs_on_demand(spec) {
                 in_task.push(step);
                 continue;
             }
@@ -41,7 +46,7 @@ impl Converter<'_> {
                     item.error("has a step for the whole service after a step with \"per_replica\"; move it up")
                 );
             }
-            if has_mount(pb::MountKind::Volume) || has_mount(pb::MountKind::Bind) {
+            if !has_one_replica(spec) && (has_mount(pb::MountKind::Volume) || has_mount(pb::MountKind::Bind)) {
                 let message = "this step runs once, so it reaches the volumes of only one node; with \"per_replica: true\", \
                                it runs for each task";
                 self.remarks.notice(item.place, message);
@@ -58,7 +63,7 @@ impl Converter<'_> {
         Ok(jobs)
     }
 
-    /// Returns the job that runs a step once. If the job's task fails, it is not retried.
+    /// Returns the job that runs a step once.
     fn job(
         &mut self,
         owner: &pb::ServiceSpec,
@@ -79,7 +84,8 @@ impl Converter<'_> {
         labels.insert(PRE_START_LABEL.to_owned(), owner.name.clone());
         let mut restart = pb::RestartPolicy::from(&RestartPolicy::default());
         restart.set_condition(pb::RestartCondition::OnFailure);
-        let pb::Placement { constraints, platforms, preferred, .. } = task.placement.unwrap_or_default();
+        let pb::Placement { constraints, platforms, preferred, volume_move_after_ms, .. } =
+            task.placement.unwrap_or_default();
         let without_aliases = |network: pb::NetworkAttachment| pb::NetworkAttachment { aliases: Vec::new(), ..network };
         let task = pb::TaskSpec {
             container: Some((&container).into()),
@@ -87,7 +93,13 @@ impl Converter<'_> {
             limits: task.limits,
             reservations: Some(pb::Resources::default()),
             restart: Some(restart),
-            placement: Some(pb::Placement { constraints, platforms, preferred, ..Default::default() }),
+            placement: Some(pb::Placement {
+                constraints,
+                platforms,
+                preferred,
+                volume_move_after_ms,
+                ..Default::default()
+            }),
             ..Default::default()
         };
         Ok(pb::ServiceSpec {
@@ -115,9 +127,27 @@ fn step(item: Field<'_>) -> Result<(pb::PreStartStep, bool)> {
     Ok((pb::PreStartStep { image, hook: Some(hook) }, is_per_replica))
 }
 
-fn has_one_task(spec: &pb::ServiceSpec) -> bool {
+fn has_one_replica(spec: &pb::ServiceSpec) -> bool {
+    matches!(spec.mode, Some(Mode::Replicated(pb::Replicated { replicas: 1 }))) && spec.autoscale.is_none()
+}
+
+/// Returns why a job cannot run a step of a single replica.
+fn tie_to_task(spec: &pb::ServiceSpec, follows_task_step: bool) -> Option<&'static str> {
+    let is_private =
+        |it: &pb::Mount| (it.kind() == pb::MountKind::Volume && it.source.is_empty()) || it.source.contains("{{");
+    if !has_one_replica(spec) {
+        None
+    } else if mounts(spec).any(is_private) {
+        Some("a volume of the service has no fixed name")
+    } else {
+        follows_task_step.then_some("an earlier step does")
+    }
+}
+
+/// Returns whether the task comes with each run of a job, or only when a user scales the service up.
+fn runs_on_demand(spec: &pb::ServiceSpec) -> bool {
     match spec.mode {
-        Some(Mode::Replicated(pb::Replicated { replicas })) => replicas <= 1 && spec.autoscale.is_none(),
+        Some(Mode::Replicated(pb::Replicated { replicas })) => replicas == 0 && spec.autoscale.is_none(),
         Some(Mode::ReplicatedJob(job)) => job.total_completions <= 1,
         _ => false,
     }

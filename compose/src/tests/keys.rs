@@ -203,8 +203,15 @@ fn external_secret_can_have_a_fixed_version() {
 }
 
 #[test]
-fn single_replica_runs_pre_start_steps_inside_its_task() {
-    let stack = stack(&web("pre_start: [{command: a b, environment: [TAG]}, {image: tools}]"));
+fn single_replica_runs_its_pre_start_step_as_a_job() {
+    let stack = stack(&web("pre_start: [{command: migrate}]"));
+    assert_eq!(stack.container("web-pre-start-1").args, ["migrate"]);
+    assert_eq!(stack.container("web").pre_start, []);
+}
+
+#[test]
+fn single_replica_with_an_anonymous_volume_runs_pre_start_steps_inside_its_task() {
+    let stack = stack(&web("volumes: [/data]\npre_start: [{command: a b, environment: [TAG]}, {image: tools}]"));
     let steps = &stack.container("web").pre_start;
     let first = steps[0].hook.as_ref().unwrap();
     assert_eq!((first.command.join(" "), first.env.concat()), ("a b".to_owned(), "TAG=2".to_owned()));
