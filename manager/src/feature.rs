@@ -45,6 +45,10 @@ pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);
 #[doc(hidden)]
 pub const DATA_IDENTITY: FeatureLevel = FeatureLevel(5);
 
+/// The first level at which the rollback of a stack runs no job, a removal can wait for its turn, and
+/// a revision has an author.
+pub(crate) const ORDERED_RELEASES: FeatureLevel = FeatureLevel(5);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

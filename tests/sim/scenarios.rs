@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 /// The situations that must occur in the default seeds.
-pub(crate) const REQUIRED: [&str; 40] = [
+pub(crate) const REQUIRED: [&str; 41] = [
     "autoscaler steps",
     "autoscaler steps down",
     "backups restored",
@@ -32,6 +32,7 @@ pub(crate) const REQUIRED: [&str; 40] = [
     "scheduled runs",
     "secret versions",
     "secret versions that roll",
+    "changes after their dependencies",
     "stack deploys",
     "stack deploys completed",
     "stack deploys that prune",

@@ -18,7 +18,7 @@ use super::builds::{StackBuilds, name_images};
 use super::files::{FileFlags, refuse_remarks};
 use super::running::{RunningServices, container, containers_mut, image};
 use super::travel::{self, TravellingFiles};
-use super::{list, plan, wait};
+use super::{git, list, plan, wait};
 use crate::connect::Daemon;
 use crate::error;
 use crate::exit::Exit;
@@ -70,6 +70,9 @@ pub(crate) struct DeployFlags {
     /// Do not roll the stack back if a service fails
     #[arg(long)]
     no_rollback: bool,
+    /// Message for the history of the stack
+    #[arg(short, long, value_name = "TEXT")]
+    message: Option<String>,
     #[command(flatten)]
     wait: WaitFlags,
     /// Name of the stack
@@ -101,8 +104,10 @@ pub(crate) struct StackRollbackFlags {
 }
 
 pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<Exit> {
+    let begun = list::progress(daemon, &flags.stack).await;
     let (stack, running, mut files) = flags.request.read(daemon, Some(&flags.stack)).await?;
     refuse_remarks(&stack.remarks.missing)?;
+    let commit = git::commit_of(stack.folder.as_ref()).unwrap_or_default();
     let builds = StackBuilds::of(&stack, &running)?;
     let draft = flags.request.of(stack.spec.clone(), &files);
     check_size("deploy", &draft)?;
@@ -112,6 +117,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     if checks_first {
         check(daemon, &stack, draft.clone()).await?;
     }
+    let base = Some(begun?.base());
     let mut spec = stack.spec.clone();
     builds.run(daemon, &mut spec, flags.wait.quiet).await?;
     resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, false).await?;
@@ -119,7 +125,9 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     for files in &mut files {
         files.send(daemon, flags.wait.quiet).await?;
     }
-    let request = pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(spec, &files) };
+    let note = flags.message.clone().unwrap_or_default();
+    let request =
+        pb::DeployStackRequest { no_rollback: flags.no_rollback, note, commit, base, ..flags.request.of(spec, &files) };
     let applied = send(daemon, flags, &stack, request).await;
     if !checks_first && applied.as_ref().is_err_and(is_refusal) {
         check(daemon, &stack, draft).await?;

@@ -60,11 +60,14 @@ pub(crate) struct StackHistoryFlags {
 const STACK_COLUMNS: [Column; 2] =
     [Column { header: "NAME", field: "Name" }, Column { header: "SERVICES", field: "Services" }];
 
-const HISTORY_COLUMNS: [Column; 5] = [
+const HISTORY_COLUMNS: [Column; 8] = [
     Column { header: "REVISION", field: "Revision" },
     Column { header: "CREATED", field: "CreatedSince" },
     Column { header: "STATE", field: "State" },
     Column { header: "CHANGES", field: "Changes" },
+    Column { header: "AUTHOR", field: "Author" },
+    Column { header: "COMMIT", field: "Commit" },
+    Column { header: "MESSAGE", field: "Subject" },
     Column { header: "ERROR", field: "Error" },
 ];
 
@@ -116,11 +119,16 @@ pub(super) async fn services(daemon: &Daemon, flags: &StackServicesFlags) -> any
     service::list::run_for(daemon, &flags.services, names).await
 }
 
+/// Returns the history of a stack and the state of its services. Both are empty for an unknown stack.
+pub(super) async fn progress(daemon: &Daemon, name: &str) -> anyhow::Result<pb::StackProgress> {
+    let mut reports = daemon.control().watch_stack(pb::RefRequest { r#ref: name.to_owned() }).await?.into_inner();
+    Ok(reports.message().await?.unwrap_or_default())
+}
+
 pub(super) async fn history(daemon: &Daemon, flags: &StackHistoryFlags) -> anyhow::Result<Exit> {
     flags.list.filters(&[])?;
     let name = &flags.stack;
-    let mut reports = daemon.control().watch_stack(pb::RefRequest { r#ref: name.clone() }).await?.into_inner();
-    let stack = reports.message().await?.and_then(|progress| progress.stack);
+    let stack = progress(daemon, name).await?.stack;
     // If the first deploy was rolled back, the stack has a history but no services.
     let newest = stack.as_ref().and_then(|stack| stack.revisions.last());
     if newest.is_none_or(|newest| newest.state() != StackState::RolledBack) {
@@ -151,6 +159,10 @@ fn revision_row(revision: &pb::StackRevision, now: Moment) -> Row {
         "CreatedSince": ago(now.since(Moment(revision.created_at))),
         "State": state,
         "Changes": changes,
+        "Author": revision.author,
+        "Commit": revision.commit,
+        "Subject": revision.note.lines().next().unwrap_or_default(),
+        "Message": revision.note,
         "Error": revision.message(),
     }))
 }

@@ -17,6 +17,7 @@ mod builds;
 mod command;
 mod deploy;
 mod files;
+mod git;
 mod list;
 mod plan;
 mod remove;

@@ -1,6 +1,6 @@
 //! Describes the planned changes and the applied changes of a stack.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use skep_compose::Stack;
@@ -32,7 +32,31 @@ pub(super) fn applied(name: &str, plan: &pb::StackPlan) -> String {
         return format!("Stack {name} is unchanged\n");
     }
     let line = |step: &pb::StackStep| Some(format!("{} {} {}\n", words(step.action())?.2, step.kind, step.name));
-    plan.steps.iter().filter_map(line).collect()
+    in_order(&plan.steps).into_iter().filter_map(line).collect()
+}
+
+/// Sorts the steps so that each one follows those that it waits for.
+fn in_order(steps: &[pb::StackStep]) -> Vec<&pb::StackStep> {
+    let mut sorted = Vec::new();
+    let mut open: Vec<&pb::StackStep> = steps.iter().collect();
+    loop {
+        let names: BTreeSet<&String> = open.iter().map(|step| &step.name).collect();
+        let count = sorted.len();
+        sorted.extend(open.extract_if(.., |step| step.waits_for.iter().all(|other| !names.contains(&other.service))));
+        if sorted.len() == count {
+            return [sorted, open].concat();
+        }
+    }
+}
+
+/// Describes one thing that a step waits for.
+fn wait_line(other: &pb::Dependency) -> String {
+    let condition = match other.condition() {
+        pb::DependencyCondition::Started => "runs",
+        pb::DependencyCondition::Healthy => "is healthy",
+        pb::DependencyCondition::Completed => "has completed",
+    };
+    format!("    after {} {condition}", other.service)
 }
 
 /// Replaces network ids with network names. Existing networks are looked up in the map `names`. A
@@ -56,9 +80,10 @@ pub(super) fn name_networks(plan: &mut pb::StackPlan, request: &pb::StackSpec, n
 /// Returns the output of `stack plan`.
 pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
     let mut lines = Vec::new();
-    for step in &plan.steps {
+    for step in in_order(&plan.steps) {
         if let Some((sign, verb, _)) = words(step.action()) {
             lines.push(format!("{sign} {verb} {} {}", step.kind, step.name));
+            lines.extend(step.waits_for.iter().map(wait_line));
             lines.extend(details(step).into_iter().map(|detail| format!("    {detail}")));
         } else if step.action() == StackAction::Orphan {
             lines.push(format!("  keep service {}, which is not in the files; --prune removes it", step.name));

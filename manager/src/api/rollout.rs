@@ -8,6 +8,7 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
+use super::ApiError;
 use crate::store::{Change, State};
 
 /// The reason why a request is not possible in the current state of a service.
@@ -60,13 +61,27 @@ pub fn rollback(service: &Service, to: Option<u64>) -> Result<Change, RolloutErr
     Ok(Change::RollbackService { service: service.id, if_version: service.meta.version, to, cause: None })
 }
 
-/// Like [`rollback`], but also fails if the cluster has lost an image of the earlier spec.
-pub(crate) fn checked_rollback(state: &State, service: &Service, to: Option<u64>) -> Result<Change, RolloutError> {
+/// Like [`rollback`], but also fails if the earlier spec has failed, or the cluster has lost its image.
+pub(crate) fn checked_rollback(state: &State, service: &Service, to: Option<u64>) -> Result<Change, ApiError> {
     let spec = to.map_or(service.previous_spec.as_deref(), |to| service.past_spec(to));
     match spec.and_then(|spec| crate::images::records::lost_image(state, spec, Some(&service.spec))) {
-        Some(image) => Err(RolloutError::LostImage { name: service.spec.name.to_string(), image }),
-        None => rollback(service, to),
+        Some(image) => Err(RolloutError::LostImage { name: service.spec.name.to_string(), image }.into()),
+        None => unless_failed(service, rollback(service, to)?),
     }
+}
+
+/// Returns the change, unless it is a rollback to a version that has failed.
+pub(crate) fn unless_failed(service: &Service, change: Change) -> Result<Change, ApiError> {
+    let Change::RollbackService { to, .. } = change else { return Ok(change) };
+    if !service.has_failed_version(to) {
+        return Ok(change);
+    }
+    let name = service.spec.name.to_string();
+    let cure = match service.last_good_version().filter(|good| !service.has_failed_version(*good)) {
+        Some(good) => format!("`skep service rollback --to {good} {name}` returns to the last one that worked"),
+        None => "no earlier version has worked, so use `skep service update`".to_owned(),
+    };
+    Err(ApiError::NotPossible { action: "roll back", name, reason: format!("version {to} has failed; {cure}") })
 }
 
 /// Returns the change that pauses an update. New tasks that already exist are kept.

@@ -158,7 +158,7 @@ impl ChangeCheck<'_> {
         })
     }
 
-    /// The leader applies a spec of the new revision later if a pre-start job must run first.
+    /// The leader applies a spec of the new revision later if the service waits for its dependencies.
     fn stack(&self, change: &pb::StackChange) -> Result<(), GuardError> {
         self.scope.require_stack(Some(&change.name), "stack", &change.name)?;
         self.deployer(format_args!("change stack {}", change.name))?;

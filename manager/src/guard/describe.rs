@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{ApiToken, Mode, NodeId, NodeSpec, ObjectSpec, ServiceSpec};
-use skep_proto::pb::{AuditBatch, AuditKind, AuditRecord};
+use skep_proto::model::{ApiToken, Mode, NodeId, NodeSpec, ObjectSpec, ServiceId, ServiceSpec};
+use skep_proto::pb::{AuditBatch, AuditKind, AuditRecord, StackChange};
 
 use super::backlog::bounded;
 use super::changes::any_object;
@@ -19,8 +19,7 @@ pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
     let mut parts = lasting.filter_map(|change| part(state, change));
     let mut record = match changes.last() {
         Some(Change::ChangeStack { change, .. }) => {
-            let revision = change.added.last().map_or("removed".to_owned(), |it| format!("revision {}", it.number));
-            about(format!("stack {}", change.name), Some(&change.name), revision)
+            about(format!("stack {}", change.name), Some(&change.name), stack_detail(state, change))
         }
         _ => parts.next().unwrap_or_default(),
     };
@@ -28,6 +27,20 @@ pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
         record.detail += &format!("; {}: {}", part.object, part.detail);
     }
     record
+}
+
+/// Names the revision of a change, and the services whose change waits for their dependencies.
+fn stack_detail(state: &State, change: &StackChange) -> String {
+    let stored = state.stack(&change.name).and_then(|(_, stack)| stack.revisions.last());
+    let Some(revision) = change.added.last().or(stored.filter(|_| !change.forgets_history)) else {
+        return "removed".to_owned();
+    };
+    let mut detail = format!("revision {}", revision.number);
+    let deferred = change.rollout.iter().flat_map(|rollout| &rollout.deferred);
+    for service in deferred.filter_map(|it| state.service(ServiceId::from_bytes(&it.id).ok()?)) {
+        detail += &format!("; service {}: waits for its turn", service.spec.name);
+    }
+    detail
 }
 
 /// Returns the change that records a decision of the leader itself.

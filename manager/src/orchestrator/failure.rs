@@ -79,7 +79,10 @@ fn judge_update(
     let recorded = |state, message| {
         set_status(view, UpdateStatus { state, message, failure: Some(failure.clone()), ..status.clone() })
     };
-    let good_version = view.service.last_good_version().filter(|_| status.rollback.is_none());
+    let good_version = view
+        .service
+        .last_good_version()
+        .filter(|good| status.rollback.is_none() && !view.service.has_failed_version(*good));
     let change = match (config.failure_action, good_version) {
         (action, _) if is_tolerated || action == FailureAction::Continue => {
             let message = format!("{what} in progress, although task {} has failed", failure.task);

@@ -8,13 +8,14 @@ use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackState};
 
+use super::deferred::due_changes;
 use super::draft::{StackDraft, belongs_to, change_of, outcome, services_of};
 use super::objects::{KINDS, NAME_LABEL};
-use super::pre_start::due_updates;
-use super::progress::{expects_rollback, failure, is_satisfied, require_completion, stored_progress};
+use super::progress::{expects_rollback, failure, is_satisfied, stored_progress};
 use super::revision::without_counters;
-use super::rollback::restore;
+use super::rollback::{mark_as_rollback, restore};
 use super::stall::stall;
+use super::steps::has_running_step;
 use crate::store::{Change, State};
 
 /// How long a stack object is kept if a manager of an older version has rolled back the stack's
@@ -58,9 +59,8 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     let ids = stack.rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok());
     let ids = ids.filter(|id| stack.jobs_before_update_of(*id).is_none());
     let watched = ids.filter_map(|id| state.service(id)).filter(|service| !service.removing);
-    let mut watched: Vec<(&Service, pb::ServiceProgress)> =
+    let watched: Vec<(&Service, pb::ServiceProgress)> =
         watched.map(|service| (&**service, stored_progress(state, service))).collect();
-    watched.iter_mut().for_each(|(service, progress)| require_completion(state, stack, service, progress));
     let failed = watched.iter().find_map(|(service, progress)| {
         let why = failure(progress, expects_rollback(stack, service))?;
         Some((service, format!("service {} has failed: {why}", service.spec.name)))
@@ -72,23 +72,10 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
         }
         return handle_failure(StackDraft::new(state, name, seed), (object, stack), message, now);
     }
-    let mut rollout = stack.rollout.clone();
-    rollout.waiting.retain(|waiting| {
-        let exists = watched.iter().any(|(service, _)| service.id.to_bytes() == waiting.id);
-        exists && !waiting.dependencies.iter().all(|dependency| is_satisfied(state, dependency))
-    });
-    let mut changes = match due_updates(state, (stack, &mut rollout), now) {
-        Ok(updates) => updates,
-        Err(message) if is_deploying => {
-            return handle_failure(StackDraft::new(state, name, seed), (object, stack), message, now);
-        }
-        Err(_) => return StackAdvance::default(),
-    };
-    if rollout != stack.rollout {
-        changes.push(change_of(object, pb::StackChange { rollout: Some(rollout), ..Default::default() }));
-        return StackAdvance { changes, ..StackAdvance::default() };
+    let is_waiting = !stack.rollout.waiting.is_empty() || !stack.rollout.deferred.is_empty();
+    if is_waiting && let Some(step) = release(StackDraft::new(state, name, seed), (object, stack), now) {
+        return step;
     }
-    let is_waiting = !rollout.waiting.is_empty() || !rollout.deferred.is_empty();
     let has_converged = failed.is_none() && !is_waiting && watched.iter().all(|(_, progress)| progress.converged);
     let Some(newest) = stack.revisions.last().filter(|_| has_converged) else {
         // No service has failed, so a rollback would not help. The revision can still complete.
@@ -107,6 +94,36 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     if draft.has_specs_of(newest) { complete(state, object, stack) } else { StackAdvance::default() }
 }
 
+/// Returns the step that lets waiting services go on, or `None` if all of them must still wait.
+fn release(draft: StackDraft<'_>, (object, stack): (&Object, &StackContent), now: Moment) -> Option<StackAdvance> {
+    let state = draft.state;
+    let is_deploying = stack.state() == Some(StackState::Deploying);
+    let mut rollout = stack.rollout.clone();
+    let mut changes = match due_changes(state, (stack, &mut rollout), now) {
+        Ok(changes) => changes,
+        Err(message) => return is_deploying.then(|| handle_failure(draft, (object, stack), message, now)),
+    };
+    // A migration that another command has removed or replaced has not prepared the new code.
+    if !changes.is_empty()
+        && let Some(why) = interference(&draft, (stack.revisions.last()?, &stack.rollout))
+    {
+        return is_deploying.then(|| StackAdvance::of(fail(object, stack, why)));
+    }
+    rollout.waiting.retain(|waiting| {
+        let service = ServiceId::from_bytes(&waiting.id).ok().and_then(|id| state.service(id));
+        let exists = service.is_some_and(|service| !service.removing);
+        exists && !waiting.dependencies.iter().all(|dependency| is_satisfied(state, dependency))
+    });
+    if rollout == stack.rollout {
+        return None;
+    }
+    changes.push(change_of(object, pb::StackChange { rollout: Some(rollout), ..Default::default() }));
+    if stack.is_rollback() {
+        mark_as_rollback(state, &mut changes, stack.is_automatic_rollback());
+    }
+    Some(StackAdvance { changes, ..StackAdvance::default() })
+}
+
 /// Returns a message if one of the services that the revision has changed was removed in the
 /// meantime, or has got another task spec. A job that removes itself does not count.
 fn interference(
@@ -119,6 +136,13 @@ fn interference(
     specs.into_iter().filter_map(|spec| ServiceSpec::try_from(spec).ok()).find_map(|spec| {
         let what = match draft.live.get(&spec.name.folded()) {
             None if has_lost_service && spec.job.remove_after.is_none() => "removed",
+            // A failed deploy may go on much later, and must not overwrite a repair.
+            Some(live) if rollout.deferred.iter().any(|it| it.id == live.id.to_bytes()) => {
+                if revision.state() != StackState::Failed || !is_changed_by_user(live, revision) {
+                    return None;
+                }
+                "changed"
+            }
             Some(live)
                 if (has_lost_service || watched.contains(&live.id))
                     && without_counters(&live.spec.task) != without_counters(&spec.task) =>
@@ -135,6 +159,14 @@ fn interference(
     })
 }
 
+/// Returns whether a service has got other tasks while it waited for its turn in the revision.
+fn is_changed_by_user(live: &Service, revision: &pb::StackRevision) -> bool {
+    let is_later = live.history.changed_at.is_some_and(|at| at.0 > revision.created_at);
+    // An automatic rollback leaves no previous spec.
+    let before = live.previous_spec.as_ref().filter(|_| is_later);
+    before.is_some_and(|before| without_counters(&before.task) != without_counters(&live.spec.task))
+}
+
 fn handle_failure(
     draft: StackDraft<'_>,
     (object, stack): (&Object, &StackContent),
@@ -146,7 +178,12 @@ fn handle_failure(
     let Some(target) = stack.last_wanted().filter(|_| stack.rollout.rolls_back) else {
         return StackAdvance::of(fail(object, stack, message));
     };
-    let rollback = restore(draft, target, now, outcome(StackState::RolledBack, &message));
+    let state = draft.state;
+    if has_running_step(state, stack, now) {
+        return StackAdvance::default();
+    }
+    let mut rollback = restore(draft, target, now, outcome(StackState::RolledBack, &message));
+    rollback.sign(state, "leader");
     match rollback.plan.problems.first() {
         Some(problem) => StackAdvance::of(fail(object, stack, without_rollback(&message, &problem.message))),
         None => StackAdvance { cleanup: Vec::new(), changes: rollback.changes, failure: Some(message) },

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
 use skep_proto::model::image::digest_in;
-use skep_proto::model::stack::{NAMESPACE_LABEL, PRE_START_LABEL, find_cycle, is_same_image_name, stack_of};
+use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle, is_same_image_name, stack_of};
 use skep_proto::model::{
     Moment, Mount, MountKind, RestartCondition, RunState, Seed, Service, ServiceName, ServiceSpec, UpdateState,
 };
@@ -13,18 +13,22 @@ use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
 use super::objects::{KINDS, ObjectNames};
-use super::pre_start::label_jobs;
 use super::progress::stored_progress;
+use super::steps::current_run;
 use crate::api::changes::login_change;
 use crate::api::network::check_attachment;
 use crate::api::service_progress::check_external_volumes;
 use crate::api::{ApiError, validate};
+use crate::feature;
 use crate::images::records;
 use crate::limits::STACK_PARTS_MAX;
 use crate::store::{Change, State};
 
 /// Number of digits of the hash with which the command names travelling files.
 const FINGERPRINT_LEN: usize = 24;
+
+/// Maximum size of the message and the commit of a revision. A deploy with longer ones is refused.
+const NOTE_BYTES_MAX: usize = 64 << 10;
 
 /// Plans the changes that make a stack match the request.
 ///
@@ -39,8 +43,9 @@ pub fn deploy(
 ) -> Result<StackTransaction, ApiError> {
     let spec = required(request.spec.as_ref(), "deploy request", "spec")?;
     let mut draft = StackDraft::new(state, &spec.name, seed);
-    let checked = check(spec).and_then(|()| draft.check_spelling());
-    checked.map_err(|problem| ApiError::Stack { action: "deploy", name: spec.name.clone(), problem })?;
+    let refusal = |problem| ApiError::Stack { action: "deploy", name: spec.name.clone(), problem };
+    check(spec).and_then(|()| draft.check_spelling()).map_err(refusal)?;
+    let mut revision = new_revision(state, request, now).map_err(refusal)?;
     draft.rollout.rolls_back = !request.no_rollback;
     let names = draft.put_objects(&spec.objects);
     let (mut valid, mut specs) = (Vec::new(), Vec::new());
@@ -53,22 +58,49 @@ pub fn deploy(
             Err(error) => draft.refuse(service.name(), &error),
         }
     }
-    label_jobs(&mut specs);
-    for spec in &mut specs {
+    revision.dependencies = requested_dependencies(spec);
+    draft.prepare_steps(&mut specs, &revision.dependencies);
+    for (service, spec) in valid.into_iter().zip(&mut specs) {
         draft.retry_failed_job(spec);
-    }
-    let jobs = specs.iter().filter(|spec| spec.labels.contains_key(PRE_START_LABEL));
-    let jobs: BTreeSet<&str> = jobs.map(|spec| spec.name.as_str()).collect();
-    for (service, spec) in valid.into_iter().zip(&specs) {
         let login = request.registry_logins.get(service.name()).cloned();
-        if let Err(error) = draft.put_requested(spec, (&service.dependencies, &jobs), login) {
+        if let Err(error) = draft.put_requested(spec, login) {
             draft.refuse(service.name(), &error);
         }
     }
     draft.handle_other_services(request.prune);
     draft.check_data(&specs, request);
-    let dependencies = draft.dependencies(spec);
-    Ok(draft.finish(pb::StackRevision { created_at: now.0, dependencies, ..Default::default() }, None))
+    revision.dependencies.extend(draft.kept_dependencies(spec));
+    let rival = request.base.as_ref().and_then(|base| draft.change_since(base));
+    let transaction = draft.finish(revision, None);
+    match rival.filter(|_| transaction.plan.changes) {
+        Some(rival) => Err(refusal(format!(
+            "{rival} since this deploy began; see `skep stack history {}`, and deploy again if your files are newer",
+            spec.name
+        ))),
+        None => Ok(transaction),
+    }
+}
+
+/// Returns a revision with the message and the commit of a request.
+fn new_revision(state: &State, request: &pb::DeployStackRequest, now: Moment) -> Result<pb::StackRevision, String> {
+    let mut revision = pb::StackRevision { created_at: now.0, ..Default::default() };
+    if request.note.len() + request.commit.len() > NOTE_BYTES_MAX {
+        return Err(format!("its message has more than {} KiB; shorten it", NOTE_BYTES_MAX >> 10));
+    }
+    if state.feature_level() >= feature::ORDERED_RELEASES {
+        revision.note.clone_from(&request.note);
+        revision.commit.clone_from(&request.commit);
+    } else if !request.note.is_empty() {
+        return Err("the history stores no message until all managers are upgraded; leave it out".to_owned());
+    }
+    Ok(revision)
+}
+
+fn requested_dependencies(request: &pb::StackSpec) -> Vec<pb::ServiceDependencies> {
+    let dependent = request.services.iter().filter(|service| !service.dependencies.is_empty());
+    dependent
+        .map(|it| pb::ServiceDependencies { service: it.name().to_owned(), dependencies: it.dependencies.clone() })
+        .collect()
 }
 
 /// Validates a service spec without the cluster state, and returns the first problem that a deploy
@@ -171,7 +203,7 @@ impl StackDraft<'_> {
     /// It also applies to a new service that has failed, because the deploy may repair its database.
     fn retry_failed_job(&self, spec: &mut ServiceSpec) {
         let unchanged = self.live.get(&spec.name.folded()).filter(|live| live.spec == *spec);
-        let last_run = unchanged.and_then(|live| live.job_status.as_ref()?.runs.last());
+        let last_run = unchanged.and_then(|live| current_run(live));
         let is_failed_job = spec.job.schedule.is_none() && last_run.is_some_and(|run| run.state == RunState::Failed);
         let runs_once = !spec.mode.is_job() && spec.task.restart.condition != RestartCondition::Any;
         let has_failed = |live: &&Service| {
@@ -187,41 +219,24 @@ impl StackDraft<'_> {
         }
     }
 
-    /// Plans to create or update a service. `jobs` contains the names of all pre-start jobs.
-    fn put_requested(
-        &mut self,
-        spec: &ServiceSpec,
-        (dependencies, jobs): (&[pb::Dependency], &BTreeSet<&str>),
-        login: Option<pb::RegistryLogin>,
-    ) -> Result<(), ApiError> {
-        let live = self.live.get(&spec.name.folded()).copied();
+    /// Plans to create or update a service.
+    fn put_requested(&mut self, spec: &ServiceSpec, login: Option<pb::RegistryLogin>) -> Result<(), ApiError> {
         let id = self.put_service(spec.clone());
-        let is_new = live.is_none_or(|live| live.id != id || self.state.is_held_by_stack(live));
-        if !is_new {
-            let own_jobs = dependencies.iter().filter(|other| jobs.contains(other.service.as_str()));
-            self.defer_update(id, own_jobs.cloned().collect());
-        } else if !dependencies.is_empty() {
-            self.hold(id, dependencies);
-        }
         if let Some(change) = login_change(id, spec, login)? {
             self.add(Stage::Logins, change);
         }
         Ok(())
     }
 
-    /// Returns the dependencies to store in the new revision. A service that stays although the
-    /// request omits it keeps its earlier dependencies.
-    fn dependencies(&self, request: &pb::StackSpec) -> Vec<pb::ServiceDependencies> {
+    /// Returns the earlier dependencies of the services that stay although the request omits them.
+    fn kept_dependencies(&self, request: &pb::StackSpec) -> Vec<pb::ServiceDependencies> {
         let requested: BTreeSet<&str> = request.services.iter().map(pb::StackService::name).collect();
         let newest = self.history().and_then(|stack| stack.revisions.last());
         let kept = newest.into_iter().flat_map(|newest| &newest.dependencies).filter(|earlier| {
             !requested.contains(earlier.service.as_str())
                 && self.wanted.contains_key(&earlier.service.to_ascii_lowercase())
         });
-        let own = request.services.iter().filter(|service| !service.dependencies.is_empty()).map(|service| {
-            pb::ServiceDependencies { service: service.name().to_owned(), dependencies: service.dependencies.clone() }
-        });
-        own.chain(kept.cloned()).collect()
+        kept.cloned().collect()
     }
 }
 

@@ -9,6 +9,7 @@ use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{Mode, Moment, Object, ObjectId, Protocol, PublishMode, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackAction, StackState};
 
+use super::order::changed_service;
 use super::progress::pause_notice;
 use super::revision::with_specs;
 use super::volumes::changed_volumes;
@@ -26,6 +27,18 @@ pub struct StackTransaction {
     pub changes: Vec<Change>,
     /// A description of the changes for the user.
     pub plan: pb::StackPlan,
+}
+
+impl StackTransaction {
+    /// Names the author of the new revision, if the feature level can store it.
+    pub(crate) fn sign(&mut self, state: &State, author: &str) {
+        if state.feature_level() >= crate::feature::ORDERED_RELEASES
+            && let Some(Change::ChangeStack { change, .. }) = self.changes.last_mut()
+            && let Some(revision) = change.added.last_mut()
+        {
+            author.clone_into(&mut revision.author);
+        }
+    }
 }
 
 /// Orders the changes in a transaction. Earlier stages free or create what later stages need.
@@ -54,7 +67,7 @@ pub(super) struct StackDraft<'a> {
     pub(super) wanted: BTreeMap<String, (ServiceId, ServiceSpec)>,
     pub(super) rollout: pb::StackRollout,
     pub(super) changes: Vec<(Stage, Change)>,
-    /// Updates that must wait for pre-start jobs. This plan only validates them, and the stack loop
+    /// Changes that must wait for other services. This plan only validates them, and the stack loop
     /// applies them later.
     pub(super) deferred: Vec<(Stage, Change)>,
     pub(super) plan: pb::StackPlan,
@@ -275,27 +288,26 @@ impl<'a> StackDraft<'a> {
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
         self.add_data_notices();
+        self.put_in_order(&revision);
         let history = self.history();
         // Do not reuse the revision number of a deploy that was rolled back, because a client may
         // still wait for that deploy.
         let undone = self.state.stack(self.name).and_then(|(_, stack)| stack.undone_deploy());
         let newest = history.and_then(|stack| stack.revisions.last()).or(undone);
         self.plan.revision = newest.map_or(0, |newest| newest.number);
-        let is_noted = |(stage, _): &(Stage, Change)| *stage != Stage::Logins;
-        let waiting = history.map_or(&[][..], |stack| &stack.rollout.waiting);
-        let defers = !self.deferred.is_empty() || history.is_some_and(|stack| !stack.rollout.deferred.is_empty());
-        self.plan.changes =
-            self.changes.iter().any(is_noted) || waiting != self.rollout.waiting || defers || ended.is_some();
+        self.plan.changes = ended.is_some() || self.has_changes(&revision.dependencies);
         if undone.is_some() && !self.plan.changes {
             self.plan.revision = 0;
         }
         let now = Moment(revision.created_at);
-        let record = self.plan.changes.then(|| self.record(revision, ended));
+        // Without a revision of its own, a later wait would report the failure of the last deploy.
+        let follows_rollback = revision.origin() == pb::StackOrigin::Deploy
+            && history
+                .is_some_and(|stack| stack.is_automatic_rollback() && stack.state() == Some(StackState::Completed));
+        let record = (self.plan.changes || follows_rollback).then(|| self.record(revision, ended));
         self.changes.sort_by_key(|(stage, _)| *stage);
-        if !self.deferred.is_empty() {
-            self.deferred.sort_by_key(|(stage, _)| *stage);
-            let all: Vec<Change> =
-                self.changes.iter().chain(&self.deferred).map(|(_, change)| change.clone()).collect();
+        if self.plan.changes && !self.deferred.is_empty() {
+            let all: Vec<Change> = self.final_changes().into_iter().chain(record.clone()).collect();
             self.check_changes(&all, now);
         }
         let changes: Vec<Change> = self.changes.drain(..).map(|(_, change)| change).chain(record).collect();
@@ -303,6 +315,32 @@ impl<'a> StackDraft<'a> {
             self.check_changes(&changes, now);
         }
         StackTransaction { changes, plan: self.plan }
+    }
+
+    /// Returns whether the draft needs a new revision. It needs none if a running deploy has the same goal.
+    fn has_changes(&self, graph: &[pb::ServiceDependencies]) -> bool {
+        if self.changes.iter().any(|(stage, _)| *stage != Stage::Logins) {
+            return true;
+        }
+        let waits = |rollout: &pb::StackRollout| -> BTreeSet<Vec<u8>> {
+            rollout.waiting.iter().chain(&rollout.deferred).map(|it| it.id.clone()).collect()
+        };
+        let Some(stack) = self.history() else { return !waits(&self.rollout).is_empty() };
+        let has_same_goal = |newest: &pb::StackRevision| {
+            let own = with_specs(pb::StackRevision::default(), self.wanted.values().map(|(_, spec)| spec));
+            newest.state() == StackState::Deploying && newest.snapshot == own.snapshot && newest.dependencies == graph
+        };
+        let earlier = waits(&stack.rollout);
+        earlier != waits(&self.rollout) || !(earlier.is_empty() || stack.revisions.last().is_some_and(has_same_goal))
+    }
+
+    /// Returns the changes as they would be if none of them waited.
+    fn final_changes(&self) -> Vec<Change> {
+        let waiting: BTreeSet<ServiceId> = self.deferred.iter().filter_map(|(_, it)| changed_service(it)).collect();
+        let at_once = self.changes.iter().filter(|(_, it)| changed_service(it).is_none_or(|id| !waiting.contains(&id)));
+        let mut all: Vec<&(Stage, Change)> = at_once.chain(&self.deferred).collect();
+        all.sort_by_key(|(stage, _)| *stage);
+        all.into_iter().map(|(_, change)| change.clone()).collect()
     }
 
     fn record(&mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> Change {
@@ -331,6 +369,7 @@ impl<'a> StackDraft<'a> {
             added,
             rollout: Some(self.rollout.clone()),
             restored_volumes,
+            restored: None,
         };
         self.object_change(change)
     }
@@ -343,12 +382,6 @@ impl<'a> StackDraft<'a> {
                 Change::ChangeStack { id: ObjectId::new(self.seed.draw()), if_version: 0, change: Box::new(change) }
             }
         }
-    }
-
-    /// Lets a new service wait for its dependencies.
-    pub(super) fn hold(&mut self, id: ServiceId, dependencies: &[pb::Dependency]) {
-        self.rollout.watched.push(id.to_bytes());
-        self.rollout.waiting.push(pb::WaitingService { id: id.to_bytes(), dependencies: dependencies.to_vec() });
     }
 
     fn summary(&self) -> String {
@@ -365,7 +398,7 @@ impl<'a> StackDraft<'a> {
             let more = parts.split_off(SUMMARY_STEPS_MAX).len();
             parts.push(format!("and {more} more"));
         }
-        parts.join(", ")
+        if self.plan.changes { parts.join(", ") } else { "no changes".to_owned() }
     }
 }
 

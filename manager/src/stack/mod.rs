@@ -8,34 +8,40 @@
 //!   and its description. `stack plan` shows this description, so the plan always matches the
 //!   deploy. The description also lists the changes that the store refused in a dry run.
 //! - **Invariants.** A deploy changes everything or nothing. Deploying an unchanged stack writes
-//!   nothing, unless it runs a failed job again. A deploy never changes the content of a secret or
+//!   nothing, unless it runs a failed job again or follows an automatic rollback.
+//!   A deploy never changes the content of a secret or
 //!   config, but creates a new object for the new content. The old object stays while the stack's
 //!   history refers to it. The history never contains the content of a secret.
-//! - **Dependencies.** A deploy creates all services at once, to reserve their names and ports. A
-//!   new service gets no tasks while the stack object lists it as waiting for a dependency. An
-//!   existing service waits only for its pre-start jobs, and keeps its old spec until they succeed.
+//! - **One order.** A deploy creates all new services at once, to reserve their names and ports.
+//!   The stack object lists the services that wait for their dependencies. Until then, a new service
+//!   gets no tasks, and an existing one keeps its old spec. A rollback has the same order, but runs
+//!   no job.
 //! - **Crash and leader change.** A deploy continues without its client, because the loop in
 //!   [`run`] needs only the stored state to finish it. The loop lets waiting services start,
 //!   records the result, and starts a rollback if needed.
-//! - **Why is this part of the API?** The stack loop shares code with the API. An automatic
+//! - **Why does the stack loop share code with the API?** An automatic
 //!   rollback uses the same code as a rollback that a user requests. The loop also checks services
 //!   with the same progress reports that users see.
 //!
 //! [`draft`] collects the changes, [`objects`] matches networks, secrets and configs, [`progress`]
-//! finds failed and waiting services, [`pre_start`] orders the pre-start jobs, [`volumes`] keeps
+//! finds failed and waiting services, [`order`] lets changes wait, [`deferred`] applies them,
+//! [`steps`] has the rules of migrations, [`race`] finds competing changes, [`volumes`] keeps
 //! slots with their volumes, [`revision`] stores the specs, [`stall`] ends waits without
 //! progress, and [`advance`] decides the loop's next step.
 
 pub mod advance;
+mod deferred;
 pub mod deploy;
 mod draft;
 pub(crate) mod objects;
-mod pre_start;
+mod order;
 pub mod progress;
+mod race;
 mod revision;
 pub mod rollback;
 pub mod run;
 mod stall;
+mod steps;
 #[cfg(test)]
 mod tests;
 mod volumes;

@@ -1,11 +1,12 @@
 //! Finds out which services of a stack have failed, and which are still waiting.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use prost::Message;
 use skep_proto::model::stack::{StackContent, stack_of};
-use skep_proto::model::{self, RestartCondition, Service, ServiceSpec, Task, TaskState};
-use skep_proto::pb::{self, DependencyCondition, StackState, UpdateState};
+use skep_proto::model::{self, Service, ServiceSpec};
+use skep_proto::pb::{self, DependencyCondition, UpdateState};
 
 use super::draft::{keep_scaled_replicas, services_of};
 use crate::api::service_progress::service_progress;
@@ -38,15 +39,15 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
         let is_held = stack.is_some_and(|stack| stack.dependencies_of(service.id).is_some());
         progress.slots.retain(|slot| !slot.error.is_empty() && !is_held);
         progress.slots.truncate(1);
-        stack.into_iter().for_each(|stack| require_completion(state, stack, service, &mut progress));
         let jobs = stack.and_then(|stack| stack.jobs_before_update_of(service.id));
         // A service with a deferred update still runs its old spec, so it has not converged yet.
         progress.converged &= jobs.is_none();
         let dependencies = jobs.or_else(|| stack?.dependencies_of(service.id)).unwrap_or_default();
         let unmet = dependencies.iter().filter(|dependency| !is_satisfied(state, dependency));
+        let unmet: BTreeSet<&String> = unmet.map(|dependency| &dependency.service).collect();
         pb::StackServiceProgress {
             name: service.spec.name.to_string(),
-            waits_for: unmet.map(|dependency| dependency.service.clone()).collect(),
+            waits_for: unmet.into_iter().cloned().collect(),
             failure: failure(&progress, true).filter(|_| jobs.is_none()).unwrap_or_default(),
             progress: Some(progress),
         }
@@ -59,52 +60,6 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
 /// Computes the progress of a service. Uses only the replicated state.
 pub(super) fn stored_progress(state: &State, service: &Service) -> pb::ServiceProgress {
     service_progress(state, &LeaderState::default(), service.id)
-}
-
-/// Corrects the progress of a one-shot service, such as a migration, that the unfinished revision has
-/// changed. A service is one-shot if another service waits for its completion. It converges only when
-/// all its tasks have succeeded, and a crash is a failure even after the monitor time. A new service
-/// first uses its retry time.
-pub(super) fn require_completion(
-    state: &State,
-    stack: &StackContent,
-    service: &Service,
-    progress: &mut pb::ServiceProgress,
-) {
-    let can_end = !service.spec.mode.is_job() && service.spec.task.restart.condition != RestartCondition::Any;
-    let is_open = |newest: &&pb::StackRevision| matches!(newest.state(), StackState::Deploying | StackState::Failed);
-    let newest = stack.revisions.last().filter(is_open);
-    let Some(newest) = newest.filter(|_| can_end && progress.done < progress.desired) else { return };
-    let awaits = |other: &pb::Dependency| {
-        other.condition() == DependencyCondition::Completed && other.service == service.spec.name.as_str()
-    };
-    let is_awaited = newest.dependencies.iter().flat_map(|own| &own.dependencies).any(awaits);
-    if !is_awaited || !stack.rollout.watched.contains(&service.id.to_bytes()) {
-        return;
-    }
-    progress.converged = false;
-    let has_crashed = |task: &&Task| {
-        let is_new = task.spec_version == service.spec_version && task.meta.created_at.0 >= newest.created_at;
-        let is_crash = task.status.state == TaskState::Failed && task.status.exit_code.is_some();
-        is_new && is_crash && !is_retried(state, service, task)
-    };
-    let crashed = state.slots(service.id).flat_map(|(_, tasks)| tasks).find(has_crashed);
-    if let Some(task) = crashed.filter(|_| progress.failure.is_none()) {
-        let node = task.node.and_then(|node| state.node(node));
-        let node_name = node.map(|node| node.description.hostname.clone()).unwrap_or_default();
-        progress.failure =
-            Some(pb::SlotProgress { error: task.status.error.to_string(), node_name, ..Default::default() });
-    }
-}
-
-/// Returns whether a crashed task of a new service gets its successor within the retry time.
-fn is_retried(state: &State, service: &Service, crashed: &Task) -> bool {
-    // Until the rollout is complete, the orchestrator decides.
-    let Some(status) = service.update_status.as_ref().filter(|_| !service.may_retry()) else { return true };
-    let until = status.started_at + service.retry_time(crashed);
-    let successor = state.slot(service.id, crashed.slot).skip_while(|task| task.id != crashed.id).nth(1);
-    let is_in_time = successor.map_or(crashed.desired.is_live(), |next| next.start_after.is_none_or(|at| at <= until));
-    service.is_new() && is_in_time
 }
 
 /// Returns whether the newest revision wants the rollback of this service. A deploy does so if the
@@ -166,12 +121,21 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
     let progress = stored_progress(state, service);
     let served = progress.running + progress.done;
     let is_met = match dependency.condition() {
+        _ if is_replacing_tasks(service) => false,
         DependencyCondition::Started => progress.converged || served > 0,
         DependencyCondition::Healthy => progress.converged || (served > 0 && served >= progress.desired),
         DependencyCondition::Completed => progress.converged && progress.running == 0,
     };
     let is_rollback = stack.is_some_and(|(_, stack)| expects_rollback(stack, service));
     is_met || (dependency.optional && failure(&progress, is_rollback).is_some())
+}
+
+/// Returns whether old tasks of the service may still answer, or its new ones have not proved themselves.
+fn is_replacing_tasks(service: &Service) -> bool {
+    match &service.update_status {
+        Some(status) => status.replaces && status.state != model::UpdateState::Completed,
+        None => !service.spec.mode.is_job() && service.spec_version > 1,
+    }
 }
 
 /// Returns a notice for the user if the service's update has failed and is paused. The notice says

@@ -1,23 +1,23 @@
 //! Plans the rollback of a stack to an earlier revision.
 
-use std::collections::BTreeSet;
-
 use prost::Message;
-use skep_proto::model::{Moment, RestartCondition, Seed, Service, ServiceSpec};
+use skep_proto::model::{Moment, RestartCondition, RunState, Seed, Service, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
 use super::revision::without_counters;
+use super::steps::{current_run, step_names};
 use crate::api::ApiError;
 use crate::api::rollout::RolloutError;
+use crate::feature;
 use crate::images::records::lost_image;
 use crate::store::{Change, State};
 
 /// Plans a rollback that a user has requested.
 ///
 /// # Errors
-/// If the revision is not in the stack history.
+/// If the revision is not in the stack history, or has failed.
 pub fn rollback(
     state: &State,
     request: &pb::RollbackStackRequest,
@@ -42,7 +42,25 @@ pub fn rollback(
         number => format!("its history has no revision {number}"),
     };
     let target = target.ok_or_else(|| refuse(format!("{missing}; see `skep stack history {}`", request.name)))?;
+    if let Some(fault) = fault_of(target) {
+        return Err(refuse(format!(
+            "revision {} {fault}; choose a completed one from `skep stack history {}`, or deploy its files again",
+            target.number, request.name
+        )));
+    }
     Ok(restore(draft, target, now, None))
+}
+
+/// Returns why a rollback must not lead to a revision.
+fn fault_of(target: &pb::StackRevision) -> Option<&'static str> {
+    let has_steps = target.origin() == pb::StackOrigin::Deploy && !step_names(&target.dependencies).is_empty();
+    match target.state() {
+        pb::StackState::Completed => None,
+        pb::StackState::Failed | pb::StackState::RolledBack => Some("has failed"),
+        pb::StackState::Deploying | pb::StackState::Replaced => {
+            has_steps.then_some("was not finished, so its migrations may not have run")
+        }
+    }
 }
 
 /// Plans the changes that restore the services of the target revision. The optional argument
@@ -54,6 +72,7 @@ pub(super) fn restore(
     mut ended: Option<pb::StackOutcome>,
 ) -> StackTransaction {
     let state = draft.state;
+    let steps = step_names(&target.dependencies);
     let specs = pb::StackSnapshot::decode(target.snapshot.clone()).map(|snapshot| snapshot.services);
     for spec in specs.inspect_err(|error| draft.refuse("", error)).unwrap_or_default() {
         let name = spec.name.clone();
@@ -72,24 +91,15 @@ pub(super) fn restore(
             draft.refuse(&name, &RolloutError::LostImage { name: name.clone(), image });
         }
         keep_scaled_replicas(live.map(last_autoscaled_spec), &mut spec);
-        // An automatic rollback must not undo the rotation of a secret in a service that the failed
-        // deploy has not changed. A repetition of the last rollback must not do that either.
-        let is_unaffected = |live: &Service| {
-            draft.history().is_some_and(|stack| match ended {
-                Some(_) => !stack.rollout.watched.contains(&live.id.to_bytes()),
-                None => stack.revisions.last().is_some_and(|newest| newest.restores == target.number),
-            })
-        };
-        let stays = |live: &&Service| {
-            differs_only_by_force(&live.spec, &spec)
-                || (is_unaffected(live) && differs_only_by_counters(&live.spec, &spec))
-        };
-        if let Some(live) = live.filter(stays) {
+        // Revisions of earlier releases have their steps as services.
+        if steps.contains(name.as_str()) && spec.task.restart.condition != RestartCondition::Any {
+            draft.make_job(&mut spec);
+        }
+        if let Some(live) = live.filter(|live| stays(&draft, (live, &spec), target, ended.is_some())) {
             spec = live.spec.clone();
         }
         draft.put_service(spec);
     }
-    hold_new_services(&mut draft, &target.dependencies);
     let is_repeated =
         draft.history().and_then(|stack| stack.revisions.last()).is_some_and(|it| it.restores == target.number);
     if ended.is_some() || is_repeated {
@@ -102,9 +112,45 @@ pub(super) fn restore(
     let (origin, dependencies) = (pb::StackOrigin::Rollback.into(), target.dependencies.clone());
     let revision =
         pb::StackRevision { created_at: now.0, origin, restores: target.number, dependencies, ..Default::default() };
+    let is_automatic = ended.is_some();
     let mut transaction = draft.finish(revision, ended);
-    transaction.changes.iter_mut().for_each(|change| use_rollback_settings(state, change));
+    mark_as_rollback(state, &mut transaction.changes, is_automatic);
     transaction
+}
+
+/// Returns whether a service keeps its spec, because it differs from the target's only by counters.
+fn stays(
+    draft: &StackDraft<'_>,
+    (live, spec): (&Service, &ServiceSpec),
+    target: &pb::StackRevision,
+    is_automatic: bool,
+) -> bool {
+    // An automatic rollback must not undo the rotation of a secret in a service that the failed
+    // deploy has not changed. A repetition of the last rollback must not do that either.
+    let is_unaffected = draft.history().is_some_and(|stack| match is_automatic {
+        true => !stack.rollout.watched.contains(&live.id.to_bytes()) || stack.jobs_before_update_of(live.id).is_some(),
+        false => stack.revisions.last().is_some_and(|newest| newest.restores == target.number),
+    });
+    let has_failed = current_run(live).is_some_and(|run| run.state == RunState::Failed);
+    !has_failed
+        && (differs_only_by_force(&live.spec, spec) || (is_unaffected && differs_only_by_counters(&live.spec, spec)))
+}
+
+/// Tells the store that a transaction of a stack restores earlier specs. The store then runs no job.
+/// After a failed deploy, it also marks the replaced specs as failed.
+pub(super) fn mark_as_rollback(state: &State, changes: &mut [Change], after_failure: bool) {
+    let mut services = Vec::new();
+    for change in changes.iter_mut() {
+        if let Change::CreateService { spec, .. } | Change::UpdateService { spec, .. } = change {
+            services.push(spec.name.to_string());
+        }
+        use_rollback_settings(state, change);
+    }
+    if state.feature_level() >= feature::ORDERED_RELEASES
+        && let Some(Change::ChangeStack { change, .. }) = changes.last_mut()
+    {
+        change.restored = Some(pb::RestoredServices { services, after_failure });
+    }
 }
 
 /// Keeps the added services that write data and have not failed, and returns their names. Their
@@ -135,30 +181,9 @@ fn keep_new_writers(draft: &mut StackDraft<'_>) -> Vec<String> {
     names
 }
 
-/// Lets each service that the rollback creates wait for its dependencies, as in a deploy. It waits
-/// only for services that the rollback creates or changes, so that an unrelated fault cannot block
-/// the rollback. It does not wait for the completion of a service that always restarts.
-fn hold_new_services(draft: &mut StackDraft<'_>, all: &[pb::ServiceDependencies]) {
-    let changed: BTreeSet<Vec<u8>> = draft.rollout.watched.iter().cloned().collect();
-    for own in all {
-        let find = |name: &str| draft.wanted.get(&name.to_ascii_lowercase());
-        let is_awaited = |other: &&pb::Dependency| {
-            find(&other.service).is_some_and(|(id, spec)| {
-                let can_end = spec.mode.is_job() || spec.task.restart.condition != RestartCondition::Any;
-                changed.contains(&id.to_bytes()) && (can_end || other.condition() != pb::DependencyCondition::Completed)
-            })
-        };
-        let dependencies: Vec<_> = own.dependencies.iter().filter(is_awaited).cloned().collect();
-        let new = find(&own.service).map(|(id, _)| *id).filter(|id| draft.state.service(*id).is_none());
-        if let Some(id) = new.filter(|_| !dependencies.is_empty()) {
-            draft.hold(id, &dependencies);
-        }
-    }
-}
-
 /// Returns the previous spec if the last change has ended the autoscaling, and otherwise the current
 /// spec. A rollback must return to the number of replicas that the load has needed.
-fn last_autoscaled_spec(live: &Service) -> &ServiceSpec {
+pub(super) fn last_autoscaled_spec(live: &Service) -> &ServiceSpec {
     let previous = live.previous_spec.as_deref().filter(|previous| previous.autoscale.is_some());
     previous.filter(|_| live.spec.autoscale.is_none()).unwrap_or(&live.spec)
 }

@@ -138,8 +138,12 @@ async fn propose(store: &Store, stack: (&str, u64), step: StackAdvance) -> Resul
         return Ok(());
     }
     let mut transaction = Transaction { changes: step.changes, at: sys::now() };
-    let record = step.failure.as_ref().and_then(|_| leader_record(&store.read(), "RollbackStack", &transaction));
-    transaction.changes.extend(record);
+    // A step with a single change touches only the stack object.
+    if step.failure.is_some() || transaction.changes.len() > 1 {
+        let action = if step.failure.is_some() { "RollbackStack" } else { "ContinueStack" };
+        let record = leader_record(&store.read(), action, &transaction);
+        transaction.changes.extend(record);
+    }
     match (store.propose(transaction).await, step.failure) {
         (Ok(_), failure) => {
             if let Some(failure) = failure {

@@ -9,7 +9,7 @@ use skep_proto::model::{Moment, Service, Task, TaskState, UpdateState};
 use skep_proto::pb;
 
 use super::draft::services_of;
-use super::progress::{require_completion, stored_progress};
+use super::progress::stored_progress;
 use crate::store::State;
 
 /// Returns a message if the newest revision has made no progress for the update deadline of its
@@ -25,8 +25,7 @@ pub(super) fn stall(state: &State, (name, stack): (&str, &StackContent), now: Mo
         if state.is_held_by_stack(service) || stack.jobs_before_update_of(service.id).is_some() {
             continue;
         }
-        let mut progress = stored_progress(state, service);
-        require_completion(state, stack, service, &mut progress);
+        let progress = stored_progress(state, service);
         since = since.max(idle_since(state, stack, service, &progress)?);
         if !progress.converged {
             unfinished.push((service, progress));
@@ -52,11 +51,7 @@ fn idle_since(
         Some(status) => match status.state {
             UpdateState::Updating => status.replaces || status.failure.is_none(),
             UpdateState::Paused => stack.rollout.watched.contains(&service.id.to_bytes()),
-            // A one-shot service may run for any time.
-            UpdateState::Completed => {
-                let served = progress.running + progress.done;
-                !progress.converged && progress.running > 0 && served == progress.desired && progress.leftover == 0
-            }
+            UpdateState::Completed => false,
         },
     };
     if is_working {

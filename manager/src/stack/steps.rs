@@ -1,47 +1,120 @@
-//! Runs the pre-start jobs of a service before the service gets a new spec.
+//! One-time steps: the services whose completion others await, such as migrations and pre-start jobs.
 //!
-//! A pre-start job is a stack job with the label [`PRE_START_LABEL`]. A new service waits for the
-//! job as for any other dependency. For an existing service, the update is deferred: the deploy
-//! stores the new spec only in the stack revision, and the stack loop applies it later. While the
-//! job runs, the service's old tasks are still restarted and moved as usual.
+//! A step is a job. It runs when a deploy creates or changes it, and never in a rollback.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use ring::digest::{SHA256, digest};
 use skep_proto::model::stack::{PRE_START_LABEL, StackContent};
-use skep_proto::model::{Moment, ServiceId, ServiceSpec};
+use skep_proto::model::{
+    FailureAction, HealthCheck, HealthTest, JobRun, Mode, Moment, RestartCondition, Service, ServiceSpec, UpdateConfig,
+};
 use skep_proto::pb;
 
-use super::draft::{StackDraft, keep_scaled_replicas};
-use super::progress::is_satisfied;
-use crate::store::{Change, State};
+use super::draft::StackDraft;
+use super::progress::stored_progress;
+use crate::store::State;
 
 /// Label on a pre-start job that holds a hash of its service's task spec. When that spec changes,
 /// the label changes too, which makes the job run again.
 const HASH_LABEL: &str = "skep.stack.pre-start-hash";
 
+/// Number of failures that a step may have while a new database sets itself up. With the default
+/// delays, the last try starts after 75 seconds, as for any new service.
+const FIRST_RETRIES: u32 = 4;
+
+/// Returns the names of the steps in a graph of dependencies.
+pub(super) fn step_names(graph: &[pb::ServiceDependencies]) -> BTreeSet<&str> {
+    let all = graph.iter().flat_map(|own| &own.dependencies);
+    all.filter(|it| it.condition() == pb::DependencyCondition::Completed).map(|it| it.service.as_str()).collect()
+}
+
+/// Returns the newest run of a job, if it belongs to the current spec.
+pub(super) fn current_run(service: &Service) -> Option<&JobRun> {
+    service.job_status.as_ref()?.runs.last().filter(|run| run.spec_version == service.spec_version)
+}
+
+/// Returns whether a rollback would interrupt a step, and so leave a migration half done. A step
+/// has this protection for its update deadline.
+pub(super) fn has_running_step(state: &State, stack: &StackContent, now: Moment) -> bool {
+    let names = stack.revisions.last().map(|newest| step_names(&newest.dependencies)).unwrap_or_default();
+    names.into_iter().filter_map(|name| state.service_by_name(name)).any(|step| {
+        let is_in_time = current_run(step).is_some_and(|run| now < run.started_at + step.rollout().deadline);
+        is_in_time && stored_progress(state, step).running > 0
+    })
+}
+
+impl StackDraft<'_> {
+    /// Turns the steps among the specs of a deploy into jobs, and decides when and how often they run.
+    pub(super) fn prepare_steps(&self, specs: &mut [ServiceSpec], graph: &[pb::ServiceDependencies]) {
+        label_jobs(specs);
+        let names = step_names(graph);
+        for spec in specs.iter_mut().filter(|spec| names.contains(spec.name.as_str())) {
+            let is_declared_job = spec.mode.is_job() && !spec.labels.contains_key(PRE_START_LABEL);
+            self.make_job(spec);
+            if spec.mode.is_job() && !is_declared_job {
+                self.limit_tries(spec, graph);
+            }
+        }
+    }
+
+    /// Turns a step into a job. An earlier release may have completed the same step as a service. It
+    /// then stays one, because a job would run again.
+    pub(super) fn make_job(&self, spec: &mut ServiceSpec) {
+        let mode = match spec.mode {
+            Mode::Replicated { replicas: count @ 1.. } => {
+                Mode::ReplicatedJob { max_concurrent: count, total_completions: count }
+            }
+            Mode::Global => Mode::GlobalJob,
+            _ => return,
+        };
+        let live = self.live.get(&spec.name.folded());
+        let same = live.filter(|live| live.spec.mode == spec.mode && live.spec.task == spec.task);
+        if same.map(|live| stored_progress(self.state, live)).is_some_and(|it| it.converged && it.running == 0) {
+            return;
+        }
+        spec.mode = mode;
+        let failure_action = match spec.update.failure_action {
+            FailureAction::Continue => FailureAction::Continue,
+            FailureAction::Pause | FailureAction::Rollback => FailureAction::default(),
+        };
+        spec.update = UpdateConfig { deadline: spec.update.deadline, failure_action, ..UpdateConfig::default() };
+        spec.rollback = UpdateConfig::default();
+        spec.min_available = Default::default();
+        spec.autoscale = None;
+        spec.task.placement.rebalance_every = None;
+        // A migration often has the image of the server, whose health check would kill it.
+        spec.task.container.health = HealthCheck { test: HealthTest::None, ..HealthCheck::default() };
+    }
+
+    /// Gives a step one try, unless its restart policy has a limit or its database may be new.
+    fn limit_tries(&self, spec: &mut ServiceSpec, graph: &[pb::ServiceDependencies]) {
+        let restart = &spec.task.restart;
+        if restart.condition == RestartCondition::None || restart.max_attempts.is_some() {
+            return;
+        }
+        // The limit alone must not run the step again.
+        if let Some(live) = self.live.get(&spec.name.folded()) {
+            spec.job.backoff_limit = live.spec.job.backoff_limit;
+            if live.spec == *spec {
+                return;
+            }
+        }
+        let mut own = graph.iter().filter(|it| it.service == spec.name.as_str()).flat_map(|it| &it.dependencies);
+        let is_new = |other: &pb::Dependency| !self.live.contains_key(&other.service.to_ascii_lowercase());
+        let may_be_early = self.live.is_empty() || own.any(is_new);
+        spec.job.backoff_limit = Some(if may_be_early { FIRST_RETRIES } else { 0 });
+    }
+}
+
 /// Labels the pre-start jobs, so that each job runs again if its service gets new tasks.
-pub(super) fn label_jobs(specs: &mut [ServiceSpec]) {
+fn label_jobs(specs: &mut [ServiceSpec]) {
     let positions: BTreeMap<String, usize> = specs.iter().map(|spec| spec.name.to_string()).zip(0..).collect();
     for position in 0..specs.len() {
         let owner = specs[position].labels.get(PRE_START_LABEL).and_then(|name| positions.get(name));
         let Some(hash) = owner.map(|owner| task_hash(&specs[*owner])) else { continue };
         specs[position].labels.insert(HASH_LABEL.to_owned(), hash);
-    }
-}
-
-impl StackDraft<'_> {
-    /// Defers the update of a service if some of its dependencies are pre-start jobs.
-    pub(super) fn defer_update(&mut self, id: ServiceId, jobs: Vec<pb::Dependency>) {
-        if jobs.is_empty() {
-            return;
-        }
-        let is_update = |change: &Change| matches!(change, Change::UpdateService { service, .. } if *service == id);
-        let Some(position) = self.changes.iter().position(|(_, change)| is_update(change)) else { return };
-        let update = self.changes.remove(position);
-        self.deferred.push(update);
-        self.rollout.deferred.push(pb::WaitingService { id: id.to_bytes(), dependencies: jobs });
     }
 }
 
@@ -52,38 +125,4 @@ fn task_hash(spec: &ServiceSpec) -> String {
     task.force_update = 0;
     let hash = digest(&SHA256, &task.encode_to_vec());
     format!("{:016x}", hash.as_ref().iter().take(8).fold(0_u64, |all, byte| (all << 8) | u64::from(*byte)))
-}
-
-/// Returns the deferred service updates whose pre-start jobs have succeeded, and removes them from
-/// `rollout`.
-///
-/// # Errors
-/// If the store would refuse an update, for example because another service has taken its port in
-/// the meantime. The error is a message for the stack history.
-pub(super) fn due_updates(
-    state: &State,
-    (stack, rollout): (&StackContent, &mut pb::StackRollout),
-    now: Moment,
-) -> Result<Vec<Change>, String> {
-    let mut due = BTreeMap::new();
-    rollout.deferred.retain(|waiting| {
-        let service = ServiceId::from_bytes(&waiting.id).ok().and_then(|id| state.service(id));
-        let Some(service) = service.filter(|service| !service.removing) else { return false };
-        let is_due = waiting.dependencies.iter().all(|job| is_satisfied(state, job));
-        due.extend(is_due.then_some((service.spec.name.as_str(), &**service)));
-        !is_due
-    });
-    let Some(newest) = stack.revisions.last().filter(|_| !due.is_empty()) else { return Ok(Vec::new()) };
-    let snapshot = pb::StackSnapshot::decode(newest.snapshot.clone());
-    let mut changes = Vec::new();
-    for spec in snapshot.map_err(|error| format!("its revision cannot be read: {error}"))?.services {
-        let Some(live) = due.get(spec.name.as_str()).copied() else { continue };
-        let mut spec = ServiceSpec::try_from(spec).map_err(|error| format!("an update has failed to {error}"))?;
-        keep_scaled_replicas(Some(&live.spec), &mut spec);
-        changes.push(Change::UpdateService { service: live.id, if_version: live.meta.version, spec: Box::new(spec) });
-    }
-    match state.dry_run(&changes, now).first() {
-        Some((_, refusal)) => Err(format!("an update after a pre-start job has failed to {refusal}")),
-        None => Ok(changes),
-    }
 }

@@ -93,7 +93,7 @@ impl StackDraft<'_> {
         }
     }
 
-    fn notice_for(&mut self, service: &str, text: &str) {
+    pub(super) fn notice_for(&mut self, service: &str, text: &str) {
         for step in self.plan.steps.iter_mut().filter(|step| step.kind == "service" && step.name == service) {
             step.notice = if step.notice.is_empty() { text.to_owned() } else { format!("{}; {text}", step.notice) };
         }

@@ -24,6 +24,12 @@ impl Change {
         {
             return Some(feature::LOCAL_DATA);
         }
+        if let Self::ChangeStack { change, .. } = self
+            && level < feature::ORDERED_RELEASES
+            && has_release_fields(change)
+        {
+            return Some(feature::ORDERED_RELEASES);
+        }
         Some(self.first_level()).filter(|needed| *needed > level)
     }
 
@@ -44,6 +50,11 @@ impl Change {
             _ => false,
         }
     }
+}
+
+fn has_release_fields(change: &pb::StackChange) -> bool {
+    let mut texts = change.added.iter().flat_map(|revision| [&revision.author, &revision.note, &revision.commit]);
+    change.restored.is_some() || texts.any(|text| !text.is_empty())
 }
 
 fn older_cluster(spec: &pb::ClusterSpec) -> pb::ClusterSpec {

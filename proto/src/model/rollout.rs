@@ -229,6 +229,13 @@ impl Service {
         record.map(|record| &record.spec).or(previous)
     }
 
+    /// Returns whether the history marks an earlier spec version as failed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_failed_version(&self, spec_version: u64) -> bool {
+        self.history.past.iter().any(|it| it.spec_version == spec_version && it.outcome == SpecOutcome::Failed)
+    }
+
     /// Returns the spec version to restore if an update fails. This is normally the version of the
     /// last completed update. But a newer version is used if it has the same task spec and ports,
     /// and has not failed. That way, a rollback does not undo a recent change of the replica count.

@@ -75,6 +75,14 @@ impl StackContent {
         self.revisions.last().is_some_and(|newest| newest.origin() == pb::StackOrigin::Rollback)
     }
 
+    /// Returns whether the newest revision undoes a deploy that has failed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_automatic_rollback(&self) -> bool {
+        self.is_rollback()
+            && self.revisions.iter().nth_back(1).is_some_and(|it| it.state() == pb::StackState::RolledBack)
+    }
+
     /// Returns the newest revision if its state is "rolled back". This happens only if a manager of
     /// an older version has rolled back the stack's first deploy, so the stack has no services.
     /// Rolling back a later deploy adds a new revision, which then becomes the newest one.
@@ -109,7 +117,7 @@ impl StackContent {
         self.rollout.waiting.iter().find(|waiting| waiting.id == id).map(|waiting| &waiting.dependencies[..])
     }
 
-    /// Returns the pre-start jobs that a service's update is still waiting for.
+    /// Returns the dependencies that the update or the removal of a service is still waiting for.
     #[must_use]
     pub fn jobs_before_update_of(&self, service: ServiceId) -> Option<&[pb::Dependency]> {
         let id = service.to_bytes();
@@ -163,6 +171,33 @@ impl pb::StackRevision {
     #[must_use]
     pub fn message(&self) -> &str {
         self.outcome.as_ref().map_or("", |outcome| &outcome.message)
+    }
+}
+
+impl pb::StackProgress {
+    /// Returns the state of the stack from which a deploy begins.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn base(&self) -> pb::StackBase {
+        let mut base = pb::StackBase::default();
+        for service in &self.services {
+            if let Some(progress) = service.progress.as_ref().filter(|progress| !progress.removing) {
+                base.spec_versions.insert(service.name.clone(), progress.spec_version);
+            }
+        }
+        // A history without services is left from `docker stack rm`.
+        let newest = self.stack.as_ref().and_then(|stack| stack.revisions.last());
+        if let Some(newest) =
+            newest.filter(|it| !base.spec_versions.is_empty() && it.state() != pb::StackState::RolledBack)
+        {
+            base.revision = newest.number;
+            base.created_at = newest.created_at;
+            // The managers still change the services of an unfinished revision.
+            if newest.state() != pb::StackState::Completed {
+                base.spec_versions.clear();
+            }
+        }
+        base
     }
 }
 

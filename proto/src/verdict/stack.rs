@@ -99,18 +99,25 @@ pub fn first_unfinished(progress: &pb::StackProgress) -> Option<String> {
 pub fn service_line(service: &pb::StackServiceProgress) -> String {
     let progress = service.progress.clone().unwrap_or_default();
     let pb::ServiceProgress { running, desired, done, leftover, .. } = progress;
+    let last_run = progress.job.as_ref().and_then(|job| job.runs.last());
+    let has_older_run = last_run.is_some_and(|run| run.spec_version != progress.spec_version);
+    let counts = match leftover {
+        1.. if running < desired => format!("{running}/{desired} updated, {leftover} old still running"),
+        1.. => format!("{running}/{desired} running, {leftover} to stop"),
+        0 => format!("{running}/{desired} running"),
+    };
     let state = match progress.slots.first() {
         _ if !service.waits_for.is_empty() => format!("waits for {}", service.waits_for.join(", ")),
+        _ if progress.converged && has_older_run => "ready".to_owned(),
         _ if progress.converged && done > 0 => "completed".to_owned(),
         _ if progress.converged && progress.job.is_some() => "ready".to_owned(),
         _ if progress.converged => format!("{running}/{desired} running"),
         _ if progress.update() == pb::UpdateState::Paused && progress.failure.is_none() => {
             format!("a user has paused its update; continue with `skep service update --resume {}`", service.name)
         }
-        Some(slot) => format!("{running}/{desired} running: {}", slot.error),
-        None if leftover > 0 => format!("{running}/{desired} running, {leftover} to stop"),
-        None if running == desired && progress.job.is_none() => format!("{running}/{desired} running, verifying"),
-        None => format!("{running}/{desired} running"),
+        Some(slot) => format!("{counts}: {}", slot.error),
+        None if leftover == 0 && running == desired && progress.job.is_none() => format!("{counts}, verifying"),
+        None => counts,
     };
     format!("{}: {state}", service.name)
 }

@@ -36,6 +36,17 @@ fn specs_in(revision: &pb::StackRevision) -> Vec<pb::ServiceSpec> {
     pb::StackSnapshot::decode(revision.snapshot.clone()).expect("the managers have encoded it").services
 }
 
+/// Returns the specs that the services have after the changes that wait for their turn.
+fn planned_specs(state: &State) -> Vec<pb::ServiceSpec> {
+    let stack = state.stack(STACK).map(|(_, stack)| stack);
+    let newest = stack.and_then(|stack| stack.revisions.last()).map(specs_in).unwrap_or_default();
+    let planned = |service: &Service| match stack.and_then(|stack| stack.jobs_before_update_of(service.id)) {
+        Some(_) => newest.iter().find(|spec| spec.name == service.spec.name.as_str()).cloned(),
+        None => Some((&service.spec).into()),
+    };
+    live_services(state).filter_map(planned).collect()
+}
+
 impl StackChecker {
     /// Checks the stored state after an entry.
     pub(super) fn check(&mut self, state: &State, seen: &mut Scenarios) -> Verdict {
@@ -88,24 +99,26 @@ pub(crate) fn invariant_deploy_applies_its_file(
     let mut expected = if request.prune { BTreeMap::new() } else { stored(before) };
     let requested = request.spec.iter().flat_map(|spec| &spec.services).filter_map(|service| service.spec.as_ref());
     expected.extend(requested.map(settings));
-    if results.iter().all(Result::is_ok) && stored(&after) == expected {
+    let planned: BTreeMap<_, _> = planned_specs(&after).iter().map(settings).collect();
+    if results.iter().all(Result::is_ok) && planned == expected {
         return Ok(());
     }
-    violated("deploy_applies_its_file", format!("{results:?}: {:?} instead of {expected:?}", stored(&after)))
+    violated("deploy_applies_its_file", format!("{results:?}: {planned:?} instead of {expected:?}"))
 }
 
-/// The services must always match the newest revision, so that the stack never mixes two versions
-/// of its Compose file. The exception is a service that was rolled back by its own failure action.
+/// The services must match the newest revision or wait for their turn, so that no mix of two Compose
+/// files stays. The exception is a service that was rolled back by its own failure action.
 fn invariant_stack_changes_as_a_whole(state: &State, stack: &StackContent) -> Verdict {
     let newest = stack.revisions.last().filter(|_| stack.undone_deploy().is_none());
     let specs = newest.map(specs_in).unwrap_or_default();
+    let planned = planned_specs(state);
     let matches = |spec: &pb::ServiceSpec| {
         state.service_by_name(&spec.name).is_some_and(|service| {
             let has_rolled_back = service.history.restores.is_some() && service.previous_spec.is_none();
-            has_rolled_back || pb::ServiceSpec::from(&service.spec) == *spec
+            has_rolled_back || planned.contains(spec)
         })
     };
-    if specs.len() == live_services(state).count() && specs.iter().all(matches) {
+    if specs.len() == planned.len() && specs.iter().all(matches) {
         return Ok(());
     }
     let live: Vec<_> = live_services(state).map(|service| &service.spec).collect();
@@ -157,7 +170,9 @@ fn invariant_removed_stack_leaves_nothing(state: &State) -> Verdict {
 
 /// Checks the changes that the stack loop has planned from this state.
 pub(crate) fn check_stack_step(state: &State, changes: &[Change], seen: &mut Scenarios) -> Verdict {
-    let (Some((_, stack)), [Change::ChangeStack { change, .. }]) = (state.stack(STACK), changes) else { return Ok(()) };
+    let (Some((_, stack)), [.., Change::ChangeStack { change, .. }]) = (state.stack(STACK), changes) else {
+        return Ok(());
+    };
     if change.outcome.as_ref().is_some_and(|outcome| outcome.state() == StackState::Completed) {
         seen.count("stack deploys completed");
         return invariant_deploy_completes_only_when_its_services_run(state, stack);
@@ -165,6 +180,10 @@ pub(crate) fn check_stack_step(state: &State, changes: &[Change], seen: &mut Sce
     let Some(rollout) = change.rollout.as_ref().filter(|_| change.added.is_empty()) else { return Ok(()) };
     for released in stack.rollout.waiting.iter().filter(|waiting| !rollout.waiting.contains(waiting)) {
         seen.count("dependencies met");
+        invariant_service_is_released_only_when_its_dependencies_run(state, released)?;
+    }
+    for released in stack.rollout.deferred.iter().filter(|waiting| !rollout.deferred.contains(waiting)) {
+        seen.count("changes after their dependencies");
         invariant_service_is_released_only_when_its_dependencies_run(state, released)?;
     }
     Ok(())

@@ -29,11 +29,16 @@ pub(super) async fn deploy(
     request: pb::DeployComposeRequest,
 ) -> Result<pb::DeployComposeReply, Status> {
     check_caller(channel, &request.name).await?;
+    let mut reports = channel.control().watch_stack(pb::RefRequest { r#ref: request.name.clone() }).await?.into_inner();
+    let base = reports.message().await?.map(|progress| progress.base());
+    drop(reports);
     let (mut stack, request) = read(request, deployed(channel).await?).await?;
     let (spec, prune, no_rollback) = (Some(std::mem::take(&mut stack.spec)), request.prune, request.no_rollback);
     let pb::DeployComposeRequest { allow_new_data, allow_second_writer, .. } = request;
     let mut deploy =
         pb::DeployStackRequest { spec, prune, no_rollback, allow_new_data, allow_second_writer, ..Default::default() };
+    deploy.note.clone_from(&request.note);
+    deploy.commit.clone_from(&request.commit);
     // The managers must accept the stack before any registry is contacted.
     let mut plan = channel.control().get_stack_plan(deploy.clone()).await?.into_inner();
     let problems = problems(&stack, &plan);
@@ -44,6 +49,7 @@ pub(super) async fn deploy(
     drop(stack);
     if plan.problems.iter().all(|problem| problem.missing) {
         notices.extend(resolve_images(channel, &request, &mut deploy).await?);
+        deploy.base = base.filter(|_| !request.dry_run);
         let mut control = channel.control();
         let reply =
             if request.dry_run { control.get_stack_plan(deploy).await } else { control.deploy_stack(deploy).await };

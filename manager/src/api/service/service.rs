@@ -14,7 +14,7 @@ use tonic::Status;
 use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use crate::api::changes::login_change;
 use crate::api::data::{self, conflicts};
-use crate::api::rollout::{self, RolloutError};
+use crate::api::rollout;
 use crate::api::service_progress::{
     JobCount, can_have_warnings, check_external_volumes, count_tasks, service_progress, warnings,
 };
@@ -198,7 +198,9 @@ pub(super) async fn steer_update(
     match request.action() {
         pb::UpdateAction::Pause => change_rollout(store, word, |state, it| rollout::pause(state, it, now)).await,
         pb::UpdateAction::Resume => change_rollout(store, word, |_, it| rollout::resume(it, now)).await,
-        pb::UpdateAction::Abort => change_rollout(store, word, |state, it| rollout::abort(state, it, now)).await,
+        pb::UpdateAction::Abort => {
+            change_rollout(store, word, |state, it| rollout::unless_failed(it, rollout::abort(state, it, now)?)).await
+        }
         pb::UpdateAction::Unspecified => Err(ConvertError::Missing { message: "request", field: "action" }.into()),
     }
 }
@@ -214,15 +216,15 @@ pub(super) fn usage(store: &Store, word: &str) -> Result<pb::ServiceUsageReply, 
 }
 
 /// Proposes a change that is computed from the newest version of a service.
-async fn change_rollout(
+async fn change_rollout<E: Into<ApiError>>(
     store: &Store,
     word: &str,
-    change: impl Fn(&State, &Service) -> Result<Change, RolloutError>,
+    change: impl Fn(&State, &Service) -> Result<Change, E>,
 ) -> Result<pb::ServiceReply, ApiError> {
     let id = lookup::service(&store.read(), word)?.id;
     let change = |state: &State| -> Result<Change, ApiError> {
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
-        Ok(change(state, service)?)
+        change(state, service).map_err(Into::into)
     };
     propose_newest(store, change).await?;
     reply(store, id)

@@ -11,6 +11,7 @@ use super::service::{PROGRESS_MAX, with_producer};
 use crate::api::{ApiError, lookup};
 use crate::stack::progress::{pause_after_check, stack_progress};
 use crate::stack::{StackTransaction, deploy, rollback};
+use crate::store::run::review::author;
 use crate::store::{FileError, NetworkRefusal, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
@@ -59,7 +60,9 @@ async fn propose_stack(
     let mut tries = 0;
     loop {
         tries += 1;
-        let StackTransaction { changes, mut plan } = plan(&store.read())?;
+        let mut transaction = plan(&store.read())?;
+        transaction.sign(&store.read(), &author().unwrap_or_default());
+        let StackTransaction { changes, mut plan } = transaction;
         if let Some(pb::StackProblem { subject, message, .. }) = plan.problems.first() {
             let problem = format!("{subject}: failed to {message}");
             return Err(ApiError::Stack { action, name: name.to_owned(), problem });

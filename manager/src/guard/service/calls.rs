@@ -205,6 +205,10 @@ impl Reviewer for UserCall {
         })
     }
 
+    fn author(&self) -> String {
+        self.actor.name()
+    }
+
     fn record(&self, state: &State, transaction: &Transaction) -> Option<Change> {
         if state.feature_level() < feature::API_RIGHTS {
             return None;

@@ -2,7 +2,9 @@
 //! fails, and a task with the image `slow` does not start.
 
 mod objects;
+mod order;
 mod plans;
+mod races;
 mod rollbacks;
 mod rollouts;
 mod verdicts;

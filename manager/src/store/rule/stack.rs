@@ -1,9 +1,12 @@
 //! Validates and applies changes to stack objects.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use skep_proto::model::stack::{StackContent, stack_of};
-use skep_proto::model::{Object, ObjectContent, ObjectId, ObjectKind, ObjectSpec, Service, ServiceId};
+use skep_proto::model::{
+    Object, ObjectContent, ObjectId, ObjectKind, ObjectSpec, RunState, Service, ServiceId, SpecOutcome,
+};
 use skep_proto::pb;
 
 use super::super::State;
@@ -58,7 +61,28 @@ impl ApplyContext<'_> {
         let spec = ObjectSpec { name: change.name, labels, content: ObjectContent::Stack(stack) };
         self.write_object((ObjectKind::Stack, id), Some(Object { id, meta, spec, versions: Default::default() }));
         change.restored_volumes.into_iter().for_each(|volumes| self.restore_volume_nodes(volumes));
+        let restored = change.restored.unwrap_or_default();
+        restored.services.iter().for_each(|name| self.mark_as_restored(name, restored.after_failure));
         Ok(())
+    }
+
+    /// Completes the change of a service to which this transaction has given an earlier spec.
+    fn mark_as_restored(&mut self, name: &str, after_failure: bool) {
+        let Some(mut service) = self.state.service_by_name(name).map(|it| Service::clone(it)) else { return };
+        let version = service.spec_version;
+        if let Some(job) = &mut service.job_status {
+            job.runs.pop_if(|run| run.spec_version == version);
+            for run in job.runs.iter_mut().filter(|it| it.state == RunState::Replaced && it.ended_at == Some(self.at)) {
+                "a rollback of the stack has stopped it".clone_into(&mut run.message);
+            }
+        }
+        if after_failure {
+            service.previous_spec = None;
+            if let Some(failed) = service.history.past.last_mut().filter(|last| last.spec_version + 1 == version) {
+                Arc::make_mut(failed).outcome = SpecOutcome::Failed;
+            }
+        }
+        self.write_service(service.id, Some(service));
     }
 
     /// Gives a new service the volume nodes of its predecessor. Ignores an invalid entry.

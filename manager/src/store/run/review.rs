@@ -15,6 +15,9 @@ pub(crate) trait Reviewer: Send + Sync {
 
     /// Returns the change that records the transaction.
     fn record(&self, state: &State, transaction: &Transaction) -> Option<Change>;
+
+    /// Returns the name of the caller, as in the audit log.
+    fn author(&self) -> String;
 }
 
 tokio::task_local! {
@@ -33,6 +36,11 @@ pub(crate) fn unreviewed<F: Future>(proposal: F) -> impl Future<Output = F::Outp
 
 fn reviewer() -> Option<Arc<dyn Reviewer>> {
     REVIEWER.try_with(Clone::clone).ok().flatten()
+}
+
+/// Returns the name of the current caller, if the call has one.
+pub(crate) fn author() -> Option<String> {
+    reviewer().map(|reviewer| reviewer.author())
 }
 
 impl Store {
