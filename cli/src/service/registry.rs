@@ -76,6 +76,7 @@ pub(crate) async fn image_content(daemon: &Daemon, image: &str, flags: &Registry
 }
 
 /// Warns about each `VOLUME` of an image at which its service mounts nothing. The specs must be pinned.
+/// Returns the traits of the images that could be read, by service name.
 ///
 /// # Errors
 /// If the warning cannot be printed.
@@ -83,7 +84,7 @@ pub(crate) async fn warn_of_image_volumes<'a>(
     daemon: &Daemon,
     specs: impl IntoIterator<Item = &'a pb::ServiceSpec>,
     asks_registry: bool,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<BTreeMap<String, pb::ImageTraits>> {
     let image = |spec: &pb::ServiceSpec| {
         let pb::ListImageVolumesRequest { reference, content, .. } = spec.image_volumes_request();
         (reference, content)
@@ -96,11 +97,12 @@ pub(crate) async fn warn_of_image_volumes<'a>(
         let credentials = name.and_then(|name| stored_credentials(name.registry()).ok()?);
         let request = pb::ListImageVolumesRequest { reference, content, asks_registry, credentials };
         let reply = daemon.local().list_image_volumes(request).await;
-        (key, reply.map(|reply| reply.into_inner().paths).unwrap_or_default())
+        (key, reply.map(tonic::Response::into_inner).unwrap_or_default())
     });
-    let paths: BTreeMap<_, _> = lookups.buffer_unordered(LOOKUPS_MAX).collect().await;
-    let mut warnings = specs.iter().flat_map(|spec| spec.image_volume_warnings(&paths[&image(spec)]));
-    warnings.try_for_each(|warning| print_to_stderr(&format!("WARNING: {warning}")))
+    let found: BTreeMap<_, _> = lookups.buffer_unordered(LOOKUPS_MAX).collect().await;
+    let mut warnings = specs.iter().flat_map(|spec| spec.image_volume_warnings(&found[&image(spec)].paths));
+    warnings.try_for_each(|warning| print_to_stderr(&format!("WARNING: {warning}")))?;
+    Ok(specs.iter().filter_map(|spec| Some((spec.name.clone(), spec.image_traits(&found[&image(spec)])?))).collect())
 }
 
 /// Adds digests to the images of mounts and pre-start steps, if the nodes get them from the cluster.

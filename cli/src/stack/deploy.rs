@@ -120,7 +120,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     let base = Some(begun?.base());
     let mut spec = stack.spec.clone();
     builds.run(daemon, &mut spec, flags.wait.quiet).await?;
-    resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, false).await?;
+    let images = resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, false).await?;
     refuse_remarks(&flags.request.unbuilt_images(&stack, &spec, &running))?;
     for files in &mut files {
         files.send(daemon, flags.wait.quiet).await?;
@@ -128,7 +128,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     let note = flags.message.clone().unwrap_or_default();
     let request =
         pb::DeployStackRequest { no_rollback: flags.no_rollback, note, commit, base, ..flags.request.of(spec, &files) };
-    let applied = send(daemon, flags, &stack, request).await;
+    let applied = send(daemon, flags, &stack, with_open_orders(request, &stack, &images)).await;
     if !checks_first && applied.as_ref().is_err_and(is_refusal) {
         check(daemon, &stack, draft).await?;
     }
@@ -149,6 +149,18 @@ async fn send(
     }
     check_size("deploy", &request)?;
     Ok(control(daemon).deploy_stack(request).await?.into_inner())
+}
+
+/// Lets the managers choose the update orders that the files do not set.
+fn with_open_orders(
+    mut request: pb::DeployStackRequest,
+    stack: &Stack,
+    images: &BTreeMap<String, pb::ImageTraits>,
+) -> pb::DeployStackRequest {
+    for (service, order) in &stack.open_orders {
+        request.open_orders.insert(service.clone(), pb::OpenOrder { image: images.get(service).copied(), ..*order });
+    }
+    request
 }
 
 /// Returns a client that accepts large answers. A plan has the old and the new spec of each service.
@@ -188,11 +200,11 @@ async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) 
 pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
     let (mut stack, running, files) = flags.request.read(daemon, flags.stack.as_deref()).await?;
     let (builds, mut spec) = (StackBuilds::of(&stack, &running)?, stack.spec.clone());
-    resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, true).await?;
+    let images = resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, true).await?;
     let preparation = builds.plan_lines() + &files.iter().map(TravellingFiles::plan_line).collect::<String>();
     let unbuilt = flags.request.unbuilt_images(&stack, &spec, &running);
     stack.remarks.missing.extend(unbuilt);
-    let request = flags.request.of(spec, &files);
+    let request = with_open_orders(flags.request.of(spec, &files), &stack, &images);
     check_size("plan", &request)?;
     let mut planned = control(daemon).get_stack_plan(request).await?.into_inner();
     refuse_problems("plan", &stack, planned.problems.iter().filter(|problem| !problem.missing))?;
@@ -275,13 +287,14 @@ async fn follow(
 
 /// Resolves each image name to its current digest or id, and stores the result in the specs. If the
 /// lookup fails and the image name has not changed, the service keeps its previous digest.
+/// Returns the traits of the images by service name.
 async fn resolve_images(
     daemon: &Daemon,
     stack: &mut pb::StackSpec,
     (builds, running): (&StackBuilds<'_>, &RunningServices),
     when: ResolveImage,
     dry_run: bool,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<BTreeMap<String, pb::ImageTraits>> {
     let live = if when == ResolveImage::Always { Vec::new() } else { list::specs_of(daemon, &stack.name).await? };
     let kept = builds.kept(daemon, running).await?;
     let is_unchanged = |spec: &pb::ServiceSpec| {

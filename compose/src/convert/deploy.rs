@@ -21,6 +21,12 @@ impl Converter<'_> {
         spec.update = Some(update(deploy.get("update_config"))?);
         let rollback = deploy.get("rollback_config");
         spec.rollback = rollback.is_set().then(|| self.rollback(rollback)).transpose()?;
+        let open = pb::OpenOrder {
+            update: !deploy.get("update_config").fields()?.get("order").is_set(),
+            rollback: !rollback.fields()?.get("order").is_set(),
+            image: None,
+        };
+        self.open_orders.insert(spec.name.clone(), open);
         let endpoint = [("vip", pb::EndpointMode::Vip), ("dnsrr", pb::EndpointMode::Dnsrr)];
         spec.set_endpoint_mode(deploy.get("endpoint_mode").choice(&endpoint)?.unwrap_or_default());
         let mut restart = restart(self.prefer(deploy.get("restart_policy"), service.get("restart")))?;

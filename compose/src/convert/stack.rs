@@ -37,6 +37,9 @@ pub struct Stack {
     pub named_builds: BTreeSet<String>,
     /// The bind mounts whose files the caller should send to the nodes.
     pub project_mounts: Vec<ProjectMount>,
+    /// The update orders that the files leave to the managers, by service name.
+    #[doc(hidden)]
+    pub open_orders: BTreeMap<String, pb::OpenOrder>,
     /// The bind mounts with relative paths.
     pub(super) relative_mounts: Vec<RelativeMount>,
     /// The source line of each port, by service name.
@@ -85,6 +88,7 @@ impl Project {
             named_builds,
             project_mounts,
             relative_mounts,
+            open_orders: converter.open_orders,
             port_places,
         })
     }
@@ -105,6 +109,7 @@ pub(super) struct Converter<'a> {
     pub(super) budget: MemoryBudget,
     pub(super) service_keys: BTreeSet<&'a str>,
     pub(super) places: BTreeMap<String, Place>,
+    pub(super) open_orders: BTreeMap<String, pb::OpenOrder>,
     pub(super) reads_builds: bool,
     pub(super) builds: Vec<ServiceBuild>,
     pub(super) unnamed_images: BTreeMap<String, String>,
@@ -124,6 +129,7 @@ impl<'a> Converter<'a> {
             budget: MemoryBudget::until(machine.deadline()),
             service_keys: BTreeSet::new(),
             places: BTreeMap::new(),
+            open_orders: BTreeMap::new(),
             reads_builds: false,
             builds: Vec::new(),
             unnamed_images: BTreeMap::new(),

@@ -173,8 +173,7 @@ impl Local for LocalService {
         request: Request<pb::ListImageVolumesRequest>,
     ) -> Result<Response<pb::ImageVolumes>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let paths = crate::registry::image_volumes(self, metadata.as_ref(), request).await;
-        Ok(Response::new(pb::ImageVolumes { paths }))
+        Ok(Response::new(crate::registry::image_volumes(self, metadata.as_ref(), request).await))
     }
 
     async fn check_registry_login(

@@ -1,4 +1,4 @@
-//! Finds the paths that an image declares as volumes, without a pull.
+//! Finds the paths that an image declares as volumes, and whether it has a health check, without a pull.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const TIME_MAX: Duration = Duration::from_secs(3);
 const DEPTH_MAX: usize = 4;
 
 /// The answers of registries by `NAME@DIGEST`, because Docker Hub counts each question as a pull.
-static ANSWERS: Mutex<BTreeMap<String, Vec<String>>> = Mutex::new(BTreeMap::new());
+static ANSWERS: Mutex<BTreeMap<String, pb::ImageVolumes>> = Mutex::new(BTreeMap::new());
 
 /// [`ANSWERS`] is emptied when it has this many entries.
 const ANSWERS_MAX: usize = 512;
@@ -36,16 +36,22 @@ pub(crate) async fn image_volumes(
     local: &LocalService,
     headers: &HeaderMap,
     request: pb::ListImageVolumesRequest,
-) -> Vec<String> {
+) -> pb::ImageVolumes {
     let found = tokio::time::timeout(TIME_MAX, Box::pin(find(local, headers, request))).await;
     found.ok().flatten().unwrap_or_default()
 }
 
-async fn find(local: &LocalService, headers: &HeaderMap, request: pb::ListImageVolumesRequest) -> Option<Vec<String>> {
+async fn find(
+    local: &LocalService,
+    headers: &HeaderMap,
+    request: pb::ListImageVolumesRequest,
+) -> Option<pb::ImageVolumes> {
     let pinned = if request.content.is_empty() { &request.reference } else { &request.content };
     let (images, wanted) = (local.runtime.images().clone(), pinned.clone());
     if let Ok(image) = blocking(move || images.get(&wanted)).await {
-        return Some(image.config.volumes);
+        let has_health_check =
+            image.config.health.is_some_and(|check| runs_command(check.test.first().map(String::as_str)));
+        return Some(pb::ImageVolumes { paths: image.config.volumes, is_known: true, has_health_check });
     }
     let (name, digest) = (parse_reference(&request.reference).ok()?, Digest::parse(digest_in(pinned)?).ok()?);
     let key = format!("{}@{digest}", name.repository());
@@ -86,8 +92,17 @@ impl ClusterRegistry {
     }
 }
 
-fn volumes_in(config: &Document) -> Vec<String> {
+fn volumes_in(config: &Document) -> pb::ImageVolumes {
     let config: Value = config.json().unwrap_or_default();
     let paths = config["config"]["Volumes"].as_object().into_iter().flat_map(|volumes| volumes.keys());
-    paths.filter(|path| path.len() <= PATHS_MAX.1).take(PATHS_MAX.0).cloned().collect()
+    pb::ImageVolumes {
+        paths: paths.filter(|path| path.len() <= PATHS_MAX.1).take(PATHS_MAX.0).cloned().collect(),
+        is_known: true,
+        has_health_check: runs_command(config["config"]["Healthcheck"]["Test"][0].as_str()),
+    }
+}
+
+/// Returns whether a health check with this first word runs a command.
+fn runs_command(kind: Option<&str>) -> bool {
+    matches!(kind, Some("CMD" | "CMD-SHELL"))
 }

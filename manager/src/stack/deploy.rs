@@ -61,6 +61,7 @@ pub fn deploy(
     revision.dependencies = requested_dependencies(spec);
     draft.prepare_steps(&mut specs, &revision.dependencies);
     for (service, spec) in valid.into_iter().zip(&mut specs) {
+        draft.choose_orders(spec, request);
         draft.retry_failed_job(spec);
         let login = request.registry_logins.get(service.name()).cloned();
         if let Err(error) = draft.put_requested(spec, login) {
@@ -69,6 +70,7 @@ pub fn deploy(
     }
     draft.handle_other_services(request.prune);
     draft.check_data(&specs, request);
+    draft.announce_outages(request);
     revision.dependencies.extend(draft.kept_dependencies(spec));
     let rival = request.base.as_ref().and_then(|base| draft.change_since(base));
     let transaction = draft.finish(revision, None);

@@ -41,6 +41,7 @@ mod revision;
 pub mod rollback;
 pub mod run;
 mod stall;
+mod start_first;
 mod steps;
 #[cfg(test)]
 mod tests;

@@ -95,6 +95,7 @@ pub(super) fn restore(
         if steps.contains(name.as_str()) && spec.task.restart.condition != RestartCondition::Any {
             draft.make_job(&mut spec);
         }
+        draft.keep_start_first(&mut spec, target);
         if let Some(live) = live.filter(|live| stays(&draft, (live, &spec), target, ended.is_some())) {
             spec = live.spec.clone();
         }

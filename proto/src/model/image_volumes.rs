@@ -18,6 +18,16 @@ impl pb::ServiceSpec {
         pb::ListImageVolumesRequest { reference, content, ..Default::default() }
     }
 
+    /// Returns the facts about the service's image that decide its update order, if they are known.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn image_traits(&self, image: &pb::ImageVolumes) -> Option<pb::ImageTraits> {
+        image.is_known.then(|| pb::ImageTraits {
+            has_health_check: image.has_health_check,
+            has_unmounted_volume: !self.image_volume_warnings(&image.paths).is_empty(),
+        })
+    }
+
     /// Returns a warning for each of these paths that would get an anonymous volume.
     #[doc(hidden)]
     #[must_use]

@@ -37,6 +37,7 @@ pub(super) async fn deploy(
     let pb::DeployComposeRequest { allow_new_data, allow_second_writer, .. } = request;
     let mut deploy =
         pb::DeployStackRequest { spec, prune, no_rollback, allow_new_data, allow_second_writer, ..Default::default() };
+    deploy.open_orders = std::mem::take(&mut stack.open_orders);
     deploy.note.clone_from(&request.note);
     deploy.commit.clone_from(&request.commit);
     // The managers must accept the stack before any registry is contacted.
@@ -147,8 +148,14 @@ async fn resolve_images(
         let (credentials, asks_registry) = (lookup("", login(&asked.reference)).credentials, !request.no_resolve_image);
         let asked = pb::ListImageVolumesRequest { credentials, asks_registry, ..asked };
         let reply = pb::local_client::LocalClient::new(channel.clone()).list_image_volumes(asked).await;
-        reply.map(|reply| spec.image_volume_warnings(&reply.get_ref().paths)).unwrap_or_default()
+        (spec, reply.map(tonic::Response::into_inner).unwrap_or_default())
     });
-    let unmounted = checks.buffered(LOOKUPS_MAX).concat().await;
+    let mut unmounted = Vec::new();
+    for (spec, image) in checks.buffered(LOOKUPS_MAX).collect::<Vec<_>>().await {
+        unmounted.extend(spec.image_volume_warnings(&image.paths));
+        if let Some(order) = deploy.open_orders.get_mut(&spec.name) {
+            order.image = spec.image_traits(&image);
+        }
+    }
     Ok(found.into_values().map(|found| found.warning).filter(|warning| !warning.is_empty()).chain(unmounted).collect())
 }
