@@ -190,6 +190,17 @@ impl<'a> ServiceProgressBuilder<'a> {
         waiting.or_else(|| died().map(|t| &*t.status.error)).unwrap_or_default()
     }
 
+    /// Returns a message if the update of a slot waits for a node whose daemon is away.
+    fn away_reason(&self, newest: &Task, slot_tasks: &[&Task]) -> Option<String> {
+        let old = slot_tasks.iter().find(|task| task.is_live() && !self.is_current(task))?;
+        let node = if self.runs(newest) {
+            self.state.away_router(self.state.service(old.service)?)
+        } else {
+            self.state.away_host(newest)
+        };
+        Some(format!("waits for node {}, whose daemon is away", node?.description.hostname))
+    }
+
     fn failure_progress(&self, failure: &TaskFailure) -> pb::SlotProgress {
         let node = failure.node.and_then(|node| self.state.node(node));
         pb::SlotProgress {
@@ -206,6 +217,7 @@ impl<'a> ServiceProgressBuilder<'a> {
         let status = self.leader_state.status(task);
         let held = wait_reason(self.state, task).or_else(|| placement_reason(self.state, task));
         let held = held.or_else(|| retry_reason(self.state, task).filter(|_| status.error.is_empty()));
+        let held = held.or_else(|| self.away_reason(task, slot_tasks));
         let error = held.as_deref().unwrap_or_else(|| self.error(task, slot_tasks));
         let slot = match slot {
             Slot::Replica(number) => number,

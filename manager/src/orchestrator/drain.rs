@@ -63,7 +63,7 @@ pub(super) fn is_available(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> boo
 pub(super) fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = head.status.state == TaskState::Running;
     let single = is_exclusive(view, head);
-    if runs && single && !draft.may_stop() {
+    if view.state.away_host(head).is_some() || (runs && single && !draft.may_stop()) {
         return false;
     }
     if runs && !single && !(last_failed_replacement(tasks, head).is_some() && draft.may_stop()) {
@@ -154,7 +154,7 @@ pub(super) fn stop_without_replacement(
     let Some(old) = tasks.wanted().find(|task| task.id != head.id && runs_on_drained_node(view, task)) else {
         return false;
     };
-    if !should_stop_old(view, tasks, (old, head), draft) || !draft.may_stop() {
+    if view.state.away_host(old).is_some() || !should_stop_old(view, tasks, (old, head), draft) || !draft.may_stop() {
         return false;
     }
     draft.count_stop();

@@ -37,6 +37,10 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 /// because an image can be missing on two nodes and exist on a third.
 const REFUSALS_MAX: usize = 3;
 
+/// Interval at which an update checks a node whose daemon is away. A change of a node wakes only
+/// the services that have tasks on it.
+const AWAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Returns when an update stops monitoring this running task for failures, or `None` if that time
 /// has passed.
 pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
@@ -49,13 +53,15 @@ pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
 }
 
 /// Returns the time when the old task may stop in a `start-first` update, or `None` if it may stop
-/// now. The old task must keep running while the new task is being monitored for failures.
+/// now. The old task must keep running while the new task is being monitored for failures, and
+/// while a node cannot learn of the new task.
 pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task) -> Option<Moment> {
     let is_newest = tasks.head().is_some_and(|head| head.id == new.id);
     if !view.service.rollout().start_first || !is_newest {
         return None;
     }
-    old_beside(view, tasks, new).filter(|old| !view.service.is_single_writer(old)).and_then(|_| end(view, new))
+    old_beside(view, tasks, new).filter(|old| !view.service.is_single_writer(old))?;
+    end(view, new).or_else(|| view.state.away_router(view.service).map(|_| view.now + AWAY_CHECK_INTERVAL))
 }
 
 /// Returns the slot's outdated task, other than `new`, if it is still running on a suitable node.

@@ -69,6 +69,9 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     let stops_first = new.desired == DesiredState::Ready;
     let failure = match old {
         None => Some("the old task has stopped".to_owned()),
+        Some(old) if [old, new].iter().any(|task| task.node.and_then(|id| view.state.away_node(id)).is_some()) => {
+            Some("the daemon of one of the two nodes is away".to_owned())
+        }
         Some(_) if stops_first && !draft.may_stop() => {
             Some("the old task must stop first, but --min-available forbids that".to_owned())
         }

@@ -109,7 +109,10 @@ fn must_not_overlap(revision: &Revision) -> bool {
 }
 
 fn is_misplaced(view: &PlannerView<'_>, task: &Task) -> bool {
-    task.holds_resources() && view.node_fit(task) == NodeFit::Suitable && view.is_misplaced(task)
+    task.holds_resources()
+        && view.node_fit(task) == NodeFit::Suitable
+        && view.is_misplaced(task)
+        && view.state.away_host(task).is_none()
 }
 
 fn verdict(view: &PlannerView<'_>, task: &Task) -> ObservedStatus {

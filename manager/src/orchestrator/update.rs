@@ -16,6 +16,8 @@
 //! running task, and shows early whether the new spec works. Each of these slots counts towards the
 //! parallelism while its new task starts.
 //!
+//! **Slots on a node whose daemon is away** wait, without a place, until the node is back or down.
+//!
 //! **Failed slots** do not count towards the parallelism if the update continues despite failures
 //! ([`failure`]). The update then completes with a failure in its status. This failure is cleared
 //! as soon as all new tasks keep running.
@@ -202,7 +204,7 @@ impl<'a> Rollout<'a> {
 
     fn add_settled(&mut self, view: &PlannerView<'_>, tasks: &SlotTasks<'_>, since: Moment) {
         let Some(head) = tasks.head() else { return };
-        let tried = monitor::end(view, head);
+        let tried = monitor::end(view, head).max(monitor::old_task_stop_time(view, tasks, head));
         self.monitor_ends_at = self.monitor_ends_at.max(tried);
         let until = tried.max(delay_end(view, head, since));
         self.taken_places += usize::from(until.is_some());
@@ -236,6 +238,7 @@ impl<'a> Rollout<'a> {
         }
         self.check_unplaced(view);
         let mut opening = self.begin(view);
+        self.outdated.retain(|tasks| tasks.wanted().all(|task| view.state.away_host(task).is_none()));
         let next = &self.outdated[..self.free(view).min(self.outdated.len()).min(STOPS_MAX)];
         if !next.is_empty() {
             // Write the status even if it has not changed, so that the transaction checks the

@@ -56,6 +56,7 @@
 
 mod apply;
 mod audit;
+mod away;
 pub mod backup;
 pub mod change;
 mod change_log;

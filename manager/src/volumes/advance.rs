@@ -37,12 +37,13 @@ pub fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment
     let limit = STALL_MAX + graces.max().unwrap_or_default();
     // A time in the future comes from a leader with a fast clock.
     let since = if it.updated_at > now { led_since } else { it.updated_at.max(led_since) };
+    let has_daemons = [it.source, it.target].iter().all(|node| state.away_node(*node).is_none());
     match it.phase {
         MovePhase::Queued if state.volume_moves().any(|other| goes_first(other, it)) => Vec::new(),
         MovePhase::Queued => set(it.in_phase(MovePhase::Checking)),
-        MovePhase::Checking if it.is_target_done => set(it.in_phase(MovePhase::Stopping)),
+        MovePhase::Checking if it.is_target_done && has_daemons => set(it.in_phase(MovePhase::Stopping)),
         MovePhase::Stopping if tasks.is_empty() => set(it.in_phase(MovePhase::Copying)),
-        MovePhase::Stopping if tasks.iter().any(|task| task.desired.is_live()) => {
+        MovePhase::Stopping if has_daemons && tasks.iter().any(|task| task.desired.is_live()) => {
             tasks.iter().filter(|task| task.desired.is_live()).map(stop).collect()
         }
         MovePhase::Copying if it.is_target_done => set(it.in_phase(MovePhase::Committed)),

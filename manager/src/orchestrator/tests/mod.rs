@@ -1,6 +1,7 @@
 //! Tests of the orchestrator's plans in a small cluster. The tests apply plans until the
 //! orchestrator plans no more changes.
 
+mod away;
 mod backoff;
 mod data;
 mod drain;

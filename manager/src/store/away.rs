@@ -1,0 +1,31 @@
+//! Finds the nodes whose daemon is away while their containers run.
+//!
+//! Such a node can neither stop a task nor learn of a new one, so replacements wait for it. The
+//! daemon grace period limits each wait, because the node then counts as down.
+
+use skep_proto::model::network::overlays;
+use skep_proto::model::{Node, NodeId, NodeState, Service, Task, TaskState};
+
+use super::State;
+
+impl State {
+    /// Returns the node if its daemon is away.
+    pub(crate) fn away_node(&self, id: NodeId) -> Option<&Node> {
+        let node = self.node(*self.unavailable.get(&id)?)?;
+        (node.status.state == NodeState::Disconnected).then_some(&**node)
+    }
+
+    /// Returns the node of a running task if its daemon is away. A request to stop this task would
+    /// only take its traffic.
+    pub(crate) fn away_host(&self, task: &Task) -> Option<&Node> {
+        self.away_node(task.node.filter(|_| task.status.state == TaskState::Running)?)
+    }
+
+    /// Returns a node whose daemon is away, and which still sends the clients of a service to the
+    /// tasks that it knew last.
+    pub(crate) fn away_router(&self, service: &Service) -> Option<&Node> {
+        let is_used = |network| overlays(&service.spec.task.networks).any(|own| own == network);
+        let mut away = self.unavailable.iter().filter_map(|id| self.away_node(*id));
+        away.find(|node| !service.ingress_ports().is_empty() || self.networks().networks_on(node.id).any(is_used))
+    }
+}
