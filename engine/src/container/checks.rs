@@ -10,11 +10,12 @@ use skep_runtime::container::{ExecSpec, RunningExec, StreamSelection};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
+use super::early_checks::{self, is_setting_up};
 use super::engine::Engine;
 use super::exec_programs::KILLED;
 use super::instance::{Container, RunStage};
 use crate::container::health::{NO_EXIT_CODE, OUTPUT_BYTES_MAX};
-use crate::container::{ContainerState, HealthCheck, HealthResult};
+use crate::container::{ContainerState, HealthCheck, HealthResult, HealthStatus};
 use crate::random::random_id;
 
 /// Maximum time to wait for more output after the end of a health check. The limit is needed
@@ -44,12 +45,8 @@ impl Engine {
                 (current.health.get_or_insert_default().status, current.lifecycle.started_ns)
             };
             let since_start = |at_ns: u64| Duration::from_nanos(at_ns.saturating_sub(started_ns));
-            tokio::time::sleep(check.next_delay(status, since_start(self.now_ns()))).await;
-            let state = container.current().lifecycle.state;
-            if state == ContainerState::Paused {
-                continue;
-            }
-            let result = self.check_once(container, command, check.time_limit()).await;
+            let delay = check.next_delay(status, since_start(self.now_ns()));
+            let Some(result) = self.next_result(container, check, command, delay).await else { continue };
             let since_start = since_start(result.start_ns);
             let (record, changed) = {
                 let mut current = container.current();
@@ -63,6 +60,41 @@ impl Engine {
                 container.health_changed.notify_waiters();
             }
         }
+    }
+
+    /// Runs the health check after `delay`. A starting task is also checked in the meantime, and a
+    /// success then ends the wait. Returns `None` if the container is paused.
+    async fn next_result(
+        &self,
+        container: &Container,
+        check: &HealthCheck,
+        command: &[String],
+        delay: Duration,
+    ) -> Option<HealthResult> {
+        let begun = tokio::time::Instant::now();
+        let rest = || delay.saturating_sub(begun.elapsed());
+        let is_paused = || container.current().lifecycle.state == ContainerState::Paused;
+        while let Some(pause) = self.early_pause(container).filter(|pause| *pause < rest()) {
+            tokio::time::sleep(pause).await;
+            let pid = container.current().run.pid;
+            if is_paused() || is_setting_up(pid).await {
+                continue;
+            }
+            let result = self.check_once(container, command, check.time_limit()).await;
+            if result.exit_code == 0 && !is_setting_up(pid).await {
+                return Some(result);
+            }
+        }
+        tokio::time::sleep(rest()).await;
+        if is_paused() { None } else { Some(self.check_once(container, command, check.time_limit()).await) }
+    }
+
+    /// Returns the time until the next early check, if the container is a starting task.
+    fn early_pause(&self, container: &Container) -> Option<Duration> {
+        let current = container.current();
+        let is_starting = current.health.as_ref().is_none_or(|health| health.status == HealthStatus::Starting);
+        let since_start = Duration::from_nanos(self.now_ns().saturating_sub(current.lifecycle.started_ns));
+        (is_starting && current.record.has_early_run()).then(|| early_checks::pause(since_start))
     }
 
     /// Stores the health status of a running container, so that it survives a daemon restart.

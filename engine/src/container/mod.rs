@@ -85,6 +85,7 @@ mod create;
 mod defaults;
 mod details;
 mod docker_paths;
+mod early_checks;
 mod engine;
 mod error;
 mod exec_programs;
