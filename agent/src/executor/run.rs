@@ -285,6 +285,9 @@ impl Executor for RuntimeExecutor {
         };
         match ready {
             Ok(()) => {
+                if !Box::pin(self.networks.until_listening(task)).await {
+                    return Err(self.exit(task).await);
+                }
                 self.networks.open_ports(task).await;
                 Ok(())
             }

@@ -46,6 +46,13 @@ pub(super) struct TcpSocket {
     pub(super) data_packets_received: u32,
 }
 
+impl TcpSocket {
+    /// Returns whether the socket accepts connections from outside its container.
+    pub(super) fn accepts_clients(&self) -> bool {
+        self.is_listening && !self.is_loopback
+    }
+}
+
 /// Returns the request for all TCP sockets of one address family.
 pub(super) fn request(family: u8) -> Vec<u8> {
     request_for(family, IPPROTO_TCP, STATES)

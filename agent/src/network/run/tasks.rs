@@ -1,7 +1,7 @@
 //! Connects a task to its networks and ingress ports, and drains the task before it stops.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use skep_network::EndpointSpec;
@@ -9,6 +9,7 @@ use skep_proto::model::network::overlays;
 use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, PublishMode, ServiceId, TaskId};
 use skep_runtime::container::NetworkMode;
 use skep_runtime::{ContainerInfo, ContainerSpec};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::apply::{NodeNetworks, SharedNetworks};
@@ -16,12 +17,17 @@ use super::listeners::Ipv6Listeners;
 use super::probe::SocketProbe;
 use crate::network::drain::{OpenRequests, rest_of_grace};
 use crate::network::routes::LocalTask;
+use crate::network::sockets::TcpSocket;
 use crate::order::TaskOrder;
 use crate::task_container::{PORTS_LABEL, container_id, host_port, published, runtime_protocol, service_id, task_id};
 
 /// Maximum time to wait until a new task listens on a published port. After this time, the task is
 /// considered to be running anyway. A program that needs longer should have a health check.
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
+/// The same limit while another task serves the port, so that the wait keeps no client waiting.
+const SERVED_LISTEN_TIME_MAX: Duration = Duration::from_secs(60);
+/// A published port counts as not served if it accepts no connection within this time.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 /// If no connection has arrived for this time, the agent assumes that all nodes have stopped
 /// sending connections to the task.
 const QUIET_TIME: Duration = Duration::from_millis(500);
@@ -118,15 +124,50 @@ impl NodeNetworks {
         spec.endpoints.push(EndpointSpec { network, ..EndpointSpec::default() });
     }
 
-    /// Waits until a started task listens on one of its published TCP ports. Then adds the task to
-    /// the targets of this node's ingress ports.
-    pub(crate) async fn open_ports(&self, task: TaskId) {
-        let Ok(info) = self.0.runtime.inspect(&container_id(&self.0.runtime, task)) else { return };
+    /// Waits until a started task listens on one of its published TCP ports, or for a limited time.
+    /// Returns `false` if the program has ended instead.
+    pub(crate) async fn until_listening(&self, task: TaskId) -> bool {
+        let id = container_id(&self.0.runtime, task);
+        let Ok(info) = self.0.runtime.inspect(&id) else { return true };
         let tcp = targets(&info).into_iter().filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
         let ports: Vec<u16> = tcp.map(|(_, target)| target).collect();
-        if let Some(pid) = info.pid.filter(|_| !ports.is_empty()) {
-            let _ = timeout(LISTEN_TIME_MAX, listens(pid, &ports)).await;
+        let Some(pid) = info.pid.filter(|_| !ports.is_empty()) else { return ports.is_empty() || info.exit.is_none() };
+        let patience = async {
+            sleep(LISTEN_TIME_MAX).await;
+            while self.is_served_by_others(&info).await {
+                sleep(LISTEN_TIME_MAX).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.0.runtime.wait(&id) => false,
+            true = listens(pid, &ports) => true,
+            _ = timeout(SERVED_LISTEN_TIME_MAX, patience) => true,
         }
+    }
+
+    /// Returns whether another task accepts connections on an ingress port of this task's service.
+    /// The view alone cannot tell, because a program that never listens is ready, too.
+    async fn is_served_by_others(&self, info: &ContainerInfo) -> bool {
+        let ports = service_id(info).and_then(|service| {
+            let wanted = self.0.wanted.lock();
+            wanted.view.targets.get(&service).filter(|peers| !peers.is_empty())?;
+            wanted.view.ports.get(&service).cloned()
+        });
+        let connect = async {
+            for port in ports.unwrap_or_default() {
+                let address = port.bind_address.filter(IpAddr::is_loopback).unwrap_or(Ipv4Addr::LOCALHOST.into());
+                if port.protocol == Protocol::Tcp && TcpStream::connect((address, port.published)).await.is_ok() {
+                    return true;
+                }
+            }
+            false
+        };
+        timeout(CONNECT_TIME_MAX, connect).await.unwrap_or(false)
+    }
+
+    /// Adds a task to the targets of this node's ingress ports.
+    pub(crate) async fn open_ports(&self, task: TaskId) {
         if self.add_local(task).await {
             self.apply().await;
         }
@@ -264,21 +305,34 @@ fn targets(info: &ContainerInfo) -> BTreeMap<(Protocol, u16), u16> {
     info.spec.labels.get(PORTS_LABEL).into_iter().flat_map(|text| text.split(',')).filter_map(read).collect()
 }
 
-/// Waits until the process listens on one of the ports, or has ended.
-async fn listens(pid: u32, ports: &[u16]) {
-    let Some(probe) = SocketProbe::open(pid).await else { return };
+/// Waits until the process listens on one of the ports. Returns `false` if the process has ended.
+/// If the kernel does not report sockets, a running process counts as listening.
+async fn listens(pid: u32, ports: &[u16]) -> bool {
+    let runs = || SocketProbe::arrivals(pid, false).is_some();
+    let Some(probe) = SocketProbe::open(pid).await else { return runs() };
     let mut pause = Duration::from_millis(1);
-    while probe.sockets().await.is_some_and(|all| !all.iter().any(|it| it.is_listening && ports.contains(&it.port))) {
+    while let Some(sockets) = probe.sockets().await {
+        if sockets.iter().any(|socket| socket.accepts_clients() && ports.contains(&socket.port)) {
+            return true;
+        }
         sleep(pause).await;
         pause = (pause * 2).min(POLL_INTERVAL);
     }
+    runs()
 }
 
-/// Waits until new connections stop arriving. Returns immediately if the process never had a
-/// connection.
+/// Returns whether other containers can connect to the process.
+async fn is_server(pid: u32) -> bool {
+    let Some(probe) = SocketProbe::open(pid).await else { return false };
+    probe.sockets().await.is_some_and(|sockets| sockets.iter().any(TcpSocket::accepts_clients))
+}
+
+/// Waits until new connections stop arriving. Returns immediately if the process is no server and
+/// never had a connection.
 async fn becomes_quiet(pid: u32, with_udp: bool) {
+    let is_server = is_server(pid).await;
     let (mut seen, mut since) = (0, Instant::now());
-    while let Some(arrivals) = SocketProbe::arrivals(pid, with_udp).filter(|arrivals| *arrivals > 0) {
+    while let Some(arrivals) = SocketProbe::arrivals(pid, with_udp).filter(|arrivals| is_server || *arrivals > 0) {
         if arrivals != seen {
             (seen, since) = (arrivals, Instant::now());
         } else if since.elapsed() >= QUIET_TIME {
