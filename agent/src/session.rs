@@ -18,6 +18,7 @@ mod message;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skep_common::delay::DoublingDelay;
 use skep_proto::model::{ClusterEpoch, Moment, Seed};
 
 pub use self::message::{AgentSessionEffect, AgentSessionInput};
@@ -308,7 +309,7 @@ impl ManagerSession {
         self.rounds = if self.is_leaderless { 1 } else { self.rounds.saturating_add(1) };
         self.is_leaderless = false;
         self.tried.clear();
-        let ceiling = BACKOFF_MIN.saturating_mul(1 << (self.rounds - 1).min(10)).min(BACKOFF_MAX);
+        let ceiling = DoublingDelay { first: BACKOFF_MIN, max: BACKOFF_MAX }.nth(self.rounds - 1);
         self.random_delay(ceiling / 2, ceiling)
     }
 

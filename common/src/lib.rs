@@ -4,6 +4,8 @@
 pub mod bpf;
 mod container_id;
 pub mod decimal;
+#[doc(hidden)]
+pub mod delay;
 pub mod disk;
 pub mod duration;
 pub mod kernel;

@@ -6,6 +6,8 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use skep_common::delay::DoublingDelay;
+
 use crate::firewalld::{calls, zone_names};
 
 /// Maximum time that the caller waits for the first zone update, so that the first container starts
@@ -19,9 +21,8 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(90);
 /// Interval for polling whether `firewall-cmd` has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The retry backoff starts at `PAUSE_MIN` and doubles up to `PAUSE_MAX`.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The pause before another attempt.
+const PAUSE: DoublingDelay = DoublingDelay { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 
 /// Updates the firewalld zone. A failure is only logged, because containers that need no network
 /// must still be able to start.
@@ -63,7 +64,7 @@ impl Firewalld {
     }
 
     fn start(&mut self, calls: Vec<Vec<String>>) {
-        let pause = self.attempt.map_or(PAUSE_MIN, |(_, pause)| (pause * 2).min(PAUSE_MAX));
+        let pause = self.attempt.map_or(PAUSE.first, |(_, pause)| PAUSE.after(pause));
         let is_first = self.attempt.replace((Instant::now(), pause)).is_none();
         let (end, running) = channel();
         self.running = Some(running);

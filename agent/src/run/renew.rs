@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use skep_common::delay::DoublingDelay;
 use skep_proto::model::{Autolock, Moment, NodeRole};
 use skep_proto::pb;
 use tonic::transport::Channel;
@@ -190,7 +191,7 @@ impl Renewal {
 
 fn retry_after(failures: u32, is_expired: bool) -> Duration {
     let (min, max) = if is_expired { (EXPIRED_RETRY_MIN, EXPIRED_RETRY_MAX) } else { (RETRY_MIN, RETRY_MAX) };
-    min.saturating_mul(1 << failures.min(10)).min(max)
+    DoublingDelay { first: min, max }.nth(failures)
 }
 
 fn due(identity: &Identity) -> Option<Moment> {

@@ -5,6 +5,7 @@ mod start;
 
 use std::time::Duration;
 
+use skep_common::delay::DoublingDelay;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
 use skep_proto::model::{DesiredState, Moment, TaskState, TaskStatus};
 
@@ -369,5 +370,5 @@ impl TaskMachine {
 /// Returns the delay before the next stop attempt. The delay starts at one second, and doubles with
 /// every attempt.
 fn stop_delay(tries: u32) -> Duration {
-    RETRY_DELAY.saturating_mul(1 << tries.min(6)).min(STOP_RETRY_DELAY_MAX)
+    DoublingDelay { first: RETRY_DELAY, max: STOP_RETRY_DELAY_MAX }.nth(tries)
 }

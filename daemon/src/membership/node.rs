@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::bail;
 use skep_agent::identity::Identity;
 use skep_agent::identity::client::JoinOptions;
+use skep_common::delay::DoublingDelay;
 use skep_manager::run::Manager;
 use skep_manager::store::State as ClusterState;
 use skep_proto::model::{NodeDescription, NodeId, UnlockKey};
@@ -23,14 +24,13 @@ use crate::address::NodeAddresses;
 use crate::gate::Gate;
 use crate::swarm_events::SwarmEvents;
 
-/// Initial backoff after the daemon has failed to start the node in its swarm. The backoff doubles
+/// Backoff after the daemon has failed to start the node in its swarm. The backoff doubles
 /// with each retry. It can be short, because a failed retry only reads a few files and logs one
 /// line.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-
-/// Maximum backoff. It is short, so that the node starts soon after the user has fixed the cause,
+///
+/// The maximum is short, so that the node starts soon after the user has fixed the cause,
 /// such as a full disk.
-const RETRY_MAX: Duration = Duration::from_secs(15);
+const RETRY: DoublingDelay = DoublingDelay { first: Duration::from_secs(1), max: Duration::from_secs(15) };
 
 /// Timeout for a clean stop of the daemon. After the timeout, the process exits anyway. No data is
 /// lost, because the next start recovers as after a crash.
@@ -74,7 +74,7 @@ impl Membership {
     fn retry_start(self: &Arc<Self>) {
         let membership = Arc::downgrade(self);
         tokio::spawn(essential("the retry of this node's start in the swarm", async move {
-            let mut delay = RETRY_MIN;
+            let mut delay = RETRY.first;
             loop {
                 tokio::time::sleep(delay).await;
                 let Some(membership) = membership.upgrade() else { return };
@@ -84,7 +84,7 @@ impl Membership {
                 if !matches!(*state, MembershipState::Failed(_)) || !membership.try_start(&mut state).await {
                     return;
                 }
-                delay = (delay * 2).min(RETRY_MAX);
+                delay = RETRY.after(delay);
             }
         }));
     }

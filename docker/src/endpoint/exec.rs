@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
+use skep_common::delay::DoublingDelay;
 use skep_engine::container::{ContainerError, Containers};
 use skep_runtime::RuntimeError;
 use tokio::io::AsyncWriteExt;
@@ -14,10 +15,9 @@ use crate::error::HttpError;
 use crate::model::{ExecCreate, ExecCreated, ExecInspect, ExecStart, OutputStream, frame_header};
 use crate::request::DetachKeys;
 
-/// Initial interval for polling whether a program has ended. It doubles after each poll, up to
-/// [`CHECK_INTERVAL_MAX`].
-const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(2);
-const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(250);
+/// Interval for polling whether a program has ended.
+const CHECK_INTERVAL: DoublingDelay =
+    DoublingDelay { first: Duration::from_millis(2), max: Duration::from_millis(250) };
 
 routes! {
     POST "/containers/{}/exec" => create,
@@ -101,10 +101,10 @@ async fn show(mut connection: ClientConnection, message: &str, has_frames: bool)
 
 /// Waits until the exit code of a program is known.
 async fn wait_for_end(containers: &Containers, id: &str) {
-    let mut interval = CHECK_INTERVAL_MIN;
+    let mut interval = CHECK_INTERVAL.first;
     while containers.exec(id).is_ok_and(|exec| exec.is_running) {
         tokio::time::sleep(interval).await;
-        interval = (interval * 2).min(CHECK_INTERVAL_MAX);
+        interval = CHECK_INTERVAL.after(interval);
     }
 }
 

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use skep_common::delay::DoublingDelay;
+
 use super::RestartPolicy;
 
-/// Delay before the first restart. The delay doubles with each further restart.
-const DELAY_MIN: Duration = Duration::from_millis(100);
+/// Delay before a restart. The delay doubles with each further restart.
+const DELAY: DoublingDelay = DoublingDelay { first: Duration::from_millis(100), max: Duration::from_secs(60) };
 
-/// Maximum delay before a restart.
-const DELAY_MAX: Duration = Duration::from_secs(60);
-
-/// A run that lasts at least this long resets the restart delay to [`DELAY_MIN`].
+/// A run that lasts at least this long resets the restart delay.
 const STABLE_RUN: Duration = Duration::from_secs(10);
 
 /// The last run of a container.
@@ -36,7 +35,7 @@ pub(super) fn restart_delay(policy: RestartPolicy, last: &LastRun) -> Option<Dur
     };
     restarts.then(|| {
         let is_first = last.delay.is_zero() || last.length >= STABLE_RUN;
-        if is_first { DELAY_MIN } else { (last.delay * 2).min(DELAY_MAX) }
+        if is_first { DELAY.first } else { DELAY.after(last.delay) }
     })
 }
 
@@ -110,7 +109,7 @@ mod tests {
         }
         assert_eq!(delays, [100, 200, 400, 800, 1600, 3200, 6400, 12_800, 25_600, 51_200, 60_000, 60_000]);
         run.length = STABLE_RUN;
-        assert_eq!(restart_delay(RestartPolicy::Always, &run), Some(DELAY_MIN), "a long run resets the delay");
+        assert_eq!(restart_delay(RestartPolicy::Always, &run), Some(DELAY.first), "a long run resets the delay");
     }
 
     proptest! {
@@ -123,7 +122,7 @@ mod tests {
                 delay: Duration::from_millis(delay_ms),
             };
             let delay = restart_delay(RestartPolicy::OnFailure { tries: 0 }, &last).unwrap();
-            prop_assert!((DELAY_MIN..=DELAY_MAX).contains(&delay));
+            prop_assert!((DELAY.first..=DELAY.max).contains(&delay));
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use skep_common::delay::DoublingDelay;
+
 /// Maximum number of consecutive attempts without progress. These attempts take about eight seconds
 /// in total. The limit is low because a user or a task is waiting for the image.
 const ATTEMPTS_MAX: u32 = 5;
@@ -29,7 +31,7 @@ impl Backoff {
         if self.failures >= ATTEMPTS_MAX || demanded.is_some_and(|demanded| demanded > RETRY_AFTER_MAX) {
             return None;
         }
-        let delay = DELAY_MIN * (1 << (self.failures - 1));
+        let delay = DoublingDelay { first: DELAY_MIN, max: RETRY_AFTER_MAX }.nth(self.failures - 1);
         let delay = demanded.map_or(delay, |demanded| demanded.max(delay));
         Some(delay + delay.mul_f64(f64::from(chance) / 512.0))
     }

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_common::delay::DoublingDelay;
 use skep_proto::model::{ClusterEpoch, Moment};
 
 /// Initial retry delay for a former manager that did not answer. The delay doubles after each call,
 /// so that a machine that is gone for good causes few calls. The delay is capped at one minute, so
 /// that a returning machine learns of the new epoch within a minute, even years later.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY: DoublingDelay = DoublingDelay { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 
 /// The retry schedule: for each address, the time of the next call and the last backoff delay.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl CallSchedule {
     /// Schedules the next call to this address, with backoff. The calls repeat until that manager
     /// has joined the current epoch.
     pub fn postpone(&mut self, address: &str, now: Moment) {
-        let wait = self.0.get(address).map_or(RETRY_DELAY, |(_, wait)| (*wait * 2).min(RETRY_DELAY_MAX));
+        let wait = self.0.get(address).map_or(RETRY_DELAY.first, |(_, wait)| RETRY_DELAY.after(*wait));
         self.0.insert(address.to_owned(), (now + wait, wait));
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use skep_common::delay::DoublingDelay;
 use skep_proto::model::ClusterEpoch;
 use skep_proto::pb;
 use skep_proto::pb::membership_client::MembershipClient;
@@ -23,8 +24,7 @@ use crate::sys::Consensus as _;
 /// How long a manager stays without a leader, or stays a learner, before it asks whether it is
 /// still a member. This is long enough for several elections. The wait doubles after each attempt,
 /// because the other managers may have no leader either.
-const LEADERLESS_TIME: Duration = Duration::from_secs(2);
-const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(24);
+const LEADERLESS_TIME: DoublingDelay = DoublingDelay { first: Duration::from_secs(2), max: Duration::from_secs(24) };
 
 /// Time limit for one manager to answer. That manager may first have to wait for a leader.
 const ASK_TIME_MAX: Duration = Duration::from_secs(5);
@@ -58,14 +58,14 @@ impl ManagerClient {
     /// stops.
     pub(super) async fn check_membership(self) {
         let (mut group, own) = (self.raft().group(), self.raft().own_id());
-        let mut wait = LEADERLESS_TIME;
+        let mut wait = LEADERLESS_TIME.first;
         while group.wait_for(|group| !notices_removal(group, own)).await.is_ok() {
             let led = group.wait_for(|group| notices_removal(group, own));
             match timeout(wait, led).await.map(|led| led.is_ok()) {
-                Ok(true) => wait = LEADERLESS_TIME,
+                Ok(true) => wait = LEADERLESS_TIME.first,
                 Ok(false) => return,
                 Err(_) if self.was_removed().await => return,
-                Err(_) => wait = (wait * 2).min(LEADERLESS_TIME_MAX),
+                Err(_) => wait = LEADERLESS_TIME.after(wait),
             }
         }
     }

@@ -18,6 +18,7 @@ use boringtun::x25519::StaticSecret;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
+use skep_common::delay::DoublingDelay;
 
 use super::model::{TunnelPeer, tunnel_address, tunnel_peer};
 use super::sys;
@@ -25,14 +26,12 @@ use super::sys;
 /// Interval between checks of the protocol timers.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Initial retry delay for an unanswered handshake. It is shorter than the protocol's five seconds,
+/// Retry delay for an unanswered handshake. It is shorter than the protocol's five seconds,
 /// because the first handshake often fails: the peer may not know our key yet, or may be replacing
 /// its tunnel.
-const HANDSHAKE_RETRY_MIN: Duration = Duration::from_millis(125);
-
-/// Maximum handshake retry delay. The delay doubles up to this value, so that a peer with high
-/// latency has time to answer.
-const HANDSHAKE_RETRY_MAX: Duration = Duration::from_secs(1);
+///
+/// The delay doubles, so that a peer with high latency has time to answer.
+const HANDSHAKE_RETRY: DoublingDelay = DoublingDelay { first: Duration::from_millis(125), max: Duration::from_secs(1) };
 
 /// Maximum size of a packet in bytes.
 const PACKET_MAX: usize = 1 << 16;
@@ -84,8 +83,8 @@ impl HandshakeBackoff {
     fn attempt(&mut self, now: Instant) -> bool {
         let delay = match self.0 {
             Some((last, delay)) if now.duration_since(last) < delay => return false,
-            Some((_, delay)) => HANDSHAKE_RETRY_MAX.min(delay * 2),
-            None => HANDSHAKE_RETRY_MIN,
+            Some((_, delay)) => HANDSHAKE_RETRY.after(delay),
+            None => HANDSHAKE_RETRY.first,
         };
         self.0 = Some((now, delay));
         true
@@ -95,7 +94,7 @@ impl HandshakeBackoff {
     /// reaches its maximum, so that a dead peer is not contacted forever. After that, only a new
     /// packet triggers a retry.
     fn is_early(&self) -> bool {
-        self.0.is_some_and(|(_, delay)| delay < HANDSHAKE_RETRY_MAX)
+        self.0.is_some_and(|(_, delay)| delay < HANDSHAKE_RETRY.max)
     }
 }
 
@@ -216,7 +215,7 @@ impl TunnelInner {
             return;
         };
         if self.send(session.protocol.encapsulate(packet, output), session.endpoint) {
-            session.backoff.0.get_or_insert_with(|| (Instant::now(), HANDSHAKE_RETRY_MIN));
+            session.backoff.0.get_or_insert_with(|| (Instant::now(), HANDSHAKE_RETRY.first));
         } else {
             self.start_handshake(session, output);
         }

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_common::delay::DoublingDelay;
+
 use super::moment::Moment;
 use super::service::{Service, TaskFailure, UpdateState};
 use super::spec::{RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig};
@@ -143,8 +145,8 @@ impl RestartPolicy {
         if failures_in_a_row <= 1 {
             return self.delay;
         }
-        let factor = 2_u32.saturating_pow(failures_in_a_row - 1);
-        self.delay.max(BACKOFF_BASE_MIN).saturating_mul(factor).min(self.max_delay).max(self.delay)
+        let delays = DoublingDelay { first: self.delay.max(BACKOFF_BASE_MIN), max: self.max_delay };
+        delays.nth(failures_in_a_row - 1).max(self.delay)
     }
 }
 

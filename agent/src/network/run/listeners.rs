@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skep_common::delay::DoublingDelay;
 use skep_proto::model::{Protocol, ServiceId, TaskId};
 
 use super::apply::NodeNetworks;
@@ -17,8 +18,7 @@ use crate::network::routes::LocalTask;
 
 /// Initial and maximum polling interval. The interval grows, because programs open most sockets at
 /// startup.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const PAUSE: DoublingDelay = DoublingDelay { first: Duration::from_millis(50), max: Duration::from_secs(5) };
 
 /// Reads the IPv6 sockets of one task.
 #[derive(Debug)]
@@ -43,11 +43,11 @@ impl Ipv6Listeners {
     /// Keeps the IPv6 ports of a local task up to date, until its ports are closed.
     pub(super) fn follow(self, networks: NodeNetworks, service: ServiceId, task: TaskId) {
         tokio::spawn(async move {
-            let mut pause = PAUSE_MIN;
+            let mut pause = PAUSE.first;
             loop {
                 // The kernel sends no event when a program begins to listen, so this must poll.
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                pause = PAUSE.after(pause);
                 let found = self.probe.ipv6_ports(self.ports.clone()).await;
                 match networks.set_ipv6_ports(service, task, found) {
                     Some(true) => networks.apply_soon(),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use skep_common::delay::DoublingDelay;
 use skep_network::EndpointSpec;
 use skep_proto::model::network::overlays;
 use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, PublishMode, ServiceId, TaskId};
@@ -310,13 +311,14 @@ fn targets(info: &ContainerInfo) -> BTreeMap<(Protocol, u16), u16> {
 async fn listens(pid: u32, ports: &[u16]) -> bool {
     let runs = || SocketProbe::arrivals(pid, false).is_some();
     let Some(probe) = SocketProbe::open(pid).await else { return runs() };
-    let mut pause = Duration::from_millis(1);
+    let pauses = DoublingDelay { first: Duration::from_millis(1), max: POLL_INTERVAL };
+    let mut pause = pauses.first;
     while let Some(sockets) = probe.sockets().await {
         if sockets.iter().any(|socket| socket.accepts_clients() && ports.contains(&socket.port)) {
             return true;
         }
         sleep(pause).await;
-        pause = (pause * 2).min(POLL_INTERVAL);
+        pause = pauses.after(pause);
     }
     runs()
 }

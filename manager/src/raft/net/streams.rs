@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
+use skep_common::delay::DoublingDelay;
 use skep_proto::model::NodeId;
 use skep_proto::pb;
 use skep_proto::pb::raft_client::RaftClient;
@@ -43,8 +44,7 @@ const FRAMES_MAX: usize = 4;
 
 /// Minimum and maximum delay before the next attempt to reach a member. The delay doubles after
 /// each failure, and stays short compared to an election timeout.
-const RETRY: Duration = Duration::from_millis(25);
-const RETRY_MAX: Duration = Duration::from_millis(400);
+const RETRY: DoublingDelay = DoublingDelay { first: Duration::from_millis(25), max: Duration::from_millis(400) };
 
 /// Settings for the connections to other members.
 #[derive(Clone, Debug)]
@@ -128,16 +128,16 @@ impl PeerStreams {
 
 /// Runs one stream to a member. If the stream ends, it is opened again when there is a new message.
 async fn run_stream(context: Arc<PeerContext>, to: u64, mut queue: mpsc::Receiver<Message>) {
-    let mut wait = RETRY;
+    let mut wait = RETRY.first;
     while let Some(first) = queue.recv().await {
         match context.connect(to).await {
             Some(channel) => {
-                wait = RETRY;
+                wait = RETRY.first;
                 context.send_batches(channel, to, first, &mut queue).await;
             }
             None => {
                 tokio::time::sleep(wait).await;
-                wait = (wait * 2).min(RETRY_MAX);
+                wait = RETRY.after(wait);
             }
         }
         // Drop the queued messages, because they are stale. The state machine learns of the failure

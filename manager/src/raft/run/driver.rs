@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_common::delay::DoublingDelay;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -225,7 +226,7 @@ impl RaftDriver {
         let reason = skep_proto::chain::chain(error).to_string();
         let wait = match &self.state {
             MemberState::Running(_) => RETRY,
-            MemberState::ReadOnly { wait, .. } => (*wait * 2).min(RETRY_MAX),
+            MemberState::ReadOnly { wait, .. } => DoublingDelay { first: RETRY, max: RETRY_MAX }.after(*wait),
         };
         tracing::warn!(%reason, "this manager is read-only because it cannot write the log");
         self.stop_member(&ProposeError::ReadOnly(reason.clone()), reason, (Some(Instant::now() + wait), wait));
