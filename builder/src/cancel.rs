@@ -35,7 +35,9 @@ impl<T> Cancellable<'_, T> {
 
 impl<T: Read> Read for Cancellable<'_, T> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.stream()?.read(buffer)
+        let count = self.stream()?.read(buffer)?;
+        // The cancellation may have ended the stream, and a part must not pass for the whole.
+        self.stream().map(|_| count)
     }
 }
 

@@ -5,18 +5,18 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes};
+use futures_util::{StreamExt, TryStreamExt};
 use skep_image::oci::Platform;
 use skep_image::registry::{LayerProgress, LayerState, PullRequest};
 use skep_image::{DraftImage, ImageError, parse_reference};
-use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::build::Build;
 use super::planning::{IGNORE_FILE, PlannedBuild};
 use super::secrets::SecretFiles;
 use super::state::SourceFiles;
-use crate::cancel::{blocking, unless_cancelled};
+use crate::cancel::blocking;
 use crate::context::{ContextFiles, read_upload, receive_folder};
 use crate::error::{BuildError, Result};
 use crate::files::FileTree;
@@ -196,9 +196,12 @@ impl Build {
         let (folder, cancel) = (self.host.cache.new_folder()?, self.cancel.clone());
         let input: Box<dyn Read + Send> = match source {
             ContextSource::Upload(name) => {
-                let (chunks, meter) =
-                    (self.client.open_upload(name).await?, step.meter("transferring context".to_owned()));
-                Box::new(UploadReader { chunks, rest: Bytes::new(), meter, cancel: cancel.clone() })
+                let chunks = ReceiverStream::new(self.client.open_upload(name).await?);
+                let mut meter = step.meter("transferring context".to_owned());
+                let chunks = chunks.inspect_ok(move |chunk| meter.add(chunk.len() as u64));
+                // A cancelled build must not wait for a stalled client.
+                let chunks = chunks.take_until(Box::pin(cancel.clone().cancelled_owned()));
+                Box::new(SyncIoBridge::new(StreamReader::new(chunks)))
             }
             ContextSource::Url(url) => {
                 if let Some(repository) = GitSource::parse(url).map_err(BuildError::failed_to)? {
@@ -261,24 +264,4 @@ async fn without_ignored(mut context: ContextFiles, ignore: Option<Vec<u8>>) -> 
         Ok(context)
     })
     .await
-}
-
-/// Reads an upload on a thread that may block.
-struct UploadReader {
-    chunks: mpsc::Receiver<io::Result<Bytes>>,
-    rest: Bytes,
-    meter: ByteMeter,
-    cancel: CancellationToken,
-}
-
-impl Read for UploadReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.rest.is_empty() {
-            let next = tokio::runtime::Handle::current().block_on(unless_cancelled(&self.cancel, self.chunks.recv()));
-            let Some(chunk) = next.map_err(io::Error::other)? else { return Ok(0) };
-            self.rest = chunk?;
-            self.meter.add(self.rest.len() as u64);
-        }
-        (&mut self.rest).reader().read(buffer)
-    }
 }

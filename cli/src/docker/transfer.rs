@@ -12,9 +12,10 @@ use futures_util::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::Response;
 use hyper::body::Frame;
-use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio::sync::mpsc::{self, Sender};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::request::Body;
 use crate::error::usage;
@@ -106,9 +107,9 @@ pub(crate) async fn archive_reader(
     mut body: impl ReceivedArchive,
     unpack: impl FnOnce(&mut dyn Read) -> anyhow::Result<()> + Send + 'static,
 ) -> anyhow::Result<u64> {
-    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
+    let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(CHUNKS_MAX);
     let unpacked = spawn_blocking(move || {
-        let mut reader = ChunkReader { receiver, chunk: Bytes::new() };
+        let mut reader = SyncIoBridge::new(StreamReader::new(ReceiverStream::new(receiver)));
         unpack(&mut reader)?;
         // An archive can have padding after its last file. Read and discard this padding.
         io::copy(&mut reader, &mut io::sink()).map(drop).context("read the archive")
@@ -126,26 +127,6 @@ pub(crate) async fn archive_reader(
     drop(sender);
     unpacked.await.context("unpack the archive")??;
     Ok(size)
-}
-
-/// Reads the received chunks as one continuous stream of bytes.
-struct ChunkReader {
-    receiver: Receiver<io::Result<Bytes>>,
-    chunk: Bytes,
-}
-
-impl Read for ChunkReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() {
-            match self.receiver.blocking_recv() {
-                Some(chunk) => self.chunk = chunk?,
-                None => return Ok(0),
-            }
-        }
-        let length = buffer.len().min(self.chunk.len());
-        buffer[..length].copy_from_slice(&self.chunk.split_to(length));
-        Ok(length)
-    }
 }
 
 /// Checks that an archive will not be written to a terminal.

@@ -1,15 +1,18 @@
 //! Lists, imports, loads and removes images. Uploaded archives are streamed, so they are never held
 //! in memory as a whole.
 
-use std::io::{self, Read};
+use std::io;
 use std::pin::Pin;
 
+use bytes::Bytes;
 use skep_engine::image::changes;
 use skep_image::oci::Platform;
 use skep_image::{Image, ImageConfig, ImageError, ImageStore};
 use skep_proto::pb;
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt, iter};
+use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
 
 use super::status::{image_status, invalid};
@@ -104,38 +107,24 @@ async fn with_archive<T: Send + 'static>(
     let (pieces, archive) = mpsc::channel(WAITING_PIECES_MAX);
     let feed = async move {
         while let Some(piece) = upload.next().await {
-            let piece = piece.map_err(|status| io::Error::other(status.message().to_owned()));
+            let piece = match piece.map(|piece| piece.part) {
+                Ok(Some(pb::image_upload::Part::Data(data))) => Ok(data),
+                Ok(_) => Err(io::Error::other("the upload contains a second header")),
+                Err(status) => Err(io::Error::other(status.message().to_owned())),
+            };
             let broken = piece.is_err();
             if pieces.send(piece).await.is_err() || broken {
                 break;
             }
         }
     };
-    let work = blocking(move || call(UploadReader { pieces: archive, rest: bytes::Bytes::new() }));
+    let work = blocking(move || call(SyncIoBridge::new(StreamReader::new(ReceiverStream::new(archive)))));
     let ((), done) = tokio::join!(feed, work);
     done
 }
 
 /// A blocking reader for uploaded data.
-struct UploadReader {
-    pieces: mpsc::Receiver<io::Result<pb::ImageUpload>>,
-    rest: bytes::Bytes,
-}
-
-impl Read for UploadReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.rest.is_empty() {
-            match self.pieces.blocking_recv().transpose()?.map(|piece| piece.part) {
-                None => return Ok(0),
-                Some(Some(pb::image_upload::Part::Data(data))) => self.rest = data,
-                Some(_) => return Err(io::Error::other("the upload contains a second header")),
-            }
-        }
-        let count = self.rest.len().min(buffer.len());
-        buffer[..count].copy_from_slice(&self.rest.split_to(count));
-        Ok(count)
-    }
-}
+type UploadReader = SyncIoBridge<StreamReader<ReceiverStream<io::Result<Bytes>>, Bytes>>;
 
 /// Converts an image to the message that clients of the local socket receive.
 pub(super) fn image_message(image: &Image) -> pb::Image {

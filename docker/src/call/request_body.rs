@@ -1,13 +1,15 @@
 //! Reads the bodies of requests.
 
-use std::io::{self, Read};
+use std::io;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Body;
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::{StreamReader, SyncIoBridge};
 use tokio_util::task::TaskTracker;
 
 use crate::error::HttpError;
@@ -52,7 +54,7 @@ impl RequestBody {
 
     /// Returns a reader for the body. The reader must be used on a blocking thread.
     pub(super) fn reader(&mut self) -> ArchiveReader {
-        ArchiveReader { pieces: self.pieces(), piece: Bytes::new() }
+        SyncIoBridge::new(StreamReader::new(ReceiverStream::new(self.pieces())))
     }
 
     /// Returns the pieces of the body as they arrive.
@@ -95,22 +97,4 @@ impl Drop for RequestBody {
 }
 
 /// Lets a blocking thread read the body of a request.
-pub(crate) struct ArchiveReader {
-    pieces: mpsc::Receiver<io::Result<Bytes>>,
-    piece: Bytes,
-}
-
-impl Read for ArchiveReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.pieces.blocking_recv() {
-                None => return Ok(0),
-                Some(piece) => self.piece = piece?,
-            }
-        }
-        let count = self.piece.len().min(buffer.len());
-        buffer[..count].copy_from_slice(&self.piece[..count]);
-        self.piece.advance(count);
-        Ok(count)
-    }
-}
+pub(crate) type ArchiveReader = SyncIoBridge<StreamReader<ReceiverStream<io::Result<Bytes>>, Bytes>>;

@@ -1,12 +1,15 @@
 //! The steps of a pull: find the manifest, download and unpack the missing layers, and add the
 //! image to the store.
 
-use std::io::{self, Read};
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::sync::{mpsc, watch};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::documents::DocumentSource;
 use super::registries::{PullRequest, PulledImage, Registries};
@@ -134,8 +137,8 @@ impl LayerFetch<'_> {
         let (pieces, waiting) = mpsc::channel(WAITING_PIECES_MAX);
         let (incoming, written) = (Arc::clone(self.incoming), layer.clone());
         let writer = blocking(move || {
-            let content = BlobChunkReader { pieces: waiting, rest: Bytes::new(), bytes_left: written.size_bytes };
-            incoming.write_layer(&written, content)
+            let content = StreamReader::new(ReceiverStream::new(waiting).map(io::Result::<Bytes>::Ok));
+            incoming.write_layer(&written, SyncIoBridge::new(content))
         });
         let download = async {
             let arrived = |count| self.set_state(LayerState::Downloading(count));
@@ -168,29 +171,5 @@ pub(super) async fn blocking<T: Send + 'static>(
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The tokio runtime is shutting down. Wait until it drops this future.
         Err(_) => std::future::pending().await,
-    }
-}
-
-/// Lets blocking code read the downloaded pieces of a layer. If the download stops before the end
-/// of the layer, reading fails.
-struct BlobChunkReader {
-    pieces: mpsc::Receiver<Bytes>,
-    rest: Bytes,
-    bytes_left: u64,
-}
-
-impl Read for BlobChunkReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.rest.is_empty() {
-            match self.pieces.blocking_recv() {
-                Some(piece) => self.rest = piece,
-                None if self.bytes_left == 0 => return Ok(0),
-                None => return Err(io::ErrorKind::UnexpectedEof.into()),
-            }
-        }
-        let count = self.rest.len().min(buffer.len());
-        buffer[..count].copy_from_slice(&self.rest.split_to(count));
-        self.bytes_left = self.bytes_left.saturating_sub(count as u64);
-        Ok(count)
     }
 }
