@@ -28,7 +28,7 @@ pub use client::{
     BuildClient, BuildLimits, ChangeStamp, ClientFolder, ClusterSearch, FileChunk, FolderEntry, FolderEntryKind,
     FolderQuery,
 };
-pub use context::list_folder;
+pub use context::{folder_archive, list_folder};
 pub use error::{BuildError, BuildErrorKind, ErrorLocation};
 pub use execute::BuiltImage;
 pub use progress::{BuildEvent, StepNumber, StepOutcome};

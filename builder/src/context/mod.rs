@@ -10,4 +10,5 @@ mod receive;
 
 pub(crate) use list::entries_of;
 pub use list::list_folder;
+pub use receive::folder_archive;
 pub(crate) use receive::{ContextFiles, read_upload, receive_folder};

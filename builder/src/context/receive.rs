@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::FileType;
+use skep_image::ImageStore;
 use skep_image::archive::keeps_xattr;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -15,9 +16,9 @@ use super::pack::PackWriter;
 use crate::cache::{BuildCache, CacheEntry, Folder};
 use crate::cancel::{Cancellable, blocking};
 use crate::error::{BuildError, Result};
-use crate::files::{Changes, FileContent, FileKind, FileNode, FileTree, path_of, read_archive, sniff};
-use crate::progress::StepReporter;
-use crate::{BuildClient, FolderEntry, FolderEntryKind, FolderQuery};
+use crate::files::{Changes, FileContent, FileKind, FileNode, FileTree, path_of, read_archive, sniff, write_archive};
+use crate::progress::{BuildReporter, StepReporter};
+use crate::{BuildClient, ClientFolder, FolderEntry, FolderEntryKind, FolderQuery};
 
 /// With this many chunks in the queue, the client waits for the disk.
 const CHUNKS_MAX: usize = 64;
@@ -48,7 +49,39 @@ pub(crate) async fn receive_folder(
     trusts_times: bool,
 ) -> Result<ContextFiles> {
     let (name, scope) = (query.name.clone(), format!("{:?}", (client.cache_scope(), client.project(), &query.name)));
-    let mut folder = client.open_folder(query).await?;
+    let folder = client.open_folder(query).await?;
+    transfer(cache, folder, FolderOrigin { name, scope, trusts_times }, reporter).await
+}
+
+/// The facts that decide which files of earlier transfers a folder may reuse.
+#[derive(Default)]
+struct FolderOrigin {
+    name: String,
+    scope: String,
+    trusts_times: bool,
+}
+
+/// Transfers a folder into a cache in `dir`, and returns its files as an archive. The fuzzer uses it.
+///
+/// # Errors
+/// If a build would refuse the folder.
+#[doc(hidden)]
+pub async fn folder_archive(folder: Box<dyn ClientFolder>, dir: &Path, images: ImageStore) -> Result<Vec<u8>> {
+    let (events, _) = mpsc::channel(1);
+    let reporter = BuildReporter::new(events, CancellationToken::new()).start("").await;
+    let files = transfer(&BuildCache::open(dir, images), folder, FolderOrigin::default(), &reporter).await?;
+    let mut archive = Vec::new();
+    write_archive(&files.tree.walk(Path::new(""), |_| true)?, &mut archive)?;
+    Ok(archive)
+}
+
+async fn transfer(
+    cache: &Arc<BuildCache>,
+    mut folder: Box<dyn ClientFolder>,
+    origin: FolderOrigin,
+    reporter: &StepReporter,
+) -> Result<ContextFiles> {
+    let FolderOrigin { name, scope, trusts_times } = origin;
     let (entries, shared) = (folder.list().await?, Arc::clone(cache));
     let mut pack = blocking(move || PackWriter::new(&shared, entries, trusts_times, &scope)).await?;
     let (sender, chunks) = mpsc::channel(CHUNKS_MAX);

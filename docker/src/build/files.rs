@@ -137,6 +137,13 @@ async fn next_packet(input: &mut RpcInput) -> Result<FilePacket, Status> {
 /// The receiver of a folder.
 pub(super) struct FolderReceiver(pub(super) Rpc);
 
+/// Returns the folder of a client that sends these encoded packets. The fuzzer uses it.
+#[doc(hidden)]
+#[must_use]
+pub fn recorded_folder(packets: Vec<Bytes>) -> Box<dyn ClientFolder> {
+    Box::new(FolderReceiver(Rpc::recorded(packets)))
+}
+
 #[async_trait]
 impl ClientFolder for FolderReceiver {
     async fn list(&mut self) -> io::Result<Vec<FolderEntry>> {

@@ -34,7 +34,7 @@ pub mod rpc;
 pub mod session;
 mod solve;
 
-pub use files::send_files;
+pub use files::{recorded_folder, send_files};
 pub use job::BuildOutput;
 pub use native::{BuildReport, ClientDockerfile, NativeBuild, StoredFiles};
 pub use progress::CANCELLED;

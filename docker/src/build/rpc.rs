@@ -175,6 +175,13 @@ impl Write for RpcOutput {
 }
 
 impl Rpc {
+    /// Returns a call whose other side sends these messages, and ignores all answers.
+    pub(super) fn recorded(messages: Vec<Bytes>) -> Self {
+        let (output, answers) = channel();
+        tokio::spawn(answers.count());
+        Self { input: RpcInput(stream::iter(messages).map(Ok).boxed()), output }
+    }
+
     /// Copies bytes between the call and a connection until both directions have ended.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! Serves the connection of one client.
 
 use std::convert::Infallible;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,5 +113,11 @@ async fn hand_over(mut connection: ClientConnection, takeover: Hijack) {
 fn log_end(result: hyper::Result<()>) {
     if let Err(error) = result {
         tracing::debug!(%error, "the connection of a client ended");
+    }
+}
+
+impl<S: ClientStream> ClientStream for QuoteEncoder<S> {
+    fn socket(&self) -> BorrowedFd<'_> {
+        self.stream.socket()
     }
 }

@@ -6,14 +6,11 @@
 //! the module stops tracking and passes all further data through unchanged.
 
 use std::io::{self, IoSlice};
-use std::os::fd::BorrowedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-use crate::call::ClientStream;
 
 /// Path fragments of the calls that can hijack a connection without an `Upgrade` header.
 const HIJACKING_PATHS: [&str; 2] = ["/attach", "/exec/"];
@@ -55,7 +52,7 @@ impl RequestPart {
 
 /// Wraps a connection, and replaces each quotation mark in a request line with `%22`.
 pub(super) struct QuoteEncoder<S> {
-    stream: S,
+    pub(super) stream: S,
     part: RequestPart,
     /// The header line or request line read so far. Its length is bounded, because hyper rejects
     /// long request heads.
@@ -112,12 +109,6 @@ impl<S> QuoteEncoder<S> {
                 count
             }
         }
-    }
-}
-
-impl<S: ClientStream> ClientStream for QuoteEncoder<S> {
-    fn socket(&self) -> BorrowedFd<'_> {
-        self.stream.socket()
     }
 }
 

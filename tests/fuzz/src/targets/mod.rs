@@ -2,13 +2,17 @@
 //! panics if a property is broken.
 
 mod archive;
+mod build_files;
+mod compose;
 mod dns;
 mod dockerfile;
 mod manifest;
 mod mount_options;
+mod raw_http;
 mod reference;
 mod sandbox;
 mod shim;
+mod volume;
 
 /// A fuzz target: one kind of input, and the properties to check for it.
 pub(crate) struct FuzzTarget {
@@ -23,7 +27,7 @@ pub(crate) struct FuzzTarget {
 }
 
 /// All targets. `tests/fuzz/run` reads the names from these lines.
-pub(crate) static ALL: [FuzzTarget; 7] = [
+pub(crate) static ALL: [FuzzTarget; 12] = [
     FuzzTarget { name: "dns", check: dns::check, seeds: dns::seeds, needs_root: false },
     FuzzTarget { name: "archive", check: archive::check, seeds: archive::seeds, needs_root: true },
     FuzzTarget { name: "manifest", check: manifest::check, seeds: manifest::seeds, needs_root: true },
@@ -31,8 +35,17 @@ pub(crate) static ALL: [FuzzTarget; 7] = [
     FuzzTarget { name: "mount-options", check: mount_options::check, seeds: mount_options::seeds, needs_root: false },
     FuzzTarget { name: "shim", check: shim::check, seeds: shim::seeds, needs_root: false },
     FuzzTarget { name: "dockerfile", check: dockerfile::check, seeds: dockerfile::seeds, needs_root: false },
+    FuzzTarget { name: "compose", check: compose::check, seeds: compose::seeds, needs_root: false },
+    FuzzTarget { name: "volume", check: volume::check, seeds: volume::seeds, needs_root: true },
+    FuzzTarget { name: "build-files", check: build_files::check, seeds: build_files::seeds, needs_root: true },
+    FuzzTarget { name: "authority", check: raw_http::check_h2, seeds: raw_http::seeds_h2, needs_root: false },
+    FuzzTarget { name: "quotes", check: raw_http::check_h1, seeds: raw_http::seeds_h1, needs_root: false },
 ];
 
 fn bytes_of(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(future)
 }
