@@ -78,6 +78,7 @@ impl Environment {
             has_init: spec.init && namespaces.pid == SharedNamespace::Own,
             no_new_privileges: spec.no_new_privileges,
             filter: filter(spec, capabilities)?,
+            allows_socketcall: crate::security::socketcall::is_allowed(confinement.apparmor.as_deref()),
             apparmor: confinement.apparmor,
             process_label: confinement.selinux.as_ref().map(|labels| labels.process.clone()),
             limits: limits(spec)?,

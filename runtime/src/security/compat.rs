@@ -29,16 +29,14 @@ pub(super) fn is_private(number: u32) -> bool {
 /// Returns the actions for the calls of 32-bit programs, in ascending order of the call numbers.
 /// Also returns the number of the newest known call.
 ///
-/// The filter forbids creating sockets with `socketcall`, because the filter could not block
-/// dangerous address families in this call. The call passes the family through a pointer, and a
-/// filter cannot follow pointers. Since Linux 4.3, programs can use `socket` instead. *Source:*
-/// CVE-2026-31431.
+/// Unless `rules` names `socketcall`, this call cannot create sockets. It passes the address family
+/// through a pointer, which a filter cannot follow to block the dangerous families.
 #[must_use]
 pub fn actions_by_number(rules: &[(SystemCall, FilterAction)]) -> (Vec<(u32, FilterAction)>, u32) {
     let own = ALLOWED.split_whitespace().map(|name| (name, FilterAction::Allow));
     let shared = rules.iter().filter_map(|((name, _), action)| Some((name.strip_prefix("SYS_")?, *action)));
     let mut known: BTreeMap<&str, FilterAction> = shared.chain(own).collect();
-    known.insert("socketcall", FilterAction::Except(&[SOCKET]));
+    known.entry("socketcall").or_insert(FilterAction::Except(&[SOCKET]));
     let numbered = (0_u32..).zip(NAMES.split_whitespace());
     let all = numbered.clone().chain(PRIVATE.iter().map(|(name, number)| (*number, *name)));
     let actions = all.filter_map(|(number, name)| Some((number, *known.get(name)?))).collect();

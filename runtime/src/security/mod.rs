@@ -42,6 +42,7 @@ pub(crate) mod modules;
 pub mod profile;
 pub mod seccomp;
 pub mod selinux;
+pub(crate) mod socketcall;
 pub mod sys;
 pub mod syscalls;
 pub mod user;

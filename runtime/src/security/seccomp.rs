@@ -86,9 +86,18 @@ struct CallRange<A> {
 /// Returns the filter for a container with these capabilities.
 #[must_use]
 pub fn filter(capabilities: CapabilitySet) -> Vec<FilterInstruction> {
-    let rules = call_rules(capabilities);
+    filter_with(capabilities, false)
+}
+
+/// Like [`filter`], but 32-bit programs may create sockets if `allows_socketcall` is set.
+pub(crate) fn filter_with(capabilities: CapabilitySet, allows_socketcall: bool) -> Vec<FilterInstruction> {
+    let mut rules = call_rules(capabilities);
     let newest = u32::try_from(NEWEST).unwrap_or(u32::MAX - 1);
     let native = CallTable { actions: actions_by_number(&rules), newest, refused: REFUSED, unknown: UNKNOWN };
+    if allows_socketcall {
+        // The part for 32-bit programs reads only the name.
+        rules.push((("SYS_socketcall", 0), FilterAction::Allow));
+    }
     share_returns(&for_architectures(&number_filter(&native, &action_code), &other_architecture(&rules)))
 }
 

@@ -13,7 +13,7 @@ use rustix::net::RecvFlags;
 use super::datagram;
 use super::output::READ_MAX;
 use super::process::{failed, send};
-use crate::security::seccomp::{FilterInstruction, filter};
+use crate::security::seccomp::{FilterInstruction, filter_with};
 use crate::security::{self, CapabilitySet};
 use crate::shim::protocol::{DATAGRAM_MAX, ShimReply};
 use crate::shim::sys::{self, Cloned};
@@ -31,8 +31,8 @@ pub(super) struct SpawnRequest {
 pub(super) struct ShimDefaults {
     /// Whether the daemon and its child processes are protected from the out-of-memory killer.
     pub(super) is_protected: bool,
-    /// The system call filter for the default capabilities.
-    filter: (CapabilitySet, Vec<FilterInstruction>),
+    /// The system call filters for the default capabilities, without and with all of `socketcall`.
+    filters: (CapabilitySet, [Vec<FilterInstruction>; 2]),
     /// Buffer for the configuration, and later for the output of the program. The fork server
     /// allocates and zeroes it once. All shims then share its pages, and a page is copied only when
     /// a shim writes to it.
@@ -45,12 +45,17 @@ impl ShimDefaults {
         // If the file cannot be read, assume that this process is protected from the out-of-memory
         // killer. Each container then resets its `oom_score_adj`, which is always harmless.
         let is_protected = fs::read("/proc/self/oom_score_adj").map_or(true, |score| score != b"0\n");
-        Self { is_protected, filter: (capabilities, filter(capabilities)), buffer: vec![0; READ_MAX] }
+        let filters = (capabilities, [false, true].map(|allows| filter_with(capabilities, allows)));
+        Self { is_protected, filters, buffer: vec![0; READ_MAX] }
     }
 
     /// Returns the system call filter for a container with these capabilities.
-    pub(super) fn filter(&self, capabilities: CapabilitySet) -> Cow<'_, [FilterInstruction]> {
-        if self.filter.0 == capabilities { (&self.filter.1).into() } else { filter(capabilities).into() }
+    pub(super) fn filter(&self, capabilities: CapabilitySet, allows_socketcall: bool) -> Cow<'_, [FilterInstruction]> {
+        if self.filters.0 == capabilities {
+            (&self.filters.1[usize::from(allows_socketcall)]).into()
+        } else {
+            filter_with(capabilities, allows_socketcall).into()
+        }
     }
 }
 

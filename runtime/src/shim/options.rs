@@ -28,6 +28,9 @@ pub struct ShimOptions {
     pub no_new_privileges: bool,
     /// The system call filter.
     pub filter: FilterChoice,
+    /// Whether the default filter lets 32-bit programs create sockets with `socketcall`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allows_socketcall: bool,
     /// The AppArmor profile of the program and of exec programs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub apparmor: Option<String>,
@@ -124,6 +127,7 @@ impl ShimOptions {
         has_init: false,
         no_new_privileges: false,
         filter: FilterChoice::Default,
+        allows_socketcall: false,
         apparmor: None,
         process_label: None,
         limits: Vec::new(),

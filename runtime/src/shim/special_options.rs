@@ -151,7 +151,7 @@ pub(super) fn choose_profile(options: &ShimOptions) -> io::Result<()> {
 /// Returns the system call filter of the container, or `None` if it has none.
 pub(super) fn filter<'a>(config: &'a ShimConfig, defaults: &'a ShimDefaults) -> Option<Cow<'a, [FilterInstruction]>> {
     match &config.options().filter {
-        FilterChoice::Default => Some(defaults.filter(config.capabilities)),
+        FilterChoice::Default => Some(defaults.filter(config.capabilities, config.options().allows_socketcall)),
         FilterChoice::Unconfined => None,
         FilterChoice::Custom(program) => Some(program.into()),
     }

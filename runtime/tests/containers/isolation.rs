@@ -31,6 +31,8 @@ pub(crate) const TESTS: &[Test] = &[
     ("image_with_an_oversized_passwd_file_is_refused", image_with_an_oversized_passwd_file_is_refused),
     #[cfg(target_arch = "x86_64")]
     ("container_can_run_32_bit_programs", container_can_run_32_bit_programs),
+    #[cfg(target_arch = "x86_64")]
+    ("socketcall_works_only_without_af_alg", socketcall_works_only_without_af_alg),
     ("container_cannot_change_the_skep_binary", container_cannot_change_the_skep_binary),
 ];
 
@@ -400,20 +402,49 @@ fn container_can_run_32_bit_programs() {
     });
 }
 
+#[cfg(target_arch = "x86_64")]
+fn socketcall_works_only_without_af_alg() {
+    use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+    with_env(async |env| {
+        for (name, family, kind) in [("inet", 2, 1), ("alg", 38, 5)] {
+            // Pushes the arguments, calls `socketcall`, and exits with the sign bit of the result.
+            let call = [0x6a, 0, 0x6a, kind, 0x6a, family, 0x89, 0xe1, 0x6a, 1, 0x5b, 0x6a, 102, 0x58, 0xcd, 0x80];
+            let exit = [0xc1, 0xe8, 31, 0x93, 0xcd, 0x80];
+            let program = env.image.layers[0].join("bin").join(name);
+            std::fs::write(&program, elf_with_32_bits(&[&call[..], &exit].concat())).unwrap();
+            std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        }
+        let runtime = env.open().await;
+        assert_eq!(run(&runtime, "alg", spec(&["alg"])).await.0.code, 1);
+        let refusal = socket(AddressFamily::Alg, SockType::SeqPacket, SockFlag::SOCK_CLOEXEC, None).err();
+        let unconfined = ContainerSpec { apparmor: "unconfined".to_owned(), ..spec(&["inet"]) };
+        let code = run(&runtime, "inet", unconfined).await.0.code;
+        assert_eq!(code, i32::from(refusal != Some(nix::errno::Errno::EAFNOSUPPORT)));
+    });
+}
+
+/// The address of the first instruction in a program for i386.
+#[cfg(target_arch = "x86_64")]
+const CODE_START: u32 = 0x0804_8000 + 84;
+
 /// Returns a program for i386 that prints `32` and exits with 7. *Source:* elf(5).
 #[cfg(target_arch = "x86_64")]
 fn program_with_32_bits() -> Vec<u8> {
-    let base: u32 = 0x0804_8000;
-    let start = base + 84;
     let mut code = vec![0xb8, 4, 0, 0, 0, 0xbb, 1, 0, 0, 0, 0xb9];
-    let text_at = start + 34;
+    let text_at = CODE_START + 34;
     code.extend(text_at.to_le_bytes());
     code.extend([0xba, 3, 0, 0, 0, 0xcd, 0x80, 0xb8, 1, 0, 0, 0, 0xb3, 7, 0xcd, 0x80, 0x90, 0x90, 0x90]);
     code.extend(b"32\n");
+    elf_with_32_bits(&code)
+}
+
+#[cfg(target_arch = "x86_64")]
+fn elf_with_32_bits(code: &[u8]) -> Vec<u8> {
+    let base = CODE_START - 84;
     let size = 84 + u32::try_from(code.len()).unwrap();
     let head = [0x7f, b'E', b'L', b'F', 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 3, 0];
-    let words = [1, start, 52, 0, 0, 0x0020_0034, 1, 0, 1, 0, base, base, size, size, 5, 0x1000];
-    [&head[..], &words.map(u32::to_le_bytes).concat(), &code].concat()
+    let words = [1, CODE_START, 52, 0, 0, 0x0020_0034, 1, 0, 1, 0, base, base, size, size, 5, 0x1000];
+    [&head[..], &words.map(u32::to_le_bytes).concat(), code].concat()
 }
 
 fn container_cannot_change_the_skep_binary() {

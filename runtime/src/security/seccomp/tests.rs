@@ -196,3 +196,16 @@ fn name(bit: u64) -> Option<String> {
     let names = ["SYS_ADMIN", "SYS_BOOT", "SYS_CHROOT", "SYS_MODULE", "SYS_PTRACE", "SYS_TIME", "SYSLOG", "BPF"];
     names.get(usize::try_from(bit).ok()?).map(|n| (*n).to_owned())
 }
+
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn allowing_socketcall_changes_no_other_call() {
+    let [strict, open] = [false, true].map(|allows| filter_with(CapabilitySet::default(), allows));
+    for architecture in [ARCHITECTURE, compat::ARCHITECTURE] {
+        for (number, argument) in (0..470).flat_map(|number| [(number, 1), (number, 38)]) {
+            let call = Call { architecture, ..Call::native(number, &[argument]) };
+            let is_socketcall = architecture == compat::ARCHITECTURE && number == 102;
+            assert_eq!(run(&open, &call), if is_socketcall { ALLOW } else { run(&strict, &call) }, "{number}");
+        }
+    }
+}
