@@ -29,6 +29,8 @@ async fn create(mut call: Call) -> Answer {
     let name = call.query.text("name").to_owned();
     check_name(&name)?;
     name_networks(&mut body, &call).await;
+    // buildx names a parent for its builders, and its users cannot leave it out.
+    let names_parent = !body.host_config.cgroup_parent.is_empty();
     let (api, platform) = (call.api.config.clone(), call.query.text("platform").to_owned());
     let config = blocking(move || translate(&api, body, &platform)).await?;
     let name = name.trim_start_matches('/').to_owned();
@@ -42,6 +44,10 @@ async fn create(mut call: Call) -> Answer {
     warnings.extend(
         container.mounts.iter().filter_map(|mount| call.api.config.containers.bind_source_warning(&mount.source)),
     );
+    if names_parent {
+        warnings
+            .push("the parent cgroup has no effect: all containers are below the daemon's --cgroup-parent".to_owned());
+    }
     let resources = &container.config.spec.resources;
     if *resources != skep_runtime::Resources::default() {
         let unsupported = call.api.config.containers.runtime().unsupported_limits(resources.clone()).await;

@@ -103,10 +103,7 @@ fn check_supported(body: &ContainerBody) -> Result<(), HttpError> {
         || host.io_maximum_bandwidth != 0
         || !matches!(host.isolation.as_str(), "" | "default");
     let faults = [
-        (
-            !host.cgroup_parent.is_empty() || !host.cgroup.is_empty(),
-            "containers cannot choose their parent cgroup; leave out the option",
-        ),
+        (!host.cgroup.is_empty(), "containers cannot join the cgroup of another container; leave out the option"),
         (host.cpu_realtime_period != 0 || host.cpu_realtime_runtime != 0, "the real-time scheduler is not supported"),
         (is_for_windows, "CpuCount, CpuPercent, IOMaximum and Isolation exist only for Windows"),
         (!matches!(host.userns_mode.as_str(), "" | "host"), "invalid userns mode: only host is supported"),
