@@ -48,8 +48,9 @@ fn add_database(docker: &RecordedDocker, root: &Path, image_owner: &Machine) -> 
     fs::write(data.join("rows"), "1000").and_then(|()| fs::hard_link(data.join("rows"), data.join("link"))).unwrap();
     chown(data.join("rows"), Some(999), Some(998)).unwrap();
     File::create(data.join("holes")).unwrap().set_len(64 << 20).unwrap();
-    let volumes =
-        json!({"Volumes": [{"Name": "shop_data", "Driver": "local", "Mountpoint": data, "Labels": {"a": "b"}}]});
+    let volumes = json!({"Volumes": [{
+        "Name": "shop_data", "Driver": "local", "Mountpoint": data, "Labels": {"a": "b"}, "Options": {"size": "1g"},
+    }]});
     docker.set("/volumes", volumes.to_string().into_bytes());
     image_owner.import_busybox("db:1");
     let (id, archive) = (image_owner.skep(&["image", "inspect", "-f", "{{.Id}}", "db:1"]).ok(), root.join("image.tar"));
@@ -120,5 +121,32 @@ fn worker_imports_its_secret_image_and_stopped_volume_and_overwrites_nothing() {
         assert!(!machine.log().contains(PASSWORD));
         let search = machine.run(&["grep", "-rqF", PASSWORD, machine.data_dir().to_str().unwrap()]);
         assert!(!search.status.success(), "a file of {} has the secret", machine.hostname);
+    }
+}
+
+#[test]
+fn pinned_image_from_the_store_of_containerd_gets_its_name_and_is_copied_once() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 1);
+    let worker = &swarm.machines[1];
+    let (docker, root) = docker(&swarm, 1);
+    worker.import_busybox("db:1");
+    let image: Value = serde_json::from_str(&worker.skep(&["image", "inspect", "db:1"]).ok()).unwrap();
+    let id = image[0]["Id"].as_str().unwrap();
+    let archive = root.join("image.tar");
+    worker.skep(&["save", "-o", archive.to_str().unwrap(), id]).ok();
+    worker.skep(&["rmi", "db:1"]).ok();
+    let digest = format!("sha256:{}", "a".repeat(64));
+    let pinned = format!("127.0.0.1:1/db:1@{digest}");
+    docker.set("/images/get", fs::read(archive).unwrap());
+    docker.set("/images/json", json!([{"Id": digest, "RepoTags": [pinned]}]).to_string().into_bytes());
+    docker.set(&format!("/images/{}/json", digest.replace(':', "%3A")), image[0].to_string().into_bytes());
+    docker.set("/containers/json", json!([{"Id": "c1", "Image": pinned, "ImageID": digest}]).to_string().into_bytes());
+    for outcome in ["imported", "already in Skep"] {
+        let result = worker.skep(&["migrate", "import", "--from", &docker.address]);
+        assert!(result.out.contains(&format!("image aaaaaaaaaaaa: {outcome}")), "{result:?}");
+        assert_eq!(worker.skep(&["image", "inspect", "-f", "{{.Id}}", "127.0.0.1:1/db:1"]).ok().trim(), id);
     }
 }

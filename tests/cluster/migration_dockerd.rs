@@ -30,11 +30,12 @@ struct BothDaemons {
 }
 
 impl BothDaemons {
-    fn new(machine: Machine) -> Self {
+    fn new(machine: Machine, uses_containerd: bool) -> Self {
         let script = format!(
             "echo {{}} >daemon.json; exec unshare --mount-proc --uts --pid --kill-child sh -ec 'hostname {}; \
              mount -t tmpfs tmpfs /run; mount --make-rshared /; exec dockerd -H $DOCKER_HOST --config-file daemon.json \
-             --data-root $PWD/docker --cgroup-parent {}-docker --userland-proxy=false'",
+             --data-root $PWD/docker --cgroup-parent {}-docker --userland-proxy=false \
+             --feature containerd-snapshotter={uses_containerd}'",
             machine.hostname, machine.name
         );
         let log = File::create(machine.scratch("dockerd.log")).unwrap();
@@ -76,13 +77,24 @@ fn shell(machine: &Machine, script: &str) -> Command {
 #[test]
 #[ignore = "downloads dockerd"]
 fn stack_moves_from_docker_with_its_data_and_has_a_way_back() {
+    move_stack(false);
+}
+
+#[test]
+#[ignore = "downloads dockerd"]
+fn stack_moves_from_docker_with_the_image_store_of_containerd() {
+    move_stack(true);
+}
+
+fn move_stack(uses_containerd: bool) {
     if !can_run() {
         return;
     }
+    static PREPARED: std::sync::Once = std::sync::Once::new();
     let prepare = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/docker/prepare-engine");
-    assert!(Command::new(prepare).status().unwrap().success());
+    PREPARED.call_once(|| assert!(Command::new(prepare).status().unwrap().success()));
     let network = TestNetwork::new();
-    let (manager, worker) = (BothDaemons::new(network.machine()), BothDaemons::new(network.machine()));
+    let [manager, worker] = [(); 2].map(|()| BothDaemons::new(network.machine(), uses_containerd));
     let (address, url) = (&manager.machine.address, format!("http://{}:8080", worker.machine.address));
     let wait_for_rows = |count: usize| {
         let rows = || network.run(&["timeout", "5", "busybox", "wget", "-qO-", &url]).stdout;

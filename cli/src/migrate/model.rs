@@ -28,6 +28,7 @@ docker_json! {
         name: String,
         docker_root_dir: PathBuf,
         logging_driver: String,
+        security_options: Vec<String>,
         swarm: DockerMembership,
     }
     DockerMembership { control_available: bool, cluster: Value, }
@@ -254,13 +255,26 @@ impl DockerContainer {
     }
 }
 
+impl DockerInfo {
+    /// Returns whether dockerd has a security option such as `userns`.
+    pub(super) fn has_option(&self, name: &str) -> bool {
+        self.security_options.contains(&format!("name={name}"))
+    }
+}
+
 impl DockerImage {
+    /// Returns the names. The image store of containerd also lists `NAME:TAG@DIGEST`, which is none.
     pub(super) fn tags(&self) -> Vec<String> {
-        self.repo_tags.iter().filter(|tag| *tag != "<none>:<none>").cloned().collect()
+        self.repo_tags.iter().filter(|tag| *tag != "<none>:<none>" && !tag.contains('@')).cloned().collect()
     }
 }
 
 impl DockerVolume {
+    /// Returns whether the files are on another filesystem, and not in Docker's directory.
+    pub(super) fn is_mounted(&self) -> bool {
+        ["type", "device"].iter().any(|key| self.options.get(*key).is_some_and(|value| !value.is_empty()))
+    }
+
     /// Returns whether Docker has chosen the name. Releases before 23 set no label on such a volume.
     pub(super) fn is_anonymous(&self) -> bool {
         self.name.len() == 64 && self.name.bytes().all(|byte| byte.is_ascii_hexdigit())

@@ -38,6 +38,17 @@ pub(super) async fn describe(docker: &DockerSource, daemon_json: Option<PathBuf>
         let chore = "it is the default of dockerd, and so in no spec; set log-driver in daemon.yaml";
         report.chore(&format!("log driver {}", docker.info.logging_driver), chore);
     }
+    if docker.info.has_option("userns") {
+        let chore = "Skep's containers use the ids of the machine; an import shifts the owners in copied volumes back, \
+                     but host paths and volumes with mount options need chown";
+        report.chore("userns-remap", chore);
+    }
+    if docker.info.has_option("rootless") {
+        report.chore(
+            "rootless mode",
+            "Skep's containers use the ids of the machine; chown imported volumes and host paths",
+        );
+    }
     report.note("kernel", "`skep system check` says whether this machine can run Skep");
     let settings = describe_settings(docker, daemon_json)?;
     let name = escape_line(&docker.info.name);
@@ -74,9 +85,12 @@ fn describe_data(machine: &DockerMachine, report: &mut MigrationReport) {
         let subject = format!("volume {}", volume.name);
         let writers: Vec<&str> =
             machine.containers.iter().filter(|it| it.writes(volume)).map(|it| it.slot_name()).collect();
+        if let Some(size) = volume.options.get("size").filter(|_| volume.driver == "local") {
+            report.chore(&subject, format!("Skep has no quotas, so it loses its limit size={size}"));
+        }
         if volume.driver != "local" {
             report.chore(&subject, format!("Skep has no plugin {}; mount its storage on the nodes", volume.driver));
-        } else if !volume.options.is_empty() {
+        } else if volume.is_mounted() {
             report.moves(&subject, "with its mount options; the files stay where they are");
         } else if writers.is_empty() {
             report.moves(&subject, "an import copies it, unless Skep already has a volume of this name");

@@ -58,4 +58,4 @@ pub use member::{NewMember, NewMemberKind};
 pub use model::{ChangeKind, ContainerFiles, PathChange, PathStat, WriteOptions};
 pub use operations::{copy_from_image, move_content, prepare_directory};
 pub use size::size_bytes;
-pub use transfer::{ReceivedTree, TransferMeter, measure_tree, receive_tree, send_tree};
+pub use transfer::{OwnerRanges, ReceivedTree, TransferMeter, measure_tree, receive_tree, send_tree, send_tree_of};

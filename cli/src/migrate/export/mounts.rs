@@ -10,7 +10,7 @@ use super::fields::{Rule, each, take, take_text, transfer};
 use super::placement::data_nodes;
 use super::stack::{StackWriter, take_labels};
 use super::text::set;
-use crate::migrate::model::DockerService;
+use crate::migrate::model::{DockerService, text};
 
 const MOUNT_RULES: [Rule; 10] = [
     ("/Target", "target", Same, ""),
@@ -82,6 +82,12 @@ impl StackWriter<'_> {
     /// that a deploy is refused until it is there.
     fn volume(&mut self, name: &str, from: &mut Value, has_data: bool) -> String {
         let mut wanted = Mapping::new();
+        if matches!(text(from, DRIVER_RULES[0].0), "" | "local")
+            && let Some(Value::Object(options)) = from.pointer_mut(DRIVER_RULES[1].0)
+            && options.remove("size").is_some()
+        {
+            self.chore(format!("Skep has no quotas, so volume {name} loses its option size"));
+        }
         transfer(from, &DRIVER_RULES, &mut wanted);
         if has_data && wanted.is_empty() && !name.contains("{{") {
             set(&mut wanted, "external", true);

@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use anyhow::{Context, anyhow};
 use http_body_util::BodyExt;
 use hyper::StatusCode;
-use serde_json::Value;
+use jiff::Timestamp;
+use serde_json::{Value, json};
 use skep_image::parse_reference;
 use skep_proto::pb;
 
@@ -23,7 +24,7 @@ use crate::docker::{ApiRequest, DockerClient};
 use crate::error::message;
 use crate::format::units::short_id;
 use crate::login::credentials_for;
-use crate::migrate::model::{DockerImage, DockerMachine};
+use crate::migrate::model::{DockerImage, DockerMachine, text};
 use crate::migrate::source::{DockerSource, escaped};
 
 pub(super) async fn import(
@@ -41,7 +42,7 @@ pub(super) async fn import(
     }
     let pinned = machine.current_containers().into_iter().filter(|container| container.image.contains('@'));
     for (name, id) in pinned.map(|it| (&it.image, &it.image_id)).collect::<BTreeMap<_, _>>() {
-        log.add(&format!("image {name}"), pull(daemon, name, id).await)?;
+        log.add(&format!("image {name}"), pull(docker, daemon, name, id).await)?;
     }
     Ok(())
 }
@@ -51,6 +52,46 @@ async fn find(skep: &DockerClient, name: &str) -> anyhow::Result<Option<Value>> 
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => Ok(None),
         answer => answer.map(Some),
     }
+}
+
+async fn inspect(docker: &DockerSource, id: &str) -> anyhow::Result<Value> {
+    docker.json(&format!("/images/{}/json", escaped(id))).await
+}
+
+/// Returns Skep's id of Docker's image `id`. With the image store of containerd, the two differ.
+async fn find_copy(docker: &DockerSource, skep: &DockerClient, id: &str) -> anyhow::Result<Option<String>> {
+    if find(skep, id).await?.is_some() {
+        return Ok(Some(id.to_owned()));
+    }
+    // The image of a container may have been removed.
+    let Ok(original) = inspect(docker, id).await else { return Ok(None) };
+    let created_s = created(&original).map(Timestamp::as_second);
+    for listed in skep.json::<Vec<Value>>(ApiRequest::get("/images/json", "").with("all", "1")).await? {
+        let id = text(&listed, "/Id");
+        if created_s.is_none_or(|seconds| listed["Created"] == seconds)
+            && find(skep, id).await?.is_some_and(|copy| has_same_content(&original, &copy))
+        {
+            return Ok(Some(id.to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+fn created(image: &Value) -> Option<Timestamp> {
+    text(image, "/Created").parse().ok().filter(|time| *time > Timestamp::UNIX_EPOCH)
+}
+
+/// Returns whether two images have the same layers, time and settings.
+fn has_same_content(one: &Value, two: &Value) -> bool {
+    const SETTINGS: &str = "Env Cmd Entrypoint User WorkingDir Labels Volumes ExposedPorts StopSignal Healthcheck/Test";
+    let empty = [Value::Null, json!(""), json!([]), json!({})];
+    let agree = |pointer: &str| {
+        let [one, two] = [one, two].map(|image| image.pointer(pointer).filter(|value| !empty.contains(value)));
+        one == two
+    };
+    created(one) == created(two)
+        && agree("/RootFS/Layers")
+        && SETTINGS.split(' ').all(|key| agree(&format!("/Config/{key}")))
 }
 
 async fn tag(daemon: &Daemon, id: &str, name: &str) -> anyhow::Result<()> {
@@ -68,16 +109,17 @@ async fn load(
 ) -> anyhow::Result<Imported> {
     let skep = daemon.docker();
     if let Some(existing) = find(skep, name).await? {
-        // With the image store of containerd, Docker has other ids for the same content.
-        let is_same = existing["Id"] == image.id.as_str() || {
-            let original: Value = docker.json(&format!("/images/{}/json", escaped(&image.id))).await?;
-            original["RootFS"] == existing["RootFS"] && original["Created"] == existing["Created"]
-        };
+        let is_same =
+            existing["Id"] == image.id.as_str() || has_same_content(&inspect(docker, &image.id).await?, &existing);
         let other = "Skep has another image with this name; remove it to get Docker's";
         return Ok(if is_same { Imported::Earlier } else { Imported::Not(other.to_owned()) });
     }
-    if find(skep, &image.id).await?.is_some() {
-        return tag(daemon, &image.id, name).await.map(|()| Imported::Now);
+    if let Some(copy) = find_copy(docker, skep, &image.id).await? {
+        return if name == image.id {
+            Ok(Imported::Earlier)
+        } else {
+            tag(daemon, &copy, name).await.map(|()| Imported::Now)
+        };
     }
     let done = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&done);
@@ -92,8 +134,8 @@ async fn load(
     with_progress(subject, image.size, || done.load(Ordering::Relaxed), copy).await.map(|()| Imported::Now)
 }
 
-/// Pulls the image `NAME@DIGEST`. If that fails, gives `NAME` to the loaded image with the id `id`.
-async fn pull(daemon: &Daemon, name: &str, id: &str) -> anyhow::Result<Imported> {
+/// Pulls the image `NAME@DIGEST`. If that fails, gives `NAME` to the copy of Docker's image `id`.
+async fn pull(docker: &DockerSource, daemon: &Daemon, name: &str, id: &str) -> anyhow::Result<Imported> {
     if find(daemon.docker(), name).await?.is_some() {
         return Ok(Imported::Earlier);
     }
@@ -106,8 +148,9 @@ async fn pull(daemon: &Daemon, name: &str, id: &str) -> anyhow::Result<Imported>
     };
     let Err(error) = pulling.await else { return Ok(Imported::Now) };
     let short = name.split('@').next().unwrap_or(name);
-    if find(daemon.docker(), short).await?.is_none() && find(daemon.docker(), id).await?.is_some() {
-        tag(daemon, id, short).await?;
+    if find(daemon.docker(), short).await?.is_none() {
+        let Some(copy) = find_copy(docker, daemon.docker(), id).await? else { return Err(error) };
+        tag(daemon, &copy, short).await?;
     }
     let reason = message(&error);
     let cure = format!("use `skep login`, or remove the digest from the Compose file to run this node's {short}");

@@ -6,6 +6,7 @@
 //! Read next: [`volumes`], [`secrets`] and [`images`].
 
 mod images;
+mod owners;
 mod progress;
 mod secrets;
 mod volumes;

@@ -16,9 +16,10 @@ use hyper::StatusCode;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use skep_engine::volume::{ANONYMOUS, PLACEHOLDER};
-use skep_runtime::files::{TransferMeter, measure_tree, send_tree};
+use skep_runtime::files::{OwnerRanges, TransferMeter, measure_tree, send_tree_of};
 
 use super::SOURCE_LABEL;
+use super::owners::shifted_owners;
 use super::progress::{Imported, with_progress};
 use crate::docker::error::status;
 use crate::docker::transfer::archive_body;
@@ -39,8 +40,10 @@ pub(super) async fn import(
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => None,
         answer => Some(answer?).filter(|existing| existing["Labels"][PLACEHOLDER].is_null()),
     };
-    if !volume.options.is_empty() {
-        let body = json!({"Name": name, "DriverOpts": volume.options, "Labels": volume.labels});
+    if volume.is_mounted() {
+        let mut options = volume.options.clone();
+        options.remove("size");
+        let body = json!({"Name": name, "DriverOpts": options, "Labels": volume.labels});
         skep.call(ApiRequest::post("/volumes/create", "").json(&body)).await?;
         return Ok(if existing.is_some() { Imported::Earlier } else { Imported::Now });
     }
@@ -65,14 +68,20 @@ pub(super) async fn import(
          in Skep, and import again"
     );
     match existing.as_ref().map(|existing| existing["Labels"][SOURCE_LABEL].as_str()) {
-        None => copy(skep, volume, &root, state).await.map(|()| Imported::Now),
+        None => copy(skep, volume, &root, state, shifted_owners(docker)?).await.map(|()| Imported::Now),
         Some(Some(imported)) if imported == format!("{state:032x}") => Ok(Imported::Earlier),
         Some(Some(_)) => bail!("import it: it has changed in Docker since its import, and Skep's copy stays; {cure}"),
         Some(None) => bail!("import it: Skep has another volume of this name, which stays; {cure}"),
     }
 }
 
-async fn copy(skep: &DockerClient, volume: &DockerVolume, root: &Path, state: u128) -> anyhow::Result<()> {
+async fn copy(
+    skep: &DockerClient,
+    volume: &DockerVolume,
+    root: &Path,
+    state: u128,
+    owners: OwnerRanges,
+) -> anyhow::Result<()> {
     let mut labels = volume.labels.clone();
     // With this label, `volume prune` would delete the copy.
     labels.remove(ANONYMOUS);
@@ -81,7 +90,7 @@ async fn copy(skep: &DockerClient, volume: &DockerVolume, root: &Path, state: u1
     let size = measure_tree(root, &meter)?;
     let (root, sending) = (root.to_owned(), Arc::clone(&meter));
     let (body, sent) = archive_body(move |out| {
-        send_tree(&root, out, &sending)
+        send_tree_of(owners, &root, out, &sending)
             .map_err(|error| io::Error::other(skep_proto::chain::chain(&error).to_string()))?;
         let is_unchanged = fingerprint(&root, &root)? == state;
         if is_unchanged { Ok(()) } else { Err(io::Error::other("they changed during the copy; stop their writer")) }

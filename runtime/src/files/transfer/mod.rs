@@ -20,6 +20,7 @@
 //!
 //! Read next: [`wire`] for the format, then [`send`], [`receive`] and [`verify`].
 
+mod owners;
 mod receive;
 mod send;
 #[cfg(test)]
@@ -33,8 +34,9 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+pub use owners::OwnerRanges;
 pub use receive::receive_tree;
-pub use send::{measure_tree, send_tree};
+pub use send::{measure_tree, send_tree, send_tree_of};
 pub use verify::ReceivedTree;
 
 use super::file::magic_path;

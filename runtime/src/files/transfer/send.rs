@@ -15,6 +15,7 @@ use rustix::io::Errno;
 
 use super::super::copy::next_data;
 use super::super::file::grow;
+use super::owners::OwnerRanges;
 use super::wire::{FileHeader, PART_BYTES_MAX, write_bytes, write_number};
 use super::{DEPTH_MAX, TransferMeter, enter, path_error, path_in, tree_error};
 use crate::files::FilesError;
@@ -35,7 +36,21 @@ const MACHINE_XATTRS: [&[u8]; 4] = [b"security.selinux", b"security.SMACK64", b"
 /// # Errors
 /// If a file cannot be read or disappears, if `out` fails, or if `meter` is cancelled.
 pub fn send_tree(root: &Path, out: &mut dyn Write, meter: &TransferMeter) -> Result<(), FilesError> {
-    let checksum = read_tree(root, out, meter, LINKED_FILES_MAX)?;
+    send_tree_of(OwnerRanges::default(), root, out, meter)
+}
+
+/// Like [`send_tree`], but the files get the ids that they have inside a user namespace.
+///
+/// # Errors
+/// Same as [`send_tree`].
+#[doc(hidden)]
+pub fn send_tree_of(
+    owners: OwnerRanges,
+    root: &Path,
+    out: &mut dyn Write,
+    meter: &TransferMeter,
+) -> Result<(), FilesError> {
+    let checksum = read_tree(root, out, meter, LINKED_FILES_MAX, owners)?;
     write_number(out, checksum).map_err(|source| path_error("send", root, source))
 }
 
@@ -45,10 +60,11 @@ pub(super) fn read_tree(
     out: &mut dyn Write,
     meter: &TransferMeter,
     linked_max: usize,
+    owners: OwnerRanges,
 ) -> Result<u64, FilesError> {
     let name = CString::new(root.file_name().unwrap_or_default().as_bytes()).unwrap_or_default();
     let parent = File::open(root.parent().unwrap_or(root)).map_err(|error| path_error("open", root, error))?;
-    let mut reader = TreeReader::new(out, meter, linked_max);
+    let mut reader = TreeReader { owners, ..TreeReader::new(out, meter, linked_max) };
     let read = reader.entry(parent.as_fd(), &name, 0);
     read.map(|()| reader.checksum).map_err(|error| tree_error("copy", &reader.path, error))
 }
@@ -87,6 +103,7 @@ pub(super) struct TreeReader<'a> {
     /// For each file with hard links: the checksum of its content, and how many names are missing.
     linked: BTreeMap<FileId, (u32, u64)>,
     linked_max: usize,
+    owners: OwnerRanges,
     part: Vec<u8>,
     /// The sum of the checksums of all entries so far.
     pub(super) checksum: u64,
@@ -95,13 +112,23 @@ pub(super) struct TreeReader<'a> {
 impl<'a> TreeReader<'a> {
     pub(super) fn new(out: &'a mut dyn Write, meter: &'a TransferMeter, linked_max: usize) -> Self {
         let part = vec![0; PART_BYTES_MAX];
-        Self { out, meter, path: Vec::new(), linked: BTreeMap::new(), linked_max, part, checksum: 0 }
+        Self {
+            out,
+            meter,
+            path: Vec::new(),
+            linked: BTreeMap::new(),
+            linked_max,
+            owners: OwnerRanges::default(),
+            part,
+            checksum: 0,
+        }
     }
 
     fn entry(&mut self, dir: BorrowedFd<'_>, name: &CStr, depth: usize) -> io::Result<()> {
         self.meter.count(0)?;
         let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
-        let header = header(dir, name, &stat)?;
+        let mut header = header(dir, name, &stat)?;
+        self.owners.translate(&mut header);
         write_bytes(self.out, name.to_bytes())?;
         header.write(self.out)?;
         let content = match header.kind() {

@@ -179,7 +179,7 @@ fn verification_names_the_first_file_that_differs() {
 fn hard_links_survive_a_full_table_of_the_sender() {
     let (_source, from) = small_tree();
     let mut stream = Vec::new();
-    let checksum = send::read_tree(&from, &mut stream, &TransferMeter::default(), 0).unwrap();
+    let checksum = send::read_tree(&from, &mut stream, &TransferMeter::default(), 0, OwnerRanges::default()).unwrap();
     write_number(&mut stream, checksum).unwrap();
     assert!(stream.len() > stream_of(&from).len(), "the content is sent twice");
     let (_target, to) = copy(&stream).unwrap();
@@ -192,7 +192,7 @@ fn checksum_does_not_depend_on_holes() {
     let file = File::create(root.join("file")).unwrap();
     file.write_all_at(b"end", 100_000).unwrap();
     let (modified, meter) = (file.metadata().unwrap().modified().unwrap(), TransferMeter::default());
-    let checksum = || send::read_tree(&root, &mut io::sink(), &meter, 0).unwrap();
+    let checksum = || send::read_tree(&root, &mut io::sink(), &meter, 0, OwnerRanges::default()).unwrap();
     let with_hole = checksum();
     file.write_all_at(&vec![0; 100_000], 0).unwrap();
     file.set_modified(modified).unwrap();
