@@ -16,7 +16,7 @@ use crate::cache::BuildCache;
 use crate::cancel::{blocking, joined};
 use crate::error::Result;
 use crate::execute::{Build, BuildHost, remove_old_secrets};
-use crate::{BuildClient, BuildEvent, BuildRequest, BuiltImage, CacheRecord};
+use crate::{BuildClient, BuildEvent, BuildRequest, BuiltImage, CacheRecord, CheckReport};
 
 /// A crash loses the cache entries of at most this time.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -91,7 +91,22 @@ impl Builder {
     pub async fn check(&self, request: BuildRequest, client: Arc<dyn BuildClient>) -> Result<()> {
         let (events, _) = mpsc::channel(1);
         let build = Build::new(self.host.clone(), request, client, events, self.stop.child_token());
-        Box::pin(build.plan()).await.map(drop)
+        Box::pin(build.plan(false)).await.map(drop)
+    }
+
+    /// Like [`Self::check`], but covers all stages unless the request has a target, and returns the warnings.
+    ///
+    /// # Errors
+    /// Same as [`Self::check`].
+    #[doc(hidden)]
+    pub async fn review(
+        &self,
+        request: BuildRequest,
+        client: Arc<dyn BuildClient>,
+        events: mpsc::Sender<BuildEvent>,
+    ) -> Result<CheckReport> {
+        let build = Build::new(self.host.clone(), request, client, events, self.stop.child_token());
+        Ok(Box::pin(build.plan(true)).await?.report())
     }
 
     /// Adds a built image to the images of this machine, with all names or with none.

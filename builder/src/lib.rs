@@ -30,6 +30,6 @@ pub use client::{
 };
 pub use context::{folder_archive, list_folder};
 pub use error::{BuildError, BuildErrorKind, ErrorLocation};
-pub use execute::BuiltImage;
-pub use progress::{BuildEvent, StepNumber, StepOutcome};
+pub use execute::{BuiltImage, CheckReport};
+pub use progress::{BuildEvent, StepNumber, StepOutcome, WHOLE_BUILD};
 pub use request::{BuildNetwork, BuildRequest, ContextSource, DockerfileSource, NoCache, Sandbox};

@@ -16,6 +16,10 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of a step in the events of one build, from 1.
 pub type StepNumber = u32;
 
+/// Stands for the step in a [`BuildEvent::Note`] that is a warning about the whole build.
+#[doc(hidden)]
+pub const WHOLE_BUILD: StepNumber = 0;
+
 /// An event of a build. Each step begins with `Started` and ends with `Finished`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BuildEvent {
@@ -93,7 +97,12 @@ pub(crate) struct StepReporter {
 
 impl BuildReporter {
     pub(crate) fn new(events: mpsc::Sender<BuildEvent>, cancel: CancellationToken) -> Self {
-        Self { last_step: AtomicU32::new(0), model: StepReporter { step: 0, events, cancel } }
+        Self { last_step: AtomicU32::new(0), model: StepReporter { step: WHOLE_BUILD, events, cancel } }
+    }
+
+    /// Sends a warning about the whole build.
+    pub(crate) async fn warn(&self, text: String) {
+        self.model.note(text).await;
     }
 
     pub(crate) async fn start(&self, name: &str) -> StepReporter {

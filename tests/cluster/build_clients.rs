@@ -1,5 +1,8 @@
 //! Tests that `skep build` and Docker's unmodified clients can use the builder.
 
+#[path = "build_options.rs"]
+mod options;
+
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -126,7 +129,6 @@ fn all_clients_build_with_one_builder() {
         archive_on_standard_input_is_a_context(&project, client);
         errors_name_their_cause(&project, client);
     }
-    project.run(Client::Buildx, &format!("build --check {FLAGS} .")).ok();
     dockerfile_and_context_come_from_urls(&project, &network);
     compose_builds_linked_services(&project);
     logins_come_from_the_client(&project, &network);
@@ -256,7 +258,12 @@ fn logins_come_from_the_client(project: &Project, network: &TestNetwork) {
     project.run_with(Client::Classic, "build --pull -", &dockerfile).ok();
     for client in [Client::Skep, Client::Buildx] {
         let name = format!("{REGISTRY}/team/built:{client:?}");
-        project.run_with(client, &format!("build --pull --push -t {name} -"), &dockerfile).ok();
+        project
+            .run_with(client, &format!("build --pull --push --metadata-file ../pushed -t {name} -"), &dockerfile)
+            .ok();
+        let metadata: serde_json::Value =
+            serde_json::from_slice(&fs::read(project.path("../pushed")).unwrap()).unwrap();
+        project.run(Client::Skep, &format!("pull {name}@{}", metadata["containerimage.digest"].as_str().unwrap())).ok();
         assert_eq!(project.output_of(&format!("--pull always {name}")), "private");
     }
 }

@@ -4,7 +4,7 @@
 pub(crate) type Checked<T> = Result<T, String>;
 
 /// The lines of an instruction, counted from 1.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LineRange {
     /// The first line.
     pub start: usize,

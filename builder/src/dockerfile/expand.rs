@@ -1,7 +1,7 @@
 //! Expands variables and removes quotes.
 
-use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 
 use regex::Regex;
 
@@ -58,6 +58,7 @@ impl Variables {
 pub(crate) struct Expander<'a> {
     variables: &'a Variables,
     budget: &'a TextBudget,
+    unset: Option<&'a RefCell<BTreeSet<String>>>,
     escape: char,
     keeps_quotes: bool,
     keeps_escapes: bool,
@@ -66,7 +67,12 @@ pub(crate) struct Expander<'a> {
 
 impl<'a> Expander<'a> {
     pub(crate) fn new(variables: &'a Variables, budget: &'a TextBudget, escape: char) -> Self {
-        Self { variables, budget, escape, keeps_quotes: false, keeps_escapes: false, depth: 0 }
+        Self { variables, budget, unset: None, escape, keeps_quotes: false, keeps_escapes: false, depth: 0 }
+    }
+
+    /// Returns an expander that adds the names of the variables without a value to `unset`.
+    pub(crate) fn noting(self, unset: &'a RefCell<BTreeSet<String>>) -> Self {
+        Self { unset: Some(unset), ..self }
     }
 
     pub(crate) fn word(self, text: &str) -> Checked<String> {
@@ -114,6 +120,9 @@ impl<'a> Expander<'a> {
         let name = take_name(rest);
         let value = self.variables.get(name).unwrap_or_default();
         self.budget.spend(value.len())?;
+        if let Some(unset) = self.unset.filter(|_| !name.is_empty() && self.variables.get(name).is_none()) {
+            unset.borrow_mut().insert(name.to_owned());
+        }
         match name {
             "" if has_braces => Err("a name must follow ${".to_owned()),
             "" => Ok("$".to_owned()),

@@ -1,5 +1,7 @@
 //! Decodes a Dockerfile and groups its instructions into stages.
 
+use std::collections::BTreeSet;
+
 use super::instruction::trigger;
 use super::lines::LogicalLines;
 use super::{DockerfileError, Heredoc, LineRange, Statement, StatementKind, quoted};
@@ -62,6 +64,16 @@ impl Dockerfile {
             return Err(DockerfileError::of_file("the file has no stage; start it with FROM IMAGE"));
         }
         Ok(file)
+    }
+
+    /// Returns the names of the arguments before the first `FROM`.
+    pub(crate) fn global_arguments(&self) -> BTreeSet<&str> {
+        self.globals.iter().flat_map(Statement::arguments).collect()
+    }
+
+    /// Returns the name after `AS`, or `stage-N`.
+    pub(crate) fn stage_name(&self, index: usize) -> String {
+        self.stages[index].name.clone().unwrap_or_else(|| format!("stage-{index}"))
     }
 
     fn add(&mut self, statement: Statement) -> Result<(), DockerfileError> {

@@ -84,6 +84,12 @@ impl Statement {
         Ok(Self { lines: line.lines, text, flags, heredocs: line.heredocs, kind })
     }
 
+    /// Returns the names that an `ARG` declares.
+    pub(crate) fn arguments(&self) -> impl Iterator<Item = &str> {
+        let declared = if let StatementKind::Arg(declared) = &self.kind { &declared[..] } else { &[] };
+        declared.iter().map(|(name, _)| name.as_str())
+    }
+
     /// Returns the names of the stages, images and contexts that the instruction reads.
     pub(crate) fn source_names(&self) -> impl Iterator<Item = &str> {
         let fields = self.flags.all("mount").flat_map(mount_fields);

@@ -59,12 +59,25 @@ pub(super) struct LogicalLines<'a> {
     /// The number of the line that was read last.
     number: usize,
     pub(super) escape: char,
+    /// The place and the value of the directive `check`.
+    pub(super) check: Option<(LineRange, &'a str)>,
+    /// The last empty line before the end of the last instruction's text.
+    pub(super) last_empty: usize,
+    /// The comments directly above the last instruction.
+    pub(super) comments: Vec<&'a str>,
 }
 
 impl<'a> LogicalLines<'a> {
     /// Reads the directives at the start of `text`.
     pub(super) fn new(text: &'a str) -> Result<Self, DockerfileError> {
-        let mut reader = Self { rest: text.lines().peekable(), number: 0, escape: '\\' };
+        let mut reader = Self {
+            rest: text.lines().peekable(),
+            number: 0,
+            check: None,
+            last_empty: 0,
+            comments: Vec::new(),
+            escape: '\\',
+        };
         if text.starts_with("#!") {
             reader.physical();
         }
@@ -76,7 +89,8 @@ impl<'a> LogicalLines<'a> {
                 _ if seen.contains(&name) => return Err(lines.error(format!("the directive {name} occurs twice"))),
                 ("syntax", _) => check_frontend(first_word(value).0).map_err(|error| lines.error(error.reason))?,
                 ("escape", "`") => reader.escape = '`',
-                ("escape", "\\") | ("check", _) => {}
+                ("escape", "\\") => {}
+                ("check", _) => reader.check = Some((lines, value)),
                 _ => return Err(lines.error(format!("the escape character must be \\ or `, not {}", quoted(value)))),
             }
             seen.push(name);
@@ -92,12 +106,24 @@ impl<'a> LogicalLines<'a> {
 
     /// Returns the next line that is neither empty nor a comment.
     fn significant(&mut self) -> Option<&'a str> {
-        std::iter::from_fn(|| self.physical()).find(|line| line.trim_start().starts_with(|it| it != '#'))
+        loop {
+            let line = self.physical()?;
+            match line.trim_start().chars().next() {
+                None => {
+                    self.last_empty = self.number;
+                    self.comments.clear();
+                }
+                Some('#') => self.comments.push(line),
+                Some(_) => return Some(line),
+            }
+        }
     }
 
     /// Returns the next instruction, or `None` at the end of the file.
     pub(super) fn read(&mut self) -> Result<Option<LogicalLine>, DockerfileError> {
+        self.comments.clear();
         let Some(mut line) = self.significant() else { return Ok(None) };
+        let comments = std::mem::take(&mut self.comments);
         let (start, escape, mut text) = (self.number, self.escape, String::new());
         while let Some(part) = line.trim_end_matches([' ', '\t']).strip_suffix(escape)
             && !part.ends_with(escape)
@@ -105,6 +131,7 @@ impl<'a> LogicalLines<'a> {
             text.push_str(part);
             line = self.significant().unwrap_or_default();
         }
+        self.comments = comments;
         let text = (text + line).trim().to_owned();
         let opening = LineRange { start, end: self.number };
         let mut heredocs = open_heredocs(&text);
@@ -127,7 +154,7 @@ impl<'a> LogicalLines<'a> {
     }
 }
 
-fn directive(line: &str) -> Option<(&'static str, &str)> {
+pub(super) fn directive(line: &str) -> Option<(&'static str, &str)> {
     let (name, value) = line.trim_start().strip_prefix('#')?.split_once('=')?;
     let name = ["syntax", "escape", "check"].into_iter().find(|it| it.eq_ignore_ascii_case(name.trim()))?;
     Some((name, value.trim())).filter(|(_, value)| !value.is_empty())

@@ -7,15 +7,19 @@
 //! **Why not a crate?** The existing parsers lack heredocs or expansion.
 //!
 //! To learn more, read `lines.rs` for directives, continued lines and heredocs, `instruction.rs`
-//! for arguments and flags, and `expand.rs` for variables.
+//! for arguments and flags, and `expand.rs` for variables. `checks.rs` collects warnings.
 
+mod checks;
 mod error;
 mod expand;
 mod file;
 mod instruction;
 mod lines;
+mod style;
 mod words;
 
+pub use checks::CheckWarning;
+pub(crate) use checks::Checks;
 pub(crate) use error::{Checked, quoted};
 pub use error::{DockerfileError, LineRange};
 pub(crate) use expand::{Expander, TextBudget, Variables};

@@ -52,7 +52,16 @@ impl Build {
     }
 
     pub(crate) async fn execute(self: Arc<Self>) -> Result<BuiltImage> {
-        let mut planned = Box::pin(self.plan()).await?;
+        let mut planned = Box::pin(self.plan(false)).await?;
+        // The classic builder shows the rules only if they are binding.
+        if planned.has_binding_rules || !self.request.reports_all_instructions {
+            for warning in &planned.warnings {
+                self.reporter.warn(warning.to_string()).await;
+            }
+        }
+        if planned.has_binding_rules {
+            planned.report().verdict()?;
+        }
         for stage in &planned.plan.stages {
             for step in &stage.steps {
                 let allowed = check_allowed(&step.action, &stage.platform, &self.request.sandbox);
@@ -62,9 +71,13 @@ impl Build {
         Box::pin(self.load_contexts(&mut planned)).await?;
         let results = planned.plan.stages.iter().map(|_| SetOnce::new()).collect();
         let graph = StageGraph { build: &self, planned: &planned, results };
-        let mut states = self.all((0..graph.results.len()).map(|index| graph.run_stage(index)).collect()).await?;
-        let state = states.pop().expect("a plan has a target");
-        BuiltImage::new(planned.plan.target().image.finish(&state.built_layers()), state)
+        if self.request.reports_all_instructions {
+            self.all(vec![graph.run_in_order()]).await?;
+        } else {
+            self.all((0..graph.results.len()).map(|index| graph.run_stage(index)).collect()).await?;
+        }
+        let state = graph.results.last().and_then(SetOnce::get).expect("the target has run").clone();
+        BuiltImage::new(&planned.plan.target().image, state)
     }
 
     /// Waits for all futures. The first failure cancels the build, and is the result.
@@ -109,24 +122,54 @@ impl StageGraph<'_> {
         Ok(self.planned.sources.get(source).cloned().unwrap_or_else(scratch))
     }
 
-    async fn run_stage(&self, index: usize) -> Result<StageState> {
+    /// Runs one stage at a time, in the order of the file, for a client that shows one stream of text.
+    async fn run_in_order(&self) -> Result<()> {
+        for (_, title) in self.planned.listing.group(0) {
+            self.build.reporter.start(title).await.succeed(false).await;
+        }
+        let stages = &self.planned.plan.stages;
+        let is_missing =
+            |source: &FileSource| matches!(source, FileSource::Stage(it) if !self.results[*it].initialized());
+        let mut waiting = Vec::from_iter(0..stages.len());
+        waiting.sort_by_key(|index| stages[*index].lines);
+        let can_run = |stage: &BuildStage| {
+            !is_missing(&stage.base) && !stage.steps.iter().flat_map(|step| step.action.sources()).any(is_missing)
+        };
+        while let Some(position) = waiting.iter().position(|index| can_run(&stages[*index])) {
+            Box::pin(self.run_stage(waiting.remove(position))).await?;
+        }
+        Ok(())
+    }
+
+    async fn run_stage(&self, index: usize) -> Result<()> {
         let (build, stage) = (self.build, &self.planned.plan.stages[index]);
         let base = self.files(&stage.base).await?;
         let mut state = base.state().expect("the planner turns FROM with a folder into COPY").clone();
-        if matches!(stage.base, FileSource::External(_)) || build.request.reports_all_instructions {
-            build.reporter.start(&stage.title).await.succeed(false).await;
+        let mut listed = self.planned.listing.group(stage.lines.start).iter().peekable();
+        let fetching = matches!(stage.base, FileSource::External(_)).then_some(&stage.title);
+        if let Some(title) = listed.next().map(|(_, title)| title).or(fetching) {
+            build.reporter.start(title).await.succeed(false).await;
         }
-        for (position, step) in stage.steps.iter().enumerate() {
-            self.report_settings(stage, position, &state).await;
+        for step in &stage.steps {
+            while let Some((_, title)) = listed.next_if(|(line, _)| *line < step.lines.start) {
+                self.report_setting(title, stage, &state).await;
+            }
+            let title = match listed.next_if(|(line, _)| *line == step.lines.start) {
+                Some((_, title)) => title.as_str(),
+                // A trigger of the base image has no number.
+                None if build.request.reports_all_instructions => step.title.split_once("] ").unwrap_or_default().1,
+                None => &step.title,
+            };
             let mut sources = Vec::new();
             for source in step.action.sources() {
                 sources.push((source.clone(), self.files(source).await?));
             }
             let active = Arc::new(ActiveStep {
                 build: Arc::clone(build),
-                reporter: build.reporter.start(&step.title).await,
+                reporter: build.reporter.start(title).await,
                 step: step.clone(),
                 platform: stage.platform.clone(),
+                epoch_s: stage.image.epoch_seconds(),
                 uses_cache: build.uses_cache(stage),
                 before: state.clone(),
                 sources,
@@ -134,25 +177,20 @@ impl StageGraph<'_> {
             let entry = Box::pin(active.execute()).await;
             state = state.after(entry.map_err(|error| self.planned.dockerfile.locate(error, step.lines))?);
         }
-        self.report_settings(stage, stage.steps.len(), &state).await;
-        let _ = self.results[index].set(state.clone());
-        Ok(state)
+        for (_, title) in listed {
+            self.report_setting(title, stage, &state).await;
+        }
+        let _ = self.results[index].set(state);
+        Ok(())
     }
 
-    /// Reports instructions such as `ENV` that come before the step at `position`. They need no work,
-    /// and count as cached if an earlier build has reached the same state.
-    async fn report_settings(&self, stage: &BuildStage, position: usize, state: &StageState) {
+    /// Reports an instruction such as `ENV`. It needs no work, and counts as cached if an earlier build has
+    /// reached the same state.
+    async fn report_setting(&self, title: &str, stage: &BuildStage, state: &StageState) {
         let build = self.build;
-        if !build.request.reports_all_instructions {
-            return;
-        }
         let follows = |recipe: &Recipe| recipe.parent.as_ref() == Some(&state.key);
         let next = build.host.cache.find(|entry| entry.header.recipe.as_ref().is_some_and(follows));
         let is_known = next.iter().chain(state.steps.last()).any(|entry| entry.header.created_ns < build.started_ns);
-        let parent =
-            if let FileSource::Stage(index) = stage.base { Some(&self.planned.plan.stages[index].image) } else { None };
-        for setting in stage.image.settings_between_steps(parent).get(position).copied().unwrap_or_default() {
-            build.reporter.start(&setting.created_by).await.succeed(is_known && build.uses_cache(stage)).await;
-        }
+        build.reporter.start(title).await.succeed(is_known && build.uses_cache(stage)).await;
     }
 }

@@ -17,7 +17,6 @@ use crate::files::{
 };
 use crate::pattern::PathFilter;
 use crate::plan::{CopySource, CopyStep};
-use crate::remote::download;
 
 /// The files of a copy.
 struct CopyInput {
@@ -41,6 +40,7 @@ impl ActiveStep {
                 None => None,
             };
             let mut changes = Changes::new(tree, owner);
+            changes.dir_time_s = step.epoch_s;
             changes.make_dir(path)?;
             step.add_layer(&changes.finish())
         });
@@ -79,18 +79,16 @@ impl ActiveStep {
             CopySource::Url { name, .. } => (name, 0o600),
         };
         let folder = self.cache().new_folder()?;
-        let (file, mut modified_s) = (folder.path.join("content"), None);
+        let file = folder.path.join("content");
+        let mut modified_s = self.epoch_s;
         if let CopySource::Url { url, checksum, .. } = source {
-            self.build.check_download()?;
-            let done = download(url, checksum.as_deref(), &file).await.map_err(BuildError::failed_to)?;
+            let done = self.build.download(url, checksum.as_deref(), &file).await?;
             modified_s = done.modified_seconds.or(Some(0));
         } else if let CopySource::Inline { content, .. } = source {
             fs::write(&file, content)?;
         }
-        let mut node = FileNode::new(FileKind::Regular(FileContent::whole(&file, fs::metadata(&file)?.len())), mode);
-        if let Some(seconds) = modified_s {
-            (node.modified_s, node.modified_subsec_ns) = (seconds, 0);
-        }
+        let node = FileNode::new(FileKind::Regular(FileContent::whole(&file, fs::metadata(&file)?.len())), mode)
+            .dated(modified_s);
         let name = Path::new(name).file_name().unwrap_or("download".as_ref());
         Ok(ContextFiles::new(FileTree::Listed([(name.into(), Arc::new(node))].into()), Some(folder)))
     }
@@ -124,14 +122,17 @@ impl CopyInput {
         let (tree, copy) = (&*step.before.tree, &self.copy);
         let owner = copy.owner.as_ref().map(|owner| find_owner(tree, owner).flatten()).transpose()?;
         let mut changes = Changes::new(tree, owner);
+        changes.dir_time_s = step.epoch_s;
         for (mut selection, unpack) in self.selections.drain(..) {
-            let mut options = CopyOptions { destination: &copy.destination, owner, mode: copy.mode.as_ref() };
+            let mut options =
+                CopyOptions { destination: &copy.destination, owner, mode: copy.mode.as_ref(), unpacks: false };
             let content = selection.node.content().filter(|_| unpack).map(FileContent::open).transpose()?;
             if let Some(Ok((true, archive))) = content.map(sniff) {
                 let folder = step.cache().new_folder()?;
                 selection.below = read_archive(archive, &folder.path.join("content"), &step.build.cancel)?;
                 selection.node = Arc::new(FileNode::directory());
                 options.mode = None;
+                options.unpacks = true;
                 self.storage.push(ContextFiles::new(FileTree::empty(), Some(folder)));
             }
             selection.copy(&mut changes, &options)?;

@@ -13,7 +13,10 @@
 mod build;
 mod cache_mounts;
 mod copy;
+mod downloads;
+mod listing;
 mod mounts;
+mod options;
 mod output;
 mod planning;
 mod run;
@@ -23,5 +26,6 @@ mod state;
 mod step;
 
 pub(crate) use build::{Build, BuildHost};
+pub use planning::CheckReport;
 pub(crate) use secrets::remove_old_secrets;
 pub use state::BuiltImage;

@@ -1,18 +1,22 @@
 //! Reads the Dockerfile of a build, and gives the planner the images that it asks for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use skep_image::oci::Platform;
 
 use super::build::Build;
+use super::listing::Listing;
+use super::options::{CHECK_ARGUMENT, unused_options};
+use super::sources::ignore_filter;
 use super::state::{SourceFiles, StageState};
 use crate::cancel::blocking;
 use crate::context::{ContextFiles, receive_folder};
-use crate::dockerfile::{Dockerfile, DockerfileError, LineRange};
+use crate::dockerfile::{CheckWarning, Checks, Dockerfile, DockerfileError, LineRange};
 use crate::error::{BuildError, ErrorLocation, Result};
 use crate::files::FileTree;
-use crate::plan::{BaseConfigs, BuildPlan, External, FileSource, PlanOptions, Planned, plan};
+use crate::pattern::{PathFilter, ignore_patterns};
+use crate::plan::{BaseConfigs, BuildPlan, External, FileSource, PlanOptions, Planned, plan_checked};
 use crate::{ContextSource, DockerfileSource, FolderQuery};
 
 pub(super) const IGNORE_FILE: &str = ".dockerignore";
@@ -26,6 +30,68 @@ pub(crate) struct PlannedBuild {
     pub(super) contexts: Vec<External>,
     /// The main context, if it can only be loaded as a whole.
     pub(super) whole_context: Option<ContextFiles>,
+    /// Empty unless the client wants to see all instructions.
+    pub(super) listing: Listing,
+    pub(super) warnings: Vec<CheckWarning>,
+    /// Whether a warning fails the build.
+    pub(super) has_binding_rules: bool,
+}
+
+impl PlannedBuild {
+    /// Returns the result of the checks.
+    pub(crate) fn report(&self) -> CheckReport {
+        CheckReport {
+            file: self.dockerfile.name.clone(),
+            text: self.dockerfile.text.clone(),
+            warnings: self.warnings.clone(),
+        }
+    }
+}
+
+/// The result of the checks of a Dockerfile that has no errors.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct CheckReport {
+    /// The name of the Dockerfile.
+    pub file: String,
+    /// The whole Dockerfile.
+    pub text: Vec<u8>,
+    /// The broken rules, in the order of their lines.
+    pub warnings: Vec<CheckWarning>,
+}
+
+impl CheckReport {
+    /// Treats the warnings as a failure.
+    ///
+    /// # Errors
+    /// If there is a warning.
+    pub fn verdict(&self) -> Result<()> {
+        if self.warnings.is_empty() {
+            return Ok(());
+        }
+        let rules: BTreeSet<_> = self.warnings.iter().map(|warning| warning.rule).collect();
+        let rules = Vec::from_iter(rules).join(", ");
+        Err(BuildError::failed(format!(
+            "{} fails the checks {rules}; correct it, or name them in # check=skip=RULE,RULE",
+            self.file
+        )))
+    }
+}
+
+/// Parses, checks and plans a Dockerfile. `ignored` is set if the build only checks it.
+fn plan_text(
+    text: &[u8],
+    options: &PlanOptions,
+    configs: &BaseConfigs,
+    ignored: Option<PathFilter>,
+) -> Result<(Dockerfile, Planned, Checks), DockerfileError> {
+    let file = Dockerfile::parse(text)?;
+    let argument = options.build_args.get(CHECK_ARGUMENT).filter(|text| !text.is_empty());
+    let mut checks = Checks::of_text(text, argument.map(String::as_str))?;
+    checks.covers_all_stages = ignored.is_some() && options.target.is_none();
+    checks.ignored = ignored;
+    let planned = plan_checked(&file, options, configs, &checks)?;
+    Ok((file, planned, checks))
 }
 
 /// A Dockerfile as the user wrote it.
@@ -69,13 +135,15 @@ impl DockerfileText {
 }
 
 impl Build {
-    pub(crate) async fn plan(&self) -> Result<PlannedBuild> {
+    /// Plans the build. With `only_checks`, more checks run, and the plan must not run.
+    pub(crate) async fn plan(&self, only_checks: bool) -> Result<PlannedBuild> {
         let request = &self.request;
         let whole_context = match &request.context {
             ContextSource::Folder(_) => None,
             source => Some(self.load_whole(source, "[internal] load build context").await?),
         };
         let dockerfile = self.read_dockerfile(whole_context.as_ref()).await?;
+        let ignored = if only_checks { Some(self.ignored(&dockerfile, whole_context.as_ref()).await?) } else { None };
         let options = PlanOptions {
             target: request.target.clone(),
             build_args: request.arguments.clone(),
@@ -85,12 +153,13 @@ impl Build {
             target_platform: request.platform.clone(),
         };
         let (mut configs, mut sources, mut contexts) = (BaseConfigs::new(), BTreeMap::new(), Vec::new());
-        loop {
+        let (file, plan, checks) = loop {
             let (text, options, known) = (dockerfile.text.clone(), options.clone(), configs.clone());
-            let planned = blocking(move || Ok(Dockerfile::parse(&text).and_then(|file| plan(&file, &options, &known))));
+            let ignored = ignored.clone();
+            let planned = blocking(move || Ok(plan_text(&text, &options, &known, ignored)));
             let needs = match planned.await?.map_err(|error| dockerfile.refuse(error))? {
-                Planned::Ready(plan) => return Ok(PlannedBuild { plan, dockerfile, sources, contexts, whole_context }),
-                Planned::Needs(needs) => needs,
+                (file, Planned::Ready(plan), checks) => break (file, plan, checks),
+                (_, Planned::Needs(needs), _) => needs,
             };
             let mut loading = Vec::new();
             for (external, lines) in &needs {
@@ -105,7 +174,28 @@ impl Build {
                     None => contexts.push(external),
                 }
             }
+        };
+        let has_binding_rules = checks.is_error();
+        let warnings = checks.warnings.into_inner().into_iter().collect();
+        for text in unused_options(request, &file).into_iter().chain(checks.notices.into_inner()) {
+            self.reporter.warn(text).await;
         }
+        let listing = if request.reports_all_instructions {
+            Listing::new(&file, &plan, &request.labels)
+        } else {
+            Listing::default()
+        };
+        Ok(PlannedBuild { plan, dockerfile, sources, contexts, whole_context, listing, warnings, has_binding_rules })
+    }
+
+    /// Returns the filter of the main context.
+    async fn ignored(&self, dockerfile: &DockerfileText, whole: Option<&ContextFiles>) -> Result<PathFilter> {
+        let own = dockerfile.ignore.clone();
+        if let ContextSource::Folder(name) = &self.request.context {
+            return ignore_filter(&self.ignored_in(name, "[internal]", own).await?);
+        }
+        let text = whole.map(|context| context.tree.read(IGNORE_FILE)).transpose()?.flatten();
+        ignore_filter(&ignore_patterns(&own.or(text).unwrap_or_default()))
     }
 
     async fn read_dockerfile(&self, context: Option<&ContextFiles>) -> Result<DockerfileText> {

@@ -1,6 +1,6 @@
 //! Loads the images and the contexts of a build.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::build::Build;
+use super::options::keeps_git_dir;
 use super::planning::{IGNORE_FILE, PlannedBuild};
-use super::secrets::SecretFiles;
 use super::state::SourceFiles;
 use crate::cancel::blocking;
 use crate::context::{ContextFiles, read_upload, receive_folder};
 use crate::error::{BuildError, Result};
 use crate::files::FileTree;
 use crate::pattern::{PathFilter, ignore_patterns};
-use crate::plan::{External, FileSource, MountAccess};
+use crate::plan::{External, FileSource};
 use crate::progress::{ByteMeter, StepReporter};
-use crate::remote::{GitAccess, GitSource, checkout, download};
+use crate::remote::GitSource;
 use crate::{ClusterSearch, ContextSource, FolderQuery, NoCache};
 
 impl Build {
@@ -167,23 +167,35 @@ impl Build {
         source: &ContextSource,
         prefix: &str,
         paths: Vec<String>,
-        mut ignore: Option<Vec<u8>>,
+        ignore: Option<Vec<u8>>,
     ) -> Result<ContextFiles> {
         let title = format!("{prefix} load build context");
         let ContextSource::Folder(name) = source else {
             return without_ignored(self.load_whole(source, &title).await?, ignore).await;
         };
         let (cache, client) = (&self.host.cache, &*self.client);
-        if ignore.is_none() {
-            let step = self.reporter.start(&format!("{prefix} load {IGNORE_FILE}")).await;
-            let query = FolderQuery { name: name.clone(), excludes: Vec::new(), paths: vec![IGNORE_FILE.to_owned()] };
-            ignore = step.run(receive_folder(cache, client, query, &step, false)).await?.tree.read(IGNORE_FILE)?;
-        }
-        let excludes = ignore_patterns(&ignore.unwrap_or_default());
+        let excludes = self.ignored_in(name, prefix, ignore).await?;
         ignore_filter(&excludes)?;
         let step = self.reporter.start(&title).await;
         let query = FolderQuery { name: name.clone(), excludes, paths };
         step.run(receive_folder(cache, client, query, &step, self.request.no_cache == NoCache::None)).await
+    }
+
+    /// Returns the patterns of `ignore`, or else those of the `.dockerignore` in the client's folder `name`.
+    pub(super) async fn ignored_in(
+        &self,
+        name: &str,
+        prefix: &str,
+        mut ignore: Option<Vec<u8>>,
+    ) -> Result<Vec<String>> {
+        if ignore.is_none() {
+            let step = self.reporter.start(&format!("{prefix} load {IGNORE_FILE}")).await;
+            let query =
+                FolderQuery { name: name.to_owned(), excludes: Vec::new(), paths: vec![IGNORE_FILE.to_owned()] };
+            let files = step.run(receive_folder(&self.host.cache, &*self.client, query, &step, false)).await?;
+            ignore = files.tree.read(IGNORE_FILE)?;
+        }
+        Ok(ignore_patterns(&ignore.unwrap_or_default()))
     }
 
     /// Loads a context that is no folder of the client.
@@ -204,12 +216,14 @@ impl Build {
                 Box::new(SyncIoBridge::new(StreamReader::new(chunks)))
             }
             ContextSource::Url(url) => {
-                if let Some(repository) = GitSource::parse(url).map_err(BuildError::failed_to)? {
+                if let Some(mut repository) = GitSource::parse(url).map_err(BuildError::failed_to)? {
+                    if matches!(&self.request.context, ContextSource::Url(main) if main == url) {
+                        repository.keep_git_dir |= keeps_git_dir(&self.request)?;
+                    }
                     return self.checkout(&repository).await;
                 }
-                self.check_download()?;
                 let file = folder.path.join("download");
-                download(url, None, &file).await.map_err(BuildError::failed_to)?;
+                self.download(url, None, &file).await?;
                 Box::new(File::open(file)?)
             }
             ContextSource::Empty => return Ok(ContextFiles::new(FileTree::empty(), None)),
@@ -220,24 +234,6 @@ impl Build {
             }
         };
         blocking(move || read_upload(input, folder, &cancel)).await
-    }
-
-    /// Fetches a git repository with the client's SSH agent or token.
-    pub(super) async fn checkout(&self, repository: &GitSource) -> Result<ContextFiles> {
-        self.check_download()?;
-        let (mut access, mut secrets) = (GitAccess::default(), SecretFiles::new(self.host.runtime.run_dir()));
-        if repository.uses_ssh() && self.client.has_ssh_agent("default").await {
-            access.ssh_socket =
-                Some(secrets.add_agent(&self.client, "default", MountAccess { uid: 0, gid: 0, mode: 0o600 })?);
-        }
-        for (id, value) in [("GIT_AUTH_TOKEN", &mut access.token), ("GIT_AUTH_HEADER", &mut access.header)] {
-            *value = self.client.secret(id).await?.map(|secret| String::from_utf8_lossy(&secret).trim().to_owned());
-        }
-        let folder = self.host.cache.new_folder()?;
-        let dir = folder.path.join("git");
-        fs::create_dir(&dir)?;
-        let root = checkout(repository, &dir, &access).await.map_err(BuildError::failed_to)?.root;
-        Ok(ContextFiles::new(FileTree::of_layers(vec![root]), Some(folder)))
     }
 }
 
@@ -251,7 +247,7 @@ fn show_pull(layers: &[LayerProgress], meter: &mut ByteMeter) {
     meter.set(layers.iter().map(received).fold(0, u64::saturating_add), total_bytes);
 }
 
-fn ignore_filter(patterns: &[String]) -> Result<PathFilter> {
+pub(super) fn ignore_filter(patterns: &[String]) -> Result<PathFilter> {
     PathFilter::new(patterns).map_err(|error| BuildError::invalid(format!("{IGNORE_FILE}: {error}")))
 }
 

@@ -4,15 +4,15 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use skep_image::oci::Document;
+use skep_image::oci::{Document, Platform};
 use skep_image::{Digest, DraftImage, HeldLayer};
 
 use crate::FolderEntry;
 use crate::cache::{CacheEntry, digest_of};
 use crate::context::{ContextFiles, entries_of};
 use crate::error::Result;
-use crate::files::{FileList, FileTree, write_archive};
-use crate::plan::BuiltLayer;
+use crate::files::{FileList, FileNode, FileTree, write_archive};
+use crate::plan::{BuiltLayer, ImageDraft};
 
 /// An image and the steps on top of it.
 #[derive(Clone, Debug)]
@@ -81,27 +81,46 @@ impl SourceFiles {
 
 /// The result of a build. Its layers stay on the disk while a clone exists.
 #[derive(Clone, Debug)]
-pub struct BuiltImage(Arc<DraftImage>);
+pub struct BuiltImage {
+    draft: Arc<DraftImage>,
+    /// The Unix time of all exported files, from `SOURCE_DATE_EPOCH`.
+    epoch_s: Option<i64>,
+    /// The folder that contains the exported files.
+    folder: Option<PathBuf>,
+}
 
 impl BuiltImage {
-    pub(super) fn new(config: Vec<u8>, state: StageState) -> Result<Self> {
-        Ok(Self(Arc::new(DraftImage { config: Document::verified(None, config)?, layers: state.layers })))
+    pub(super) fn new(image: &ImageDraft, state: StageState) -> Result<Self> {
+        let config = Document::verified(None, image.finish(&state.built_layers()))?;
+        Ok(Self {
+            draft: Arc::new(DraftImage { config, layers: state.layers }),
+            epoch_s: image.epoch_seconds(),
+            folder: None,
+        })
+    }
+
+    /// Returns the same image, whose files are exported in a folder such as `linux_amd64`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_platform_folder(&self) -> Self {
+        let platform: Platform = serde_json::from_slice(self.config()).unwrap_or_default();
+        Self { folder: Some(platform.to_string().replace('/', "_").into()), ..self.clone() }
     }
 
     pub(crate) fn draft(&self) -> Arc<DraftImage> {
-        Arc::clone(&self.0)
+        Arc::clone(&self.draft)
     }
 
     /// Returns the id of the image.
     #[must_use]
     pub fn id(&self) -> Digest {
-        self.0.config.digest().clone()
+        self.draft.config.digest().clone()
     }
 
     /// Returns the configuration of the image as JSON.
     #[must_use]
     pub fn config(&self) -> &[u8] {
-        self.0.config.bytes()
+        self.draft.config.bytes()
     }
 
     /// Writes the files of the image as a tar archive. Blocks on the disk.
@@ -124,6 +143,14 @@ impl BuiltImage {
     }
 
     fn list(&self) -> Result<FileList> {
-        FileTree::of_layers(directories(&self.0.layers)).walk(Path::new(""), |_| true)
+        let mut files = FileTree::of_layers(directories(&self.draft.layers)).walk(Path::new(""), |_| true)?;
+        if let Some(folder) = &self.folder {
+            files.iter_mut().for_each(|(path, _)| *path = folder.join(&*path));
+            files.insert(0, (folder.clone(), Arc::new(FileNode::directory())));
+        }
+        Ok(files
+            .into_iter()
+            .map(|(path, node)| (path, Arc::new(Arc::unwrap_or_clone(node).dated(self.epoch_s))))
+            .collect())
     }
 }

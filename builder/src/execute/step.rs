@@ -21,6 +21,8 @@ pub(super) struct ActiveStep {
     pub(super) reporter: StepReporter,
     pub(super) step: BuildStep,
     pub(super) platform: Platform,
+    /// The value of `SOURCE_DATE_EPOCH`.
+    pub(super) epoch_s: Option<i64>,
     pub(super) uses_cache: bool,
     pub(super) before: StageState,
     pub(super) sources: Vec<(FileSource, SourceFiles)>,
@@ -76,11 +78,13 @@ impl ActiveStep {
         let StepAction::Run(run) = &self.step.action else {
             let is_linked = matches!(&self.step.action, StepAction::Copy(copy) if copy.link);
             let instruction = digest_of(&(scope, &self.step.action));
+            // As in Docker, a new epoch does not repeat a copy, whose key has no times.
+            let epoch = self.epoch_s.filter(|_| matches!(self.step.action, StepAction::MakeDir { .. }));
             return Recipe {
                 parent: parent.filter(|_| !is_linked),
                 instruction,
                 variables: BTreeMap::new(),
-                settings: BTreeMap::new(),
+                settings: epoch.iter().map(|epoch| ("SOURCE_DATE_EPOCH".to_owned(), digest_of(epoch))).collect(),
             };
         };
         let sandbox = &self.build.request.sandbox;

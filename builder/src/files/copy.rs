@@ -25,6 +25,8 @@ pub(crate) struct CopyOptions<'a> {
     pub(crate) destination: &'a str,
     pub(crate) owner: Option<(u32, u32)>,
     pub(crate) mode: Option<&'a ModeChange>,
+    /// Whether the files are the members of an archive.
+    pub(crate) unpacks: bool,
 }
 
 /// Returns the matches of a source. `parents` is the number of names that `--parents` leaves out.
@@ -98,13 +100,13 @@ impl Selection {
     /// Copies a file, or the content of a directory.
     pub(crate) fn copy(self, changes: &mut Changes<'_>, options: &CopyOptions<'_>) -> Result<()> {
         let destination = Path::new(options.destination);
-        // As in Docker, an absolute mode also limits the directories that the copy creates.
-        let absolute = options.mode.filter(|mode| mode.apply(0, true) == mode.apply(0o7777, true));
-        changes.dir_mode = absolute.map_or(0o755, |mode| mode.apply(0, true) & 0o755);
+        // As in Docker, a number also limits the directories that the copy creates.
+        changes.dir_mode = options.mode.and_then(ModeChange::number).map_or(0o755, |mode| mode & 0o755);
         if self.node.is_dir() {
             let dir = changes.make_dir(destination)?;
             let mut files = self.below.into_iter().filter(|(path, _)| path.file_name().is_some());
-            return files.try_for_each(|(path, node)| changes.put(&dir.join(path), options.apply(node)));
+            let put = if options.unpacks { Changes::replace } else { Changes::put };
+            return files.try_for_each(|(path, node)| put(changes, &dir.join(path), options.apply(node)));
         }
         let mut target = changes.resolve(destination)?;
         if options.destination.ends_with('/') || changes.is_dir(&target)? {

@@ -10,6 +10,8 @@ mod archive;
 mod changes;
 mod copy;
 mod node;
+#[cfg(test)]
+mod tests;
 mod times;
 mod tree;
 

@@ -91,6 +91,14 @@ impl FileNode {
         Self::new(FileKind::Directory, 0o755)
     }
 
+    /// Returns the file with this Unix time, if there is one.
+    pub(crate) fn dated(self, seconds: Option<i64>) -> Self {
+        match seconds {
+            Some(modified_s) => Self { modified_s, modified_subsec_ns: 0, ..self },
+            None => self,
+        }
+    }
+
     /// Describes a file of this machine without following a link.
     pub(crate) fn read(path: &Path, metadata: &Metadata) -> io::Result<Self> {
         let kind = match FileType::from_raw_mode(metadata.mode()) {

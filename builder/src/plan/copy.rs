@@ -3,7 +3,7 @@
 use percent_encoding::percent_decode_str;
 use skep_image::Digest;
 
-use super::stage::{StagePlanner, rooted, source_path};
+use super::stage::{StagePlanner, rooted};
 use super::{CopySource, CopyStep, FileSource, ModeChange, StepAction};
 use crate::dockerfile::{Checked, Statement, StatementFlags, quoted};
 use crate::pattern::{PathFilter, Wildcard, has_wildcards};
@@ -33,7 +33,7 @@ pub(super) fn plan(
         sources.push(match remote(&text, flags)? {
             Some(source) if is_add => source,
             Some(_) => return Err("COPY cannot download a URL; use ADD".to_owned()),
-            None => local(&from, &text, flags, is_add)?,
+            None => local(stage.source_path(&from, &text), &text, flags, is_add)?,
         });
         history.push(hide_logins(&text));
     }
@@ -73,8 +73,7 @@ pub(super) fn everything(from: FileSource) -> StepAction {
     })
 }
 
-fn local(from: &FileSource, text: &str, flags: &StatementFlags, is_add: bool) -> Checked<CopySource> {
-    let path = source_path(from, text)?;
+fn local(path: String, text: &str, flags: &StatementFlags, is_add: bool) -> Checked<CopySource> {
     if has_wildcards(&path) {
         Wildcard::new(&path).map_err(|error| format!("cannot {error}"))?;
     }

@@ -1,10 +1,15 @@
 //! The scope that all stages share: global arguments, and the names of stages, contexts and images.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
 use skep_image::oci::Platform;
 use skep_image_reference::ImageReference;
 
 use super::{External, FileSource, PlanOptions};
-use crate::dockerfile::{Checked, Dockerfile, DockerfileError, Expander, StatementKind, TextBudget, Variables, quoted};
+use crate::dockerfile::{
+    Checked, Checks, Dockerfile, DockerfileError, Expander, StatementKind, TextBudget, Variables, quoted,
+};
 
 /// In this file, [`FileSource::Stage`] has the index of a stage in the Dockerfile.
 pub(super) struct GlobalScope<'a> {
@@ -12,12 +17,19 @@ pub(super) struct GlobalScope<'a> {
     pub(super) options: &'a PlanOptions,
     pub(super) args: Variables,
     pub(super) budget: TextBudget,
+    pub(super) checks: &'a Checks,
+    /// The variables without a value that were expanded since the last check.
+    pub(super) unset: RefCell<BTreeSet<String>>,
     pub(super) target: usize,
     pub(super) target_platform: Platform,
 }
 
 impl<'a> GlobalScope<'a> {
-    pub(super) fn new(file: &'a Dockerfile, options: &'a PlanOptions) -> Result<Self, DockerfileError> {
+    pub(super) fn new(
+        file: &'a Dockerfile,
+        options: &'a PlanOptions,
+        checks: &'a Checks,
+    ) -> Result<Self, DockerfileError> {
         let target = find_target(file, options)?;
         let target_platform = normal(options.target_platform.as_ref().unwrap_or(&options.build_platform));
         let (mut args, budget) = (Variables::default(), TextBudget::default());
@@ -43,15 +55,15 @@ impl<'a> GlobalScope<'a> {
                 }
             }
         }
-        Ok(Self { file, options, args, budget, target, target_platform })
+        Ok(Self { file, options, args, budget, checks, unset: RefCell::default(), target, target_platform })
     }
 
     pub(super) fn expander<'b>(&'b self, variables: &'b Variables) -> Expander<'b> {
-        Expander::new(variables, &self.budget, self.file.escape)
+        Expander::new(variables, &self.budget, self.file.escape).noting(&self.unset)
     }
 
     pub(super) fn stage_name(&self, index: usize) -> String {
-        self.file.stages[index].name.clone().unwrap_or_else(|| format!("stage-{index}"))
+        self.file.stage_name(index)
     }
 
     /// Returns the platform that a stage asks for.

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use skep_image::oci::Platform;
 
+use super::checks::{check_bases, check_stage};
 use super::globals::GlobalScope;
 use super::stage::StagePlanner;
 use super::{BaseConfigs, BuildPlan, External, FileSource, ImageDraft, PlanOptions, Planned};
-use crate::dockerfile::{Dockerfile, DockerfileError, LineRange, StageText, Statement, StatementKind, parse_trigger};
+use crate::dockerfile::{
+    Checks, Dockerfile, DockerfileError, LineRange, StageText, Statement, StatementKind, parse_trigger,
+};
 
 /// A longer chain of stages that depend on each other is refused.
 const DEPTH_MAX: usize = 256;
@@ -17,18 +20,35 @@ const DEPTH_MAX: usize = 256;
 /// # Errors
 /// If an instruction of a needed stage is invalid, or if stages need each other.
 pub fn plan(file: &Dockerfile, options: &PlanOptions, configs: &BaseConfigs) -> Result<Planned, DockerfileError> {
-    let scope = GlobalScope::new(file, options)?;
+    plan_checked(file, options, configs, &Checks::default())
+}
+
+/// Like [`plan`], and adds the warnings of a complete plan to `checks`.
+pub(crate) fn plan_checked(
+    file: &Dockerfile,
+    options: &PlanOptions,
+    configs: &BaseConfigs,
+    checks: &Checks,
+) -> Result<Planned, DockerfileError> {
+    let scope = GlobalScope::new(file, options, checks)?;
     let epoch = scope.epoch().map_err(DockerfileError::of_file)?;
     let mut graph =
         StageGraph { scope: &scope, configs, missing: BTreeMap::new(), path: Vec::new(), order: Vec::new() };
     graph.visit(scope.target)?;
+    if checks.covers_all_stages {
+        for index in 0..file.stages.len() {
+            graph.visit(index)?;
+        }
+    }
     if !graph.missing.is_empty() {
         return Ok(Planned::Needs(graph.missing));
     }
+    check_bases(&scope);
     let mut planners = Vec::new();
     for node in &graph.order {
         let lines = file.stages[node.index].lines;
         let mut planner = StagePlanner::new(&scope, node, &planners, configs).map_err(|reason| lines.error(reason))?;
+        check_stage(&planner, node);
         for statement in &node.statements {
             planner.apply(statement).map_err(|reason| statement.lines.error(reason))?;
         }

@@ -87,12 +87,6 @@ impl ImageDraft {
         self.epoch.map(Timestamp::as_second)
     }
 
-    /// Returns the instructions without a layer that come before each step, and after the last one.
-    /// `parent` is the image of the stage that this stage starts from.
-    pub(crate) fn settings_between_steps(&self, parent: Option<&Self>) -> Vec<&[HistoryEntry]> {
-        self.added[parent.map_or(0, |parent| parent.added.len())..].split(|entry| !entry.empty_layer).collect()
-    }
-
     /// Sets the platform. The variant of the base stays if only it is more precise.
     pub(super) fn set_platform(&mut self, platform: &Platform) {
         if *platform != (Platform { variant: String::new(), ..self.platform.clone() }) {

@@ -10,6 +10,7 @@
 //! To learn more, read `model.rs` for the types, `graph.rs` for the choice of stages, and
 //! `stage.rs` for the meaning of each instruction.
 
+mod checks;
 mod copy;
 mod globals;
 mod graph;
@@ -23,6 +24,7 @@ mod stage;
 mod tests;
 
 pub use graph::plan;
+pub(crate) use graph::plan_checked;
 pub use image::{BuiltLayer, ImageDraft};
 pub use mode::ModeChange;
 pub use model::{

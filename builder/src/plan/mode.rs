@@ -18,6 +18,11 @@ impl ModeChange {
         }
     }
 
+    /// Returns the mode, if it is written as a number.
+    pub(crate) fn number(&self) -> Option<u32> {
+        octal(&self.0)
+    }
+
     /// Returns the twelve permission bits of a copy whose source has the mode `old`.
     #[must_use]
     pub fn apply(&self, old: u32, is_dir: bool) -> u32 {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::copy::file_name;
 use super::mode::octal;
-use super::stage::{StagePlanner, source_path, with_shell};
+use super::stage::{StagePlanner, with_shell};
 use super::{CacheSharing, FileSource, MountAccess, RunMount, RunNetwork, RunStep, StepAction};
 use crate::dockerfile::{Checked, CommandForm, Heredoc, Statement, Variables, mount_fields, parse_bool, quoted};
 
@@ -116,7 +116,7 @@ impl<'a> MountFields<'a> {
         let target = self.stage.absolute(written.as_deref().unwrap_or_default());
         let mount = match kind.as_str() {
             "bind" => {
-                let (from, source) = self.source(FileSource::Context)?;
+                let (from, source) = self.source(FileSource::Context);
                 RunMount::Bind { target, from, source, read_only: self.read_only.unwrap_or(true) }
             }
             "cache" => self.cache(id.unwrap_or_else(|| target.clone()), target)?,
@@ -155,7 +155,7 @@ impl<'a> MountFields<'a> {
             Some(namespace) => format!("{namespace}/{id}"),
             None => id,
         };
-        let (from, source) = self.source(FileSource::Scratch)?;
+        let (from, source) = self.source(FileSource::Scratch);
         let (sharing, read_only) = (sharing?.unwrap_or(CacheSharing::Shared), self.read_only.unwrap_or(false));
         Ok(RunMount::Cache { target, id, sharing, from, source, read_only, access: self.access(0o755)? })
     }
@@ -169,10 +169,10 @@ impl<'a> MountFields<'a> {
         Ok(RunMount::Secret { id, target, env, required: self.required()?, access: self.access(0o400)? })
     }
 
-    fn source(&mut self, default: FileSource) -> Checked<(FileSource, String)> {
+    fn source(&mut self, default: FileSource) -> (FileSource, String) {
         let from = self.stage.source(self.take("from").as_deref()).unwrap_or(default);
-        let path = source_path(&from, &self.take("source").unwrap_or_default())?;
-        Ok((from, path))
+        let path = self.stage.source_path(&from, &self.take("source").unwrap_or_default());
+        (from, path)
     }
 
     fn access(&mut self, default_mode: u32) -> Checked<MountAccess> {

@@ -7,6 +7,7 @@ use skep_common::terminal::escape_line;
 use skep_image::oci::Platform;
 use skep_image::{Digest, HistoryEntry};
 
+use super::checks::check_statement;
 use super::globals::GlobalScope;
 use super::graph::StageNode;
 use super::{BaseConfigs, BuildStage, BuildStep, FileSource, ImageDraft, StepAction, copy, run, settings};
@@ -38,6 +39,8 @@ pub(super) struct StagePlanner<'a> {
     platform: Platform,
     steps: Vec<BuildStep>,
     has_own_cmd: bool,
+    /// Whether this stage or a parent stage has had a `WORKDIR`.
+    has_workdir: bool,
     /// The approximate size of the state that a derived stage copies.
     bytes: usize,
 }
@@ -59,12 +62,14 @@ impl<'a> StagePlanner<'a> {
             platform: node.platform.as_ref().unwrap_or(&scope.target_platform).clone(),
             steps: Vec::new(),
             has_own_cmd: false,
+            has_workdir: false,
             bytes: 0,
         };
         match &node.base {
             FileSource::Stage(position) => {
                 let parent = &earlier[*position];
                 stage.grow(parent.bytes)?;
+                stage.has_workdir = parent.has_workdir;
                 (stage.image, stage.variables) = (parent.image.clone(), parent.variables.clone());
                 stage.base_name = scope.stage_name(parent.node.index);
             }
@@ -109,6 +114,10 @@ impl<'a> StagePlanner<'a> {
             StatementKind::Workdir(path) => {
                 let written = self.expander().word(path)?;
                 let path = self.absolute(&written);
+                if !std::mem::replace(&mut self.has_workdir, true) && !written.starts_with('/') {
+                    let text = "the first WORKDIR depends on that of the base image; begin it with /";
+                    self.scope.checks.warn(statement.lines, "WorkdirRelativePath", text);
+                }
                 // As in Docker, the image keeps the spelling of an absolute path.
                 self.image.config.working_dir = if written.starts_with('/') { written } else { path.clone() };
                 let history = format!("WORKDIR {}", self.image.config.working_dir);
@@ -120,6 +129,7 @@ impl<'a> StagePlanner<'a> {
             }
             _ => (None, self.configure(statement)?),
         };
+        check_statement(self, statement, action.as_ref());
         self.grow(history.len() + size_of::<HistoryEntry>())?;
         self.image.record(history, action.is_some());
         if let Some(action) = action {
@@ -255,6 +265,16 @@ impl<'a> StagePlanner<'a> {
         rooted(&format!("{dir}/{path}"))
     }
 
+    /// Returns the absolute path of a source. Above the context, `..` cannot mean what the user expects.
+    pub(super) fn source_path(&self, from: &FileSource, written: &str) -> String {
+        let path = rooted(written);
+        if *from == FileSource::Context && clean_path(written).split('/').next() == Some("..") {
+            let [written, meant] = [written, &format!(".{path}")].map(quoted);
+            self.scope.checks.notice(format!("a source cannot leave the build context, so {written} means {meant}"));
+        }
+        path
+    }
+
     /// Returns the meaning of a `--from` of this stage.
     pub(super) fn source(&self, name: Option<&str>) -> Option<FileSource> {
         self.node.sources.get(name?).cloned()
@@ -302,15 +322,4 @@ pub(super) fn with_shell(shell: &[String], command: &CommandForm) -> Vec<String>
 /// Returns the absolute, clean form of a path that starts at the root.
 pub(super) fn rooted(path: &str) -> String {
     format!("/{}", clean_path(&format!("/{path}")))
-}
-
-/// Returns the absolute path of a source. Above the context, `..` cannot mean what the user expects.
-pub(super) fn source_path(from: &FileSource, path: &str) -> Checked<String> {
-    if *from == FileSource::Context && clean_path(path).split('/').next() == Some("..") {
-        return Err(format!(
-            "the path {} is outside the build context; write it relative to the context, without ..",
-            quoted(path)
-        ));
-    }
-    Ok(rooted(path))
 }

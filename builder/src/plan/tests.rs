@@ -5,7 +5,7 @@ use skep_image::Digest;
 use skep_image::oci::Platform;
 
 use super::*;
-use crate::dockerfile::{Dockerfile, DockerfileError};
+use crate::dockerfile::{Checks, Dockerfile, DockerfileError};
 
 fn options(args: &[(&str, &str)]) -> PlanOptions {
     PlanOptions {
@@ -16,9 +16,13 @@ fn options(args: &[(&str, &str)]) -> PlanOptions {
 }
 
 fn try_plan(text: &str, options: &PlanOptions) -> Result<BuildPlan, DockerfileError> {
+    try_checked(text, options, &Checks::default())
+}
+
+fn try_checked(text: &str, options: &PlanOptions, checks: &Checks) -> Result<BuildPlan, DockerfileError> {
     let (file, mut configs) = (Dockerfile::parse(text.as_bytes())?, BaseConfigs::new());
     loop {
-        let missing = match plan(&file, options, &configs)? {
+        let missing = match plan_checked(&file, options, &configs, checks)? {
             Planned::Ready(plan) => return Ok(plan),
             Planned::Needs(missing) => missing,
         };
@@ -29,6 +33,7 @@ fn try_plan(text: &str, options: &PlanOptions) -> Result<BuildPlan, DockerfileEr
                     "config": {"Env": ["PATH=/bin"], "Cmd": ["sh"], "Labels": null, "Hostname": "old"},
                     "rootfs": {"diff_ids": [Digest::of(b"base")]},
                 }),
+                "arm" => json!({"os": "linux", "architecture": "arm64"}),
                 "triggers" => json!({"config": {"OnBuild": ["COPY --from=base a b"]}}),
                 other => panic!("the plan must not need {other}"),
             };
@@ -217,7 +222,6 @@ fn mistakes_name_their_line() {
         ("FROM unused\nCOPY --form=a b c\nFROM base", "line 2: unknown flag \"--form\""),
         ("FROM base\nCOPY --from a b c", "line 2: the flag --from needs a value"),
         ("FROM base\nCOPY --from=1 a b", "line 2: there is no stage 1"),
-        ("FROM base\nCOPY a/../../b c", "line 2: the path \"a/../../b\" is outside"),
         ("FROM base\nCOPY http://h.test/a b", "line 2: COPY cannot download"),
         ("FROM base\nADD --checksum=1 a b", "line 2: --checksum needs"),
         ("FROM base\nRUN <<E\na\n E", "line 2: the heredoc has no end"),
@@ -236,4 +240,53 @@ fn mistakes_name_their_line() {
         let error = try_plan(text, &options(&[])).unwrap_err().to_string();
         assert!(error.starts_with(start), "{error}");
     }
+}
+
+/// Compares the broken rules of each Dockerfile, as `LINE RULE`.
+fn check_rules(table: &[(&str, &str)]) {
+    for (text, expected) in table {
+        let mut checks = Checks::of_text(text.as_bytes(), None).unwrap();
+        checks.covers_all_stages = true;
+        checks.ignored = crate::pattern::PathFilter::new(&["tmp", "doc", "!doc/a"].map(str::to_owned)).ok();
+        try_checked(text, &options(&[("GIVEN", "base")]), &checks).unwrap();
+        let found = Vec::from_iter(checks.warnings.take().iter().map(|it| format!("{} {}", it.lines.start, it.rule)));
+        assert_eq!(found.join(", "), *expected, "{text}");
+    }
+}
+
+#[test]
+fn each_rule_names_the_lines_that_break_it() {
+    check_rules(&[
+        ("FROM base as A", "1 FromAsCasing, 1 StageNameCasing"),
+        ("FROM base AS a\nFROM base AS a\nFROM a AS context", "2 DuplicateStageName, 3 ReservedStageName"),
+        ("from base\nrun a\nRUN b", "3 ConsistentInstructionCasing"),
+        ("FROM base\n\nRUN a \\\n\n b\nRUN a \\\n# c\n b\nRUN <<E\n\nE", "3 NoEmptyContinuation"),
+        ("FROM base\nMAINTAINER a", "2 MaintainerDeprecated"),
+        ("FROM base\nCMD a\nSHELL [\"b\"]\nENTRYPOINT a", "2 JSONArgsRecommended"),
+        ("FROM base AS a\nCMD []\nCMD []\nFROM a\nCMD []", "2 MultipleInstructionsDisallowed"),
+        ("ARG A\nFROM base$A\nFROM base$B", "3 UndefinedArgInFrom"),
+        ("ARG GIVEN\nFROM $GIVEN", "2 InvalidDefaultArgInFrom"),
+        ("ARG B=1\nFROM base\nARG A\nENV C=$A$PATH'$D'\nRUN $E\nCOPY $B/f /\nFROM base", "6 UndefinedVar"),
+        ("FROM base AS a\nWORKDIR a\nWORKDIR b\nFROM a\nWORKDIR c", "2 WorkdirRelativePath"),
+        ("FROM base\nENV A A=1\nLABEL a b\nENV A=\"b c\"", "2 LegacyKeyValueFormat, 3 LegacyKeyValueFormat"),
+        ("FROM base\nARG API_TOKEN MONKEY PUBLIC_KEY", "2 SecretsUsedInArgOrEnv"),
+        ("FROM base\nENV db_password=x PASSWORD_FILE=y", "2 SecretsUsedInArgOrEnv"),
+        ("FROM --platform=$TARGETPLATFORM base\nFROM --platform=$BUILDPLATFORM base", "1 RedundantTargetPlatform"),
+        ("FROM --platform=linux/arm64 arm", "1 FromPlatformFlagConstDisallowed"),
+        ("FROM arm\nFROM --platform=linux/arm64 arm AS on-arm64", "1 InvalidBaseImagePlatform"),
+        ("FROM base\nEXPOSE 1:2 3/TCP 4/udp", "2 ExposeInvalidFormat, 2 ExposeProtoCasing"),
+        ("FROM base\nCOPY . doc tmp/a /\nCOPY --from=base tmp /", "2 CopyIgnoredFile"),
+    ]);
+}
+
+#[test]
+fn comments_choose_the_rules() {
+    check_rules(&[
+        ("#check=skip=all\nFROM base as A", ""),
+        ("# check=skip=A, FromAsCasing;error=true\nFROM base as A", "2 StageNameCasing"),
+        ("FROM base\n# check=skip=UndefinedVar\nUSER $A\nUSER $A", "4 UndefinedVar"),
+        ("# note\nFROM base AS a", ""),
+        ("#check=experimental=all\nFROM base AS a\n# B is b\nARG B\n# c\nARG D", "6 InvalidDefinitionDescription"),
+    ]);
+    assert!(Checks::of_text(b"#check=eror=true\nFROM a", None).is_err());
 }

@@ -57,6 +57,12 @@ pub struct GitSource {
     pub(super) reference: String,
     pub(super) subdir: String,
     pub(super) submodules: bool,
+    /// Whether all files get the time of the commit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_commit_time: bool,
+    /// Whether `commit` is fetched, wherever the reference points.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) fetches_commit: bool,
     /// The expected start of the commit's id.
     pub(crate) commit: Option<String>,
     /// Whether the checkout contains `.git`.
@@ -86,7 +92,16 @@ impl GitSource {
         };
         let (reference, subdir) = fragment.split_once(':').unwrap_or((fragment, ""));
         let (reference, subdir) = (reference.to_owned(), subdir.to_owned());
-        let source = Self { url, reference, subdir, submodules: true, commit: None, keep_git_dir: false };
+        let source = Self {
+            url,
+            reference,
+            subdir,
+            submodules: true,
+            has_commit_time: false,
+            fetches_commit: false,
+            commit: None,
+            keep_git_dir: false,
+        };
         source.with_options(query).map(Some).map_err(|reason| RemoteError::Address { url: hide_logins(text), reason })
     }
 
@@ -103,6 +118,9 @@ impl GitSource {
                 "checksum" | "commit" => self.commit = Some(value),
                 "keep-git-dir" => self.keep_git_dir = parse_bool(key, &value)?,
                 "submodules" => self.submodules = parse_bool(key, &value)?,
+                "fetch-by-commit" => self.fetches_commit = parse_bool(key, &value)?,
+                "mtime" if value == "commit" || value == "checkout" => self.has_commit_time = value == "commit",
+                "mtime" => return Err(format!("mtime must be commit or checkout, not {}", quoted(&value))),
                 _ => return Err(format!("the option {} is unknown", quoted(key))),
             }
         }

@@ -10,11 +10,13 @@ use std::{fmt, fs, io};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 use skep_common::terminal::escape_line;
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 
-use super::address::{basic, take_login};
+use super::address::take_login;
+use super::login::git_header;
 use super::{GitSource, RemoteError, hide_logins, is_web_url};
 
 const ENVIRONMENT: [(&str, &str); 7] = [
@@ -67,7 +69,7 @@ pub struct Checkout {
 /// If git is missing or fails, or if the commit is not the expected one or lacks the folder.
 pub async fn checkout(source: &GitSource, dir: &Path, access: &GitAccess) -> Result<Checkout, RemoteError> {
     let (url, login) = take_login(&source.url);
-    let token = access.token.as_ref().map(|token| basic(format!("x-access-token:{}", token.trim())));
+    let token = access.token.as_deref().map(git_header);
     let login = login.or(access.header.clone()).or(token).filter(|_| is_web_url(&url));
     let result = GitFolder { dir, url: &url, login, access }.fill(source).await;
     result.map_err(|source| RemoteError::Checkout { url, source })
@@ -85,7 +87,14 @@ impl GitFolder<'_> {
         tokio::fs::create_dir_all(self.dir).await?;
         self.git(&["init", "-q", "--template="]).await?;
         self.git(&["remote", "add", "--", "origin", self.url]).await?;
-        let revision = self.fetch(if source.reference.is_empty() { "HEAD" } else { &source.reference }).await?;
+        let reference =
+            match source.commit.as_deref().filter(|id| id.len() >= 7 && id.bytes().all(|it| it.is_ascii_hexdigit())) {
+                Some(commit) if source.fetches_commit => commit,
+                None if source.fetches_commit => return Err(io::Error::other("fetch-by-commit needs checksum=COMMIT")),
+                _ if source.reference.is_empty() => "HEAD",
+                _ => &source.reference,
+            };
+        let revision = self.fetch(reference).await?;
         self.git(&["checkout", "-q", "--detach", revision, "--"]).await?;
         let commit = self.git(&["rev-parse", "HEAD"]).await?;
         if let Some(expected) = source.commit.as_ref().filter(|it| !commit.starts_with(&it.to_ascii_lowercase())) {
@@ -97,7 +106,11 @@ impl GitFolder<'_> {
         let (top, keep_git_dir) = (self.dir.canonicalize()?, source.keep_git_dir);
         let root = top.join(&source.subdir).canonicalize().ok().filter(|it| it.starts_with(&top) && it.is_dir());
         let root = root.ok_or_else(|| io::Error::other(format!("the commit has no folder {:?}", source.subdir)))?;
-        tokio::task::spawn_blocking(move || tidy(top, keep_git_dir)).await??;
+        let mut time_s = None;
+        if source.has_commit_time {
+            time_s = Some(self.git(&["log", "-1", "--format=%ct"]).await?.parse().map_err(io::Error::other)?);
+        }
+        tokio::task::spawn_blocking(move || tidy(top, keep_git_dir, time_s)).await??;
         Ok(Checkout { root, commit })
     }
 
@@ -173,21 +186,34 @@ impl Drop for RunningGit {
     }
 }
 
-/// Removes the data of git, and makes the modes independent of the daemon's umask.
-fn tidy(top: PathBuf, keep_git_dir: bool) -> io::Result<()> {
+/// Removes the data of git, makes the modes independent of the daemon's umask, and sets the times.
+fn tidy(top: PathBuf, keep_git_dir: bool, time_s: Option<i64>) -> io::Result<()> {
     let mut paths = vec![top];
     while let Some(path) = paths.pop() {
         let metadata = path.symlink_metadata()?;
-        if path.ends_with(".git") && !keep_git_dir {
-            if metadata.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
-        } else if !metadata.is_symlink() {
+        if !metadata.is_symlink() {
             let mode = if metadata.permissions().mode() & 0o100 == 0 { 0o644 } else { 0o755 };
             fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
-            if metadata.is_dir() {
-                for entry in fs::read_dir(path)? {
-                    paths.push(entry?.path());
+        }
+        if metadata.is_dir() {
+            for entry in fs::read_dir(&path)? {
+                let entry = entry?;
+                if keep_git_dir || entry.file_name() != ".git" {
+                    paths.push(entry.path());
+                } else if entry.file_type()?.is_dir() {
+                    fs::remove_dir_all(entry.path())?;
+                } else {
+                    fs::remove_file(entry.path())?;
                 }
             }
+        }
+        if let Some(time) = time_s.map(|tv_sec| Timespec { tv_sec, tv_nsec: 0 }) {
+            utimensat(
+                CWD,
+                &path,
+                &Timestamps { last_access: time, last_modification: time },
+                AtFlags::SYMLINK_NOFOLLOW,
+            )?;
         }
     }
     Ok(())

@@ -7,6 +7,7 @@
 
 mod address;
 mod git;
+mod login;
 #[cfg(test)]
 mod tests;
 mod web;
@@ -14,6 +15,8 @@ mod web;
 pub(crate) use address::without_login;
 pub use address::{GitSource, hide_logins, is_web_url};
 pub use git::{Checkout, GitAccess, checkout};
+pub(crate) use login::{LoginSecret, web_secrets};
+pub(crate) use web::download_as;
 pub use web::{Download, download};
 
 /// A source cannot be fetched.

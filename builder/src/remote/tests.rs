@@ -24,6 +24,7 @@ async fn serve(root: &Path) -> String {
                 _ if !request.contains("Basic dTpwQHNz") => "403 Forbidden",
                 Some(target) => &format!("302 Found\r\nLocation: {target}"),
                 None if path == "/cut" => "200 OK\r\nContent-Length: 9",
+                None if path.ends_with(".js") => "200 OK\r\nContent-Encoding: gzip",
                 None if file.is_ok() => "200 OK\r\nLast-Modified: Thu, 01 Jan 1970 00:01:00 GMT",
                 None => "404 Not Found",
             };
@@ -73,6 +74,8 @@ async fn checkout_has_the_files_of_the_named_commit() {
         ("?subdir=lib", Ok("lib")),
         (&format!("#{}:d", first.trim()), Ok("old")),
         (&format!("?checksum={}", first.trim()), Err("the checksum is")),
+        (&format!("?checksum={}&fetch-by-commit&subdir=d", first.trim()), Ok("old")),
+        ("?fetch-by-commit", Err("needs checksum")),
         ("#v2", Err("v2")),
         ("#v1:out", Err("no folder")),
     ] {
@@ -96,5 +99,42 @@ fn only_network_addresses_are_repositories() {
     }
     for text in ["git://h.test/a#--option", "git@h.test:a?depth=1", "ssh://h.test/a?tag=a#b"] {
         assert!(GitSource::parse(text).is_err(), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn download_undoes_only_the_compression_of_the_transport() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = "seq 50000 >a; gzip -k a; cp a.gz a.js; head -c -9 a.gz >cut.js";
+    assert!(std::process::Command::new("sh").args(["-ec", script]).current_dir(&dir).status().unwrap().success());
+    let url = serve(dir.path()).await;
+    for (name, original) in [("a.js", Some("a")), ("a.gz", Some("a.gz")), ("cut.js", None)] {
+        let file = download(&format!("{url}/{name}"), None, &dir.path().join("copy")).await;
+        let expected = original.map(|name| Digest::of(&fs::read(dir.path().join(name)).unwrap()));
+        assert_eq!(file.ok().map(|file| file.digest), expected, "{name}");
+    }
+}
+
+#[test]
+fn secrets_for_one_server_come_first() {
+    let shown =
+        |secrets: Vec<LoginSecret>| Vec::from_iter(secrets.iter().map(|it| format!("{} {}", it.id, (it.header)("t"))));
+    let git = GitSource::parse("https://u:p@h.test:8/a.git#b").unwrap().unwrap();
+    assert_eq!(
+        shown(git.secrets()),
+        [
+            "GIT_AUTH_HEADER.h.test:8 t",
+            "GIT_AUTH_TOKEN.h.test:8 Basic eC1hY2Nlc3MtdG9rZW46dA==",
+            "GIT_AUTH_HEADER t",
+            "GIT_AUTH_TOKEN Basic eC1hY2Nlc3MtdG9rZW46dA=="
+        ]
+    );
+    for (url, host) in
+        [("http://a.test@h.test:8/a", "h.test"), ("http://h.test?a", "h.test"), ("http://[::1]:8/", "::1")]
+    {
+        assert_eq!(
+            shown(web_secrets(url)),
+            [format!("HTTP_AUTH_TOKEN_{host} Bearer t"), format!("HTTP_AUTH_HEADER_{host} t")]
+        );
     }
 }

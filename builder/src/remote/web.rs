@@ -27,8 +27,18 @@ pub struct Download {
 /// # Errors
 /// If the download fails, or if the content has another digest than `checksum`.
 pub async fn download(url: &str, checksum: Option<&str>, to: &Path) -> Result<Download, RemoteError> {
+    download_as(None, url, checksum, to).await
+}
+
+/// Like [`download`], with a value of `Authorization` that replaces the login in the URL.
+pub(crate) async fn download_as(
+    header: Option<String>,
+    url: &str,
+    checksum: Option<&str>,
+    to: &Path,
+) -> Result<Download, RemoteError> {
     let (url, login) = take_login(url);
-    let result = save(&url, login.as_deref(), checksum, to).await;
+    let result = save(&url, header.or(login).as_deref(), checksum, to).await;
     result.map_err(|source| RemoteError::Download { url, source })
 }
 

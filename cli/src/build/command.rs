@@ -6,7 +6,9 @@ use anyhow::Context;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::{BuildFlags, build};
+use super::BuildFlags;
+use super::job::build_with;
+use super::progress::BuildProgress;
 use crate::deferred::Deferred;
 use crate::docker::DockerClient;
 use crate::error::CommandError;
@@ -45,10 +47,11 @@ pub(crate) async fn run(client: &DockerClient, flags: &BuildFlags) -> anyhow::Re
         // After a failed build, a script must not find the id of an earlier one.
         fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
     }
+    let mut progress = BuildProgress::new(&job.title, job.quiet);
     let id = tokio::select! {
         // The build first reads a Dockerfile from standard input, and cannot handle a signal then.
         biased;
-        id = build(client, &job) => id?,
+        id = build_with(client, &job, &mut progress) => id?,
         Ok(()) = tokio::signal::ctrl_c() => {
             let message = "the build was interrupted; its finished steps stay in the cache".to_owned();
             return Err(CommandError { exit: Exit::INTERRUPTED, message }.into());
@@ -61,7 +64,12 @@ pub(crate) async fn run(client: &DockerClient, flags: &BuildFlags) -> anyhow::Re
             fs::write(path, &id).with_context(|| format!("write {}", path.display()))?;
         }
         if let Some(path) = &flags.metadata_file {
-            let metadata = json!({ "containerimage.config.digest": id, "image.name": job.tags.join(",") });
+            // As in Docker, the id stands for the digest of an image that is in no registry.
+            let metadata = json!({
+                "containerimage.config.digest": id,
+                "containerimage.digest": progress.pushed.as_ref().unwrap_or(&id),
+                "image.name": job.tags.join(","),
+            });
             fs::write(path, format!("{metadata:#}\n")).with_context(|| format!("write {}", path.display()))?;
         }
         if flags.quiet && !job.writes_to_stdout() {

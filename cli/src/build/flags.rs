@@ -45,7 +45,7 @@ pub(crate) struct BuildFlags {
     /// Store the image, even if --output writes files
     #[arg(long)]
     load: bool,
-    /// Write the id and the names of the image to a file, as JSON
+    /// Write the id, the pushed digest and the names of the image to a file, as JSON
     #[arg(long, value_name = "FILE")]
     pub(super) metadata_file: Option<PathBuf>,
     /// Network of the steps: default, none, host, or the name of a network
@@ -177,6 +177,11 @@ impl BuildFlags {
             ..BuildJob::default()
         };
         self.output.iter().try_for_each(|text| add_output(&mut job, text))?;
+        if job.stores_no_image && (!job.tags.is_empty() || self.iidfile.is_some() || self.metadata_file.is_some()) {
+            print_to_stderr(
+                "WARNING: --tag, --iidfile and --metadata-file have no effect without an image; add --load",
+            )?;
+        }
         if job.writes_to_stdout() {
             check_output(None)?;
         }
@@ -241,12 +246,20 @@ fn add_output(job: &mut BuildJob, text: &str) -> anyhow::Result<()> {
     }
     let fields = fields(text, "--output", &["type", "dest", "name", "push"])?;
     let field = |key: &str| fields.get(key).map(String::as_str);
+    if matches!(field("type"), Some("local" | "tar" | "cacheonly")) && field("name").or(field("push")).is_some() {
+        print_to_stderr("WARNING: name and push have no effect in an output that is no image")?;
+    }
+    let push = match field("push").map(str::to_ascii_lowercase).as_deref() {
+        Some("true" | "t" | "1") => true,
+        None | Some("false" | "f" | "0" | "") => false,
+        Some(other) => return Err(usage(format!("failed to use push={other:?} in --output: write true or false"))),
+    };
     match (field("type").unwrap_or_default(), field("dest")) {
         ("local", Some(path)) if !["", "-"].contains(&path) => job.files.push(FileOutput::Folder(path.into())),
         ("tar", path) => job.files.push(FileOutput::Archive(path.filter(|path| *path != "-").map(PathBuf::from))),
         (kind @ ("image" | "docker" | "registry"), None) => {
             job.stores_no_image = false;
-            job.push |= kind == "registry" || field("push") == Some("true");
+            job.push |= kind == "registry" || push;
             job.tags.extend(field("name").into_iter().flat_map(|names| names.split(',')).map(str::to_owned));
         }
         ("cacheonly", None) => {}

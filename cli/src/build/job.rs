@@ -75,6 +75,15 @@ pub(crate) enum FileOutput {
 /// # Errors
 /// If a local file cannot be read, or if the build fails.
 pub(crate) async fn build(client: &DockerClient, job: &BuildJob) -> anyhow::Result<String> {
+    build_with(client, job, &mut BuildProgress::new(&job.title, job.quiet)).await
+}
+
+/// Like [`build`], for a caller that reads the progress afterwards.
+pub(super) async fn build_with(
+    client: &DockerClient,
+    job: &BuildJob,
+    progress: &mut BuildProgress,
+) -> anyhow::Result<String> {
     let session = BuildSession::new(job, job.folders()?)?;
     // The session unpacks an archive if the user wants a folder.
     let files = job.files.iter().map(|_| BuildOutput::Archive);
@@ -92,7 +101,7 @@ pub(crate) async fn build(client: &DockerClient, job: &BuildJob) -> anyhow::Resu
         }
         stream => stream?,
     };
-    session.serve(Box::new(stream.connection), BuildProgress::new(&job.title, job.quiet)).await
+    session.serve(Box::new(stream.connection), progress).await
 }
 
 fn is_folder(source: &str) -> bool {

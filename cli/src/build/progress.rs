@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use bollard_buildkit_proto::google::protobuf::Timestamp;
 use bollard_buildkit_proto::moby::buildkit::v1::{StatusResponse, Vertex};
 use regex::Regex;
-use skep_docker::build::CANCELLED;
+use skep_docker::build::{CANCELLED, PUSHED};
 
 use crate::format::units::decimal_size;
 
@@ -27,6 +27,8 @@ pub(super) struct BuildProgress {
     title: String,
     is_quiet: bool,
     steps: HashMap<String, StepLines>,
+    /// The digest of the manifest that the build has pushed.
+    pub(super) pushed: Option<String>,
 }
 
 struct StepLines {
@@ -78,11 +80,18 @@ impl BuildProgress {
             title: if title.is_empty() { String::new() } else { format!("{title} ") },
             is_quiet,
             steps: HashMap::new(),
+            pushed: None,
         }
     }
 
     /// Returns the text to print for an event.
     pub(super) fn lines(&mut self, event: StatusResponse) -> String {
+        if !event.warnings.is_empty() {
+            let shown = event.warnings.iter().filter(|_| !self.is_quiet);
+            return shown
+                .map(|it| format!("{}WARNING: {}\n", self.title, String::from_utf8_lossy(&it.short)))
+                .collect();
+        }
         let mut text: String = event.vertexes.into_iter().map(|vertex| self.step_lines(vertex)).collect();
         for log in event.logs {
             let Some(step) = self.steps.get_mut(&log.vertex) else { continue };
@@ -90,6 +99,9 @@ impl BuildProgress {
             text += &step.take(self.is_quiet);
         }
         for transfer in event.statuses {
+            if let Some((_, digest)) = transfer.id.strip_prefix(PUSHED).and_then(|name| name.split_once('@')) {
+                self.pushed = Some(digest.to_owned());
+            }
             let Some(step) = self.steps.get_mut(&transfer.vertex) else { continue };
             let now_s = transfer.timestamp.unwrap_or_default().seconds;
             if transfer.completed.is_some() || now_s >= step.transfer_shown_s + TRANSFER_INTERVAL_S {

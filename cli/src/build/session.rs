@@ -59,7 +59,7 @@ impl BuildSession {
     pub(super) async fn serve(
         self,
         connection: Box<dyn Transport>,
-        mut progress: BuildProgress,
+        progress: &mut BuildProgress,
     ) -> anyhow::Result<String> {
         let (session, (report_calls, mut reports)) = (Arc::new(self), mpsc::channel(1));
         let handler: rpc::RpcHandler =

@@ -7,8 +7,9 @@ use prost::Message;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use skep_builder::{BuildError, BuildErrorKind, BuildEvent, NoCache, StepNumber, StepOutcome};
+use skep_builder::{BuildError, BuildErrorKind, BuildEvent, NoCache, StepNumber, StepOutcome, WHOLE_BUILD};
 
+use super::exporter::Export;
 use super::job::{BuildFailure, BuildOutput, ClientBuild, event_queue};
 use super::options::FrontendOptions;
 use super::progress::Vertexes;
@@ -22,8 +23,12 @@ use crate::request::{Query, parse_json, registry_logins};
 /// Parameters of the query that have the same names as options.
 const SAME_NAMES: &str = "target platform memory memswap cpushares cpuperiod cpuquota cpusetcpus cpusetmems";
 /// Other parameters, each with the name of its option.
-const RENAMED: [(&str, &str); 3] =
-    [("dockerfile", "filename"), ("networkmode", "force-network-mode"), ("shmsize", "shm-size")];
+const RENAMED: [(&str, &str); 4] = [
+    ("dockerfile", "filename"),
+    ("networkmode", "force-network-mode"),
+    ("shmsize", "shm-size"),
+    ("cgroupparent", "cgroup-parent"),
+];
 
 /// Builds an image.
 pub(crate) async fn build(mut call: Call) -> Answer {
@@ -36,7 +41,7 @@ pub(crate) async fn build(mut call: Call) -> Answer {
     *client.body.get_mut() = Some(call.body.pieces());
     let (events, mut progress) = event_queue();
     let build = ClientBuild::new(&call.api, client, outputs(&call.query, &tags)?, events)?;
-    let mut request = build.request(&options)?;
+    let mut request = build.request(&options).await?;
     let mut lines = match (call.query.text("version"), call.query.flag("q")) {
         ("2", _) => BuildLines::Trace(Vertexes::new("")),
         (_, true) => BuildLines::Quiet,
@@ -51,25 +56,32 @@ pub(crate) async fn build(mut call: Call) -> Answer {
     // A send fails only if the client has disconnected. Then this future is dropped.
     call.progress(|sender| async move {
         let mut has_begun = false;
+        let mut waiting = Vec::new();
         let forward = async {
             while let Some(event) = progress.recv().await {
                 // The status waits for the first instruction, because a syntax error must get 400.
                 has_begun |= matches!(&event, BuildEvent::Started { name, .. } if instruction(name).is_some());
-                if let Some(line) = lines.translate(event) {
-                    let _ = sender.send_json(&line).await;
+                let is_early_warning = !has_begun && matches!(event, BuildEvent::Note { step: WHOLE_BUILD, .. });
+                let line = lines.translate(event);
+                if is_early_warning {
+                    waiting.extend(line);
+                } else if let Some(line) = line {
+                    for line in std::mem::take(&mut waiting).into_iter().chain([line]) {
+                        let _ = sender.send_json(&line).await;
+                    }
                 } else if has_begun {
                     let _ = sender.send("").await;
                 }
             }
         };
         let last = match tokio::join!(async move { build.run(request).await }, forward).0 {
-            Ok(id) => lines.success(&id, &tags),
+            Ok(delivery) => lines.success(&delivery.id, &tags),
             Err(BuildFailure::Builder(error)) if !has_begun && matches!(error.kind, BuildErrorKind::Invalid) => {
                 return Err(HttpError::invalid(error.to_string()));
             }
             Err(failure) => vec![failure_line(&failure)],
         };
-        for line in last {
+        for line in waiting.into_iter().chain(last) {
             let _ = sender.send_json(&line).await;
         }
         Ok(())
@@ -107,6 +119,7 @@ fn options(query: &Query) -> Result<FrontendOptions, HttpError> {
     let ulimits = parameter::<Vec<Ulimit>>(query, "ulimits")?.into_iter();
     set("ulimit", &ulimits.map(|it| format!("{}={}:{}", it.name, it.soft, it.hard)).collect::<Vec<_>>().join(","));
     set("add-hosts", &query.all("extrahosts").collect::<Vec<_>>().join(","));
+    set("cache-from", &parameter::<Vec<String>>(query, "cachefrom")?.join(","));
     if query.flag("nocache") {
         set("no-cache", "");
     }
@@ -116,7 +129,7 @@ fn options(query: &Query) -> Result<FrontendOptions, HttpError> {
     Ok(FrontendOptions { values, ..FrontendOptions::default() })
 }
 
-fn outputs(query: &Query, tags: &[String]) -> Result<Vec<BuildOutput>, HttpError> {
+fn outputs(query: &Query, tags: &[String]) -> Result<Vec<Export>, HttpError> {
     #[derive(Default, Deserialize)]
     #[serde(rename_all = "PascalCase", default)]
     struct Exporter {
@@ -125,11 +138,11 @@ fn outputs(query: &Query, tags: &[String]) -> Result<Vec<BuildOutput>, HttpError
     }
     let exporters: Vec<Exporter> = parameter(query, "outputs")?;
     if exporters.is_empty() {
-        return Ok(vec![BuildOutput::Image { tags: tags.to_vec(), push: false }]);
+        return Ok(vec![BuildOutput::Image { tags: tags.to_vec(), push: false }.into()]);
     }
     let outputs = exporters.into_iter().filter(|it| it.r#type != "cacheonly").map(|mut it| {
         it.attrs.entry("name".to_owned()).or_insert_with(|| tags.join(","));
-        BuildOutput::from_exporter(&it.r#type, &it.attrs)
+        Export::parse(&it.r#type, it.attrs)
     });
     outputs.collect()
 }
@@ -140,7 +153,7 @@ async fn has_no_cache_source(call: &Call) -> Result<bool, HttpError> {
     Ok(!names.is_empty() && blocking(move || names.iter().all(|name| images.get(name).is_err())).await)
 }
 
-/// Returns the line for a step such as `[build 2/5] RUN make`, or for a setting such as `ENV A=1`.
+/// Returns the line for a step such as `[2/5] RUN make`, or for a trigger, which has no number.
 /// Returns `None` for internal steps.
 fn instruction(name: &str) -> Option<String> {
     let Some((place, text)) = name.strip_prefix('[').and_then(|name| name.split_once("] ")) else {
@@ -178,6 +191,7 @@ impl BuildLines {
             }
             BuildEvent::Output { is_stderr: false, data, .. } => String::from_utf8_lossy(&data).into_owned(),
             BuildEvent::Output { data, .. } => format!("\x1b[91m{}\x1b[0m", String::from_utf8_lossy(&data)),
+            BuildEvent::Note { step: WHOLE_BUILD, text } => format!("[Warning] {text}\n"),
             BuildEvent::Note { text, .. } => format!(" ---> {text}\n"),
             BuildEvent::Finished { step, outcome } if running.remove(&step) && outcome == StepOutcome::Cached => {
                 " ---> Using cache\n".to_owned()

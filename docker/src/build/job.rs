@@ -1,22 +1,23 @@
 //! Runs a build for a client, and delivers the result to its outputs.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::io::{BufWriter, Write};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use skep_builder::{
-    BuildClient, BuildError, BuildEvent, BuildRequest, Builder, BuiltImage, ErrorLocation, FolderEntryKind, StepNumber,
-    StepOutcome,
+    BuildClient, BuildError, BuildEvent, BuildRequest, Builder, BuiltImage, CheckReport, ErrorLocation,
+    FolderEntryKind, StepNumber, StepOutcome, WHOLE_BUILD,
 };
 use skep_image::registry::PullProgress;
 use skep_image_reference::ImageReference;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
+use super::exporter::Export;
 use super::files::send_files;
 use super::options::FrontendOptions;
+use super::progress::PUSHED;
 use super::rpc::{CHUNK_BYTES, Rpc};
 use super::session::{OUTPUT_KEY, SessionClient, WRITE_OUTPUT};
 use crate::call::ApiState;
@@ -47,20 +48,6 @@ pub enum BuildOutput {
 }
 
 impl BuildOutput {
-    /// Translates one of BuildKit's exporters.
-    pub(super) fn from_exporter(kind: &str, attributes: &HashMap<String, String>) -> Result<Self, HttpError> {
-        let names = attributes.get("name").into_iter().flat_map(|names| names.split(','));
-        let tags = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
-        match kind {
-            // With this exporter, the client pushes by itself.
-            "moby" => Ok(Self::Image { tags, push: false }),
-            "image" => Ok(Self::Image { tags, push: attributes.get("push").is_some_and(|push| push == "true") }),
-            "local" => Ok(Self::Folder),
-            "tar" => Ok(Self::Archive),
-            _ => Err(HttpError::invalid(format!("failed to use the output type {kind:?}: choose image, local or tar"))),
-        }
-    }
-
     fn check(&self) -> Result<(), HttpError> {
         match self {
             Self::Image { tags, push: true } if tags.is_empty() => {
@@ -127,8 +114,15 @@ pub(super) struct ClientBuild {
     api: Arc<ApiState>,
     builder: Builder,
     client: Arc<SessionClient>,
-    outputs: Vec<BuildOutput>,
+    outputs: Vec<Export>,
     events: mpsc::Sender<BuildEvent>,
+}
+
+/// An image that has reached its outputs.
+pub(super) struct Delivery {
+    pub(super) id: String,
+    /// The digest of the manifest, if the daemon has pushed the image.
+    pub(super) pushed: Option<String>,
 }
 
 /// Returns the queue for the events of a build.
@@ -140,22 +134,26 @@ impl ClientBuild {
     pub(super) fn new(
         api: &Arc<ApiState>,
         client: SessionClient,
-        outputs: Vec<BuildOutput>,
+        outputs: Vec<Export>,
         events: mpsc::Sender<BuildEvent>,
     ) -> Result<Self, HttpError> {
-        outputs.iter().try_for_each(BuildOutput::check)?;
+        outputs.iter().try_for_each(|export| export.output.check())?;
         let builder = api.builder.get().cloned().ok_or_else(|| HttpError::unsupported("this API has no builder"))?;
         let client = SessionClient { api: Some(Arc::clone(api)), ..client };
         Ok(Self { api: Arc::clone(api), builder, client: Arc::new(client), outputs, events })
     }
 
-    pub(super) fn request(&self, options: &FrontendOptions) -> Result<BuildRequest, HttpError> {
+    /// Returns the request for the builder, and warns of the options that have no effect.
+    pub(super) async fn request(&self, options: &FrontendOptions) -> Result<BuildRequest, HttpError> {
+        for text in options.warnings() {
+            self.warn(text.to_owned()).await;
+        }
         options.request(self.api.config.settings.bridge_address.addr())
     }
 
     /// Plans the build without running it.
-    pub(super) async fn check(&self, request: BuildRequest) -> Result<(), BuildFailure> {
-        Ok(self.builder.check(request, self.client.clone()).await?)
+    pub(super) async fn check(&self, request: BuildRequest) -> Result<CheckReport, BuildFailure> {
+        Ok(self.builder.review(request, self.client.clone(), self.events.clone()).await?)
     }
 
     /// Runs the steps.
@@ -168,18 +166,27 @@ impl ClientBuild {
         }
     }
 
-    /// Runs the steps and delivers the result. Returns the id of the image.
-    pub(super) async fn run(&self, request: BuildRequest) -> Result<String, BuildFailure> {
+    /// Runs the steps and delivers the result.
+    pub(super) async fn run(&self, request: BuildRequest) -> Result<Delivery, BuildFailure> {
         self.deliver(&self.build(request).await?).await
     }
 
-    /// Delivers an image to all outputs, and returns its id.
-    pub(super) async fn deliver(&self, image: &BuiltImage) -> Result<String, BuildFailure> {
-        for (step, output) in (FIRST_OUTPUT_STEP..).zip(&self.outputs) {
+    /// Delivers an image to all outputs.
+    pub(super) async fn deliver(&self, image: &BuiltImage) -> Result<Delivery, BuildFailure> {
+        let mut pushed = None;
+        for (step, Export { output, splits_platforms, ignored }) in (FIRST_OUTPUT_STEP..).zip(&self.outputs) {
+            for key in ignored {
+                self.warn(format!("the output option {key:?} has no effect in Skep's builder")).await;
+            }
             let place = if matches!(output, BuildOutput::Image { .. }) { "image" } else { "client" };
             self.report(BuildEvent::Started { step, name: format!("exporting to {place}") }).await;
             let result = match output {
-                BuildOutput::Image { tags, push } => self.store(step, image, tags, *push).await,
+                BuildOutput::Image { tags, push } => {
+                    self.store(step, image, tags, *push).await.map(|digest| pushed = digest.or(pushed.take()))
+                }
+                BuildOutput::Folder if *splits_platforms => {
+                    send_folder(self.open_output(step)?, image.in_platform_folder()).await
+                }
                 BuildOutput::Folder => send_folder(self.open_output(step)?, image.clone()).await,
                 BuildOutput::Archive => send_archive(self.open_output(step)?, image.clone()).await,
             };
@@ -188,7 +195,12 @@ impl ClientBuild {
             self.report(BuildEvent::Finished { step, outcome }).await;
             result?;
         }
-        Ok(image.id().to_string())
+        Ok(Delivery { id: image.id().to_string(), pushed })
+    }
+
+    /// Shows a warning about the whole build.
+    pub(super) async fn warn(&self, text: String) {
+        self.report(BuildEvent::Note { step: WHOLE_BUILD, text }).await;
     }
 
     pub(super) async fn report(&self, event: BuildEvent) {
@@ -200,13 +212,15 @@ impl ClientBuild {
         self.report(BuildEvent::Transfer { step, name, bytes: 0, total_bytes: 0, is_done: true }).await;
     }
 
+    /// Stores an image. Returns the digest of its manifest after a push.
     async fn store(
         &self,
         step: StepNumber,
         image: &BuiltImage,
         tags: &[String],
         push: bool,
-    ) -> Result<(), BuildFailure> {
+    ) -> Result<Option<String>, BuildFailure> {
+        let mut digest = None;
         self.builder.store(image, tags).await?;
         self.report_done(step, format!("writing image {}", image.id())).await;
         for tag in tags {
@@ -218,10 +232,11 @@ impl ClientBuild {
                 let progress = watch::Sender::new(PullProgress::default());
                 let pushed =
                     self.api.config.images.push(tag, login.as_ref(), &progress).await.map_err(HttpError::from)?;
-                self.report_done(step, format!("pushing manifest for {name}@{}", pushed.digest)).await;
+                self.report_done(step, format!("{PUSHED}{name}@{}", pushed.digest)).await;
+                digest = Some(pushed.digest.to_string());
             }
         }
-        Ok(())
+        Ok(digest)
     }
 
     fn open_output(&self, step: StepNumber) -> Result<Rpc, BuildFailure> {

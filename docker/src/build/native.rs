@@ -124,14 +124,22 @@ impl NativeBuild {
         events: mpsc::Sender<BuildEvent>,
     ) -> Result<String, BuildFailure> {
         let client = SessionClient { session: Some(session), rights, ..SessionClient::default() };
-        let build = ClientBuild::new(api, client, self.outputs, events)?;
+        let build = ClientBuild::new(api, client, self.outputs.into_iter().map(Into::into).collect(), events)?;
         let options = FrontendOptions { values: self.options, entitlements: self.entitlements, ..Default::default() };
-        let mut request = build.request(&options)?;
+        let mut request = build.request(&options).await?;
         request.client_command = None;
         if let Some(ClientDockerfile { name, text, ignore }) = self.dockerfile {
             request.dockerfile = DockerfileSource::Text { name, text, ignore };
         }
-        if self.only_checks { build.check(request).await.map(|()| String::new()) } else { build.run(request).await }
+        if !self.only_checks {
+            return Ok(build.run(request).await?.id);
+        }
+        let report = build.check(request).await?;
+        for warning in &report.warnings {
+            build.warn(warning.to_string()).await;
+        }
+        report.verdict()?;
+        Ok(String::new())
     }
 }
 

@@ -12,6 +12,10 @@ use super::session::UPLOAD_URL;
 use crate::error::HttpError;
 use crate::model::{HostConfig, host_line, resources};
 
+/// The warning for a build that names a cache to import or to export.
+pub(super) const NO_CACHE_TRANSFER: &str =
+    "--cache-from and --cache-to transfer no cache; a build has only the cache of its node";
+
 /// The options of a build.
 #[derive(Default)]
 pub(super) struct FrontendOptions {
@@ -58,6 +62,20 @@ impl FrontendOptions {
             client_command: Some("docker".to_owned()),
             ..BuildRequest::default()
         })
+    }
+
+    /// Returns a warning for each kind of option that has no effect.
+    pub(super) fn warnings(&self) -> Vec<&'static str> {
+        let attests = self.group("attest:").values().any(|value| !value.contains("disabled=true"));
+        let cases = [
+            (self.get("cache-from").or(self.get("cache-imports")).is_some(), NO_CACHE_TRANSFER),
+            (
+                self.get("cgroup-parent").is_some(),
+                "--cgroup-parent has no effect; all steps run below that of the daemon",
+            ),
+            (attests, "the image gets no attestations; they need a builder from docker buildx create"),
+        ];
+        cases.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text).collect()
     }
 
     /// Returns the value of an option, unless it is empty.

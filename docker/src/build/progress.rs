@@ -1,10 +1,10 @@
 //! Translates the events of a build to BuildKit's progress messages, in which a step is a *vertex*.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use bollard_buildkit_proto::google::protobuf::Timestamp;
-use bollard_buildkit_proto::moby::buildkit::v1::{StatusResponse, Vertex, VertexLog, VertexStatus};
-use skep_builder::{BuildEvent, StepNumber, StepOutcome};
+use bollard_buildkit_proto::moby::buildkit::v1::{StatusResponse, Vertex, VertexLog, VertexStatus, VertexWarning};
+use skep_builder::{BuildEvent, StepNumber, StepOutcome, WHOLE_BUILD};
 use skep_image::Digest;
 
 use crate::call::now_ns;
@@ -14,11 +14,12 @@ pub(super) struct Vertexes {
     /// Makes the digests unique, because a client shows the steps of several builds together.
     build: String,
     running: HashMap<StepNumber, Vertex>,
+    warnings: HashSet<String>,
 }
 
 impl Vertexes {
     pub(super) fn new(build: &str) -> Self {
-        Self { build: build.to_owned(), running: HashMap::new() }
+        Self { build: build.to_owned(), running: HashMap::new(), warnings: HashSet::new() }
     }
 
     fn digest(&self, step: StepNumber) -> String {
@@ -37,6 +38,28 @@ impl Vertexes {
             }
             BuildEvent::Output { step, is_stderr, data } => {
                 status.logs.push(log(step, if is_stderr { 2 } else { 1 }, data.into()));
+            }
+            BuildEvent::Note { step: WHOLE_BUILD, text } => {
+                if self.warnings.insert(text.clone()) {
+                    // Docker's clients drop a warning that belongs to no step.
+                    let digest = self.digest(StepNumber::MAX);
+                    if self.warnings.len() == 1 {
+                        let name = "[internal] check the Dockerfile and the options".to_owned();
+                        status.vertexes.push(Vertex {
+                            digest: digest.clone(),
+                            name,
+                            started: now,
+                            completed: now,
+                            ..Vertex::default()
+                        });
+                    }
+                    status.warnings.push(VertexWarning {
+                        vertex: digest,
+                        level: 1,
+                        short: text.into(),
+                        ..Default::default()
+                    });
+                }
             }
             BuildEvent::Note { step, text } => status.logs.push(log(step, 2, format!("{text}\n").into())),
             BuildEvent::Transfer { step, name, bytes, total_bytes, is_done } => status.statuses.push(VertexStatus {
@@ -67,6 +90,10 @@ impl Vertexes {
         status
     }
 }
+
+/// The start of the transfer by which clients learn the `NAME@DIGEST` of a pushed image.
+#[doc(hidden)]
+pub const PUSHED: &str = "pushing manifest for ";
 
 /// The error by which clients recognize a cancelled step.
 pub const CANCELLED: &str = "context canceled";

@@ -40,7 +40,13 @@ pub(super) fn request_for(graph: &pb::Definition) -> Option<BuildRequest> {
     let instruction = match source.identifier.split_once("://")? {
         ("git", rest) if !unpacks => {
             let fragment = rest.find('#').map_or("", |start| &rest[start..]);
-            request.context = ContextSource::Url(attribute("git.fullurl")? + fragment);
+            let options = [
+                attribute("git.checksum").map(|commit| format!("checksum={commit}")),
+                attribute("git.keepgitdir").map(|value| format!("keep-git-dir={value}")),
+                attribute("git.skipsubmodules").map(|value| format!("submodules={}", value != "true")),
+            ];
+            let query = Vec::from_iter(options.into_iter().flatten()).join("&");
+            request.context = ContextSource::Url(format!("{}?{query}{fragment}", attribute("git.fullurl")?));
             "COPY . /"
         }
         ("http" | "https", _) if unpacks => {

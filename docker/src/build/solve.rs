@@ -14,14 +14,15 @@ use bollard_buildkit_proto::moby::buildkit::v1::{Exporter, SolveRequest, SolveRe
 use bollard_buildkit_proto::pb;
 use prost::Message;
 use serde_json::json;
-use skep_builder::{BuildEvent, BuiltImage, StepOutcome};
+use skep_builder::{BuildEvent, BuiltImage, CheckReport, StepOutcome};
 use skep_image::Digest;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::job::{BuildFailure, BuildOutput, ClientBuild, event_queue, full_name};
-use super::options::FrontendOptions;
+use super::exporter::Export;
+use super::job::{BuildFailure, BuildOutput, ClientBuild, Delivery, event_queue, full_name};
+use super::options::{FrontendOptions, NO_CACHE_TRANSFER};
 use super::progress::Vertexes;
 use super::remote_files;
 use super::rendezvous::{ARRIVAL_TIME_MAX, Offered, Rendezvous};
@@ -73,7 +74,7 @@ impl Solver {
                 .exporters
                 .push(Exporter { r#type: request.exporter_deprecated, attrs: request.exporter_attrs_deprecated });
         }
-        let outputs = request.exporters.iter().map(|it| BuildOutput::from_exporter(&it.r#type, &it.attrs));
+        let outputs = request.exporters.into_iter().map(|it| Export::parse(&it.r#type, it.attrs));
         let outputs = outputs.collect::<Result<Vec<_>, _>>()?;
         let has_session = !request.session.is_empty();
         let session = if has_session { self.api.build_sessions.find(&request.session).await } else { None };
@@ -85,31 +86,35 @@ impl Solver {
             build.report(BuildEvent::Started { step: 0, name }).await;
             build.report(BuildEvent::Finished { step: 0, outcome: StepOutcome::Done }).await;
         }
-        let id = if request.frontend.is_empty() && request.definition.is_none() {
+        if request.cache.is_some_and(|cache| !cache.imports.is_empty() || !cache.exports.is_empty()) {
+            build.warn(NO_CACHE_TRANSFER.to_owned()).await;
+        }
+        let delivery = if request.frontend.is_empty() && request.definition.is_none() {
             self.follow_client(&request.r#ref, build, request.entitlements).await?
         } else {
             let options = self.options(&request.frontend, request.frontend_attrs, request.frontend_inputs).await?;
-            Some(build.run(build.request(&FrontendOptions { entitlements: request.entitlements, ..options })?).await?)
+            let options = FrontendOptions { entitlements: request.entitlements, ..options };
+            Some(build.run(build.request(&options).await?).await?)
         };
         let mut exporter_response = HashMap::new();
-        for output in outputs {
-            if let (BuildOutput::Image { tags, .. }, Some(id)) = (output, &id) {
+        for export in outputs {
+            if let (BuildOutput::Image { tags, .. }, Some(Delivery { id, pushed })) = (export.output, &delivery) {
                 let names = tags.iter().filter_map(|tag| Some(full_name(&skep_image::parse_reference(tag).ok()?)));
                 exporter_response.insert("image.name".to_owned(), names.collect::<Vec<_>>().join(","));
-                exporter_response.insert("containerimage.digest".to_owned(), id.clone());
+                exporter_response.insert("containerimage.digest".to_owned(), pushed.as_ref().unwrap_or(id).clone());
                 exporter_response.insert("containerimage.config.digest".to_owned(), id.clone());
             }
         }
         Ok(SolveResponse { exporter_response })
     }
 
-    /// Waits for `Return`, and delivers its result. Returns the id of the image, if there is one.
+    /// Waits for `Return`, and delivers its result, if there is one.
     async fn follow_client(
         &self,
         id: &str,
         build: ClientBuild,
         entitlements: Vec<String>,
-    ) -> Result<Option<String>, Status> {
+    ) -> Result<Option<Delivery>, Status> {
         let (returns, mut returned) = mpsc::channel(1);
         let open = Arc::new(OpenBuild { build, entitlements, results: Mutex::default(), returns });
         let _offered = self.builds.offer(id, Arc::clone(&open));
@@ -121,9 +126,9 @@ impl Solver {
             Some(result::Result::Ref(reference)) if !reference.id.is_empty() => self.result(&reference.id).await?,
             _ => return Ok(None),
         };
-        let id = open.build.deliver(&image).await?;
+        let delivery = open.build.deliver(&image).await?;
         self.keep_for_late_calls(std::mem::take(&mut *open.results.lock().await));
-        Ok(Some(id))
+        Ok(Some(delivery))
     }
 
     /// Drops an offer only when no further call can be expected to need it.
@@ -157,7 +162,7 @@ impl Solver {
             None => {
                 let options = self.options(&call.frontend, call.frontend_opt, call.frontend_inputs).await?;
                 let options = FrontendOptions { entitlements: open.entitlements.clone(), ..options };
-                (open.build.request(&options)?, options)
+                (open.build.request(&options).await?, options)
             }
         };
         let mut result = frontend::Result::default();
@@ -170,11 +175,7 @@ impl Solver {
                 results.push(self.results.offer(&id, image));
                 result.result = Some(result::Result::Ref(frontend::Ref { def: Some(graph_of(&id)), id }));
             }
-            Some("frontend.lint") => {
-                open.build.check(request).await?;
-                // The builder finds errors, but has no rules of style. So the report has no warnings.
-                result.metadata.insert("result.json".to_owned(), "{}".into());
-            }
+            Some("frontend.lint") => result.metadata = check_result(&open.build.check(request).await?),
             Some(other) => {
                 let name = other.trim_start_matches("frontend.");
                 return Err(Status::unknown(format!(
@@ -210,6 +211,19 @@ impl Solver {
         }
         Ok(options)
     }
+}
+
+/// Returns the answer from which the client prints the warnings and takes its exit code.
+fn check_result(report: &CheckReport) -> HashMap<String, Vec<u8>> {
+    let mut warnings = Vec::new();
+    for warning in &report.warnings {
+        let range = json!({"start": {"line": warning.lines.start}, "end": {"line": warning.lines.end}});
+        warnings.push(json!({"ruleName": warning.rule, "detail": warning.text, "location": {"ranges": [range]}}));
+    }
+    let source = json!({"filename": report.file, "data": BASE64_STANDARD.encode(&report.text)});
+    let code = if warnings.is_empty() { "0" } else { "1" };
+    let document = json!({"warnings": warnings, "sources": [source]}).to_string();
+    [("result.json".to_owned(), document.into()), ("result.statuscode".to_owned(), code.into())].into()
 }
 
 fn unknown_build(id: &str) -> Status {

@@ -1,11 +1,12 @@
 //! Downloads files from web servers, with the proxies and root certificates of registries.
 
-use std::io;
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, LAST_MODIFIED, LOCATION, PROXY_AUTHORIZATION, USER_AGENT};
+use flate2::write::MultiGzDecoder;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_ENCODING, LAST_MODIFIED, LOCATION, PROXY_AUTHORIZATION, USER_AGENT};
 use http::{Request, Response, Uri};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
@@ -23,9 +24,18 @@ const REDIRECTS_MAX: usize = 20;
 /// A download fails if the server sends nothing for this time.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
+/// The decoder gets this many bytes at a time, so that its output stays below a few megabytes.
+const ENCODED_BYTES_MAX: usize = 4096;
+
 /// A running download.
 #[derive(Debug)]
-pub struct WebFile(Response<Incoming>);
+pub struct WebFile {
+    response: Response<Incoming>,
+    /// Undoes `Content-Encoding: gzip`, which some servers use for every client.
+    decoder: Option<MultiGzDecoder<Vec<u8>>>,
+    /// The bytes that the decoder has not got yet.
+    rest: Bytes,
+}
 
 impl WebFile {
     /// Requests an absolute URL and follows redirects. Only the first server gets `authorization`.
@@ -42,7 +52,12 @@ impl WebFile {
             let response = get(&settings, &url, authorization.filter(|_| same_server(&first, &url))).await?;
             let status = response.status();
             if status.is_success() {
-                return Ok(Self(response));
+                let is_gzip = response
+                    .headers()
+                    .get(CONTENT_ENCODING)
+                    .is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"gzip"));
+                let decoder = is_gzip.then(|| MultiGzDecoder::new(Vec::new()));
+                return Ok(Self { response, decoder, rest: Bytes::new() });
             }
             let location = response.headers().get(LOCATION).filter(|_| status.is_redirection());
             let next = location.and_then(|location| resolve(&url, location.as_bytes()));
@@ -54,17 +69,24 @@ impl WebFile {
     /// Returns the Unix time of the header `Last-Modified`.
     #[must_use]
     pub fn modified_seconds(&self) -> Option<i64> {
-        let text = self.0.headers().get(LAST_MODIFIED)?;
+        let text = self.response.headers().get(LAST_MODIFIED)?;
         jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok().map(jiff::Timestamp::as_second)
     }
 
     /// Returns the next part of the file, or `None` at its end.
     ///
     /// # Errors
-    /// If the connection breaks.
+    /// If the connection breaks, or if compressed data is damaged.
     pub async fn read(&mut self) -> io::Result<Option<Bytes>> {
-        let frame = timeout(SILENCE_MAX, self.0.frame()).await?.transpose().map_err(io::Error::other)?;
-        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+        if self.rest.is_empty() {
+            let Some(frame) = timeout(SILENCE_MAX, self.response.frame()).await? else {
+                return self.decoder.take().map(|decoder| decoder.finish().map(Bytes::from)).transpose();
+            };
+            self.rest = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+        }
+        let Some(decoder) = &mut self.decoder else { return Ok(Some(std::mem::take(&mut self.rest))) };
+        decoder.write_all(&self.rest.split_to(self.rest.len().min(ENCODED_BYTES_MAX)))?;
+        Ok(Some(std::mem::take(decoder.get_mut()).into()))
     }
 }
 
