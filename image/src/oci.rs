@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::layer::compression::Compression;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -60,9 +61,9 @@ impl OciManifest {
     }
 }
 
-/// Creates a manifest in Docker's format, which all registries accept. `layers` contains the digest
-/// and the size of each compressed layer, lowest first.
-pub(crate) fn new_manifest<'a>(config: &Document, layers: impl Iterator<Item = (&'a Digest, u64)>) -> Document {
+/// Creates a manifest. `layers` contains the digest, the size and the compression of each layer, lowest
+/// first. Prefers Docker's format, which all registries accept, but which knows only gzip.
+pub(crate) fn new_manifest(config: &Document, layers: &[(&Digest, u64, Compression)]) -> Document {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct IndexEntry<'a> {
@@ -78,11 +79,20 @@ pub(crate) fn new_manifest<'a>(config: &Document, layers: impl Iterator<Item = (
         config: IndexEntry<'a>,
         layers: Vec<IndexEntry<'a>>,
     }
+    let is_docker = layers.iter().all(|(.., compression)| *compression == Compression::Gzip);
+    let layer_type = |compression| match compression {
+        _ if is_docker => DOCKER_LAYER,
+        Compression::Gzip => "application/vnd.oci.image.layer.v1.tar+gzip",
+        Compression::Zstd => "application/vnd.oci.image.layer.v1.tar+zstd",
+        _ => "application/vnd.oci.image.layer.v1.tar",
+    };
+    let config_type = if is_docker { DOCKER_CONFIG } else { CONFIG_TYPES[0] };
+    let layers = layers.iter().map(|&(digest, size, kind)| IndexEntry { media_type: layer_type(kind), size, digest });
     let manifest = Manifest {
         schema_version: 2,
-        media_type: DOCKER_MANIFEST,
-        config: IndexEntry { media_type: DOCKER_CONFIG, size: config.bytes.len() as u64, digest: &config.digest },
-        layers: layers.map(|(digest, size)| IndexEntry { media_type: DOCKER_LAYER, size, digest }).collect(),
+        media_type: if is_docker { DOCKER_MANIFEST } else { MANIFEST_TYPES[0] },
+        config: IndexEntry { media_type: config_type, size: config.bytes.len() as u64, digest: &config.digest },
+        layers: layers.collect(),
     };
     let bytes = serde_json::to_vec(&manifest).expect("text and numbers can be written as JSON");
     Document { digest: Digest::of(&bytes), bytes }

@@ -261,7 +261,7 @@ fn read_entry(helper: &str, answer: Result<String, CredentialError>) -> Result<O
         action: "get",
         message: "its answer is not valid JSON".to_owned(),
     };
-    entry.map(|entry| Some(entry.into_credentials())).map_err(invalid)
+    entry.map(HelperEntry::into_credentials).map_err(invalid)
 }
 
 fn program(helper: &str) -> String {
@@ -309,6 +309,18 @@ mod tests {
         assert!(store.erase("reg.io").unwrap() && !store.erase("reg.io").unwrap());
         assert_eq!((store.get("reg.io").unwrap(), store.get("docker.io").unwrap()), (None, Some(password("two"))));
         assert_eq!(fs::read_dir(directory.path().join("new")).unwrap().count(), 1, "no temporary file is left");
+    }
+
+    #[test]
+    fn empty_answer_of_a_helper_is_no_login() {
+        for (answer, expected) in [
+            (r#"{"ServerURL": "reg.io", "Username": "", "Secret": ""}"#, None),
+            (r#"{"Username": "<token>", "Secret": ""}"#, None),
+            ("{}", None),
+            (r#"{"Username": "me", "Secret": "one"}"#, Some(password("one"))),
+        ] {
+            assert_eq!(read_entry("pass", Ok(answer.to_owned())).unwrap(), expected, "{answer}");
+        }
     }
 
     #[test]

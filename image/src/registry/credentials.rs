@@ -87,7 +87,9 @@ impl Credentials {
 pub(super) struct HelperEntry {
     #[serde(rename = "ServerURL", default)]
     pub(super) server_url: String,
+    #[serde(default)]
     username: String,
+    #[serde(default)]
     secret: String,
 }
 
@@ -100,11 +102,15 @@ impl HelperEntry {
         Self { server_url: server_key(registry).to_owned(), username: username.to_owned(), secret: secret.clone() }
     }
 
-    pub(super) fn into_credentials(self) -> Credentials {
-        if self.username == TOKEN_USER {
-            return Credentials::IdentityToken(self.secret);
+    /// Returns `None` for an empty secret, with which some helpers answer for an unknown server.
+    pub(super) fn into_credentials(self) -> Option<Credentials> {
+        if self.secret.is_empty() {
+            return None;
         }
-        Credentials::Password { username: self.username, password: self.secret }
+        if self.username == TOKEN_USER {
+            return Some(Credentials::IdentityToken(self.secret));
+        }
+        Some(Credentials::Password { username: self.username, password: self.secret })
     }
 }
 
@@ -155,7 +161,7 @@ impl DockerConfig {
         }
         let auth = text("auth")?.trim_end_matches('=');
         let decoded = String::from_utf8(STANDARD_NO_PAD.decode(auth).ok()?).ok()?;
-        let (username, password) = decoded.split_once(':')?;
+        let (username, password) = decoded.split_once(':').filter(|login| *login != ("", ""))?;
         // Older versions of Docker padded the text with zero bytes.
         let password = password.trim_end_matches('\0').to_owned();
         Some(Credentials::Password { username: username.to_owned(), password })

@@ -69,8 +69,26 @@ async fn push(
     }
     let (images, source) = (registries.images.clone(), name.clone());
     let outgoing = Arc::new(blocking(move || images.send(&source)).await?);
-    progress.send_replace(initial_progress(&outgoing));
     let sources = sources(name, outgoing.layers());
+    let has_sources = !sources.is_empty();
+    match send(registries, (name, credentials), Arc::clone(&outgoing), sources, progress).await {
+        // A token service can refuse the whole token because of one repository that the user may not read.
+        Err(error) if has_sources && !error.is_unavailable() && !error.is_local() => {
+            send(registries, (name, credentials), outgoing, BTreeSet::new(), progress).await
+        }
+        pushed => pushed,
+    }
+}
+
+/// Uploads an image. The registry may copy layers from the repositories in `sources`.
+async fn send(
+    registries: &Registries,
+    (name, credentials): (&ImageReference, Option<&Credentials>),
+    outgoing: Arc<OutgoingImage>,
+    sources: BTreeSet<String>,
+    progress: &watch::Sender<PullProgress>,
+) -> Result<PushedImage, RegistryError> {
+    progress.send_replace(initial_progress(&outgoing));
     let endpoint = registry_endpoint(name.registry());
     let session = RegistrySession::new(&registries.settings, &registries.tokens, endpoint, name.path(), credentials);
     let session = session.for_push(sources.iter().cloned());

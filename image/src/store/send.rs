@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use super::image_store::ContentLease;
 use crate::catalogue::Catalogue;
 use crate::digest::{Digest, Hasher};
 use crate::error::ImageError;
+use crate::layer::compression::{Compression, peek};
 use crate::layer::gzip;
 use crate::oci::{Document, OciManifest, new_manifest};
 
@@ -98,7 +99,11 @@ impl ImageStore {
                 continue;
             }
             leases.push(self.lease(layer).ok_or_else(|| ImageError::NoLayer { layer: layer.to_string() })?);
-            let known = packed.get(layer).copied().or_else(|| catalogue.packed(layer).next());
+            // No media type stands for xz or bzip2, so a new manifest needs another copy of such a layer.
+            let has_type = |blob: &&Digest| {
+                !matches!(compression(&self.inner.dir.blob(blob)), Compression::Xz | Compression::Bzip2)
+            };
+            let known = packed.get(layer).copied().or_else(|| catalogue.packed(layer).find(has_type));
             let packed = known.and_then(|blob| self.lease_packed(blob)).map(|[blob, unpacked]| {
                 let digest = blob.digest.clone();
                 leases.extend([blob, unpacked]);
@@ -239,7 +244,8 @@ impl OutgoingImage {
         let new = || {
             let catalogue = self.store.catalogue();
             let packed = catalogue.diff_ids(&self.id).filter_map(|id| layers.iter().find(|layer| layer.diff_id == *id));
-            new_manifest(&self.config, packed.map(|layer| (&layer.digest, layer.size_bytes)))
+            let entries: Vec<_> = packed.map(|it| (&it.digest, it.size_bytes, compression(&it.path))).collect();
+            new_manifest(&self.config, &entries)
         };
         self.manifest.clone().unwrap_or_else(new)
     }
@@ -269,6 +275,12 @@ impl OutgoingImage {
         })?;
         Ok(())
     }
+}
+
+/// Returns the compression of a stored layer. The upload reports a file that cannot be read.
+fn compression(path: &Path) -> Compression {
+    let start = File::open(path).and_then(|file| peek(file, Compression::MAGIC_BYTES));
+    start.map_or(Compression::Gzip, |(start, _)| Compression::detect(&start))
 }
 
 /// Writes a compressed layer, computes its digest, and tells readers how much is written.

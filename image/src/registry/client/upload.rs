@@ -72,12 +72,13 @@ impl RegistrySession {
         }
         let mut upload = None;
         if let Some(other) = other {
-            let answer = self.begin(&format!("?mount={}&from={other}", source.digest)).await?;
-            if answer.response.status() == StatusCode::CREATED {
-                return Ok(UploadOutcome::Mounted);
+            let path = format!("/v2/{}/blobs/uploads/?mount={}&from={other}", self.repository, source.digest);
+            match self.call(&path, &RegistryRequest::new(Method::POST)).await {
+                Ok(answer) if answer.response.status() == StatusCode::CREATED => return Ok(UploadOutcome::Mounted),
+                // The registry cannot copy the content, and has begun an upload instead.
+                Ok(answer) => upload = self.next_upload(&answer, 0).ok(),
+                Err(error) => tracing::debug!(blob = %source.digest, %error, "a mount has failed; uploading"),
             }
-            // The registry cannot copy the content, and has begun an upload instead.
-            upload = Some(self.next_upload(&answer, 0)?);
         }
         self.send_content(source, upload).await?;
         Ok(UploadOutcome::Sent)
@@ -117,6 +118,8 @@ impl RegistrySession {
         // The highest offset reached so far. Only bytes beyond this offset count as progress.
         // Otherwise, an upload that always breaks at the same offset would be retried forever.
         let mut furthest = 0;
+        // The size of parts is a guess until the registry has refused a request as too large, or a part.
+        let mut is_guess = true;
         loop {
             let mut upload = match next {
                 Some(upload) => upload,
@@ -130,11 +133,18 @@ impl RegistrySession {
                 // smaller parts.
                 RegistryError::Status { status: 413, .. } if part_bytes > self.http.part_bytes => {
                     part_bytes = self.http.part_bytes;
+                    is_guess = false;
                     None
                 }
-                // The registry has lost the upload, or a part of the uploaded data. So begin again.
+                // Some registries take no parts, or only small ones. So begin again with one request.
+                error if is_refusal(error) && is_guess && part_bytes < source.size_bytes => {
+                    part_bytes = u64::MAX;
+                    is_guess = false;
+                    None
+                }
+                // The registry has lost the upload or a part of it, or continues no upload. So begin again.
                 RegistryError::NotFound { .. } if was_accepted => None,
-                RegistryError::Status { status: 400 | 416, .. } if before > 0 => None,
+                error if is_refusal(error) && before > 0 => None,
                 // The registry has accepted some bytes, so it was reachable a moment ago. Try to
                 // continue.
                 RegistryError::Unreachable { .. } if was_accepted => self.stored_part(source, &upload).await,
@@ -145,10 +155,12 @@ impl RegistrySession {
             if offset >= furthest + PROGRESS_BYTES_MIN {
                 furthest = offset;
                 backoff.reset();
-            } else if matches!(error, RegistryError::Interrupted { .. }) {
+            } else if is_guess && matches!(error, RegistryError::Interrupted { .. }) {
                 // The cause may be a proxy that rejects large requests: it can reset the connection
-                // before its 413 response arrives. So retry with smaller parts.
-                part_bytes = self.http.part_bytes;
+                // before its 413 response arrives. So retry with smaller parts. A registry can refuse a
+                // part in the same way, so the two forms take turns until a part has arrived.
+                let tries_parts = part_bytes == u64::MAX || was_accepted;
+                part_bytes = if tries_parts { self.http.part_bytes } else { u64::MAX };
             }
             let Some(delay) = backoff.next(error.retry_after(), chance()) else { return Err(error) };
             tracing::debug!(blob = %source.digest, %error, offset, "an upload was interrupted; continuing");
@@ -249,6 +261,13 @@ impl RegistrySession {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns whether the registry has answered, and would refuse the same request again.
+fn is_refusal(error: &RegistryError) -> bool {
+    let is_answer =
+        matches!(error, RegistryError::Status { .. } | RegistryError::NotFound { .. } | RegistryError::Denied { .. });
+    is_answer && !error.is_temporary()
 }
 
 pub(super) fn octets() -> HeaderMap {

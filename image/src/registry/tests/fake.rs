@@ -71,6 +71,10 @@ pub(super) struct FakeState {
     pub(super) lacks_head: bool,
     /// Whether the next upload must have no length. All others must have one.
     pub(super) expects_stream: bool,
+    /// The status for each request whose URL contains this text.
+    pub(super) refused: Option<(&'static str, u16)>,
+    /// The status for each part of an upload.
+    pub(super) part_status: Option<u16>,
     pub(super) seen: Vec<SeenRequest>,
     /// Uploads in progress, by upload id.
     pub(super) uploads: BTreeMap<usize, Vec<u8>>,
@@ -198,6 +202,10 @@ impl FakeRegistry {
             range: text(RANGE).or_else(|| text(CONTENT_RANGE)),
         };
         state.seen.push(seen.clone());
+        let refused = state.refused.filter(|(text, _)| seen.path.contains(text)).map(|(_, status)| status);
+        if let Some(status) = refused.or(state.part_status.filter(|_| text(CONTENT_RANGE).is_some())) {
+            return Err(reply(status, &[], whole(Vec::new())));
+        }
         if let Some((old, new)) = &state.moved
             && let Some(rest) = seen.path.strip_prefix(old)
         {

@@ -222,3 +222,59 @@ async fn credentials_are_not_sent_to_a_separate_upload_server() {
     assert_eq!(tokens.len(), 1);
     assert!(tokens[0].path.contains("scope=repository%3Ateam%2Fweb%3Apull%2Cpush"), "{tokens:?}");
 }
+
+#[tokio::test]
+async fn layer_is_uploaded_if_its_mount_or_the_token_for_it_is_refused() {
+    for refused in [("mount=", 401), ("mount=", 403), ("mount=", 404), ("mount=", 500), ("repository%3Abase", 401)] {
+        let registry = FakeRegistry::start().await;
+        let node = Node::new();
+        registry.add_image("base", "latest", &[tar(1, 10)]);
+        let [source, target] = ["base", "team/web"].map(|name| format!("{}/{name}", registry.address));
+        node.pull(&source).await.unwrap();
+        node.registries.images.tag(&source, &target).unwrap();
+        let challenge = format!(r#"Bearer realm="http://{}/token",service="fake""#, registry.address);
+        registry.state.lock().guard = Some(("Bearer ticket".to_owned(), challenge));
+        registry.state.lock().content.insert("/token".to_owned(), br#"{"token":"ticket"}"#.to_vec());
+        registry.state.lock().refused = Some(refused);
+        let (pushed, progress) = node.push_with(&target, Some(password())).await;
+        assert!(pushed.is_ok() && states(&progress) == [LayerState::Pushed], "{refused:?}: {pushed:?}");
+    }
+}
+
+#[tokio::test]
+async fn broken_upload_is_sent_whole_if_the_registry_refuses_parts() {
+    for (status, stored_bytes) in [(416, 0), (405, 0), (404, 0), (405, 1_200_000)] {
+        let registry = FakeRegistry::start().await;
+        let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
+        let name = format!("{}/web", registry.address);
+        node.import(&name, &tar(1, 1_500_000));
+        registry.fail("/uploads/2", RegistryFault::Break(stored_bytes));
+        registry.state.lock().part_status = Some(status);
+        let pushed = node.push(&name).await.0;
+        assert!(pushed.is_ok(), "{status} after {stored_bytes} bytes: {pushed:?}");
+    }
+}
+
+#[tokio::test]
+async fn new_manifest_names_the_true_compression_of_a_base_layer() {
+    let layer = tar(1, 10);
+    let zstd = ruzstd::encoding::compress_to_vec(&layer[..], ruzstd::encoding::CompressionLevel::Uncompressed);
+    for (blob, format, ending) in
+        [(gzip(&layer), "vnd.docker", ".tar.gzip"), (zstd, "vnd.oci", ".tar+zstd"), (layer.clone(), "vnd.oci", ".tar")]
+    {
+        let registry = FakeRegistry::start().await;
+        let node = Node::new();
+        let mut base = registry.add_manifest("web", std::slice::from_ref(&layer));
+        base["layers"][0] = json!({"digest": Digest::of(&blob), "size": blob.len()});
+        registry.add(&format!("web/blobs/{}", Digest::of(&blob)), blob);
+        registry.add("web/manifests/base", base.to_string().into_bytes());
+        node.pull(&format!("{}/web:base", registry.address)).await.unwrap();
+        let name = format!("{}/web:new", registry.address);
+        node.import(&name, &layer);
+        node.push(&name).await.0.unwrap();
+        let sent: serde_json::Value =
+            serde_json::from_slice(&registry.state.lock().content["/v2/web/manifests/new"]).unwrap();
+        let types = [&sent, &sent["config"], &sent["layers"][0]].map(|part| part["mediaType"].as_str().unwrap());
+        assert!(types.iter().all(|kind| kind.contains(format)) && types[2].ends_with(ending), "{types:?}");
+    }
+}
