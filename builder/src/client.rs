@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skep_image::Image;
+use skep_image::oci::Platform;
 use skep_image::registry::Credentials;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -38,6 +39,12 @@ pub trait BuildClient: Send + Sync {
         Ok(None)
     }
 
+    /// Like [`Self::cluster_image`], for a platform, and with what the user should know.
+    #[doc(hidden)]
+    async fn cluster_base(&self, name: &str, _: Option<&Platform>, search: ClusterSearch) -> io::Result<ClusterBase> {
+        Ok(ClusterBase { digest: self.cluster_image(name, search).await?, ..ClusterBase::default() })
+    }
+
     /// Returns the client's name for its project. Only builds with the same name share transferred files.
     fn project(&self) -> &str {
         ""
@@ -56,6 +63,18 @@ pub enum ClusterSearch {
     Pushed,
     /// Also the names on all nodes.
     Nodes,
+}
+
+/// What the name of a base image means in a cluster.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct ClusterBase {
+    /// The digest under which the machine has the cluster's image.
+    pub digest: Option<String>,
+    /// Whether the name does not mean the image that the machine has under it.
+    pub hides_local: bool,
+    /// A message for the user, or an empty text.
+    pub note: String,
 }
 
 /// The limits of a user who shares the machine with others.

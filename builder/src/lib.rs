@@ -25,8 +25,8 @@ mod request;
 pub use builder::Builder;
 pub use cache::{CacheKind, CacheRecord};
 pub use client::{
-    BuildClient, BuildLimits, ChangeStamp, ClientFolder, ClusterSearch, FileChunk, FolderEntry, FolderEntryKind,
-    FolderQuery,
+    BuildClient, BuildLimits, ChangeStamp, ClientFolder, ClusterBase, ClusterSearch, FileChunk, FolderEntry,
+    FolderEntryKind, FolderQuery,
 };
 pub use context::{folder_archive, list_folder};
 pub use error::{BuildError, BuildErrorKind, ErrorLocation};

@@ -1,5 +1,7 @@
 //! `skep registry`: the images that the cluster stores itself.
 
+use std::collections::BTreeSet;
+
 use anyhow::bail;
 use clap::Subcommand;
 use serde_json::json;
@@ -15,12 +17,13 @@ use crate::format::units::{decimal_size, short_id};
 use crate::list::{ListFlags, collect};
 use crate::output::print;
 
-const COLUMNS: [Column; 5] = [
+const COLUMNS: [Column; 6] = [
     Column { header: "REPOSITORY", field: "Repository" },
     Column { header: "TAGS", field: "Tags" },
     Column { header: "DIGEST", field: "ShortDigest" },
     Column { header: "SIZE", field: "Size" },
     Column { header: "NODES", field: "Nodes" },
+    Column { header: "STACKS", field: "Stacks" },
 ];
 
 /// The subcommands of `skep registry`.
@@ -29,6 +32,8 @@ pub(crate) enum RegistryCommand {
     /// List the images of the cluster, and the nodes that store them
     #[command(visible_alias = "list")]
     Ls(ListFlags),
+    /// Remove the images without a pushed tag and a revision, and unfinished pushes, from all nodes
+    Prune,
     /// Remove tags or images from the cluster
     #[command(visible_alias = "remove")]
     Rm {
@@ -45,6 +50,7 @@ pub(crate) enum RegistryCommand {
 pub(crate) async fn run(daemon: &Daemon, command: RegistryCommand) -> anyhow::Result<Exit> {
     match command {
         RegistryCommand::Ls(flags) => list(daemon, &flags).await?,
+        RegistryCommand::Prune => prune(daemon).await?,
         RegistryCommand::Rm { names } => {
             let mut errors = Vec::new();
             for name in &names {
@@ -68,16 +74,32 @@ async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
 fn row((image, mut nodes): (pb::ImageContent, Vec<String>)) -> Row {
     let joined = |words: Vec<String>| if words.is_empty() { "<none>".to_owned() } else { words.join(",") };
     let sizes = image.parts.iter().flat_map(|parts| parts.blobs.values().copied());
+    let names = || image.names.iter().filter(|name| !name.tag.is_empty());
+    let tags: BTreeSet<_> = image.tags.keys().chain(names().map(|name| &name.tag)).cloned().collect();
+    let stacks: BTreeSet<_> = names().map(|name| name.stack.as_str()).filter(|stack| !stack.is_empty()).collect();
     nodes.sort();
     Row::new(json!({
         "Repository": image.repository,
-        "Tags": joined(image.tags.keys().cloned().collect()),
+        "Tags": joined(Vec::from_iter(tags)),
+        "Stacks": Vec::from_iter(stacks).join(","),
         "Digest": image.digest(),
         "ShortDigest": short_id(image.digest()),
         "Reference": format!("{}@{}", image.repository, image.digest()),
         "Size": decimal_size(sizes.fold(0, u64::saturating_add)),
         "Nodes": joined(nodes).replace(char::is_control, " "),
     }))
+}
+
+/// Removes the unused images, and prints their names.
+async fn prune(daemon: &Daemon) -> anyhow::Result<()> {
+    let names = || async {
+        let entries = daemon.cluster_images().list_cluster_images(pb::ImageSelector::default()).await?.into_inner();
+        let images = collect(entries).await?.into_iter().filter_map(|entry| entry.image);
+        anyhow::Ok(images.map(|image| format!("{}@{}\n", image.repository, image.digest())).collect::<BTreeSet<_>>())
+    };
+    let before = names().await?;
+    daemon.cluster_images().remove_cluster_image(pb::ImageSelector { prunes: true, ..Default::default() }).await?;
+    before.difference(&names().await?).try_for_each(|line| print(line))
 }
 
 async fn remove(daemon: &Daemon, text: &str) -> anyhow::Result<()> {
@@ -89,7 +111,8 @@ async fn remove(daemon: &Daemon, text: &str) -> anyhow::Result<()> {
         Some((_, start)) => ("", full_digest(daemon, &repository, start).await?),
         None => (name.tag(), String::new()),
     };
-    daemon.cluster_images().remove_cluster_image(pb::ImageSelector { repository, tag: tag.into(), digest }).await?;
+    let wanted = pb::ImageSelector { repository, tag: tag.into(), digest, prunes: true, ..Default::default() };
+    daemon.cluster_images().remove_cluster_image(wanted).await?;
     print(&format!("{text}\n"))
 }
 

@@ -139,7 +139,8 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let router = Router::new(local, gate);
     let _remote = remote.map(|port| {
         let dashboard = crate::remote::dashboard::create(&options.run_dir);
-        port.serve(Routes { grpc: router.clone(), docker: api.clone(), dashboard }, node)
+        let routes = Routes { grpc: router.clone(), docker: api.clone(), dashboard, port: port.number() };
+        port.serve(routes, node)
     });
     let mut serving = tokio::spawn(essential("the local socket", serve(socket, router, api, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");

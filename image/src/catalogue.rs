@@ -99,6 +99,9 @@ pub(crate) struct ImageRecord {
     /// Time at which the image last got each of its names in any way, in Unix milliseconds.
     #[serde(default)]
     pub(crate) name_times_ms: BTreeMap<String, u64>,
+    /// Whether the image was loaded, imported or pulled, and not made on this machine.
+    #[serde(default)]
+    pub(crate) is_loaded: bool,
 }
 
 /// Identifies the built-in image and the executable from which it was built.
@@ -160,6 +163,7 @@ impl Catalogue {
         entry.record.blobs.extend(record.blobs);
         entry.record.parent = entry.record.parent.take().or(record.parent);
         entry.record.tagged_s = entry.record.tagged_s.max(record.tagged_s);
+        entry.record.is_loaded |= record.is_loaded || (record.tagged_s == 0 && !record.references.is_empty());
         // An old version has stored only one time for all names.
         let time =
             |name: &String| record.name_times_ms.get(name).copied().unwrap_or(record.tagged_s.saturating_mul(1000));

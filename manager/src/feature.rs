@@ -49,6 +49,10 @@ pub const DATA_IDENTITY: FeatureLevel = FeatureLevel(5);
 /// a revision has an author.
 pub(crate) const ORDERED_RELEASES: FeatureLevel = FeatureLevel(5);
 
+/// The level from which an image stores the stacks of its tags, and the subject of a signature.
+#[doc(hidden)]
+pub const IMAGE_OWNERS: FeatureLevel = FeatureLevel(5);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

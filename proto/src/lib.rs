@@ -5,6 +5,7 @@
 //! - [`convert`]: converts messages to validated values and back.
 //! - [`derived`]: adds the text forms of ids to replies.
 //! - [`verdict`]: decides whether a change has converged or failed.
+//! - `client`: pins the images of specs, for all clients.
 //! - [`chain`]: prints an error with its causes.
 //! - [`seal`]: encryption of secrets on disk.
 //! - [`disk`]: file operations.
@@ -20,6 +21,8 @@
 
 pub mod certificate;
 pub mod chain;
+#[doc(hidden)]
+pub mod client;
 pub mod convert;
 pub mod derived;
 pub mod disk;

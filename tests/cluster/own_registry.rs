@@ -1,6 +1,7 @@
 //! Tests the images that the cluster stores itself, with real daemons and clients.
 
 mod distribution;
+mod teams;
 
 use std::fs::{self, File};
 use std::path::PathBuf;

@@ -9,6 +9,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use skep_image::oci::Platform;
 use skep_image::registry::{LayerProgress, LayerState, PullRequest};
 use skep_image::{DraftImage, ImageError, parse_reference};
+use skep_image_reference::names_registry;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
@@ -24,7 +25,7 @@ use crate::pattern::{PathFilter, ignore_patterns};
 use crate::plan::{External, FileSource};
 use crate::progress::{ByteMeter, StepReporter};
 use crate::remote::GitSource;
-use crate::{ClusterSearch, ContextSource, FolderQuery, NoCache};
+use crate::{ClusterBase, ClusterSearch, ContextSource, FolderQuery, NoCache};
 
 impl Build {
     /// Returns an image, or `None` for a named context that is no image.
@@ -66,46 +67,59 @@ impl Build {
         ))
     }
 
+    /// Returns the cluster's image for a name, and whether the machine's image with this name is another one.
     async fn find_in_cluster(
         &self,
         name: &str,
         platform: Option<&Platform>,
         search: ClusterSearch,
         step: &StepReporter,
-    ) -> Result<Option<DraftImage>> {
-        let digest = match self.client.cluster_image(name, search).await {
+    ) -> Result<(Option<DraftImage>, bool)> {
+        let failed = |why: String| BuildError::failed(format!("failed to get {name} from the cluster: {why}"));
+        let ClusterBase { digest, hides_local, note } = match self.client.cluster_base(name, platform, search).await {
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                step.note(format!("the managers do not answer, so the cluster was not searched for {name}")).await;
-                None
+                let note = format!("the managers do not answer, so the cluster was not searched for {name}");
+                ClusterBase { note, ..ClusterBase::default() }
             }
-            found => {
-                found.map_err(|why| BuildError::failed(format!("failed to get {name} from the cluster: {why}")))?
-            }
+            found => found.map_err(|why| failed(why.to_string()))?,
         };
-        let (Some(digest), store) = (digest, self.host.images.store().clone()) else { return Ok(None) };
+        if !note.is_empty() {
+            step.note(note).await;
+        }
+        let Some(digest) = digest else { return Ok((None, hides_local)) };
+        let store = self.host.images.store().clone();
         let image = blocking(move || Ok(store.hold_image(&digest)?)).await?;
-        let other = platform.map(|wanted| image.config.other_platform(wanted)).transpose()?.flatten();
-        Ok(other.is_none().then_some(image))
+        match platform.map(|wanted| image.config.other_platform(wanted)).transpose()?.flatten().zip(platform) {
+            Some((has, wanted)) => Err(failed(format!("it is for {has}, not {wanted}; push it for both"))),
+            None => Ok((Some(image), hides_local)),
+        }
     }
 
     async fn find_or_pull(&self, name: &str, platform: Option<&Platform>, step: &StepReporter) -> Result<DraftImage> {
-        if let Some(image) = self.find_in_cluster(name, platform, ClusterSearch::Pushed, step).await? {
+        let (found, hides_local) = self.find_in_cluster(name, platform, ClusterSearch::Pushed, step).await?;
+        if let Some(image) = found {
             return Ok(image);
         }
         let mut local_platform = None;
-        match self.hold_image(name).await? {
-            Ok(image) => {
-                local_platform = platform.map(|wanted| image.config.other_platform(wanted)).transpose()?.flatten();
-                if local_platform.is_none() && (!self.request.pull || name.starts_with("sha256:")) {
-                    return Ok(image);
+        if !hides_local {
+            match self.hold_image(name).await? {
+                Ok(image) => {
+                    local_platform = platform.map(|wanted| image.config.other_platform(wanted)).transpose()?.flatten();
+                    if local_platform.is_none() && (!self.request.pull || name.starts_with("sha256:")) {
+                        return Ok(image);
+                    }
                 }
+                Err(ImageError::NotFound { .. }) => {}
+                Err(error) => return Err(error.into()),
             }
-            Err(ImageError::NotFound { .. }) => {}
-            Err(error) => return Err(error.into()),
         }
-        let pulled = self.pull(name, platform, step).await;
+        let has_own = self.host.images.store().own_image(name).is_some();
+        let keeps_name = has_own && (hides_local || self.client.limits().is_some());
+        let pulled = self.pull(name, platform, keeps_name, step).await;
+        let needs_registry = (has_own && !hides_local) || (self.request.pull && names_registry(name));
         if pulled.is_err()
-            && let Some(image) = self.find_in_cluster(name, platform, ClusterSearch::Nodes, step).await?
+            && !needs_registry
+            && let (Some(image), _) = self.find_in_cluster(name, platform, ClusterSearch::Nodes, step).await?
         {
             return Ok(image);
         }
@@ -118,14 +132,19 @@ impl Build {
         Ok(self.hold_image(&id).await??)
     }
 
-    /// Pulls an image and returns its id.
-    async fn pull(&self, name: &str, platform: Option<&Platform>, step: &StepReporter) -> Result<String> {
+    /// Pulls an image and returns its id. With `keeps_name`, the name stays with the machine's own image.
+    async fn pull(
+        &self,
+        name: &str,
+        platform: Option<&Platform>,
+        keeps_name: bool,
+        step: &StepReporter,
+    ) -> Result<String> {
         let (registries, mut name) = (self.host.images.registries(), parse_reference(name)?);
         let credentials = self.client.credentials(name.registry()).await;
-        if name.digest().is_none()
-            && platform.is_some_and(|wanted| Platform::of_this_processor().distance(wanted).is_none())
-        {
-            // A pull by tag would give the local name to an image that cannot run here.
+        // A pull by tag would give the local name to an image that cannot run here.
+        let is_foreign = platform.is_some_and(|wanted| Platform::of_this_processor().distance(wanted).is_none());
+        if name.digest().is_none() && (keeps_name || is_foreign) {
             let digest = registries.resolve(&name, credentials.as_ref()).await.map_err(BuildError::failed_to)?;
             name = parse_reference(&format!("{}@{digest}", name.repository()))?;
         }

@@ -4,13 +4,14 @@ use std::fs;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
+use skep_proto::client::PinnedImages;
 use skep_proto::model::{JobSettings, MinAvailable, Mode, ServiceName, ServiceSpec, TaskSpec, UpdateConfig};
 use skep_proto::pb;
 use uuid::Uuid;
 
 use super::network::ServiceNetworkFlags;
 use super::option_lists::OptionLists;
-use super::registry::{RegistryFlags, image_content, pin_other_images, warn_of_image_volumes};
+use super::registry::{RegistryFlags, warn_of_image_volumes};
 use super::settings::{ServiceSettings, reject_ineffective};
 use crate::connect::Daemon;
 use crate::error::usage;
@@ -173,15 +174,14 @@ impl ContainerFlags {
 /// # Errors
 /// If the spec is rejected, or if the service does not converge in time.
 pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::Result<Exit> {
-    let mut spec = flags.spec(ServiceClientContext {
+    let spec = flags.spec(ServiceClientContext {
         lookup: &client_variable,
         file_variables: read_files(&flags.container.env_file)?,
         fallback_name: names::name(Uuid::new_v4().as_u128()),
     })?;
-    spec.task.container.image_digest = image_content(daemon, &spec.task.container.image, &flags.registry).await?;
     let registry_login = flags.registry.login(&spec.task.container.image)?;
     let mut spec = pb::ServiceSpec::from(&spec);
-    pin_other_images(daemon, &mut spec, &flags.registry).await?;
+    flags.registry.pin(daemon, &mut spec, PinnedImages::All).await?;
     warn_of_image_volumes(daemon, [&spec], !flags.registry.no_resolve_image).await?;
     let request = pb::CreateServiceRequest { spec: Some(Box::new(spec.clone())), registry_login, deployed_with: None };
     let reply = daemon.control().create_service(request).await?.into_inner();

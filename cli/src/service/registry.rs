@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use skep_image_reference::ImageReference;
+use skep_proto::client::{LOOKUPS_MAX, PinnedImages, pin_images};
 use skep_proto::pb;
 use tonic::Code;
 
@@ -18,9 +19,6 @@ use crate::output::print_to_stderr;
 
 /// After this time, a terminal shows for which image the command waits.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-
-/// Maximum number of images that are looked up at the same time.
-pub(crate) const LOOKUPS_MAX: usize = 16;
 
 /// Flags for registries.
 #[derive(Args, Clone, Debug, Default)]
@@ -37,13 +35,35 @@ pub(crate) struct RegistryFlags {
 }
 
 impl RegistryFlags {
-    fn request(&self, image: &str) -> pb::ResolveImageRequest {
-        pb::ResolveImageRequest {
-            reference: image.to_owned(),
-            local_only: true,
-            dry_run: self.dry_run,
-            ..Default::default()
+    /// Resolves a name with these flags and the user's login, and prints what the daemon says about it.
+    ///
+    /// # Errors
+    /// If the user's credentials cannot be read, or if the cluster refuses the image or cannot store it.
+    pub(crate) async fn look_up(
+        &self,
+        daemon: &Daemon,
+        mut request: pb::ResolveImageRequest,
+    ) -> anyhow::Result<pb::ResolveImageReply> {
+        let Ok(name) = ImageReference::parse(&request.reference) else { return Ok(Default::default()) };
+        request.local_only |= self.no_resolve_image;
+        request.dry_run = self.dry_run;
+        if !request.local_only {
+            request.credentials = credentials_for(name.registry())?;
         }
+        resolve(daemon, request).await
+    }
+
+    /// Stores the current digests of images in a spec, because their names may later mean other images.
+    ///
+    /// # Errors
+    /// As for [`Self::look_up`].
+    pub(crate) async fn pin(
+        &self,
+        daemon: &Daemon,
+        spec: &mut pb::ServiceSpec,
+        images: PinnedImages,
+    ) -> anyhow::Result<()> {
+        pin_images(vec![(spec, images)], |request| self.look_up(daemon, request)).await.map(drop)
     }
 
     /// Returns the user's credentials for the registry of an image, if `--with-registry-auth` is
@@ -62,17 +82,20 @@ impl RegistryFlags {
     }
 }
 
-/// Resolves an image name to its current digest or id. The spec stores the result, because the name
-/// may later point to another image. Returns an empty string if the image is unknown or the name
-/// already has a digest. Warns if the registry does not answer.
+/// Returns the digest or id that a name has for a stack with a `build` for it, without a registry.
 ///
 /// # Errors
-/// If the user's credentials cannot be read, or if the daemon does not answer.
-pub(crate) async fn image_content(daemon: &Daemon, image: &str, flags: &RegistryFlags) -> anyhow::Result<String> {
-    let Ok(name) = ImageReference::parse(image) else { return Ok(String::new()) };
-    let local_only = flags.no_resolve_image;
-    let credentials = if local_only { None } else { credentials_for(name.registry())? };
-    Ok(resolve(daemon, pb::ResolveImageRequest { credentials, local_only, ..flags.request(image) }).await?.content)
+/// If the daemon does not answer.
+pub(crate) async fn built_content(daemon: &Daemon, stack: &str, image: &str) -> anyhow::Result<String> {
+    let request = pb::ResolveImageRequest {
+        reference: image.to_owned(),
+        stack: stack.to_owned(),
+        local_only: true,
+        dry_run: true,
+        prefers_build: true,
+        ..Default::default()
+    };
+    Ok(daemon.local().resolve_image(request).await?.into_inner().content)
 }
 
 /// Warns about each `VOLUME` of an image at which its service mounts nothing. The specs must be pinned.
@@ -105,56 +128,6 @@ pub(crate) async fn warn_of_image_volumes<'a>(
     Ok(specs.iter().filter_map(|spec| Some((spec.name.clone(), spec.image_traits(&found[&image(spec)])?))).collect())
 }
 
-/// Adds digests to the images of mounts and pre-start steps, if the nodes get them from the cluster.
-///
-/// # Errors
-/// If such an image cannot be copied to a second node.
-pub(crate) async fn pin_other_images(
-    daemon: &Daemon,
-    spec: &mut pb::ServiceSpec,
-    flags: &RegistryFlags,
-) -> anyhow::Result<()> {
-    let container = spec.task.as_mut().and_then(|task| task.container.as_mut());
-    for name in container.map(pb::ContainerSpec::unpinned_images_mut).unwrap_or_default() {
-        pin_image(daemon, name, flags).await?;
-    }
-    Ok(())
-}
-
-/// Like [`pin_other_images`], for one name.
-///
-/// # Errors
-/// If the image cannot be copied to a second node.
-pub(crate) async fn pin_image(daemon: &Daemon, name: &mut String, flags: &RegistryFlags) -> anyhow::Result<()> {
-    let reply = resolve(daemon, flags.request(name)).await?;
-    if reply.is_shared {
-        *name = format!("{name}@{}", reply.content);
-    }
-    Ok(())
-}
-
-/// Like [`image_content`], but prefers the image of `stack deploy --build` to that of a registry.
-///
-/// # Errors
-/// If the daemon does not answer.
-pub(crate) async fn built_content(daemon: &Daemon, image: &str, flags: &RegistryFlags) -> anyhow::Result<String> {
-    let content = image_content(daemon, image, flags).await?;
-    let is_outside = content.is_empty() || content.contains('@');
-    let Some(name) = ImageReference::parse(image).ok().filter(|name| is_outside && name.digest().is_none()) else {
-        return Ok(content);
-    };
-    let is_build =
-        |it: &pb::ImageContent| it.tags.get(name.tag()).is_some_and(|tag| tag.origin() == pb::ImageOrigin::Build);
-    let Some(built) = stored_images(daemon, &name).await?.into_iter().find(is_build).and_then(|it| it.parts) else {
-        return Ok(content);
-    };
-    let name = name.familiar();
-    print_to_stderr(&format!(
-        "NOTICE: the tasks use the last build of {name}; to use its registry, run `skep registry rm {name}`"
-    ))?;
-    Ok(built.image_id)
-}
-
 /// Returns the cluster's images in the repository of a name.
 ///
 /// # Errors
@@ -169,21 +142,17 @@ pub(crate) async fn stored_images(daemon: &Daemon, name: &ImageReference) -> any
     Ok(stored.into_iter().filter_map(|entry| entry.image).collect())
 }
 
-/// Like [`image_content`], for a name that no other registry has.
-///
-/// # Errors
-/// If the image cannot be copied to a second node.
-pub(crate) async fn content_on_nodes(daemon: &Daemon, image: &str, flags: &RegistryFlags) -> anyhow::Result<String> {
-    let request = pb::ResolveImageRequest { scope: pb::ImageScope::Nodes.into(), ..flags.request(image) };
-    Ok(resolve(daemon, request).await?.content)
-}
-
-/// Stores an image of the daemon's node in the cluster.
+/// Stores an image of the daemon's node in the cluster, as the build of a stack.
 ///
 /// # Errors
 /// If the user may not use the name, or if the image cannot be copied to a second node.
-pub(crate) async fn publish_image(daemon: &Daemon, name: &str, id: &str) -> anyhow::Result<()> {
-    let request = pb::ResolveImageRequest { image_id: id.to_owned(), ..RegistryFlags::default().request(name) };
+pub(crate) async fn publish_image(daemon: &Daemon, stack: &str, name: &str, id: &str) -> anyhow::Result<()> {
+    let request = pb::ResolveImageRequest {
+        image_id: id.to_owned(),
+        reference: name.to_owned(),
+        stack: stack.to_owned(),
+        ..Default::default()
+    };
     resolve(daemon, request).await.map(drop)
 }
 
@@ -198,6 +167,9 @@ async fn resolve(daemon: &Daemon, request: pb::ResolveImageRequest) -> anyhow::R
         Ok(reply) => reply?.into_inner(),
         Err(_) => call.await?.into_inner(),
     };
+    if !reply.notice.is_empty() {
+        print_to_stderr(&format!("NOTICE: {}", reply.notice))?;
+    }
     if !reply.warning.is_empty() {
         print_to_stderr(&format!("WARNING: {}", reply.warning))?;
     }

@@ -4,6 +4,8 @@ use std::cell::{Cell, RefCell};
 
 use anyhow::bail;
 use clap::Args;
+use skep_proto::client::PinnedImages;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ServiceSpec, TaskSpec};
 use skep_proto::pb;
 use tonic::Code;
@@ -11,7 +13,7 @@ use tonic::Code;
 use super::conflict::conflicting_field;
 use super::network::ServiceNetworkEdits;
 use super::option_lists::OptionEdits;
-use super::registry::{RegistryFlags, image_content, pin_other_images, warn_of_image_volumes};
+use super::registry::{RegistryFlags, warn_of_image_volumes};
 use super::settings::{ServiceSettings, reject_ineffective};
 use super::{get, paused_scale};
 use crate::connect::{Daemon, TRIES_MAX};
@@ -120,7 +122,12 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         return run_action(daemon, flags).await;
     }
     let named = match &flags.image {
-        Some(image) => Some(image_content(daemon, image, &flags.registry).await?),
+        Some(image) => {
+            let labels = get(daemon, &flags.service).await?.spec.unwrap_or_default().labels;
+            let stack = stack_of(&labels).unwrap_or_default().to_owned();
+            let request = pb::ResolveImageRequest { reference: image.clone(), stack, ..Default::default() };
+            Some(flags.registry.look_up(daemon, request).await?.content)
+        }
         None => None,
     };
     let networks = flags.networks.resolve(daemon).await?;
@@ -225,7 +232,7 @@ async fn change_with_login(
         }
         let mut sent = pb::ServiceSpec::from(&spec);
         if !spec.task.container.images().eq(before.task.container.images()) {
-            pin_other_images(daemon, &mut sent, registry).await?;
+            registry.pin(daemon, &mut sent, PinnedImages::Others).await?;
         }
         let request = pb::UpdateServiceRequest {
             deployed_with: None,

@@ -6,8 +6,8 @@ use std::path::Path;
 use anyhow::{bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use skep_compose::{SERVICE_CONTEXT, ServiceBuild, Stack};
-use skep_image_reference::ImageReference;
-use skep_proto::model::stack::IMAGE_LABEL;
+use skep_image_reference::{ImageReference, names_registry};
+use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use skep_proto::pb;
 
 use super::running::{RunningServices, container, containers_mut, image};
@@ -15,7 +15,7 @@ use crate::build::{BuildJob, SecretSource, build};
 use crate::connect::Daemon;
 use crate::error;
 use crate::output::print_to_stderr;
-use crate::service::registry::{RegistryFlags, image_content, publish_image, stored_images};
+use crate::service::registry::{built_content, publish_image, stored_images};
 
 /// Maximum number of builds at the same time. Further ones wait.
 const BUILDS_MAX: usize = 4;
@@ -31,18 +31,27 @@ fn familiar(name: &str) -> String {
     ImageReference::parse(name).map_or_else(|_| name.to_owned(), |name| name.familiar())
 }
 
+fn written_image<'a>(stack: &'a Stack, service: &str) -> &'a str {
+    image(stack.spec.services.iter().find(|it| it.name() == service).and_then(|it| it.spec.as_ref()))
+}
+
 fn image_of(stack: &Stack, service: &str) -> String {
-    familiar(image(stack.spec.services.iter().find(|it| it.name() == service).and_then(|it| it.spec.as_ref())))
+    familiar(written_image(stack, service))
+}
+
+/// Returns whether a name means the build of a service. `docker.io/library/web` does not mean that of `web`.
+fn is_image_of(stack: &Stack, service: &str, name: &str) -> bool {
+    let written = written_image(stack, service);
+    familiar(written) == familiar(name) && (names_registry(written) || !names_registry(name))
 }
 
 /// Names the images of services without `image`. Skep builds `STACK_SERVICE`, because a token owns
 /// this name. A stack that Skep has never built keeps `STACK-SERVICE` of `docker compose build`.
 pub(super) async fn name_images(daemon: &Daemon, stack: &mut Stack, running: &RunningServices) -> anyhow::Result<()> {
-    let lookup = RegistryFlags { no_resolve_image: true, dry_run: true, ..Default::default() };
     for (service, own) in &stack.unnamed_images {
         let is_built = match running.service(service) {
             _ if !stack.builds.is_empty() => true,
-            None => running.stores_images && !image_content(daemon, own, &lookup).await?.is_empty(),
+            None => running.stores_images && !built_content(daemon, &stack.spec.name, own).await?.is_empty(),
             spec => familiar(image(spec)) == familiar(own),
         };
         if is_built {
@@ -112,18 +121,28 @@ impl<'a> StackBuilds<'a> {
 
     /// Returns whether a build makes the image with this name.
     pub(super) fn makes(&self, image: &str) -> bool {
-        let image = familiar(image);
-        self.groups.iter().flatten().any(|(name, _)| *name == image)
+        self.stack.builds.iter().any(|build| is_image_of(self.stack, &build.service, image))
     }
 
     /// Returns whether this is the default name of a service without `image`.
-    pub(super) fn is_default_name(&self, image: &str) -> bool {
+    fn is_default_name(&self, image: &str) -> bool {
         self.stack.unnamed_images.keys().any(|service| image_of(self.stack, service) == familiar(image))
     }
 
     /// Returns whether a service has this value in `image`, and also a `build` section.
-    pub(super) fn is_buildable(&self, image: &str) -> bool {
-        self.stack.named_builds.iter().any(|service| image_of(self.stack, service) == familiar(image))
+    fn is_buildable(&self, image: &str) -> bool {
+        self.stack.named_builds.iter().any(|service| is_image_of(self.stack, service, image))
+    }
+
+    /// Adapts the lookup of a name for which the stack has a `build` section. No registry has a default name.
+    pub(super) fn lookup(&self, mut request: pb::ResolveImageRequest, asks_workers: bool) -> pb::ResolveImageRequest {
+        request.stack.clone_from(&self.stack.spec.name);
+        request.prefers_build = self.is_buildable(&request.reference);
+        request.local_only = self.is_default_name(&request.reference) || self.makes(&request.reference);
+        if request.local_only && asks_workers {
+            request.set_scope(pb::ImageScope::Nodes);
+        }
+        request
     }
 
     /// Returns the id of each image of an earlier `--build` that a service keeps, by the service's name.
@@ -133,12 +152,12 @@ impl<'a> StackBuilds<'a> {
         daemon: &Daemon,
         running: &RunningServices,
     ) -> anyhow::Result<BTreeMap<String, String>> {
-        let (mut kept, lookup) =
-            (BTreeMap::new(), RegistryFlags { no_resolve_image: true, dry_run: true, ..Default::default() });
+        let mut kept = BTreeMap::new();
         for service in self.stack.spec.services.iter().map(pb::StackService::name) {
             let (name, old) = (image_of(self.stack, service), running.service(service).and_then(container));
             let (Some(old), Ok(parsed)) = (old, ImageReference::parse(&name)) else { continue };
-            let is_unbuilt = !self.makes(&name) && (self.is_default_name(&name) || self.is_buildable(&name));
+            let written = written_image(self.stack, service);
+            let is_unbuilt = !self.makes(written) && (self.is_default_name(written) || self.is_buildable(written));
             if !is_unbuilt || familiar(&old.image) != name || old.image_digest.is_empty() {
                 continue;
             }
@@ -150,13 +169,17 @@ impl<'a> StackBuilds<'a> {
             {
                 continue;
             }
-            if image_content(daemon, &name, &lookup).await? != old.image_digest {
+            if built_content(daemon, &self.stack.spec.name, &name).await? != old.image_digest {
                 print_to_stderr(&format!(
                     "NOTICE: {service} keeps its image, although {name} is now another one; --build updates it"
                 ))?;
             } else if name.contains('/') {
+                let cure = match names_registry(&name) {
+                    true => format!("run `skep registry rm {name}`"),
+                    false => format!("remove \"build\" and write docker.io/{name}"),
+                };
                 print_to_stderr(&format!(
-                    "NOTICE: {service} keeps the last build of {name}; to use a registry, run `skep registry rm {name}`"
+                    "NOTICE: {service} keeps the last build of {name}; to use a registry, {cure}"
                 ))?;
             }
             kept.insert(service.to_owned(), old.image_digest.clone());
@@ -168,24 +191,51 @@ impl<'a> StackBuilds<'a> {
     pub(super) async fn run(&self, daemon: &Daemon, spec: &mut pb::StackSpec, is_quiet: bool) -> anyhow::Result<()> {
         let mut ids = BTreeMap::new();
         for group in &self.groups {
-            let jobs: Vec<_> = group.iter().map(|(name, build)| self.job(name, build, &ids, is_quiet)).collect();
-            let builds = stream::iter(jobs).map(|job| run_job(daemon, job));
-            ids.extend(builds.buffer_unordered(BUILDS_MAX).try_collect::<Vec<_>>().await?);
+            let builds = stream::iter(self.jobs(group, &ids, is_quiet)).map(|(names, job)| run_job(daemon, names, job));
+            ids.extend(builds.buffer_unordered(BUILDS_MAX).try_concat().await?);
         }
         for (name, id) in &ids {
-            publish_image(daemon, name, id).await?;
+            publish_image(daemon, &spec.name, name, id).await?;
         }
+        let built = |name: &str| ids.get(&familiar(name)).filter(|_| !name.contains('@') && self.makes(name));
         for (_, container) in containers_mut(spec) {
-            if let Some(id) = ids.get(&familiar(&container.image)).filter(|_| !container.image.contains('@')) {
+            if let Some(id) = built(&container.image) {
                 container.image_digest.clone_from(id);
             }
             for name in container.unpinned_images_mut() {
-                if let Some(id) = ids.get(&familiar(name)) {
+                if let Some(id) = built(name) {
                     *name = format!("{name}@{id}");
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns the jobs of a group, each with the names of its image. Equal `build` sections share one job.
+    fn jobs(
+        &self,
+        group: &[(String, &ServiceBuild)],
+        ids: &BTreeMap<String, String>,
+        quiet: bool,
+    ) -> Vec<(Vec<String>, BuildJob)> {
+        let plain = |build: &ServiceBuild| {
+            let mut section = build.section.clone();
+            section.tags.clear();
+            section.dockerfile.take_if(|path| path.trim_start_matches("./") == "Dockerfile");
+            section
+        };
+        let mut jobs: Vec<(_, Vec<String>, BuildJob)> = Vec::new();
+        for (name, build) in group {
+            let section = plain(build);
+            let job = self.job(name, build, ids, quiet);
+            if let Some((_, names, first)) = jobs.iter_mut().find(|(other, ..)| *other == section) {
+                names.push(name.clone());
+                first.tags.extend(job.tags);
+            } else {
+                jobs.push((section, vec![name.clone()], job));
+            }
+        }
+        jobs.into_iter().map(|(_, names, job)| (names, job)).collect()
     }
 
     fn job(&self, name: &str, build: &ServiceBuild, ids: &BTreeMap<String, String>, quiet: bool) -> BuildJob {
@@ -216,7 +266,7 @@ impl<'a> StackBuilds<'a> {
             shm_size: section.shm_bytes,
             ulimits: section.ulimits,
             entitlements: section.entitlements,
-            more_options: vec![("no-cache", stages)],
+            more_options: vec![("no-cache", stages), (NAMESPACE_LABEL, Some(self.stack.spec.name.clone()))],
             title: build.service.clone(),
             quiet,
             ..BuildJob::default()
@@ -224,10 +274,10 @@ impl<'a> StackBuilds<'a> {
     }
 }
 
-/// Returns the name and the id of the image. An error names the service.
-async fn run_job(daemon: &Daemon, mut job: BuildJob) -> anyhow::Result<(String, String)> {
+/// Returns each name with the id of the image. An error names the service.
+async fn run_job(daemon: &Daemon, names: Vec<String>, job: BuildJob) -> anyhow::Result<Vec<(String, String)>> {
     match build(daemon.docker(), &job).await {
-        Ok(id) => Ok((job.tags.swap_remove(0), id)),
+        Ok(id) => Ok(names.into_iter().map(|name| (name, id.clone())).collect()),
         Err(failure) => bail!("build {}: {}", job.title, error::message(&failure)),
     }
 }

@@ -1,14 +1,15 @@
 //! The `stack deploy`, `stack plan` and `stack rollback` commands.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{anyhow, ensure};
 use clap::{Args, ValueEnum};
-use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use skep_compose::{Remark, Stack};
 use skep_docker::DaemonChannel;
 use skep_manager::limits::{REQUEST_BYTES_MAX, STACK_PARTS_MAX};
+use skep_proto::client::{PinnedImages, pin_images};
+use skep_proto::model::image::keep_pin;
 use skep_proto::model::stack::is_same_image_name;
 use skep_proto::pb;
 use skep_proto::pb::control_client::ControlClient;
@@ -16,7 +17,7 @@ use tonic::{Code, Status};
 
 use super::builds::{StackBuilds, name_images};
 use super::files::{FileFlags, refuse_remarks};
-use super::running::{RunningServices, container, containers_mut, image};
+use super::running::{RunningServices, container, image};
 use super::travel::{self, TravellingFiles};
 use super::{git, list, plan, wait};
 use crate::connect::Daemon;
@@ -25,9 +26,7 @@ use crate::exit::Exit;
 use crate::format::units::binary_size;
 use crate::output::{print, print_to_stderr};
 use crate::service::history::network_names;
-use crate::service::registry::{
-    LOOKUPS_MAX, RegistryFlags, built_content, content_on_nodes, image_content, pin_image, warn_of_image_volumes,
-};
+use crate::service::registry::{RegistryFlags, warn_of_image_volumes};
 use crate::wait::WaitFlags;
 
 /// Common flags of `stack deploy` and `stack plan`.
@@ -302,44 +301,23 @@ async fn resolve_images(
         kept.contains_key(&spec.name)
             || old.is_some_and(|old| is_same_image_name(&old.labels, image(Some(old)), image(Some(spec))))
     };
-    let specs =
-        stack.services.iter_mut().filter_map(|service| service.spec.as_mut()).filter(|spec| !is_unchanged(spec));
-    let containers: Vec<&mut pb::ContainerSpec> =
-        specs.filter_map(|spec| spec.task.as_mut()?.container.as_mut()).filter(|it| !builds.makes(&it.image)).collect();
-    let images: BTreeSet<String> = containers.iter().map(|container| container.image.clone()).collect();
-    let flags = &RegistryFlags { with_registry_auth: false, no_resolve_image: when == ResolveImage::Never, dry_run };
-    let lookups = stream::iter(images).map(|image| async move {
-        let content = if builds.is_default_name(&image) && !flags.no_resolve_image {
-            content_on_nodes(daemon, &image, flags).await
-        } else if builds.is_buildable(&image) {
-            built_content(daemon, &image, flags).await
-        } else {
-            image_content(daemon, &image, flags).await
-        };
-        content.map(|content| (image, content))
-    });
-    let contents: BTreeMap<String, String> = lookups.buffer_unordered(LOOKUPS_MAX).try_collect().await?;
-    for container in containers {
-        container.image_digest = contents.get(&container.image).cloned().unwrap_or_default();
-    }
-    for (service, new) in containers_mut(stack) {
-        if let Some(id) = kept.get(service) {
+    let mut specs = Vec::new();
+    for spec in stack.services.iter_mut().flat_map(|service| &mut service.spec) {
+        let is_pinned = is_unchanged(spec) || builds.makes(image(Some(spec)));
+        let Some(new) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { continue };
+        if let Some(id) = kept.get(&spec.name) {
             new.image_digest.clone_from(id);
         }
-        let old = live.iter().chain(&running.all).filter(|old| old.name == *service).filter_map(container);
-        let old = old.flat_map(|old| {
-            let mounted = old.mounts.iter().filter(|mount| mount.kind() == pb::MountKind::Image);
-            mounted.map(|mount| &mount.source).chain(old.pre_start.iter().map(|step| &step.image))
-        });
-        let stays = |old: &&String| when != ResolveImage::Always || kept.values().any(|id| old.ends_with(id));
-        let old: Vec<&String> = old.filter(stays).collect();
+        let old = live.iter().chain(&running.all).filter(|old| old.name == spec.name).filter_map(container);
+        let stays = |old: &&str| when != ResolveImage::Always || kept.values().any(|id| old.ends_with(id));
+        let old: Vec<&str> = old.flat_map(pb::ContainerSpec::other_images).filter(stays).collect();
         for name in new.unpinned_images_mut() {
-            match old.iter().find(|old| old.split('@').next() == Some(name.as_str())) {
-                Some(old) => name.clone_from(old),
-                None => pin_image(daemon, name, flags).await?,
-            }
+            keep_pin(name, old.iter().copied());
         }
+        specs.push((spec, if is_pinned { PinnedImages::Others } else { PinnedImages::All }));
     }
+    let flags = &RegistryFlags { with_registry_auth: false, no_resolve_image: when == ResolveImage::Never, dry_run };
+    pin_images(specs, |request| flags.look_up(daemon, builds.lookup(request, !flags.no_resolve_image))).await?;
     warn_of_image_volumes(daemon, stack.services.iter().flat_map(|it| &it.spec), !flags.no_resolve_image).await
 }
 

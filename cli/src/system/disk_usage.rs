@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::json;
-use skep_docker::model::{BuildCacheItem, ContainerSummary, DiskUsage, ImageSummary, Volume};
+use skep_docker::model::{BuildCacheItem, ContainerSummary, DiskUsage, ImageSummary, NodeDiskUsage, Volume};
 use skep_proto::model::Moment;
 
 use crate::container::summary_row;
@@ -200,14 +200,25 @@ pub(super) async fn run(client: &DockerClient, flags: &DiskUsageFlags) -> anyhow
         return Err(usage("failed to show the disk usage: --verbose and --format cannot be used together"));
     }
     let format = Format::parse(flags.format.as_deref())?;
-    let disk: DiskUsage = client.json(ApiRequest::get("/system/df", "")).await?;
+    let NodeDiskUsage { docker: mut disk, registry } = client.json(ApiRequest::get("/system/df", "")).await?;
+    disk.layers_size = disk.layers_size.saturating_sub(registry.unwrap_or_default().total_size);
+    let registry = registry.map(|blobs| KindUsage {
+        kind: "Registry",
+        total: blobs.total_count,
+        active: blobs.active_count,
+        size: blobs.total_size,
+        reclaimable: blobs.reclaimable,
+    });
     if flags.verbose {
         for (title, listing) in tables(&disk, now()) {
             print(&format!("{title} space usage:\n\n{}\n", listing.render(&Format::Table, false)?))?;
         }
+        if let Some(registry) = registry {
+            print(&format!("Registry space usage: {}\n", decimal_size(registry.size)))?;
+        }
         return Ok(Exit::Done);
     }
-    let rows = summary(&disk).iter().map(KindUsage::row).collect();
+    let rows = summary(&disk).iter().chain(&registry).map(KindUsage::row).collect();
     print(&Listing { columns: &COLUMNS, rows, id_field: "Type" }.render(&format, false)?)?;
     Ok(Exit::Done)
 }

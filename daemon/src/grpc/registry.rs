@@ -68,7 +68,7 @@ async fn report(pull: RunningPull, replies: &mpsc::Sender<Result<pb::PullImageRe
 pub(crate) async fn resolve(registries: &Registries, request: pb::ResolveImageRequest) -> pb::ResolveImageReply {
     let credentials = request.credentials.map(credentials);
     let pinned = registries.pin(&request.reference, credentials.as_ref(), !request.local_only).await;
-    pb::ResolveImageReply { content: pinned.content, warning: pinned.warning.unwrap_or_default(), is_shared: false }
+    pb::ResolveImageReply { content: pinned.content, warning: pinned.warning.unwrap_or_default(), ..Default::default() }
 }
 
 /// Checks whether a registry accepts the credentials.

@@ -52,7 +52,22 @@ impl ClusterRegistry {
         tag: &str,
         digest: &str,
     ) -> Result<Vec<pb::ImageContent>, Status> {
-        let wanted = pb::ImageSelector { repository: repository.into(), tag: tag.into(), digest: digest.into() };
+        let wanted = pb::ImageSelector {
+            repository: repository.into(),
+            tag: tag.into(),
+            digest: digest.into(),
+            ..Default::default()
+        };
+        self.selected(wanted).await
+    }
+
+    /// Returns whether the managers store the subjects of manifests.
+    pub(super) fn has_referrers(&self) -> bool {
+        self.gate.cluster().is_some_and(|cluster| cluster.feature_level >= skep_manager::feature::IMAGE_OWNERS)
+    }
+
+    /// Returns the images that meet the conditions of a selector.
+    pub(super) async fn selected(&self, wanted: pb::ImageSelector) -> Result<Vec<pb::ImageContent>, Status> {
         let entries = self.client().list_cluster_images(wanted).await?.into_inner();
         entries.map_ok(|entry| entry.image.unwrap_or_default()).try_collect().await
     }

@@ -47,11 +47,22 @@ pub(crate) enum DistributionError {
     #[error(transparent)]
     Manifest(#[from] PartsError),
     #[error(transparent)]
-    Store(#[from] ImageError),
+    Store(ImageError),
+    #[error(
+        "store the upload: the manager has no space left; free some with `skep registry rm` or `skep registry prune`, \
+         and see `skep system df` there"
+    )]
+    NoSpace,
     #[error("read the blob")]
     Read(#[from] std::io::Error),
     #[error("{}", .0.message().trim_start_matches("failed to "))]
     Cluster(Status),
+}
+
+impl From<ImageError> for DistributionError {
+    fn from(error: ImageError) -> Self {
+        if matches!(error, ImageError::NoSpace { .. }) { Self::NoSpace } else { Self::Store(error) }
+    }
 }
 
 impl From<Status> for DistributionError {
@@ -80,7 +91,7 @@ impl DistributionError {
             }
             Self::Manifest(_) => (StatusCode::BAD_REQUEST, "MANIFEST_INVALID"),
             // Docker shows the message only for the codes 400 to 499.
-            Self::Store(ImageError::NoSpace { .. }) => (StatusCode::PAYLOAD_TOO_LARGE, "DENIED"),
+            Self::NoSpace => (StatusCode::PAYLOAD_TOO_LARGE, "DENIED"),
             Self::Store(_) | Self::Read(_) => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
             Self::Cluster(status) => match status.code() {
                 Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "UNAUTHORIZED"),

@@ -7,7 +7,7 @@
 //!   from a repository that the client may read. A digest alone gives no access.
 //! - **Crash.** Uploads are files, so a client can continue them on the same manager.
 //!
-//! Read next: [`route`] for the paths, [`pull`] and [`push`], and [`resolve`] for deploys.
+//! Read next: [`route`] for the paths, [`pull`], [`push`] and [`referrers`], and [`resolve`] for deploys.
 //! *Source:* the OCI Distribution Specification, version 1.1.
 
 mod cluster;
@@ -15,6 +15,7 @@ mod error;
 mod image_volumes;
 mod pull;
 mod push;
+mod referrers;
 mod resolve;
 mod route;
 

@@ -76,8 +76,7 @@ impl ClusterRegistry {
         let digest = Digest::parse(&digest.ok_or(DistributionError::NoManifest)?)?;
         let size = self.fetch_for(repository, &digest, head).await?;
         let document = self.document(&digest).await?;
-        let is_untyped_index = document.manifest_type() == MANIFEST_TYPES[0] && document.json::<OciIndex>().is_ok();
-        let kind = if is_untyped_index { INDEX_TYPES[0] } else { document.manifest_type() };
+        let kind = media_type(&document);
         let body = if head.method == Method::HEAD { Body::empty() } else { full(document.bytes().to_vec()) };
         Ok(respond(StatusCode::OK, content_headers(kind, &digest, size), body))
     }
@@ -139,6 +138,12 @@ impl ClusterRegistry {
         let results: Vec<_> = page(names, head).0.into_iter().map(|name| json!({"name": name})).collect();
         Ok(json_reply(&json!({"query": term, "num_results": results.len(), "results": results}), Vec::new()))
     }
+}
+
+/// Returns the media type of a manifest or an index, also if it names none.
+pub(super) fn media_type(document: &Document) -> &'static str {
+    let is_untyped_index = document.manifest_type() == MANIFEST_TYPES[0] && document.json::<OciIndex>().is_ok();
+    if is_untyped_index { INDEX_TYPES[0] } else { document.manifest_type() }
 }
 
 fn content_headers(kind: &str, digest: &Digest, size: u64) -> Vec<(HeaderName, String)> {

@@ -8,7 +8,7 @@ use http::request::Parts;
 use http::{HeaderName, Response, StatusCode};
 use http_body_util::BodyExt;
 use skep_image::Digest;
-use skep_image::blobs::{BlobUpload, DOCUMENT_BYTES_MAX, ImageParts};
+use skep_image::blobs::{BlobStore, BlobUpload, DOCUMENT_BYTES_MAX, ImageParts};
 use skep_image::oci::Document;
 use skep_manager::limits::{DNS_NAME_LEN_MAX, IMAGE_BLOBS_MAX};
 use skep_proto::pb;
@@ -18,6 +18,7 @@ use uuid::Uuid;
 
 use super::ClusterRegistry;
 use super::error::DistributionError;
+use super::referrers::subject_of;
 use super::route::{CONTENT_DIGEST, ManifestName, RegistryReply, on_disk, parameter, respond};
 
 /// A request fails if its client sends nothing for this long.
@@ -25,6 +26,22 @@ const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// An upload is written in pieces of about this size.
 const PIECE_BYTES: u64 = 512 << 10;
+
+/// The name under which a client has reached the registry.
+pub(super) struct PushHost {
+    name: String,
+    /// The name lacks the port of the API: it is that of a proxy, or of another registry.
+    is_foreign: bool,
+}
+
+impl PushHost {
+    /// Reads the name from a request that has arrived at `port`.
+    pub(super) fn of(head: &Parts, port: u16) -> Self {
+        let name = head.uri.authority().map(|it| it.as_str()).or_else(|| head.headers.get(HOST)?.to_str().ok());
+        let name = name.filter(|name| name.len() <= DNS_NAME_LEN_MAX).unwrap_or_default().to_owned();
+        Self { is_foreign: !name.ends_with(&format!(":{port}")), name }
+    }
+}
 
 impl ClusterRegistry {
     pub(super) async fn begin_upload(&self, repository: &str, head: &Parts, body: Body) -> RegistryReply {
@@ -56,7 +73,9 @@ impl ClusterRegistry {
         }
         match head.method.as_str() {
             "GET" | "HEAD" => Ok(progress(StatusCode::NO_CONTENT, repository, id, &upload)),
-            "PATCH" => append(&upload, body).await.map(|()| progress(StatusCode::ACCEPTED, repository, id, &upload)),
+            "PATCH" => append(&self.blobs, &upload, body)
+                .await
+                .map(|()| progress(StatusCode::ACCEPTED, repository, id, &upload)),
             "PUT" => {
                 let digest = Digest::parse(&parameter(head, "digest").unwrap_or_default())?;
                 self.finish_upload(repository, upload, digest, body).await
@@ -81,7 +100,7 @@ impl ClusterRegistry {
         digest: Digest,
         body: Body,
     ) -> RegistryReply {
-        append(&upload, body).await?;
+        append(&self.blobs, &upload, body).await?;
         let (blobs, expected) = (self.blobs.clone(), digest.clone());
         on_disk(move || blobs.finish(&upload, &expected)).await?;
         self.grant(repository, digest).await
@@ -97,7 +116,7 @@ impl ClusterRegistry {
         &self,
         repository: &str,
         name: &ManifestName<'_>,
-        head: &Parts,
+        host: PushHost,
         mut body: Body,
     ) -> RegistryReply {
         self.check_access(repository).await?;
@@ -106,14 +125,24 @@ impl ClusterRegistry {
             return Err(DistributionError::TooLarge);
         }
         let document = Document::verified(if let ManifestName::Digest(it) = name { Some(it) } else { None }, bytes)?;
-        let (parts, reply) =
-            (self.all_parts(repository, &document).await?, created(repository, "manifests", document.digest()));
+        let parts = Some(self.all_parts(repository, &document).await?);
+        let mut reply = created(repository, "manifests", document.digest());
+        let subject = subject_of(&document).filter(|_| self.has_referrers()).map(|digest| digest.to_string());
+        if let Some(value) = subject.as_ref().and_then(|digest| digest.parse().ok()) {
+            reply.headers_mut().insert("oci-subject", value);
+        }
         let blobs = self.blobs.clone();
         on_disk(move || blobs.write(document.digest(), document.bytes())).await?;
-        let host = head.uri.authority().map(|it| it.as_str()).or_else(|| head.headers.get(HOST)?.to_str().ok());
-        let host = host.filter(|host| host.len() <= DNS_NAME_LEN_MAX).unwrap_or_default().to_owned();
         let pb::ImageSelector { repository, tag, .. } = name.selector(repository);
-        let request = pb::PushImageRequest { repository, tag, parts: Some(parts), node: self.node.clone(), host };
+        let request = pb::PushImageRequest {
+            repository,
+            tag,
+            parts,
+            node: self.node.clone(),
+            host: host.name,
+            is_foreign_host: host.is_foreign,
+            subject: subject.unwrap_or_default(),
+        };
         self.client().push_image(request).await?;
         Ok(reply)
     }
@@ -165,11 +194,16 @@ async fn read_piece(body: &mut Body, bytes: u64) -> Result<Vec<u8>, Distribution
     Ok(piece)
 }
 
-async fn append(upload: &Arc<BlobUpload>, mut body: Body) -> Result<(), DistributionError> {
+async fn append(blobs: &BlobStore, upload: &Arc<BlobUpload>, mut body: Body) -> Result<(), DistributionError> {
     loop {
         let (piece, upload) = (read_piece(&mut body, PIECE_BYTES).await?, Arc::clone(upload));
         let is_last = piece.len() as u64 <= PIECE_BYTES;
-        on_disk(move || upload.append(&piece)).await?;
+        let blobs = blobs.clone();
+        let written = on_disk(move || {
+            blobs.check_room(piece.len() as u64).inspect_err(|_| upload.discard())?;
+            upload.append(&piece)
+        });
+        written.await?;
         if is_last {
             return Ok(());
         }

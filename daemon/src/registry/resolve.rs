@@ -1,64 +1,127 @@
 //! Pins the name of an image for a spec. An image that no registry has is stored in the cluster.
 
 use http::HeaderMap;
-use skep_image::{ImageError, OwnImage, parse_reference};
+use http::header::AUTHORIZATION;
+use skep_image::registry::Credentials;
+use skep_image::{ImageError, ImageStore, OwnImage, parse_reference};
+use skep_proto::model::image::TOKEN_BUILD_PREFIX;
 use skep_proto::pb::{self, ImageScope};
 use tonic::{Code, Status};
 
 use super::ClusterRegistry;
 use crate::grpc::local::LocalService;
-use crate::grpc::registry::resolve as resolve_outside;
+use crate::grpc::registry::{credentials, resolve as resolve_outside};
 use crate::grpc::status::image_status;
 
-/// Looks for the image in this order: on this node and under the names that were published in the
-/// cluster, in the registry of its name, and on the other nodes.
+/// Asks the leader for an image that comes before the registry in the name, then that registry, and then
+/// the leader for any other image.
 pub(crate) async fn resolve(
     local: &LocalService,
     headers: &HeaderMap,
     request: pb::ResolveImageRequest,
 ) -> Result<pb::ResolveImageReply, Status> {
-    let (images, publishes) = (local.runtime.images(), !request.image_id.is_empty());
-    let (name, cluster) = match (parse_reference(&request.reference), ClusterRegistry::open(local, headers).await) {
-        (Ok(name), Some(cluster)) if publishes || !images.is_builtin_name(&name) => (name, cluster),
-        (Err(error), _) if publishes => return Err(image_status(&error)),
-        _ if publishes => {
-            return Err(Status::failed_precondition("failed to publish the image: this node is not a manager"));
-        }
-        _ => return Ok(resolve_outside(&local.registries, request).await),
-    };
-    let own = match publishes {
-        true => Some(published_image(local, &cluster, &request.image_id).await?),
-        false => images.own_image(request.reference.split('@').next().unwrap_or_default()),
-    };
-    if own.as_ref().is_some_and(|image| !image.can_export) && !publishes {
+    let cluster = ClusterRegistry::open(local, headers).await;
+    if !request.image_id.is_empty() {
+        return publish(local, cluster, request).await;
+    }
+    let images = local.runtime.images();
+    let name = parse_reference(&request.reference).ok().filter(|name| !images.is_builtin_name(name));
+    let Some((name, cluster)) = name.zip(cluster) else { return Ok(resolve_outside(&local.registries, request).await) };
+    let own = images.own_image(request.reference.split('@').next().unwrap_or_default());
+    if own.as_ref().is_some_and(|image| !image.can_export) {
         let warning = format!("other nodes cannot get {name}, because an old version has stored it; load it again");
         return Ok(pb::ResolveImageReply { warning, ..resolve_outside(&local.registries, request).await });
     }
+    let token_build = images.own_image(&format!("{TOKEN_BUILD_PREFIX}{}", name.familiar()));
+    let asked = pb::ShareImageRequest {
+        local: own.as_ref().map(|image| node_image(images, image)),
+        token_build: token_build.as_ref().map(|image| node_image(images, image)),
+        ..question(&cluster, &request)
+    };
+    // An older leader knows only the scope.
+    let scope = if own.is_some() { asked.scope } else { ImageScope::Published.into() };
+    let early = share(&cluster, pb::ShareImageRequest { scope, precedes_registry: true, ..asked.clone() }).await?;
+    if !early.digest.is_empty() {
+        return Ok(reply(early));
+    }
+    if !early.is_decided && own.is_some() {
+        return Ok(resolve_outside(&local.registries, request).await);
+    }
+    let login = request.credentials.map(credentials);
+    let outside = local.registries.pin_in_registry(&name, login.as_ref(), !request.local_only).await;
+    if headers.contains_key(AUTHORIZATION) {
+        let pinned = if name.digest().is_some() { &request.reference } else { &outside.content };
+        confirm_public(local, &cluster, pinned, login.as_ref()).await?;
+    }
+    let searches_on = outside.content.is_empty() && asked.scope() != ImageScope::Published;
+    let mut found = reply(if searches_on { share(&cluster, asked).await? } else { early });
+    if let Some(why) = outside.failure.as_ref().filter(|_| found.is_shared && !found.notice.is_empty()) {
+        found.notice += &format!(" ({why})");
+    }
+    if !found.is_shared && found.warning.is_empty() {
+        let pinned = outside.explained(&request.reference);
+        found.content = pinned.content;
+        found.warning = pinned.warning.unwrap_or_default();
+        if let Some(OwnImage { id, .. }) = own.filter(|_| !found.hides_local && !found.content.is_empty()) {
+            found.notice = format!(
+                "{name} means the image of its registry; to use the one of this node, push it, or write {name}@{id}"
+            );
+        }
+    }
+    Ok(found)
+}
+
+fn question(cluster: &ClusterRegistry, request: &pb::ResolveImageRequest) -> pb::ShareImageRequest {
     let scope = match request.scope() {
         ImageScope::Unspecified if request.local_only => ImageScope::Managers,
         ImageScope::Unspecified => ImageScope::Nodes,
         scope => scope,
     };
-    let first = if own.is_some() { scope } else { ImageScope::Published };
-    let mut asked = pb::ShareImageRequest {
+    pb::ShareImageRequest {
         reference: request.reference.clone(),
         node: cluster.node.clone(),
-        local: own.map(|image| pb::NodeImage { id: image.id.to_string(), named_at: image.named_ms }),
-        scope: first.into(),
+        scope: scope.into(),
         dry_run: request.dry_run,
-        publishes,
-    };
-    let shared = share(&cluster, asked.clone()).await?;
-    if shared.is_shared {
-        return Ok(shared);
+        stack: request.stack.clone(),
+        prefers_build: request.prefers_build,
+        ..Default::default()
     }
-    let outside = resolve_outside(&local.registries, request).await;
-    if !outside.content.is_empty() || first == scope {
-        return Ok(outside);
+}
+
+fn node_image(images: &ImageStore, image: &OwnImage) -> pb::NodeImage {
+    pb::NodeImage { id: image.id.to_string(), named_at: image.named_ms, is_loaded: images.is_loaded(&image.id) }
+}
+
+/// Lets a token use the image of a registry, although another stack has pushed a copy of it. Any server
+/// could claim a digest, so the registry must send the manifest.
+async fn confirm_public(
+    local: &LocalService,
+    cluster: &ClusterRegistry,
+    pinned: &str,
+    login: Option<&Credentials>,
+) -> Result<(), Status> {
+    let Ok(name) = parse_reference(pinned) else { return Ok(()) };
+    let scope = ImageScope::Published.into();
+    let request = pb::ResolveImageRequest { reference: pinned.to_owned(), scope, dry_run: true, ..Default::default() };
+    let asked = question(cluster, &request);
+    if share(cluster, asked.clone()).await?.is_withheld && Box::pin(local.registries.has_manifest(&name, login)).await {
+        share(cluster, pb::ShareImageRequest { is_public: true, ..asked }).await?;
     }
-    asked.set_scope(scope);
-    let shared = share(&cluster, asked).await?;
-    Ok(if shared.is_shared || !shared.warning.is_empty() { shared } else { outside })
+    Ok(())
+}
+
+/// Stores the build or the files of a stack in the cluster.
+async fn publish(
+    local: &LocalService,
+    cluster: Option<ClusterRegistry>,
+    request: pb::ResolveImageRequest,
+) -> Result<pb::ResolveImageReply, Status> {
+    parse_reference(&request.reference).map_err(|error| image_status(&error))?;
+    let cluster = cluster
+        .ok_or_else(|| Status::failed_precondition("failed to publish the image: this node is not a manager"))?;
+    let image = node_image(local.runtime.images(), &published_image(local, &cluster, &request.image_id).await?);
+    let asked = pb::ShareImageRequest { local: Some(image), publishes: true, ..question(&cluster, &request) };
+    Ok(reply(cluster.client().share_image(asked).await?.into_inner()))
 }
 
 /// Returns the image with this id, if the client may read a repository in which this node has it.
@@ -71,7 +134,7 @@ async fn published_image(local: &LocalService, cluster: &ClusterRegistry, id: &s
     });
     let (image, mut names) = found.await?;
     names.extend(local.runtime.images().lost_name(&image.id));
-    for name in names.iter().filter_map(|name| parse_reference(name).ok()) {
+    for name in names.iter().filter_map(|name| parse_reference(name.trim_start_matches(TOKEN_BUILD_PREFIX)).ok()) {
         if cluster.check_access(&name.repository()).await.is_ok() {
             return Ok(image);
         }
@@ -79,12 +142,16 @@ async fn published_image(local: &LocalService, cluster: &ClusterRegistry, id: &s
     cluster.check_access(&image.id.to_string()).await.map(|()| image)
 }
 
-async fn share(cluster: &ClusterRegistry, request: pb::ShareImageRequest) -> Result<pb::ResolveImageReply, Status> {
-    let publishes = request.publishes;
-    let pb::ShareImageReply { digest, warnings } = match cluster.client().share_image(request).await {
+async fn share(cluster: &ClusterRegistry, request: pb::ShareImageRequest) -> Result<pb::ShareImageReply, Status> {
+    match cluster.client().share_image(request).await {
         // The leader has an older version.
-        Err(status) if status.code() == Code::Unimplemented && !publishes => pb::ShareImageReply::default(),
-        reply => reply?.into_inner(),
-    };
-    Ok(pb::ResolveImageReply { is_shared: !digest.is_empty(), content: digest, warning: warnings.join("; ") })
+        Err(status) if status.code() == Code::Unimplemented => Ok(pb::ShareImageReply::default()),
+        reply => Ok(reply?.into_inner()),
+    }
+}
+
+fn reply(shared: pb::ShareImageReply) -> pb::ResolveImageReply {
+    let pb::ShareImageReply { digest, warnings, notice, hides_local, .. } = shared;
+    let is_shared = !digest.is_empty();
+    pb::ResolveImageReply { content: digest, warning: warnings.join("; "), is_shared, notice, hides_local }
 }

@@ -15,6 +15,7 @@ use tonic::body::Body;
 
 use super::ClusterRegistry;
 use super::error::DistributionError;
+use super::push::PushHost;
 
 pub(super) type RegistryReply = Result<Response<Body>, DistributionError>;
 
@@ -43,7 +44,7 @@ impl<'a> ManifestName<'a> {
             Self::Tag(tag) => ((*tag).to_owned(), String::new()),
             Self::Digest(digest) => (String::new(), digest.to_string()),
         };
-        pb::ImageSelector { repository: repository.to_owned(), tag, digest }
+        pb::ImageSelector { repository: repository.to_owned(), tag, digest, ..Default::default() }
     }
 }
 
@@ -67,8 +68,8 @@ pub(crate) fn use_password_as_token(headers: &mut HeaderMap) -> Result<(), Distr
 }
 
 impl ClusterRegistry {
-    /// Answers a request of an authenticated client.
-    pub(crate) async fn answer(&self, request: Request<Body>) -> RegistryReply {
+    /// Answers a request of an authenticated client, which has arrived at `port`.
+    pub(crate) async fn answer(&self, request: Request<Body>, port: u16) -> RegistryReply {
         let (head, body) = request.into_parts();
         let (method, path) = (head.method.as_str(), percent_decode_str(head.uri.path()).decode_utf8_lossy());
         if (method, &*path) == ("GET", SEARCH_PATH) {
@@ -79,6 +80,9 @@ impl ClusterRegistry {
             ("GET" | "HEAD", []) => Ok(json_reply(&json!({}), Vec::new())),
             ("GET", ["_catalog"]) => self.catalogue(&head).await,
             ("GET", [name @ .., "tags", "list"]) => self.tags(&repository(name)?, &head).await,
+            ("GET" | "HEAD", [name @ .., "referrers", digest]) if self.has_referrers() => {
+                self.referrers(&repository(name)?, &Digest::parse(digest)?, &head).await
+            }
             ("POST", [name @ .., "blobs", "uploads"]) => self.begin_upload(&repository(name)?, &head, body).await,
             (_, [name @ .., "blobs", "uploads", id]) => self.continue_upload(&repository(name)?, id, &head, body).await,
             ("GET" | "HEAD", [name @ .., "blobs", digest]) => {
@@ -89,7 +93,7 @@ impl ClusterRegistry {
                 let (name, wanted) = (repository(name)?, ManifestName::parse(wanted)?);
                 match method {
                     "GET" | "HEAD" => self.manifest(&name, &wanted, &head).await,
-                    "PUT" => self.put_manifest(&name, &wanted, &head, body).await,
+                    "PUT" => self.put_manifest(&name, &wanted, PushHost::of(&head, port), body).await,
                     "DELETE" => {
                         self.client().remove_cluster_image(wanted.selector(&name)).await?;
                         Ok(respond(StatusCode::ACCEPTED, Vec::new(), Body::empty()))

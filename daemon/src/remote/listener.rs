@@ -67,6 +67,11 @@ impl ApiListener {
         Ok(Some(Self { tcp, options: options.clone(), certificate }))
     }
 
+    /// Returns the number of the port.
+    pub(crate) fn number(&self) -> u16 {
+        self.options.api_addr.map_or(0, |address| address.port())
+    }
+
     /// Serves clients until the result is dropped.
     pub(crate) fn serve(self, routes: Routes, node: Arc<dyn NodeInfo>) -> AbortOnDropHandle<()> {
         let (gate, local) = (routes.grpc.gate.clone(), &routes.grpc.local);

@@ -29,6 +29,8 @@ pub(crate) struct Routes {
     pub grpc: Router,
     pub docker: DockerApi,
     pub dashboard: dashboard::LazyDashboard,
+    /// The TCP port of the API.
+    pub port: u16,
 }
 
 impl Routes {
@@ -69,7 +71,7 @@ impl Routes {
         let registry = ClusterRegistry::open(&self.grpc.local, request.headers()).await;
         let registry = registry.ok_or_else(|| Status::unavailable("failed to answer: this node is not a manager"))?;
         let request = request.map(|body| Body::new(pass.upload(body)));
-        Ok(pass.watch(registry.answer(request).await?))
+        Ok(pass.watch(registry.answer(request, self.port).await?))
     }
 
     async fn call_docker(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {

@@ -57,6 +57,11 @@ impl BuildOutput {
             Self::Folder | Self::Archive => Ok(()),
         }
     }
+
+    /// Returns the names that the image gets.
+    pub(super) fn tags(&self) -> &[String] {
+        if let Self::Image { tags, .. } = self { tags } else { &[] }
+    }
 }
 
 fn parse_tag(tag: &str) -> Result<ImageReference, HttpError> {
@@ -139,7 +144,8 @@ impl ClientBuild {
     ) -> Result<Self, HttpError> {
         outputs.iter().try_for_each(|export| export.output.check())?;
         let builder = api.builder.get().cloned().ok_or_else(|| HttpError::unsupported("this API has no builder"))?;
-        let client = SessionClient { api: Some(Arc::clone(api)), ..client };
+        let tags = outputs.iter().flat_map(|export| export.output.tags()).cloned().collect();
+        let client = SessionClient { api: Some(Arc::clone(api)), tags, ..client };
         Ok(Self { api: Arc::clone(api), builder, client: Arc::new(client), outputs, events })
     }
 
@@ -221,7 +227,8 @@ impl ClientBuild {
         push: bool,
     ) -> Result<Option<String>, BuildFailure> {
         let mut digest = None;
-        self.builder.store(image, tags).await?;
+        let names = self.client.rights.as_ref().map_or_else(|| tags.to_vec(), |rights| rights.local_names(tags));
+        self.builder.store(image, &names).await?;
         self.report_done(step, format!("writing image {}", image.id())).await;
         for tag in tags {
             let name = parse_tag(tag)?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bollard_buildkit_proto::moby::buildkit::v1::StatusResponse;
 use serde::{Deserialize, Serialize};
 use skep_builder::{BuildEvent, DockerfileSource, ErrorLocation};
+use skep_proto::model::stack::NAMESPACE_LABEL;
 use tokio::sync::mpsc;
 
 use super::job::{BuildFailure, BuildOutput, ClientBuild, event_queue};
@@ -73,9 +74,7 @@ pub struct StoredFiles {
 impl NativeBuild {
     /// Returns the word "image" and the tags, for the audit log.
     pub(crate) fn title(&self) -> String {
-        let tags =
-            self.outputs.iter().flat_map(|it| if let BuildOutput::Image { tags, .. } = it { &tags[..] } else { &[] });
-        tags.fold("image".to_owned(), |text, tag| text + " " + tag)
+        self.outputs.iter().flat_map(BuildOutput::tags).fold("image".to_owned(), |text, tag| text + " " + tag)
     }
 
     /// Runs the build until it ends or the client disconnects.
@@ -117,13 +116,14 @@ impl NativeBuild {
     }
 
     async fn run(
-        self,
+        mut self,
         api: &Arc<ApiState>,
         session: RpcCaller,
         rights: Option<BuildRights>,
         events: mpsc::Sender<BuildEvent>,
     ) -> Result<String, BuildFailure> {
-        let client = SessionClient { session: Some(session), rights, ..SessionClient::default() };
+        let stack = self.options.remove(NAMESPACE_LABEL).unwrap_or_default();
+        let client = SessionClient { session: Some(session), rights, stack, ..SessionClient::default() };
         let build = ClientBuild::new(api, client, self.outputs.into_iter().map(Into::into).collect(), events)?;
         let options = FrontendOptions { values: self.options, entitlements: self.entitlements, ..Default::default() };
         let mut request = build.request(&options).await?;

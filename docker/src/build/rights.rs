@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use skep_builder::BuildLimits;
-use skep_image::{Image, parse_reference};
+use skep_image::{Digest, Image, ImageStore, parse_reference};
+use skep_image_reference::ImageReference;
 use skep_proto::model::danger::DangerousOption;
-use skep_proto::model::image::is_of_stack;
+use skep_proto::model::image::{TOKEN_BUILD_PREFIX, node_image_stack, repository_stack};
 use skep_proto::model::{Allowance, ApiRights};
-use skep_proto::pb;
 
 use super::{BuildOutput, NativeBuild};
 use crate::CallMetadata;
@@ -21,26 +21,58 @@ pub(crate) struct BuildRights {
     pub(crate) stacks: BTreeSet<String>,
     /// The repositories that were built for a stack, and each pushed `REPOSITORY:TAG`.
     pub(crate) published: BTreeSet<String>,
+    /// Whether the leader is new enough to withhold the images of other stacks.
+    pub(crate) leader_withholds: bool,
+    pub(crate) store: ImageStore,
 }
 
 impl BuildRights {
-    /// Returns the stack of a repository. Of `shop` and `shop_eu`, the longer one counts.
-    fn owner(&self, repository: &str) -> Option<&str> {
-        self.stacks.iter().map(String::as_str).filter(|stack| is_of_stack(repository, stack)).max_by_key(|it| it.len())
+    fn is_stack(&self, name: &str) -> bool {
+        self.stacks.iter().any(|stack| stack.eq_ignore_ascii_case(name))
     }
 
-    fn allows_name(&self, repository: &str, tag: &str) -> bool {
-        match self.owner(repository) {
-            None => !self.published.contains(repository) && !self.published.contains(&format!("{repository}:{tag}")),
+    fn owner<'a>(&self, repository: &'a str) -> Option<&'a str> {
+        repository_stack(repository, |name| self.is_stack(name))
+    }
+
+    fn allows_name(&self, name: &ImageReference, is_loaded: bool) -> bool {
+        let repository = name.repository();
+        match node_image_stack(&repository, is_loaded, |name| self.is_stack(name)) {
+            None => is_loaded || !(self.published.contains(&repository) || self.published.contains(&name.familiar())),
             stack => self.rights.covers(stack),
         }
     }
 
-    /// Returns whether the token may read an image of the cluster that it has named with this tag.
-    pub(super) fn allows_stored(&self, image: &pb::ImageContent, tag: &str) -> bool {
-        let is_loaded = |it: &pb::ImageTag| !matches!(it.origin(), pb::ImageOrigin::Push | pb::ImageOrigin::Build);
-        self.rights.covers(self.owner(&image.repository))
-            || (image.tags.get(tag).is_some_and(is_loaded) && self.allows_name(&image.repository, tag))
+    /// Returns whether the token may read the image that the leader has chosen for a name.
+    pub(super) fn allows_stored(&self, name: &ImageReference) -> bool {
+        let pushed = parse_reference(&format!("{}:{}", name.path(), name.tag()));
+        self.leader_withholds
+            || self.rights.covers(self.owner(name.path()).or(self.owner(&name.repository())))
+            || (name.digest().is_none()
+                && self.allows_name(name, false)
+                && pushed.is_ok_and(|it| self.allows_name(&it, false)))
+    }
+
+    /// Returns the names under which the node stores a build. Only `STACK_…` cannot be the name of a public
+    /// image, so the build also gets such a name as it is, unless a loaded image has it.
+    pub(super) fn local_names(&self, tags: &[String]) -> Vec<String> {
+        if self.rights.covers(None) {
+            return tags.to_vec();
+        }
+        let mut names = Vec::new();
+        for name in tags.iter().filter_map(|tag| parse_reference(tag).ok()) {
+            let repository = name.repository();
+            let is_private = !repository.contains('/') && !self.is_stack(&repository);
+            if is_private && !self.store.get(&name.familiar()).is_ok_and(|image| self.is_loaded(&image)) {
+                names.push(name.familiar());
+            }
+            names.push(format!("{TOKEN_BUILD_PREFIX}{}", name.familiar()));
+        }
+        names
+    }
+
+    fn is_loaded(&self, image: &Image) -> bool {
+        Digest::parse(&image.id).is_ok_and(|id| self.store.is_loaded(&id))
     }
 
     /// Fails if the token may not give this name to an image.
@@ -84,7 +116,7 @@ impl BuildLimits for BuildRights {
     }
 
     fn owns_name(&self, name: &str) -> bool {
-        self.check_name(name).is_ok()
+        self.check_name(name.trim_start_matches(TOKEN_BUILD_PREFIX)).is_ok()
     }
 
     fn allows_host_network(&self) -> bool {
@@ -96,6 +128,6 @@ impl BuildLimits for BuildRights {
         let mut names = image.references.iter().filter_map(|name| parse_reference(name).ok());
         self.rights.covers(None)
             || image.is_from_outside()
-            || names.any(|name| self.allows_name(&name.repository(), name.tag()))
+            || names.any(|name| self.allows_name(&name, self.is_loaded(image)))
     }
 }

@@ -10,7 +10,8 @@ use bollard_buildkit_proto::moby::filesync::v1::{CredentialsRequest, Credentials
 use bollard_buildkit_proto::moby::sshforward::v1::CheckAgentRequest;
 use bytes::Bytes;
 use futures_util::StreamExt;
-use skep_builder::{BuildClient, BuildLimits, ClientFolder, ClusterSearch, FolderQuery};
+use skep_builder::{BuildClient, BuildLimits, ClientFolder, ClusterBase, ClusterSearch, FolderQuery};
+use skep_image::oci::Platform;
 use skep_image::registry::Credentials;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc};
@@ -71,6 +72,10 @@ pub(super) struct SessionClient {
     pub(super) logins: BTreeMap<String, Credentials>,
     pub(super) rights: Option<BuildRights>,
     pub(super) api: Option<Arc<ApiState>>,
+    /// The stack for which the image is built, or an empty text.
+    pub(super) stack: String,
+    /// The names that the image gets.
+    pub(super) tags: Vec<String>,
 }
 
 impl SessionClient {
@@ -89,9 +94,13 @@ impl BuildClient for SessionClient {
         Some(self.rights.as_ref()?)
     }
 
-    async fn cluster_image(&self, name: &str, search: ClusterSearch) -> io::Result<Option<String>> {
-        let Some(api) = &self.api else { return Ok(None) };
-        super::cluster::install(api, self.rights.as_ref(), name, search).await
+    async fn cluster_base(
+        &self,
+        name: &str,
+        platform: Option<&Platform>,
+        search: ClusterSearch,
+    ) -> io::Result<ClusterBase> {
+        super::cluster::find(self, name, platform, search).await
     }
 
     async fn open_folder(&self, query: FolderQuery) -> io::Result<Box<dyn ClientFolder>> {

@@ -62,6 +62,7 @@ pub(crate) struct ClientIdentity {
     pub(crate) metadata: CallMetadata,
     pub(crate) limited: Option<LimitedClient>,
     pub(crate) deploy: super::deploy::StackDeploy,
+    pub(crate) described: crate::endpoint::DescribedImage,
 }
 
 impl From<LimitedClient> for ClientIdentity {

@@ -132,6 +132,7 @@ async fn prune(call: Call) -> Answer {
         images.prune(all, &|image| !filter.allows(image)).map_err(HttpError::from)
     })
     .await?;
+    let space_reclaimed = space_reclaimed + super::blobs::prune(&call).await?;
     let items: Vec<DeletedItem> = removed.into_iter().map(DeletedItem::from).collect();
     let images_deleted = Some(items).filter(|items| !items.is_empty());
     Ok(Reply::json(&ImagesPruned { images_deleted, space_reclaimed }))
@@ -224,6 +225,8 @@ async fn describe_remote(call: Call) -> Answer {
         return Ok(Reply::json(&Distribution { descriptor, platforms: Vec::new() }));
     }
     let image = image?;
+    let is_appended = name.digest().is_none() && is_docker_command(&call);
+    call.client.described.replace(is_appended.then(|| (image.digest.to_string(), ImageScope::Published)));
     let platforms = image.platforms.into_iter().map(|platform| DistributionPlatform {
         architecture: platform.architecture,
         os: platform.os,
@@ -239,6 +242,10 @@ async fn describe_remote(call: Call) -> Answer {
     }))
 }
 
+fn is_docker_command(call: &Call) -> bool {
+    call.header("user-agent").starts_with("Docker-Client/")
+}
+
 /// Returns a descriptor for a local image (an image that was loaded or created, not pulled). The
 /// digest in the descriptor is the image id, which is the digest of the image configuration. The
 /// `docker` command pins a service to this digest. So if a user loads a new image under the same
@@ -248,12 +255,13 @@ async fn describe_remote(call: Call) -> Answer {
 /// Returns `None` for clients other than the `docker` command, because they may want to know
 /// whether the registry has the image.
 async fn loaded_descriptor(call: &Call, name: &ImageReference, scope: ImageScope) -> Option<DistributionDescriptor> {
-    if name.digest().is_some() || !call.header("user-agent").starts_with("Docker-Client/") {
+    if name.digest().is_some() || !is_docker_command(call) {
         return None;
     }
     let id = match cluster_digest(call, &name.familiar(), scope).await {
         Some(digest) => skep_image::Digest::parse(&digest).ok()?,
-        None if scope == ImageScope::Published => return None,
+        // The image of this node may belong to another stack.
+        None if scope == ImageScope::Published || call.client.is_limited() => return None,
         None => call.api.config.images.registries().loaded_id(name).await?,
     };
     let (store, digest) = (call.api.config.images.store().clone(), id.to_string());

@@ -12,6 +12,7 @@
 
 use futures_util::future::BoxFuture;
 use http::Method;
+pub(crate) use swarm::image::DescribedImage;
 
 pub(crate) use self::rights::RouteRule;
 use crate::call::{Call, Reply};
@@ -32,6 +33,7 @@ macro_rules! routes {
 pub(crate) use routes;
 
 mod archive;
+mod blobs;
 mod build;
 mod container;
 mod container_create;

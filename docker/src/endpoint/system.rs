@@ -6,7 +6,7 @@ use skep_image::registry::registry_name;
 use super::{Answer, blocking, container_list, image, volume};
 use crate::call::{Call, Reply, now_ns, read_machine};
 use crate::error::HttpError;
-use crate::model::{AuthReply, DiskUsage, Info, MachineSummary, ObjectCounts, VersionSummary};
+use crate::model::{AuthReply, DiskUsage, Info, MachineSummary, NodeDiskUsage, ObjectCounts, VersionSummary};
 use crate::node::{DaemonSettings, SwarmStatus};
 use crate::request::AuthConfig;
 
@@ -100,7 +100,9 @@ async fn disk_usage(call: Call) -> Answer {
     if wants("build-cache") {
         usage.build_cache = Some(crate::build::cache::disk_usage(&call).await);
     }
-    Ok(Reply::json(&usage))
+    let registry = if wants("image") { super::blobs::disk_usage(&call).await } else { None };
+    usage.layers_size += registry.unwrap_or_default().total_size;
+    Ok(Reply::json(&NodeDiskUsage { docker: usage, registry }))
 }
 
 /// Checks the credentials of `docker login`.

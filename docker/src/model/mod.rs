@@ -54,7 +54,7 @@ pub(crate) use progress::{Direction, LayerLines, PushedLine, StreamLine};
 pub use progress::{ErrorLine, ProgressLine};
 use serde::{Deserialize, Deserializer};
 pub(crate) use system::{AuthReply, Info, MachineSummary, ObjectCounts, VersionSummary, node_plugins};
-pub use system::{BuildCacheItem, DiskUsage};
+pub use system::{BuildCacheItem, DiskUsage, NodeDiskUsage};
 #[doc(hidden)]
 pub use volume::VolumePruneReport;
 pub(crate) use volume::{VOLUME_FILTERS, is_prunable, wants_volume};

@@ -366,6 +366,16 @@ pub struct DiskUsage {
     pub build_cache: Option<Vec<BuildCacheItem>>,
 }
 
+/// [`DiskUsage`] with the blobs of the cluster's registry. `LayersSize` includes them, for Docker's clients.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NodeDiskUsage {
+    #[serde(flatten)]
+    pub docker: DiskUsage,
+    #[serde(rename = "RegistryUsage", default, skip_serializing_if = "Option::is_none")]
+    pub registry: Option<skep_image::blobs::BlobUsage>,
+}
+
 /// A record of the build cache.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -132,6 +132,13 @@ pub fn is_digest(text: &str) -> bool {
     ALGORITHMS.contains(&(algorithm, hex.len())) && is_hex(hex)
 }
 
+/// Returns whether a reference spells out its registry: `docker.io/library/web` does, and `web` does not.
+#[doc(hidden)]
+#[must_use]
+pub fn names_registry(text: &str) -> bool {
+    text.split_once('/').is_some_and(|(first, _)| is_host(first))
+}
+
 /// Returns whether the text has only lowercase hex digits.
 #[must_use]
 pub fn is_hex(text: &str) -> bool {

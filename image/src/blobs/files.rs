@@ -9,13 +9,14 @@ use std::time::{Duration, SystemTime};
 use parking_lot::RwLock;
 use skep_common::disk::sync_parent;
 
+use super::{KeptBlobs, SweptBlobs};
 use crate::digest::Hasher;
 use crate::layer::unpack::BUFFER_BYTES;
 use crate::store::directory::StagedPaths;
 use crate::{Digest, ImageError, ImageStore};
 
 /// Keeps the sweep from removing a file that was used after the sweep read its age.
-static SWEEP: RwLock<()> = RwLock::new(());
+pub(super) static SWEEP: RwLock<()> = RwLock::new(());
 
 /// The blobs that this node keeps for its cluster.
 #[derive(Clone, Debug)]
@@ -70,6 +71,7 @@ impl BlobStore {
         let path = self.path(digest);
         let placed = file.sync_all().and_then(|()| {
             let _turn = SWEEP.read();
+            file.set_modified(SystemTime::now())?;
             fs::rename(from, &path)
         });
         placed.and_then(|()| sync_parent(&path)).map_err(|error| ImageError::disk("write", &path, error))
@@ -126,15 +128,8 @@ impl BlobStore {
     /// # Errors
     /// If a file operation fails.
     pub fn sweep(&self, kept: &BTreeSet<Digest>, grace: Duration) -> io::Result<()> {
-        for entry in fs::read_dir(self.0.dir().cluster())?.flatten() {
-            let is_kept = Digest::from_hex(&entry.file_name().to_string_lossy()).is_ok_and(|it| kept.contains(&it));
-            let _turn = SWEEP.write();
-            let age = entry.metadata().and_then(|it| it.modified()).ok().and_then(|at| at.elapsed().ok());
-            if !is_kept && age.is_some_and(|age| age >= grace) {
-                fs::remove_file(entry.path())?;
-            }
-        }
-        Ok(())
+        let kept = KeptBlobs { digests: kept.clone(), asked_at: SystemTime::now() };
+        self.free(&kept, &SweptBlobs::OlderThan(grace)).map(drop)
     }
 }
 

@@ -81,7 +81,7 @@ pub use credential_store::{CredentialError, CredentialStore};
 pub use credentials::{Credentials, registry_name};
 pub use describe::{RemoteImage, split_search_term};
 pub use error::{RegistryError, SearchError};
-pub use pin::PinnedImage;
+pub use pin::{PinnedImage, RegistryPin};
 pub use progress::{LayerProgress, LayerState, PullProgress};
 pub use push::PushedImage;
 pub use registries::{PullListener, PullRequest, PulledImage, Registries, RunningPull};

@@ -7,6 +7,7 @@ use std::time::Duration;
 use skep_image_reference::ImageReference;
 use tokio::time::timeout;
 
+use super::client::RegistrySession;
 use super::registries::Registries;
 use crate::Digest;
 use crate::registry::Credentials;
@@ -53,31 +54,80 @@ impl Registries {
         (id == digest).then_some(id)
     }
 
+    /// Returns whether the registry sends the manifest with the digest in `name`. No stored copy counts.
+    #[doc(hidden)]
+    pub async fn has_manifest(&self, name: &ImageReference, credentials: Option<&Credentials>) -> bool {
+        let Some(digest) = &Digest::of_reference(name) else { return false };
+        let ask = |session: RegistrySession| async move { session.manifest("", Some(digest)).await };
+        matches!(timeout(RESOLVE_TIME_MAX, self.ask_mirrors_first(name, credentials, ask)).await, Ok(Ok(_)))
+    }
+
     async fn pin_tag(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
         let Some(name) = ImageReference::parse(image).ok().filter(|name| name.digest().is_none()) else {
             return PinnedImage::default();
         };
-        let (images, reference) = (self.images.clone(), image.to_owned());
-        let found = tokio::task::spawn_blocking(move || images.get(&reference).ok()).await.unwrap_or_default();
-        let prefix = format!("{}@", name.repository());
-        let pulled = found.iter().flat_map(|image| &image.repo_digests).find(|digest| digest.starts_with(&prefix));
-        let here = pulled.or(found.as_ref().map(|image| &image.id)).cloned().unwrap_or_default();
-        if !ask_registry || (found.is_some() && pulled.is_none()) {
-            return PinnedImage { content: here, warning: None };
+        if let Some(own) = self.local_content(image, &name).await.filter(|content| !content.contains('@')) {
+            return PinnedImage { content: own, warning: None };
         }
-        let reason = match timeout(RESOLVE_TIME_MAX, self.resolve(&name, credentials)).await {
-            Ok(Ok(digest)) => return PinnedImage { content: format!("{prefix}{digest}"), warning: None },
+        self.pin_in_registry(&name, credentials, ask_registry).await.explained(image)
+    }
+
+    /// Returns `NAME@DIGEST` if the local image is from the registry in its name, and otherwise its id.
+    async fn local_content(&self, image: &str, name: &ImageReference) -> Option<String> {
+        let images = self.images.clone();
+        let reference = image.to_owned();
+        let found = tokio::task::spawn_blocking(move || images.get(&reference).ok()).await.ok()??;
+        let prefix = format!("{}@", name.repository());
+        Some(found.repo_digests.into_iter().find(|digest| digest.starts_with(&prefix)).unwrap_or(found.id))
+    }
+
+    /// Like [`Self::pin`], but ignores a local image that is not from the registry in its name.
+    #[doc(hidden)]
+    pub async fn pin_in_registry(
+        &self,
+        name: &ImageReference,
+        credentials: Option<&Credentials>,
+        ask_registry: bool,
+    ) -> RegistryPin {
+        if name.digest().is_some() {
+            return RegistryPin::default();
+        }
+        let pulled = self.local_content(&name.familiar(), name).await.filter(|content| content.contains('@'));
+        let content = pulled.unwrap_or_default();
+        if !ask_registry {
+            return RegistryPin { content, failure: None };
+        }
+        let reason = match timeout(RESOLVE_TIME_MAX, self.resolve(name, credentials)).await {
+            Ok(Ok(digest)) => return RegistryPin { content: format!("{}@{digest}", name.repository()), failure: None },
             Ok(Err(error)) => {
                 let causes = std::iter::successors(error.source(), |cause| (*cause).source());
                 causes.fold(format!("failed to {error}"), |text, cause| format!("{text}: {cause}"))
             }
             Err(_) => format!("the registry did not answer within {} s", RESOLVE_TIME_MAX.as_secs()),
         };
-        let result = match here.as_str() {
+        RegistryPin { content, failure: Some(reason) }
+    }
+}
+
+/// The image that a name has in its registry.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct RegistryPin {
+    /// `NAME@DIGEST` from the registry or from the last pull, or an empty text.
+    pub content: String,
+    /// The reason why the registry gave no digest.
+    pub failure: Option<String>,
+}
+
+impl RegistryPin {
+    /// Turns the failure into a warning about `image`.
+    #[must_use]
+    pub fn explained(self, image: &str) -> PinnedImage {
+        let result = match self.content.as_str() {
             "" => "each node will use the image that it finds",
             _ => "the tasks will use the image of this node",
         };
-        let warning = format!("the newest version of {image} is unknown, so {result}: {reason}");
-        PinnedImage { content: here, warning: Some(warning) }
+        let warning = self.failure.map(|why| format!("the newest version of {image} is unknown, so {result}: {why}"));
+        PinnedImage { content: self.content, warning }
     }
 }

@@ -61,6 +61,8 @@ pub(super) struct ImageStoreState {
     /// The images of [`ImageStore::offer_draft`], by their short id.
     pub(super) offered: BTreeMap<String, Weak<DraftImage>>,
     pub(super) cache: Option<Weak<dyn Reclaimable>>,
+    /// Reaches the part of the daemon that knows which blobs the cluster needs.
+    pub(super) kept_blobs: Option<tokio::sync::mpsc::Sender<crate::blobs::KeptBlobsQuestion>>,
 }
 
 impl ImageStore {
@@ -189,6 +191,7 @@ impl ImageStore {
         let tagged_s = if name.is_some() { now_s() } else { 0 };
         let mut new_image = NewImage::new(&ImageDocument::new(config, staged.diff_id.clone(), step), name);
         new_image.record.tagged_s = tagged_s;
+        new_image.record.is_loaded = true;
         let id = new_image.id.clone();
         self.add_images(&vec![staged].into(), vec![new_image], |_| ())?;
         self.checked_image(&self.catalogue(), &id)

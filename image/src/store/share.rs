@@ -3,11 +3,12 @@
 use std::fs;
 
 use skep_image_reference::ImageReference;
+use tokio::sync::mpsc;
 
 use super::ImageStore;
 use super::builtin::refers_to_builtin;
 use super::directory::{StagedPaths, StoreDir};
-use crate::blobs::{BlobSource, BlobStore};
+use crate::blobs::{BlobSource, BlobStore, KeptBlobsQuestion};
 use crate::oci::{Document, Platform};
 use crate::registry::SearchError;
 use crate::registry::search::{ManifestSearch, SearchStep};
@@ -46,6 +47,26 @@ impl ImageStore {
     #[must_use]
     pub fn cluster_blobs(&self) -> BlobStore {
         BlobStore(self.clone())
+    }
+
+    /// Returns the questions of [`BlobStore::kept`]. An earlier receiver gets no further ones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn kept_blobs_questions(&self) -> mpsc::Receiver<KeptBlobsQuestion> {
+        let (sender, receiver) = mpsc::channel(1);
+        self.inner.state.lock().kept_blobs = Some(sender);
+        receiver
+    }
+
+    pub(crate) fn kept_blobs_sender(&self) -> Option<mpsc::Sender<KeptBlobsQuestion>> {
+        self.inner.state.lock().kept_blobs.clone()
+    }
+
+    /// Returns whether an image was loaded, imported or pulled, and not made on this machine.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_loaded(&self, id: &Digest) -> bool {
+        self.catalogue().entry(id).is_some_and(|entry| entry.record.is_loaded)
     }
 
     /// Returns whether this is the name of the image that each node creates itself.
@@ -107,7 +128,22 @@ impl ImageStore {
         exported: Option<&Digest>,
         source: &mut dyn BlobSource,
     ) -> Result<(), SearchError> {
-        let platform = Platform::of_this_processor();
+        self.install_platform((path, digest), None, exported, source).map(drop)
+    }
+
+    /// Like [`Self::install_blobs`], for any platform. Returns the id of the image.
+    ///
+    /// # Errors
+    /// If there is no image for the platform, if a blob is missing or wrong, or if the disk is full.
+    #[doc(hidden)]
+    pub fn install_platform(
+        &self,
+        (path, digest): (&str, &Digest),
+        wanted: Option<&Platform>,
+        exported: Option<&Digest>,
+        source: &mut dyn BlobSource,
+    ) -> Result<Digest, SearchError> {
+        let platform = wanted.cloned().unwrap_or_else(Platform::of_this_processor);
         let mut search = ManifestSearch::new(platform.clone());
         let mut documents = vec![source.document(digest)?];
         let mut step = search.read(&documents[0])?;
@@ -125,7 +161,13 @@ impl ImageStore {
                 }
             };
         };
-        let is_exported = exported == Some(config.digest());
+        if wanted.is_some() {
+            // For tasks, the digest of the index must keep leading to the image for this machine.
+            documents.drain(..documents.len() - 1);
+        }
+        let digest = documents[0].digest().clone();
+        let id = config.digest().clone();
+        let is_exported = exported == Some(&id);
         let mut incoming = self.receive(documents, config)?;
         if is_exported {
             incoming.reuse_own_layers();
@@ -137,7 +179,7 @@ impl ImageStore {
         let name = |path| parse_reference(&format!("{CLUSTER_REGISTRY}/{path}@{digest}"));
         incoming.commit(&name(path).or_else(|_| name("image"))?)?;
         missing().for_each(|layer| self.share_file(&layer.digest));
-        Ok(())
+        Ok(id)
     }
 
     /// Replaces a blob of the cluster with a link to the same layer in the store. This only saves

@@ -1,59 +1,64 @@
 //! Limits a caller to the repositories of its stacks: `STACK`, `STACK/…` and `STACK_…`.
 
-use skep_image_reference::{ImageReference, is_hex};
+use skep_image_reference::ImageReference;
 use skep_proto::model::ServiceSpec;
-use skep_proto::pb;
+use skep_proto::model::image::{TOKEN_BUILD_PREFIX, digest_in};
+use skep_proto::pb::{self, ImageOrigin};
 
 use super::GuardError;
 use super::scope::{Decision, Passage, Scope};
-use crate::images::records;
-
-/// A node reads a name with this many hex digits as the start of an image id.
-const ID_DIGITS_MIN: usize = 2;
+use crate::images::owners::{self, ImageUser};
+use crate::images::{choice, records};
 
 impl Scope<'_> {
-    fn stack_of_repository(&self, repository: &str) -> Option<String> {
-        let first = repository.split('/').next().unwrap_or_default();
-        self.stack_of_name(&format!("{first}_")).map(str::to_owned)
+    fn image_user(&self) -> ImageUser<'_> {
+        ImageUser { state: self.state, stacks: &self.rights.stacks }
     }
 
     fn require_repository(&self, repository: &str) -> Decision {
-        let stack = self.stack_of_repository(repository);
-        self.require_stack(stack.as_deref(), "repository", repository).map(|()| Passage::Unchanged)
+        let stack = self.image_user().repository_stack(repository);
+        self.require_stack(stack, "repository", repository).map(|()| Passage::Unchanged)
     }
 
-    /// Checks the images that a spec adds to those of `live`. Any caller may run an image that a node
-    /// had under a name outside of all stacks.
+    /// Checks the images that a spec adds to those of `live`.
     pub(super) fn require_images(&self, spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Result<(), GuardError> {
-        let granted = live.map(|live| records::used_by(self.state, &live.task.container)).unwrap_or_default();
-        let added = records::used_by(self.state, &spec.task.container).into_iter().filter(|it| !granted.contains(it));
-        let mut owned = added.filter(|it| it.is_published || self.stack_of_repository(&it.repository).is_some());
-        owned.try_for_each(|image| self.require_repository(&image.repository).map(drop))?;
-        let is_new = |name: &&str| live.is_none_or(|live| image_names(live).all(|old| old != *name));
-        image_names(spec).filter(is_new).try_for_each(|name| self.require_image_of_node(name))
+        if self.rights.covers(None) {
+            return Ok(());
+        }
+        for name in image_names(spec).filter(|name| live.is_none_or(|live| image_names(live).all(|old| old != *name))) {
+            let digest = match owners::id_digits(name) {
+                Some(digits) if digits.len() < 64 => return self.require_stack(None, "image", name),
+                Some(digits) => Some(format!("sha256:{digits}")),
+                None if name.starts_with(TOKEN_BUILD_PREFIX) => return self.require_stack(None, "image", name),
+                None => digest_in(name).map(str::to_owned),
+            };
+            let withheld = match digest {
+                Some(digest) => self.image_user().withheld(&digest),
+                None => self.withheld_on_nodes(name),
+            };
+            if let Some(image) = withheld {
+                self.require_repository(&image.repository)?;
+            }
+        }
+        Ok(())
     }
 
-    /// Checks a name that a node can find in its own store, which has the builds and the files of all
-    /// stacks.
-    fn require_image_of_node(&self, name: &str) -> Result<(), GuardError> {
-        let digits = name.rsplit('@').next().unwrap_or(name).trim_start_matches("sha256:");
-        if (ID_DIGITS_MIN..64).contains(&digits.len()) && is_hex(digits) {
-            return self.require_stack(None, "image", name);
-        }
-        let repository = ImageReference::parse(name).ok().filter(|it| it.digest().is_none()).map(|it| it.repository());
-        let digest = format!("sha256:{digits}");
-        let is_meant = |image: &&pb::ImageContent| {
-            let has_digest = image.pins().any(|pin| pin == digest) || image.has_blob(&digest);
-            image.is_published && (has_digest || repository.as_ref() == Some(&image.repository))
+    /// Returns an image that the caller may not use, but that a task could find under this name on its
+    /// node. A push names no image of a node, and a token's build takes no name that could be public.
+    fn withheld_on_nodes(&self, text: &str) -> Option<&pb::ImageContent> {
+        let name = ImageReference::parse(text).ok()?;
+        let repository = name.repository();
+        let user = self.image_user();
+        let may_be_public = repository.contains('/') || user.repository_stack(&repository) == Some(&repository);
+        let is_on_node = |it: &pb::ImageName| {
+            it.tag == name.tag() && owners::origin(it) != ImageOrigin::Push && !(it.by_token && may_be_public)
         };
-        let check = |image: &pb::ImageContent| self.require_repository(&image.repository).map(drop);
-        // Several repositories can have the same image, and the right to one of them is enough.
-        records::all(self.state)
-            .map(|(_, image)| image)
-            .filter(is_meant)
-            .map(check)
-            .reduce(Result::or)
-            .unwrap_or(Ok(()))
+        let mut images = records::selected(self.state, &pb::ImageSelector { repository, ..Default::default() });
+        images.retain(|(_, image)| owners::names(self.state, image).iter().any(is_on_node));
+        let (_, first) = *images.first()?;
+        let is_open =
+            images.iter().any(|(_, image)| user.may_use(image)) || choice::is_from_registry(self.state, &name);
+        (!is_open).then_some(first)
     }
 }
 

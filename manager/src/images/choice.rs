@@ -1,4 +1,4 @@
-//! Decides which image a name means, if tags of the cluster and images of nodes have this name.
+//! Chooses among the tags of the cluster and the images of nodes that a name can mean for a stack.
 //!
 //! The image that got the name last wins. But a worker must not decide what the other nodes run. So
 //! its image counts only if no tag and no manager has the name, and if all workers agree.
@@ -45,16 +45,16 @@ impl ImageCandidate {
         self.tag.origin() != ImageOrigin::Worker
     }
 
-    fn place(&self, state: &State) -> String {
+    pub(super) fn place(&self, state: &State) -> String {
         self.node.map_or_else(|| "the cluster's registry".to_owned(), |node| format!("node {}", hostname(state, node)))
     }
 }
 
 /// Returns whether a name refers to the repository of an image: without a registry, with a registry
 /// name that a push has used, or with the address of a manager and the port of a push.
-fn is_in_repository(state: &State, name: &ImageReference, image: &pb::ImageContent) -> bool {
+pub(super) fn is_in_repository(state: &State, name: &ImageReference, image: &pb::ImageContent) -> bool {
     let is_own = |pushed: &String| match (name.registry().rsplit_once(':'), pushed.rsplit_once(':')) {
-        _ if pushed == name.registry() => true,
+        _ if pushed == name.registry() => pushed != "docker.io",
         (Some((host, port)), Some((_, used))) if port == used => {
             let host = host.trim_matches(['[', ']']);
             state.managers().any(|node| node.status.address == host || node.description.hostname == host)

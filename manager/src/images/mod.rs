@@ -6,17 +6,21 @@
 //!   and waits for their answers. No blob passes the leader.
 //! - **Invariants.** An image is stored only after its holders have synced it. It stays while a
 //!   revision uses it or a pushed tag names it. A node gets only the images of its tasks and orders.
+//!   A limited token changes the meaning of a name only for its own stacks.
 //! - **Leader change.** Open orders fail, and their calls are safe to repeat. The leader asks each
 //!   holder whether it still has its blobs.
 //! - **Why does a spec pin the image id?** The digest of a manifest is known only after the layers
 //!   were compressed. With the id, a plan equals its deploy without that work.
 //!
-//! Read next: [`choice`] for the meaning of a name, [`records`] for the stored objects, [`usage`] for
-//! their removal, and `service/` for the calls and the repair.
+//! Read next: `meaning` and [`choice`] for the image of a name, `owners` for rights, [`records`] for
+//! the stored objects, [`usage`] and `removal` for their end, and `service/` for the calls and the repair.
 
 pub mod choice;
 mod error;
+mod meaning;
+pub(crate) mod owners;
 pub mod records;
+mod removal;
 mod service;
 #[cfg(test)]
 mod tests;

@@ -7,8 +7,9 @@ use skep_proto::model::{
 };
 use skep_proto::pb::{self, ImageOrigin};
 
-use super::ClusterImageError;
-use super::usage::{GRACE, keys_in, keys_of, users};
+use super::usage::{GRACE, keys_in, keys_of};
+use super::{ClusterImageError, owners};
+use crate::feature;
 use crate::limits::IMAGE_BLOBS_MAX;
 use crate::store::{Change, State};
 
@@ -29,6 +30,7 @@ pub fn selected<'s>(state: &'s State, wanted: &pb::ImageSelector) -> Vec<(&'s Ob
         (wanted.repository.is_empty() || image.repository == wanted.repository)
             && (wanted.tag.is_empty() || image.tags.contains_key(&wanted.tag))
             && (wanted.digest.is_empty() || image.has_blob(&wanted.digest))
+            && (wanted.subject.is_empty() || image.subject == wanted.subject)
     };
     all(state).filter(|(_, image)| fits(image)).collect()
 }
@@ -133,13 +135,26 @@ pub fn set_holders(state: &State, image: &mut pb::ImageContent, mut holders: Vec
 /// moves a pushed tag, because that tag may be all that keeps its image.
 #[must_use]
 pub fn put(state: &State, mut new: pb::ImageContent, id: ObjectId) -> Vec<Change> {
+    if state.feature_level() < feature::IMAGE_OWNERS {
+        new.hosts.extend(new.names.drain(..).map(|name| name.host).find(|host| !host.is_empty()));
+        new.subject.clear();
+    }
     let siblings = selected(state, &pb::ImageSelector { repository: new.repository.clone(), ..Default::default() });
     let is_pushed = |tag: &pb::ImageTag| tag.origin() == ImageOrigin::Push;
     new.tags
         .retain(|name, tag| is_pushed(tag) || !siblings.iter().any(|(_, it)| it.tags.get(name).is_some_and(is_pushed)));
     let (same, others): (Vec<_>, Vec<_>) = siblings.into_iter().partition(|(_, it)| it.digest() == new.digest());
-    let untag = |other| edit(other, |image| image.tags.retain(|name, _| !new.tags.contains_key(name)));
-    let mut changes: Vec<Change> = others.into_iter().flat_map(untag).collect();
+    let untag = |image: &mut pb::ImageContent| {
+        if !new.names.is_empty() {
+            take_names(state, image, |old| new.names.iter().any(|name| replaces(name, old)));
+        }
+        image.tags.retain(|name, _| !new.tags.contains_key(name));
+    };
+    let has_tag = |(_, image): &(&Object, &pb::ImageContent)| {
+        let mut tags = image.tags.keys().chain(image.names.iter().map(|name| &name.tag));
+        tags.any(|tag| new.tags.contains_key(tag) || new.names.iter().any(|name| name.tag == *tag))
+    };
+    let mut changes: Vec<Change> = others.into_iter().filter(has_tag).flat_map(|other| edit(other, untag)).collect();
     match same.first() {
         Some(stored) => changes.extend(edit(*stored, |image| merge(state, image, new))),
         None => changes.push(creation(id, new)),
@@ -147,11 +162,61 @@ pub fn put(state: &State, mut new: pb::ImageContent, id: ObjectId) -> Vec<Change
     changes
 }
 
+/// Returns whether a new name takes the tag from an old one. A name moves only within its stack.
+fn replaces(new: &pb::ImageName, old: &pb::ImageName) -> bool {
+    let is_pushed = |name| owners::origin(name) == ImageOrigin::Push;
+    new.tag == old.tag && new.stack == old.stack && (is_pushed(new) || !is_pushed(old))
+}
+
+/// Takes the tags from the selected names. The image still belongs to their stacks.
+pub(super) fn take_names(state: &State, image: &mut pb::ImageContent, is_taken: impl Fn(&pb::ImageName) -> bool) {
+    let names = owners::names(state, image);
+    image.names.clear();
+    for mut name in names {
+        if is_taken(&name) {
+            name.tag.clear();
+        }
+        add_name(&mut image.names, name);
+    }
+}
+
+fn add_name(names: &mut Vec<pb::ImageName>, new: pb::ImageName) {
+    let Some(old) = names.iter_mut().find(|old| old.tag == new.tag && old.stack == new.stack) else {
+        return names.push(new);
+    };
+    old.source = Some(newest(old.source.unwrap_or_default(), new.source.unwrap_or_default()));
+    old.by_token |= new.by_token;
+    old.is_loaded |= new.is_loaded;
+    if !new.host.is_empty() {
+        old.host = new.host;
+    }
+}
+
+fn newest(old: pb::ImageTag, new: pb::ImageTag) -> pb::ImageTag {
+    pb::ImageTag { origin: old.origin.max(new.origin), named_at: old.named_at.max(new.named_at) }
+}
+
+/// Returns the changes that record that another registry has the manifest with this digest.
+pub(super) fn mark_public(state: &State, digest: &str) -> Vec<Change> {
+    if state.feature_level() < feature::IMAGE_OWNERS {
+        return Vec::new();
+    }
+    let unmarked = all(state).filter(|(_, it)| it.has_blob(digest) && it.public_digests.iter().all(|it| it != digest));
+    unmarked.flat_map(|stored| edit(stored, |image| image.public_digests.push(digest.to_owned()))).collect()
+}
+
 fn merge(state: &State, image: &mut pb::ImageContent, new: pb::ImageContent) {
     set_holders(state, image, new.holder_ids().collect());
+    for name in new.names {
+        image.names = owners::names(state, image);
+        add_name(&mut image.names, name);
+    }
+    if !new.subject.is_empty() {
+        image.subject = new.subject;
+    }
     for (name, tag) in new.tags {
         let old = image.tags.entry(name).or_insert(tag);
-        *old = pb::ImageTag { origin: old.origin.max(tag.origin), named_at: old.named_at.max(tag.named_at) };
+        *old = newest(*old, tag);
     }
     image.is_published |= new.is_published;
     image.hosts.retain(|host| !new.hosts.contains(host));
@@ -171,22 +236,7 @@ fn merge(state: &State, image: &mut pb::ImageContent, new: pb::ImageContent) {
 /// # Errors
 /// If there is no such image, or if a revision needs it.
 pub fn remove(state: &State, wanted: &pb::ImageSelector) -> Result<Vec<Change>, ClusterImageError> {
-    let pb::ImageSelector { repository, tag, digest } = wanted;
-    let name = if tag.is_empty() { format!("{repository}@{digest}") } else { format!("{repository}:{tag}") };
-    let mut found = selected(state, wanted);
-    found.retain(|(_, image)| image.repository == *repository && (!tag.is_empty() || image.digest() == digest));
-    let Some(&(object, image)) = found.first() else { return Err(ClusterImageError::NotFound { name }) };
-    if !tag.is_empty() {
-        return Ok(found
-            .into_iter()
-            .flat_map(|it| edit(it, |image| image.tags.retain(|name, _| name != tag)))
-            .collect());
-    }
-    let mut users = users(state);
-    match keys_of(image).find_map(|key| users.remove(&key)) {
-        Some(user) => Err(ClusterImageError::InUse { name, user }),
-        None => Ok(vec![removal(object)]),
-    }
+    Ok(super::removal::plan(owners::ImageUser { state, stacks: &[] }, wanted)?.changes)
 }
 
 /// Returns whether a live node stores the image with this digest.

@@ -1,11 +1,15 @@
-//! Tests which images stay in the cluster.
+//! Tests what names mean, and which images stay in the cluster.
 
 use prost::Message;
-use skep_proto::model::{Moment, ObjectId};
+use skep_image_reference::ImageReference;
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::model::{Moment, NodeRole, ObjectId, ObjectKind};
 use skep_proto::pb::{self, ImageOrigin};
 
-use super::{records, usage};
-use crate::fixture::{World, replicated};
+use super::meaning::NameLookup;
+use super::owners::ImageUser;
+use super::{records, removal, usage};
+use crate::fixture::{World, node_id, replicated};
 use crate::store::Change;
 
 fn digest(number: u128) -> String {
@@ -41,4 +45,139 @@ fn cleanup_keeps_pushed_tags_and_the_images_of_all_revisions() {
     world.apply(usage::garbage(&world.state, Moment(1) + usage::GRACE));
     let left: Vec<u128> = records::all(&world.state).map(|(object, _)| object.id.bits()).collect();
     assert_eq!(left, [2, 4, 5, 6, 7]);
+}
+
+/// Returns a cluster with the manager n1 and the stack `redis`.
+fn cluster() -> World {
+    let mut world = World::new(1);
+    world.create_cluster(5);
+    world.edit_node(1, |node| node.role = NodeRole::Manager);
+    let mut spec = replicated(0);
+    spec.labels.insert(NAMESPACE_LABEL.to_owned(), "redis".to_owned());
+    world.create(spec);
+    world
+}
+
+/// Reads `token STACK`, `admin STACK` or `admin`. Returns the stacks of the token, and the deployed stack.
+fn caller(text: &str) -> (Vec<String>, &str) {
+    let stack = text.split_once(' ').unwrap_or_default().1;
+    (Vec::from_iter(text.starts_with("token").then(|| stack.to_owned())), stack)
+}
+
+/// Builds or pushes the image with this number as `REPOSITORY:latest`.
+fn publish(world: &mut World, who: &str, origin: ImageOrigin, repository: &str, number: u8) {
+    let (stacks, stack) = caller(who);
+    let source =
+        pb::ImageTag { origin: origin.into(), named_at: world.state.objects(ObjectKind::Image).count() as u64 };
+    let name = pb::ImageName { tag: "latest".into(), source: Some(source), ..Default::default() };
+    let id = digest(number.into());
+    let blobs = [(id.clone(), 1)].into();
+    let image = pb::ImageContent {
+        repository: repository.into(),
+        parts: Some(pb::ImageParts { digest: id.clone(), image_id: id.clone(), manifests: vec![id], blobs }),
+        names: ImageUser { state: &world.state, stacks: &stacks }.own_names(stack, &name),
+        tags: [(name.tag, source)].into(),
+        hosts: vec!["manager:2378".into()],
+        is_published: true,
+        ..Default::default()
+    };
+    world.apply(records::put(&world.state, image, ObjectId::new(number.into())));
+}
+
+/// Returns the number of the image for a name: before its registry is asked, and if that gives none.
+fn meaning(world: &World, who: &str, reference: &str, local: Option<pb::NodeImage>) -> [String; 2] {
+    let (stacks, stack) = caller(who);
+    let name = &ImageReference::parse(reference).unwrap();
+    let scope = pb::ImageScope::Nodes.into();
+    let asked =
+        pb::ShareImageRequest { reference: reference.into(), stack: stack.into(), local, scope, ..Default::default() };
+    [true, false].map(|precedes_registry| {
+        let request = &pb::ShareImageRequest { precedes_registry, ..asked.clone() };
+        let lookup =
+            NameLookup { user: ImageUser { state: &world.state, stacks: &stacks }, request, name, asking: node_id(1) };
+        match lookup.decide(&lookup.at_hand()) {
+            Ok((_, reply)) => reply.digest.trim_start_matches("sha256:").trim_start_matches('0').to_owned(),
+            Err(_) => "refused".to_owned(),
+        }
+    })
+}
+
+#[test]
+fn build_or_push_changes_a_name_only_for_its_stack() {
+    let mut world = cluster();
+    publish(&mut world, "token redis", ImageOrigin::Build, "redis", 1);
+    publish(&mut world, "token redis", ImageOrigin::Push, "redis/web", 2);
+    publish(&mut world, "admin", ImageOrigin::Push, "nginx", 3);
+    publish(&mut world, "admin test", ImageOrigin::Build, "app", 4);
+    publish(&mut world, "admin live", ImageOrigin::Build, "app", 5);
+    publish(&mut world, "admin live", ImageOrigin::Build, "reg.io/api", 6);
+    for (who, name, expected) in [
+        ("token redis", "redis", ["1", "1"]),
+        ("admin Redis", "redis", ["1", "1"]),
+        ("token redis", "docker.io/library/redis", ["", ""]),
+        ("token pay", "redis", ["", ""]),
+        ("admin pay", "redis", ["", ""]),
+        ("admin", "redis", ["", ""]),
+        ("admin", "redis/web", ["", "2"]),
+        ("admin pay", "redis/web", ["", ""]),
+        ("admin pay", "manager:2378/redis/web", ["2", "2"]),
+        ("admin pay", "reg.io/redis/web", ["", ""]),
+        ("token pay", "redis/web", ["", "refused"]),
+        ("token pay", "docker.io/redis/web", ["", ""]),
+        ("token pay", "manager:2378/redis/web", ["refused", "refused"]),
+        ("admin pay", "nginx", ["3", "3"]),
+        ("admin pay", "docker.io/nginx", ["", ""]),
+        ("admin test", "app", ["4", "4"]),
+        ("token live", "app", ["5", "5"]),
+        ("admin pay", "app", ["", "5"]),
+        ("admin live", "reg.io/api", ["", "6"]),
+    ] {
+        assert_eq!(meaning(&world, who, name, None), expected, "{who}: {name}");
+    }
+}
+
+#[test]
+fn image_of_a_node_is_open_unless_it_is_named_after_a_stack() {
+    let world = cluster();
+    for (who, name, is_loaded, expected) in [
+        ("token pay", "tool", false, ["7", "7"]),
+        ("token pay", "reg.io/tool", true, ["", "7"]),
+        ("token pay", "redis", true, ["7", "7"]),
+        ("token pay", "redis-labs/tool", true, ["7", "7"]),
+        ("token pay", "redis", false, ["", "refused"]),
+        ("token pay", "redis-api", true, ["", "refused"]),
+        ("token pay", "redis_api", true, ["", "refused"]),
+        ("token pay", "stacks.invalid/gone", true, ["", "refused"]),
+        ("token pay", "0000", true, ["", "refused"]),
+        ("token redis", "redis-api", false, ["7", "7"]),
+    ] {
+        let local = Some(pb::NodeImage { id: digest(7), named_at: 0, is_loaded });
+        assert_eq!(meaning(&world, who, name, local), expected, "{who}: {name}");
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn token_cannot_change_what_a_name_means_for_another_stack(
+        is_pushed: bool,
+        steps in proptest::collection::vec((0..4, 1..4_u8), 1..10),
+    ) {
+        let mut world = cluster();
+        let (who, origin) = if is_pushed { ("admin", ImageOrigin::Push) } else { ("admin pay", ImageOrigin::Build) };
+        publish(&mut world, who, origin, "redis", 1);
+        let stacks = &caller("token redis").0;
+        for (action, number) in steps {
+            let mut wanted = pb::ImageSelector { repository: "redis".into(), prunes: true, ..Default::default() };
+            match action {
+                0 => publish(&mut world, "token redis", ImageOrigin::Push, "redis", number),
+                1 => publish(&mut world, "token redis", ImageOrigin::Build, "redis", number),
+                2 => wanted.tag = "latest".into(),
+                _ => wanted.digest = digest(number.into()),
+            }
+            if let Ok(removal) = removal::plan(ImageUser { state: &world.state, stacks }, &wanted) {
+                world.apply(removal.changes);
+            }
+            assert_eq!(meaning(&world, "admin pay", "redis", None), ["1", "1"]);
+        }
+    }
 }

@@ -1,14 +1,15 @@
 //! Finds the images that revisions use, and those that can be removed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost::Message;
 use skep_image_reference::ImageReference;
 use skep_proto::model::image::digest_in;
-use skep_proto::model::{ContainerSpec, Moment, ObjectKind};
+use skep_proto::model::{ContainerSpec, Moment, Object, ObjectKind};
 use skep_proto::pb::{self, ImageOrigin};
 
+use super::owners::origin;
 use super::records::{all, removal};
 use crate::store::{Change, State};
 
@@ -68,12 +69,26 @@ pub fn users(state: &State) -> BTreeMap<ImageKey, String> {
 /// lists the blobs of all its platforms, so it does not need the objects of their manifests.
 #[must_use]
 pub fn garbage(state: &State, now: Moment) -> Vec<Change> {
-    let is_named = |image: &pb::ImageContent| image.tags.values().any(|tag| tag.origin() == ImageOrigin::Push);
-    let mut old: Vec<_> =
-        all(state).filter(|(_, it)| !is_named(it) && now.since(Moment(it.stored_at)) > GRACE).collect();
-    if !old.is_empty() {
-        let users = users(state);
-        old.retain(|(_, image)| !keys_of(image).any(|key| users.contains_key(&key)));
-    }
+    let old = unused(state, |image| now.since(Moment(image.stored_at)) > GRACE);
     old.into_iter().map(|(object, _)| removal(object)).collect()
+}
+
+/// Returns the selected images that no pushed tag and no revision keeps. A signature stays with its subject.
+pub(super) fn unused(state: &State, select: impl Fn(&pb::ImageContent) -> bool) -> Vec<(&Object, &pb::ImageContent)> {
+    let is_named = |image: &pb::ImageContent| {
+        image.tags.values().any(|tag| tag.origin() == ImageOrigin::Push)
+            || image.names.iter().any(|name| !name.tag.is_empty() && origin(name) == ImageOrigin::Push)
+    };
+    let (mut unused, mut staying): (Vec<_>, Vec<_>) = all(state).partition(|(_, it)| !is_named(it) && select(it));
+    if unused.is_empty() {
+        return unused;
+    }
+    let users = users(state);
+    staying.extend(unused.extract_if(.., |(_, image)| keys_of(image).any(|key| users.contains_key(&key))));
+    while !staying.is_empty() {
+        let subjects: BTreeSet<_> = staying.iter().flat_map(|(_, image)| keys_of(image)).collect();
+        staying =
+            unused.extract_if(.., |(_, it)| subjects.contains(&(it.repository.clone(), it.subject.clone()))).collect();
+    }
+    unused
 }

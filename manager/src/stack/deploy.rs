@@ -271,6 +271,7 @@ fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     if container.image_digest.is_empty() && container.image == before.image {
         container.image_digest.clone_from(&before.image_digest);
     }
+    container.keep_pins_of(before);
     // Ignore the order of aliases. It has no effect, and the `docker` command uses a different
     // order than Skep.
     for (old, new) in live.task.networks.iter().zip(&mut spec.task.networks) {

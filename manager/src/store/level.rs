@@ -18,6 +18,12 @@ impl Change {
         if level < feature::WORKLOADS && self.has_workload_fields() {
             return Some(feature::WORKLOADS);
         }
+        if let Self::CreateObject { spec, .. } = self
+            && let Some(image) = spec.content.image().filter(|_| level < feature::IMAGE_OWNERS)
+            && !(image.names.is_empty() && image.subject.is_empty() && image.public_digests.is_empty())
+        {
+            return Some(feature::IMAGE_OWNERS);
+        }
         if let Self::PutCluster(cluster) = self
             && level.max(cluster.feature_level) < feature::LOCAL_DATA
             && pb::ClusterSpec::from(&cluster.spec).daemon_grace_ms.is_some()

@@ -42,6 +42,43 @@ pub fn is_of_stack(repository: &str, stack: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '_']))
 }
 
+/// The start of the name under which a node stores the build of a limited token. So the build replaces
+/// no image of the node.
+#[doc(hidden)]
+pub const TOKEN_BUILD_PREFIX: &str = "stacks.invalid/";
+
+/// Returns the stack whose tokens may push to a repository, as in [`is_of_stack`]. Of `shop` and
+/// `shop_eu`, the longer one counts.
+#[doc(hidden)]
+pub fn repository_stack(repository: &str, is_stack: impl Fn(&str) -> bool) -> Option<&str> {
+    longest_stack(repository, &['_'], is_stack)
+}
+
+/// Returns the stack whose tokens alone may use an image of a node. `STACK-SERVICE` is the name of
+/// `docker compose build`. A loaded `redis` is the public image, even if a stack has this name.
+#[doc(hidden)]
+pub fn node_image_stack(repository: &str, is_loaded: bool, is_stack: impl Fn(&str) -> bool) -> Option<&str> {
+    match repository.strip_prefix(TOKEN_BUILD_PREFIX) {
+        Some(name) => Some(repository_stack(name, is_stack).unwrap_or(repository)),
+        None if repository.contains('/') => repository_stack(repository, is_stack),
+        None => longest_stack(repository, &['_', '-'], is_stack).filter(|stack| !is_loaded || *stack != repository),
+    }
+}
+
+fn longest_stack<'a>(repository: &'a str, separators: &[char], is_stack: impl Fn(&str) -> bool) -> Option<&'a str> {
+    let first = repository.split('/').next()?;
+    let shorter = first.rmatch_indices(separators).map(|(end, _)| &first[..end]);
+    [first].into_iter().chain(shorter).find(|stack| is_stack(stack))
+}
+
+/// Gives a name without a digest the digest that it has in `old`. So a failed lookup replaces no task.
+#[doc(hidden)]
+pub fn keep_pin<'a>(name: &mut String, mut old: impl Iterator<Item = &'a str>) {
+    if let Some(pinned) = old.find(|old| old.split_once('@').is_some_and(|(bare, _)| bare == name)) {
+        pinned.clone_into(name);
+    }
+}
+
 /// Returns the digest in `NAME@DIGEST` or `DIGEST`.
 #[must_use]
 pub fn digest_in(reference: &str) -> Option<&str> {
@@ -57,9 +94,27 @@ impl ContainerSpec {
         let all = [&self.image_digest, &self.image].into_iter().chain(mounted).chain(steps);
         all.map(String::as_str).filter(|name| !name.is_empty())
     }
+
+    /// Applies [`keep_pin`] to the images of mounts and pre-start steps.
+    #[doc(hidden)]
+    pub fn keep_pins_of(&mut self, old: &Self) {
+        for mount in self.mounts.iter_mut().filter(|mount| mount.kind == MountKind::Image) {
+            keep_pin(&mut mount.source, old.mounts.iter().map(|mount| mount.source.as_str()));
+        }
+        for step in &mut self.pre_start {
+            keep_pin(&mut step.image, old.pre_start.iter().map(|step| step.image.as_str()));
+        }
+    }
 }
 
 impl pb::ContainerSpec {
+    /// Returns the images of mounts and pre-start steps.
+    #[doc(hidden)]
+    pub fn other_images(&self) -> impl Iterator<Item = &str> {
+        let mounted = self.mounts.iter().filter(|mount| mount.kind() == pb::MountKind::Image);
+        mounted.map(|mount| mount.source.as_str()).chain(self.pre_start.iter().map(|step| step.image.as_str()))
+    }
+
     /// Returns the images of mounts and pre-start steps that have no digest. They have no field for
     /// it, so a client pins them by appending `@DIGEST`.
     pub fn unpinned_images_mut(&mut self) -> Vec<&mut String> {

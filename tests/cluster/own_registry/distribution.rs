@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 use skep_image::Digest;
 
-use super::{CREATE, expect_version, holders, import, skep};
+use super::{CREATE, blobs, expect_version, holders, import, skep};
 use crate::docker_swarm::docker;
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SOON, can_run, wait_for};
@@ -168,7 +168,7 @@ fn pushed_image_is_served_by_every_manager_and_runs_on_every_node() {
     let index =
         json!({"schemaVersion": 2, "mediaType": skep_image::oci::INDEX_TYPES[1], "manifests": entries}).to_string();
     user.ask("PUT shop/web/manifests/latest", &index, 201);
-    let created = skep(all[0], &format!("{CREATE} web shop/web sleep 1000"));
+    let created = skep(all[0], &format!("{CREATE} web -l com.docker.stack.namespace=shop shop/web sleep 1000"));
     assert!(created.err.contains("node m1 has an older image"), "{}", created.err);
     expect_version(&all, "web", "two");
 
@@ -197,4 +197,68 @@ fn pushed_image_is_served_by_every_manager_and_runs_on_every_node() {
         let output = search.env("DOCKER_CONFIG", all[2].scratch("docker")).output().unwrap();
         assert!(output.status.success() && output.stdout.trim_ascii() == found.as_bytes(), "{output:?}");
     }
+}
+
+fn swarm_with_api(workers: usize) -> Swarm {
+    Swarm::with(1, workers, |machine| machine.options.push("--api-addr=127.0.0.1:2378".to_owned()))
+}
+
+#[test]
+fn referrers_are_listed_and_stay_with_their_subject() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_api(0);
+    let user = RegistryUser::new(&swarm.machines[0], "ci --role deployer --stack shop");
+    let subject = digest(&push(&user, "one"));
+    let listed = |query: &str| {
+        let index = user.ask(&format!("GET shop/web/referrers/{subject}{query}"), "", 200).1;
+        serde_json::from_str::<Value>(&index).unwrap()["manifests"].take()
+    };
+    user.ask(&format!("POST shop/web/blobs/uploads/?digest={}", digest("{}")), "{}", 201);
+    let config = json!({"mediaType": "example/signature", "digest": digest("{}"), "size": 2});
+    let notes = json!({"by": "me"});
+    let signature =
+        json!({"schemaVersion": 2, "config": config, "subject": {"digest": subject}, "annotations": notes}).to_string();
+    let (head, _) = user.ask(&format!("PUT shop/web/manifests/{}", digest(&signature)), &signature, 201);
+    assert!(head.contains(&format!("oci-subject: {subject}")), "{head}");
+    skep(user.server, "registry prune").ok();
+    let expected = json!([{
+        "mediaType": skep_image::oci::MANIFEST_TYPES[0],
+        "digest": digest(&signature),
+        "size": signature.len(),
+        "artifactType": "example/signature",
+        "annotations": notes,
+    }]);
+    assert_eq!(listed(""), expected);
+    assert_eq!(listed("?artifactType=example%2Fsignature"), expected);
+    assert_eq!(listed("?artifactType=other"), json!([]));
+    skep(user.server, "registry rm shop/web:one").ok();
+    assert_eq!(listed(""), json!([]));
+}
+
+#[test]
+fn space_of_the_registry_is_shown_and_freed() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_api(1);
+    let [manager, worker] = &swarm.machines[..] else { unreachable!() };
+    let user = RegistryUser::new(manager, "ci --role deployer --stack shop");
+    let counts = |machine: &Machine| {
+        let rows = machine.column(&["system", "df"], "{{.Type}} {{.TotalCount}} {{.Active}}");
+        rows.iter().find_map(|row| row.strip_prefix("Registry ")).unwrap_or_default().to_owned()
+    };
+    push(&user, "one");
+    push(&user, "two");
+    user.ask(&format!("POST shop/web/blobs/uploads/?digest={}", digest("lost")), "lost", 201);
+    skep(manager, "registry rm shop/web:two").ok();
+    assert_eq!([manager, worker].map(counts), ["4 3", "3 3"], "the other image and the unfinished push stay");
+    skep(manager, "registry prune").ok();
+    skep(worker, "system prune -af").ok();
+    assert_eq!([manager, worker].map(counts), ["3 3", "3 3"]);
+    skep(worker, "swarm leave").ok();
+    assert_eq!(counts(worker), "3 0");
+    skep(worker, "system prune -f").ok();
+    assert!(blobs(worker).is_empty());
 }

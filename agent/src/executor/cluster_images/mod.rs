@@ -9,10 +9,11 @@
 //!   complete list of those that it must keep.
 //! - **Leader change and crash.** Open orders fail, and the leader repeats them. Complete blobs stay.
 //!
-//! Read next: [`orders`] for the loop, and [`receive`] for the copy.
+//! Read next: [`orders`] for the loop, [`receive`] for the copy, and [`sweep`] for the removal.
 
 mod orders;
 mod receive;
+mod sweep;
 
 use std::io;
 use std::net::TcpStream;

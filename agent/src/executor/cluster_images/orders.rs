@@ -1,6 +1,6 @@
-//! Follows the leader's orders about images, and removes the blobs that the cluster does not need here.
+//! Follows the leader's orders about images.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::{self, Read};
 use std::net::SocketAddr;
@@ -27,11 +27,6 @@ use crate::executor::peer::secure_as_source;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
 
-const SWEEP_PERIOD: Duration = Duration::from_secs(600);
-
-/// A blob stays this long after its last use, because the rest of its push may still be under way.
-const BLOB_GRACE: Duration = Duration::from_secs(3 * 3_600);
-
 impl ImageExchange {
     /// Follows the orders on the connection of a session, until the caller drops the future.
     pub(in crate::executor) async fn serve(&self, channel: Channel) -> Infallible {
@@ -44,15 +39,7 @@ impl ImageExchange {
                 sleep(if is_old { OLD_MANAGER_DELAY } else { RETRY_DELAY }).await;
             }
         };
-        let sweeping = async {
-            loop {
-                if let Err(error) = self.sweep(client.clone()).await {
-                    tracing::debug!(error = %chain(&error), "unused blobs were not removed");
-                }
-                sleep(SWEEP_PERIOD).await;
-            }
-        };
-        tokio::select! { never = following => never, never = sweeping => never }
+        tokio::select! { never = following => never, never = self.sweep_regularly(&client) => never }
     }
 
     /// Works on all orders at once. With a limit, two nodes could wait for each other's blobs.
@@ -76,13 +63,17 @@ impl ImageExchange {
         let mut answer = pb::ImageAnswer::default();
         match order.order.ok_or_else(|| Status::unimplemented("read the order: upgrade this node"))? {
             Order::Find(name) => {
-                let found =
-                    self.with_store(move |images| Ok(images.own_image(&name))).await?.filter(|it| it.can_export);
-                answer.found = found.map(|image| pb::NodeImage { id: image.id.to_string(), named_at: image.named_ms });
+                let found = self.with_store(move |images| Ok(images.own_image(&name))).await?;
+                answer.found = found.filter(|it| it.can_export).map(|image| pb::NodeImage {
+                    id: image.id.to_string(),
+                    named_at: image.named_ms,
+                    is_loaded: self.images.is_loaded(&image.id),
+                });
             }
             Order::Export(id) => answer.parts = Some(self.with_store(move |images| export(&images, &id)).await?),
             Order::Keep(places) => self.keep(client, order.number, places).await?,
             Order::Send(delivery) => answer.is_busy = !self.send(delivery).await?,
+            Order::Sweep(sweep) => self.sweep_as_ordered(client, &sweep).await?,
         }
         Ok(answer)
     }
@@ -101,6 +92,7 @@ impl ImageExchange {
         }
         let store = move |images: &ImageStore, source: &mut dyn BlobSource| {
             for (digest, size) in missing(images, &wanted)? {
+                images.cluster_blobs().check_room(size)?;
                 images.cluster_blobs().write(&digest, source.open(&digest)?.take(size))?;
             }
             Ok(())
@@ -131,22 +123,6 @@ impl ImageExchange {
             drop(permit);
         });
         Ok(true)
-    }
-
-    async fn sweep(&self, mut client: ImageAgentClient<Channel>) -> Result<(), ExchangeError> {
-        if self.images.cluster_blobs().is_empty() {
-            return Ok(());
-        }
-        let (mut list, mut kept) =
-            (client.list_kept_images(pb::ImageAgentRequest {}).await?.into_inner(), BTreeSet::new());
-        while let Some(parts) = list.message().await? {
-            // An empty entry ends the list. A stream that was cut can look like a complete one.
-            if parts.blobs.is_empty() {
-                return self.with_store(move |images| Ok(images.cluster_blobs().sweep(&kept, BLOB_GRACE)?)).await;
-            }
-            kept.extend(parts.blobs.keys().filter_map(|digest| Digest::parse(digest).ok()));
-        }
-        Ok(())
     }
 }
 

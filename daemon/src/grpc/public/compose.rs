@@ -1,23 +1,20 @@
 //! Plans and deploys a stack from the Compose text of a request.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use skep_compose::Stack;
 use skep_image::parse_reference;
 use skep_manager::limits::REQUEST_BYTES_MAX;
+use skep_proto::client::{LOOKUPS_MAX, PinnedImages, pin_images};
 use skep_proto::pb;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use super::caller::CallerChannel;
-use super::images::{container, lookup, resolve};
+use super::images::{container, credentials, resolve};
 use super::project::{self, with_client_paths};
 use super::{short, wait};
 
-/// Maximum number of images that are looked up at the same time.
-const LOOKUPS_MAX: usize = 16;
 /// Maximum number of notices, and of problems, in a reply. Further ones are left out.
 const TEXTS_MAX: usize = 500;
 
@@ -119,33 +116,23 @@ async fn resolve_images(
     deploy: &mut pb::DeployStackRequest,
 ) -> Result<Vec<String>, Status> {
     let login = |image: &str| request.registry_logins.get(parse_reference(image).ok()?.registry());
-    let services = deploy.spec.iter_mut().flat_map(|stack| &mut stack.services);
-    let containers: Vec<_> =
-        services.filter_map(|it| Some((it.name().to_owned(), container(it.spec.as_mut()?)?))).collect();
-    let images: BTreeSet<String> = containers.iter().map(|(_, container)| container.image.clone()).collect();
-    let lookups = stream::iter(images).map(|image| async move {
-        let lookup = pb::ResolveImageRequest {
-            local_only: request.no_resolve_image,
-            dry_run: request.dry_run,
-            ..lookup(&image, login(&image))
-        };
-        resolve(channel, lookup).await.map(|found| (image, found))
-    });
-    let found: BTreeMap<_, _> = lookups.buffer_unordered(LOOKUPS_MAX).try_collect().await?;
-    for (service, container) in containers {
-        container.image_digest.clone_from(&found[&container.image].content);
-        for name in container.unpinned_images_mut() {
-            let lookup = pb::ResolveImageRequest { local_only: true, dry_run: request.dry_run, ..lookup(name, None) };
-            if let pb::ResolveImageReply { is_shared: true, content, .. } = resolve(channel, lookup).await? {
-                *name = format!("{name}@{content}");
-            }
-        }
-        deploy.registry_logins.extend(login(&container.image).map(|login| (service, login.clone())));
+    let mut pinned = Vec::new();
+    for spec in deploy.spec.iter_mut().flat_map(|stack| &mut stack.services).flat_map(|it| &mut it.spec) {
+        let login = container(spec).and_then(|container| login(&container.image));
+        deploy.registry_logins.extend(login.map(|login| (spec.name.clone(), login.clone())));
+        pinned.push((spec, PinnedImages::All));
     }
+    let pinning = pin_images(pinned, |mut asked| {
+        asked.credentials = login(&asked.reference).map(credentials);
+        asked.local_only = request.no_resolve_image;
+        asked.dry_run = request.dry_run;
+        resolve(channel.clone(), asked)
+    });
+    let remarks = pinning.await?;
     let specs: Vec<_> = deploy.spec.iter().flat_map(|it| &it.services).filter_map(|it| it.spec.clone()).collect();
     let checks = stream::iter(specs).map(|spec| async move {
         let asked = spec.image_volumes_request();
-        let (credentials, asks_registry) = (lookup("", login(&asked.reference)).credentials, !request.no_resolve_image);
+        let (credentials, asks_registry) = (login(&asked.reference).map(credentials), !request.no_resolve_image);
         let asked = pb::ListImageVolumesRequest { credentials, asks_registry, ..asked };
         let reply = pb::local_client::LocalClient::new(channel.clone()).list_image_volumes(asked).await;
         (spec, reply.map(tonic::Response::into_inner).unwrap_or_default())
@@ -157,5 +144,5 @@ async fn resolve_images(
             order.image = spec.image_traits(&image);
         }
     }
-    Ok(found.into_values().map(|found| found.warning).filter(|warning| !warning.is_empty()).chain(unmounted).collect())
+    Ok([remarks, unmounted].concat())
 }

@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use prost::Message;
+use skep_image::parse_reference;
 use skep_manager::limits::REQUEST_BYTES_MAX;
+use skep_proto::client::{PinnedImages, pin_images};
 use skep_proto::derived::{DERIVED_OFFSET, field_content};
 use skep_proto::pb;
 use skep_proto::pb::local_client::LocalClient;
@@ -12,7 +14,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::caller::{CallerChannel, InnerServices};
-use super::replies::{first_message, put_message};
+use super::replies::{first_message, map_messages, put_message};
 use crate::gate::ResponseFuture;
 
 pub(super) const CREATE_SERVICE: &str = "/skep.v1.Control/CreateService";
@@ -25,27 +27,45 @@ const MODES_OF_SPEC: [u32; 4] = [4, 5, 9, 10];
 const CONTAINER_OF_SPEC: [u32; 2] = [3, 1];
 const IMAGE: u32 = 1;
 const IMAGE_DIGEST: u32 = 16;
+const MOUNTS_AND_STEPS: [u32; 2] = [17, 180];
+const WARNINGS_OF_REPLY: u32 = 2;
 
-/// Passes a call of CreateService or UpdateService on. Sets the digest first, if the spec needs one.
+/// Passes a call of CreateService or UpdateService on. Pins its images first, if the spec needs that.
 pub(super) fn call_with_digest(inner: InnerServices, request: http::Request<Body>) -> ResponseFuture {
     Box::pin(async move {
         let (mut head, body) = request.into_parts();
-        let Ok(mut body) = Limited::new(body, REQUEST_BYTES_MAX).collect().await.map(|body| body.to_bytes()) else {
+        let Ok(body) = Limited::new(body, REQUEST_BYTES_MAX).collect().await.map(|body| body.to_bytes()) else {
             let text =
                 format!("failed to read the request: it is incomplete, or has more than {REQUEST_BYTES_MAX} bytes");
             return Ok(Status::out_of_range(text).into_http());
         };
         let (message, is_new) = (first_message(&body).unwrap_or_default(), head.uri.path() == CREATE_SERVICE);
-        if needs_digest(message, is_new) == Some(true) {
-            head.headers.remove(http::header::CONTENT_LENGTH);
-            let channel = CallerChannel::new(inner.clone(), head.headers.clone());
-            body = match Box::pin(with_digest(&channel, message, is_new)).await {
-                Ok(body) => body,
-                Err(status) => return Ok(status.into_http()),
-            };
-        }
-        inner(http::Request::from_parts(head, Body::new(Full::new(body)))).await
+        let images = match needs_digest(message, is_new) {
+            Some(true) => PinnedImages::All,
+            _ if has_unpinned_images(message, is_new) == Some(true) => PinnedImages::Others,
+            _ => return inner(http::Request::from_parts(head, Body::new(Full::new(body)))).await,
+        };
+        head.headers.remove(http::header::CONTENT_LENGTH);
+        let channel = CallerChannel::new(inner.clone(), head.headers.clone());
+        let (body, warnings) = match Box::pin(pinned(&channel, message, is_new, images)).await {
+            Ok(pinned) => pinned,
+            Err(status) => return Ok(status.into_http()),
+        };
+        let response = inner(http::Request::from_parts(head, Body::new(Full::new(body))));
+        let warned = map_messages(response, move |reply, out| {
+            out.extend(reply);
+            prost::encoding::string::encode_repeated(WARNINGS_OF_REPLY, &warnings, out);
+        });
+        warned.await
     })
+}
+
+/// Returns whether a mount or a pre-start step names an image without a digest.
+fn has_unpinned_images(request: &[u8], is_new: bool) -> Option<bool> {
+    let spec = field_content(request, &[if is_new { SPEC_OF_CREATE } else { SPEC_OF_UPDATE }])?;
+    let container = field_content(spec, &CONTAINER_OF_SPEC)?;
+    MOUNTS_AND_STEPS.iter().find_map(|number| field_content(container, &[*number]))?;
+    Some(!pb::ContainerSpec::decode(container).ok()?.unpinned_images_mut().is_empty())
 }
 
 /// Returns whether the client has changed the image in a spec from a reply, or wants the defaults.
@@ -58,49 +78,69 @@ fn needs_digest(request: &[u8], is_new: bool) -> Option<bool> {
     Some(has_other_image || (is_new && !has_mode && text(IMAGE_DIGEST).is_none()))
 }
 
-/// Returns the body of the request with a new digest.
-async fn with_digest(channel: &CallerChannel, message: &[u8], is_new: bool) -> Result<Bytes, Status> {
+/// Returns the body of the request with new digests, and the warnings about them.
+async fn pinned(
+    channel: &CallerChannel,
+    message: &[u8],
+    is_new: bool,
+    images: PinnedImages,
+) -> Result<(Bytes, Vec<String>), Status> {
     let malformed = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
+    let mut warnings = Vec::new();
     let message = if is_new {
         let mut request = pb::CreateServiceRequest::decode(message).map_err(malformed)?;
-        set_digest(channel, request.spec.as_deref_mut(), request.registry_login.as_ref()).await?;
+        warnings = pin(channel, request.spec.get_or_insert_default(), images, request.registry_login.as_ref()).await?;
         request.encode_to_vec()
     } else {
         let mut request = pb::UpdateServiceRequest::decode(message).map_err(malformed)?;
-        set_digest(channel, request.spec.as_mut(), request.registry_login.as_ref()).await?;
+        let spec = request.spec.get_or_insert_default();
+        if images == PinnedImages::All || has_other_images(channel, &request.r#ref, spec).await? {
+            warnings = pin(channel, spec, images, request.registry_login.as_ref()).await?;
+        }
         request.encode_to_vec()
     };
     let mut body = Vec::new();
     put_message(&mut body, |body| body.extend(message));
-    Ok(body.into())
+    Ok((body.into(), warnings))
 }
 
-async fn set_digest(
+/// Returns whether an update changes the images of mounts or steps. A new digest would replace the tasks.
+async fn has_other_images(channel: &CallerChannel, service: &str, spec: &pb::ServiceSpec) -> Result<bool, Status> {
+    let stored = channel.control().get_service(pb::RefRequest { r#ref: service.to_owned() }).await?.into_inner();
+    let stored = stored.service.and_then(|service| service.spec).unwrap_or_default();
+    Ok(container(spec).zip(container(&stored)).is_some_and(|(new, old)| new.other_images().ne(old.other_images())))
+}
+
+/// Pins the images of a spec. A client that looks up the container's image itself causes no call to a registry.
+async fn pin(
     channel: &CallerChannel,
-    spec: Option<&mut pb::ServiceSpec>,
+    spec: &mut pb::ServiceSpec,
+    images: PinnedImages,
     login: Option<&pb::RegistryLogin>,
-) -> Result<(), Status> {
-    if let Some(container) = spec.and_then(container) {
-        container.image_digest = resolve(channel, lookup(&container.image, login)).await?.content;
-    }
-    Ok(())
-}
-
-pub(super) fn container(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
-    spec.task.as_mut()?.container.as_mut()
-}
-
-pub(super) fn lookup(image: &str, login: Option<&pb::RegistryLogin>) -> pb::ResolveImageRequest {
-    let credentials = login.cloned().map(|pb::RegistryLogin { username, password, identity_token }| {
-        pb::RegistryCredentials { username, password, identity_token }
+) -> Result<Vec<String>, Status> {
+    let registry = |image: &str| parse_reference(image).ok().map(|name| name.registry().to_owned());
+    let own = container(spec).and_then(|container| registry(&container.image));
+    let pinning = pin_images(vec![(spec, images)], |mut asked| {
+        asked.credentials = login.filter(|_| registry(&asked.reference) == own).map(credentials);
+        asked.local_only = images == PinnedImages::Others;
+        resolve(channel.clone(), asked)
     });
-    pb::ResolveImageRequest { reference: image.to_owned(), credentials, ..Default::default() }
+    pinning.await
+}
+
+pub(super) fn container(spec: &pb::ServiceSpec) -> Option<&pb::ContainerSpec> {
+    spec.task.as_ref()?.container.as_ref()
+}
+
+pub(super) fn credentials(login: &pb::RegistryLogin) -> pb::RegistryCredentials {
+    let pb::RegistryLogin { username, password, identity_token } = login.clone();
+    pb::RegistryCredentials { username, password, identity_token }
 }
 
 /// Returns the current digest or id of an image. It is empty if the image is unknown.
 pub(super) async fn resolve(
-    channel: &CallerChannel,
+    channel: CallerChannel,
     lookup: pb::ResolveImageRequest,
 ) -> Result<pb::ResolveImageReply, Status> {
-    Ok(LocalClient::new(channel.clone()).resolve_image(lookup).await?.into_inner())
+    Ok(LocalClient::new(channel).resolve_image(lookup).await?.into_inner())
 }

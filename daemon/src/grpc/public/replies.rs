@@ -17,18 +17,26 @@ pub(super) fn with_derived_fields(
     start: impl FnOnce(http::Request<Body>) -> ResponseFuture,
 ) -> ResponseFuture {
     let Some(fields) = DerivedFields::of_call(request.uri().path()) else { return start(request) };
+    map_messages(start(request), move |message, out| fields.add(message, out))
+}
+
+/// Replaces each message of a response with the one that `write` makes of it.
+pub(super) fn map_messages(
+    response: ResponseFuture,
+    write: impl Fn(&[u8], &mut Vec<u8>) + Send + 'static,
+) -> ResponseFuture {
     let mut pending = BytesMut::new();
     let mut convert = move |data: Bytes| {
         pending.extend_from_slice(&data);
         let mut out = Vec::with_capacity(2 * data.len());
         while let Some(message) = first_message(&pending) {
-            put_message(&mut out, |out| fields.add(message, out));
+            put_message(&mut out, |out| write(message, out));
             pending.advance(PREFIX_BYTES + message.len());
         }
         Bytes::from(out)
     };
     let converted = |body: Body| Body::new(body.map_frame(move |frame| frame.map_data(&mut convert)));
-    Box::pin(start(request).map_ok(|response| response.map(converted)))
+    Box::pin(response.map_ok(|response| response.map(converted)))
 }
 
 /// Returns the first message of a body, if it is complete. The daemon uses no compression.

@@ -154,6 +154,11 @@ impl Guard {
 }
 
 impl UserCall {
+    /// Returns the stacks to which the caller is limited. Empty: the caller has all stacks.
+    pub(crate) fn stacks(&self) -> &[String] {
+        &self.actor.rights().stacks
+    }
+
     pub(super) fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
         Scope { state, rights: self.actor.rights() }
     }

@@ -1,26 +1,38 @@
 //! Answers the calls of daemons and users.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::{self, BoxStream};
 use skep_image_reference::{ImageReference, is_digest};
-use skep_proto::model::NodeId;
+use skep_proto::model::image::TOKEN_BUILD_PREFIX;
+use skep_proto::model::{NodeId, NodeRole};
 use skep_proto::pb::cluster_images_server::ClusterImages;
 use skep_proto::pb::image_order::Order;
-use skep_proto::pb::{self, ImageOrigin, ImageScope};
+use skep_proto::pb::{self, ImageOrigin};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
 use crate::caller::Caller;
-use crate::images::choice::{self, ImageCandidate};
-use crate::images::{ClusterImageError, records};
+use crate::guard::UserCall;
+use crate::images::meaning::{NameLookup, NamedImage};
+use crate::images::owners::ImageUser;
+use crate::images::{ClusterImageError, records, removal};
 use crate::{feature, sys};
 
 /// A search for a name ignores the nodes that have not answered after this time.
 const FIND_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A removal waits this long for the nodes to free the space. A slower node does so by itself.
+const SWEEP_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the stacks to which the caller is limited. Empty: the caller has all stacks.
+fn stacks_of<T>(request: &Request<T>) -> Vec<String> {
+    request.extensions().get::<Arc<UserCall>>().map(|call| call.stacks().to_vec()).unwrap_or_default()
+}
 
 impl ImageService {
     fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
@@ -32,74 +44,140 @@ impl ImageService {
         self.store.read().feature_level() >= feature::LOCAL_DATA
     }
 
+    async fn find_on(&self, node: NodeId, name: String) -> Option<pb::NodeImage> {
+        let answer = timeout(FIND_TIME_MAX, self.order(node, Order::Find(name))).await.ok()?.ok()?;
+        let image = answer.found.filter(|image| is_digest(&image.id))?;
+        Some(pb::NodeImage { named_at: image.named_at.min(sys::now().0), ..image })
+    }
+
     /// Returns the tags and the images of nodes that have a name.
-    async fn candidates(
+    async fn search(
         &self,
+        stacks: &[String],
+        request: &pb::ShareImageRequest,
         name: &ImageReference,
         asking: NodeId,
-        request: &pb::ShareImageRequest,
-    ) -> Vec<ImageCandidate> {
-        let (mut found, local) = {
+    ) -> Vec<NamedImage> {
+        let mut found = {
             let state = self.store.read();
-            let local = request.local.clone().map(|image| ImageCandidate::on_node(&state, name, asking, image));
-            if request.publishes {
-                let tag = pb::ImageTag { origin: ImageOrigin::Build.into(), named_at: sys::now().0 };
-                return Vec::from_iter(local.map(|local| ImageCandidate { tag, ..local }));
+            let lookup = NameLookup { user: ImageUser { state: &state, stacks }, request, name, asking };
+            let found = lookup.at_hand();
+            if !lookup.is_open(&found) {
+                return found;
             }
-            let stored = choice::stored(&state, name);
-            let is_published = stored.iter().any(|it| it.hides_registry() || name.digest().is_some());
-            let is_foreign = || local.is_none() && choice::is_from_registry(&state, name);
-            if !is_published && (request.scope() == ImageScope::Published || is_foreign()) {
-                return Vec::new();
-            }
-            (stored, local)
+            found
         };
-        found.extend(local);
         let mut nodes = self.board.lock().listening();
         nodes.retain(|node| *node != asking);
         let asked = nodes.into_iter().map(|node| async move {
-            let answer = timeout(FIND_TIME_MAX, self.order(node, Order::Find(name.familiar()))).await.ok()?.ok()?;
-            let mut image = answer.found.filter(|image| is_digest(&image.id))?;
-            image.named_at = image.named_at.min(sys::now().0);
-            Some(ImageCandidate::on_node(&self.store.read(), name, node, image))
+            // Tokens build only on managers.
+            let is_manager = self.store.read().node(node).is_some_and(|it| it.role == NodeRole::Manager);
+            let token_name = is_manager.then(|| format!("{TOKEN_BUILD_PREFIX}{}", name.familiar()));
+            let token_build = async { self.find_on(node, token_name?).await };
+            let (plain, token_build) = tokio::join!(self.find_on(node, name.familiar()), token_build);
+            let state = self.store.read();
+            NameLookup { user: ImageUser { state: &state, stacks }, request, name, asking }.on_node(
+                node,
+                plain,
+                token_build,
+            )
         });
         found.extend(join_all(asked).await.into_iter().flatten());
-        let are_workers = found.iter().all(|it| it.tag.origin() == ImageOrigin::Worker);
-        if are_workers && request.scope() != ImageScope::Nodes && name.digest().is_none() {
-            found.clear();
-        }
         found
     }
 
-    async fn share(&self, request: pb::ShareImageRequest) -> Result<pb::ShareImageReply, ClusterImageError> {
-        let (name, asking) = (ImageReference::parse(&request.reference)?, NodeId::from_bytes(&request.node)?);
+    async fn share(
+        &self,
+        stacks: &[String],
+        request: &pb::ShareImageRequest,
+    ) -> Result<pb::ShareImageReply, ClusterImageError> {
+        let name = &ImageReference::parse(&request.reference)?;
+        let asking = NodeId::from_bytes(&request.node)?;
         if !self.has_level() {
             return if request.publishes { Err(ClusterImageError::Level) } else { Ok(pb::ShareImageReply::default()) };
         }
-        let candidates = self.candidates(&name, asking, &request).await;
-        let (chosen, warning) = choice::choose(&self.store.read(), &name, asking, &candidates);
-        let mut warnings = Vec::from_iter(warning);
-        let Some(chosen) = chosen else { return Ok(pb::ShareImageReply { digest: String::new(), warnings }) };
-        if !request.dry_run {
-            let owners = candidates.iter().filter(|it| it.digest == chosen.digest).filter_map(|it| it.node);
-            let owners: Vec<NodeId> = chosen.node.into_iter().chain(owners).collect();
-            self.until_listening(owners.first().copied().unwrap_or(asking)).await;
-            let image = pb::ImageContent {
-                repository: chosen.repository,
-                tags: chosen.node.map(|_| (name.tag().to_owned(), chosen.tag)).into_iter().collect(),
-                is_published: request.publishes,
-                ..self.blobs_of(&chosen.digest, owners.first().copied()).await?
-            };
-            // A worker of a release takes no orders, but its user may have loaded the image there too.
-            let may_have_second = || !owners.is_empty() && self.board.lock().listening().len() < records::COPIES;
-            warnings.extend(match self.keep(image, &owners).await {
-                Err(error @ ClusterImageError::Copies { .. }) if !request.publishes && may_have_second() => {
-                    Some(format!("only nodes that have the image can run it, because the swarm has failed to {error}"))
-                }
-                kept => kept?,
-            });
+        if request.publishes {
+            return self.publish(stacks, request, name, asking).await;
         }
-        Ok(pb::ShareImageReply { digest: chosen.digest, warnings })
+        if let Some(digest) = name.digest().filter(|_| request.is_public) {
+            return self.write(|state| Ok(records::mark_public(state, digest))).await.map(|()| Default::default());
+        }
+        let found = self.search(stacks, request, name, asking).await;
+        let (chosen, mut reply) =
+            NameLookup { user: ImageUser { state: &self.store.read(), stacks }, request, name, asking }
+                .decide(&found)?;
+        let Some(NamedImage { candidate, name, .. }) = chosen.filter(|_| !request.dry_run) else { return Ok(reply) };
+        let owners =
+            found.iter().filter(|it| it.candidate.digest == candidate.digest).filter_map(|it| it.candidate.node);
+        let owners: Vec<NodeId> = candidate.node.into_iter().chain(owners).collect();
+        self.until_listening(owners.first().copied().unwrap_or(asking)).await;
+        let mut image = self.blobs_of(&candidate.digest, owners.first().copied()).await?;
+        image.repository = candidate.repository;
+        if candidate.node.is_some() {
+            // Below feature level 5, only the origin shows that the tag is not for all stacks.
+            let origin = if name.by_token { ImageOrigin::Build.into() } else { candidate.tag.origin };
+            image.tags.insert(name.tag.clone(), pb::ImageTag { origin, ..candidate.tag });
+            image.is_published = name.by_token;
+            image.names.push(name);
+        }
+        // A worker of a release takes no orders, but its user may have loaded the image there too.
+        let may_have_second = || !owners.is_empty() && self.board.lock().listening().len() < records::COPIES;
+        reply.warnings.extend(match self.keep(image, &owners).await {
+            Err(error @ ClusterImageError::Copies { .. }) if may_have_second() => {
+                Some(format!("only nodes that have the image can run it, because the swarm has failed to {error}"))
+            }
+            kept => kept?,
+        });
+        Ok(reply)
+    }
+
+    /// Stores the build of a stack.
+    async fn publish(
+        &self,
+        stacks: &[String],
+        request: &pb::ShareImageRequest,
+        name: &ImageReference,
+        asking: NodeId,
+    ) -> Result<pb::ShareImageReply, ClusterImageError> {
+        let digest = request.local.clone().unwrap_or_default().id;
+        let mut reply = pb::ShareImageReply { digest, is_decided: true, ..Default::default() };
+        if request.dry_run {
+            return Ok(reply);
+        }
+        let source = pb::ImageTag { origin: ImageOrigin::Build.into(), named_at: sys::now().0 };
+        let built = pb::ImageName { tag: name.tag().to_owned(), source: Some(source), ..Default::default() };
+        let names = ImageUser { state: &self.store.read(), stacks }.own_names(&request.stack, &built);
+        self.until_listening(asking).await;
+        let image = pb::ImageContent {
+            repository: name.repository(),
+            tags: [(built.tag, source)].into(),
+            names,
+            is_published: true,
+            ..self.blobs_of(&reply.digest, Some(asking)).await?
+        };
+        reply.warnings.extend(self.keep(image, &[asking]).await?);
+        Ok(reply)
+    }
+
+    /// Removes a tag or images, and lets the nodes free their space.
+    async fn remove(&self, stacks: &[String], wanted: &pb::ImageSelector) -> Result<(), ClusterImageError> {
+        let mut sweep = None;
+        let written = self.write(|state| {
+            let removal = removal::plan(ImageUser { state, stacks }, wanted)?;
+            sweep = match wanted.repository.as_str() {
+                "" => Some(pb::BlobSweep::default()),
+                _ if removal.blobs.is_empty() => None,
+                _ => Some(pb::BlobSweep { blobs: Vec::from_iter(removal.blobs) }),
+            };
+            Ok(removal.changes)
+        });
+        written.await?;
+        if let Some(sweep) = sweep {
+            let nodes = self.board.lock().listening();
+            let orders = nodes.into_iter().map(|node| self.order(node, Order::Sweep(sweep.clone())));
+            drop(timeout(SWEEP_TIME_MAX, join_all(orders)).await);
+        }
+        Ok(())
     }
 
     /// Returns the blobs of an image and nodes that have them. If the cluster lacks them, `owner`
@@ -119,21 +197,32 @@ impl ImageService {
         Ok(pb::ImageContent { parts: Some(parts), holders: vec![owner.to_bytes()], ..Default::default() })
     }
 
-    async fn push(&self, request: pb::PushImageRequest) -> Result<(), ClusterImageError> {
-        let pb::PushImageRequest { repository, tag, parts, node, host } = request;
+    async fn push(&self, stacks: &[String], request: pb::PushImageRequest) -> Result<(), ClusterImageError> {
+        let pb::PushImageRequest { repository, tag, parts, node, host, subject, is_foreign_host } = request;
         ImageReference::parse(&repository)?;
         if !self.has_level() {
             return Err(ClusterImageError::Level);
         }
         self.until_listening(NodeId::from_bytes(&node)?).await;
         let pushed = pb::ImageTag { origin: ImageOrigin::Push.into(), named_at: sys::now().0 };
+        let mut name = pb::ImageName { tag: tag.clone(), source: Some(pushed), ..Default::default() };
+        let mut hosts = Vec::new();
+        // The client chooses the host. A limited token must not take the name of another registry from others.
+        if is_foreign_host && !stacks.is_empty() {
+            name.host = host;
+        } else {
+            hosts.push(host);
+        }
+        let names = ImageUser { state: &self.store.read(), stacks }.own_names("", &name);
         let image = pb::ImageContent {
             repository,
             parts: Some(records::checked(parts)?),
             tags: (!tag.is_empty()).then_some((tag, pushed)).into_iter().collect(),
             holders: vec![node],
             is_published: true,
-            hosts: vec![host],
+            hosts,
+            names,
+            subject,
             ..Default::default()
         };
         self.keep(image, &[]).await.map(drop)
@@ -176,8 +265,7 @@ impl ClusterImages for ImageService {
         &self,
         request: Request<pb::ImageSelector>,
     ) -> Result<Response<pb::ImageDone>, Status> {
-        let wanted = self.admit(request)?;
-        self.write(|state| records::remove(state, &wanted)).await?;
+        self.remove(&stacks_of(&request), &self.admit(request)?).await?;
         Ok(Response::new(pb::ImageDone {}))
     }
 
@@ -185,11 +273,11 @@ impl ClusterImages for ImageService {
         &self,
         request: Request<pb::ShareImageRequest>,
     ) -> Result<Response<pb::ShareImageReply>, Status> {
-        Ok(Response::new(self.share(self.admit(request)?).await?))
+        Ok(Response::new(self.share(&stacks_of(&request), &self.admit(request)?).await?))
     }
 
     async fn push_image(&self, request: Request<pb::PushImageRequest>) -> Result<Response<pb::ImageDone>, Status> {
-        self.push(self.admit(request)?).await?;
+        self.push(&stacks_of(&request), self.admit(request)?).await?;
         Ok(Response::new(pb::ImageDone {}))
     }
 

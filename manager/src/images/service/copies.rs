@@ -86,7 +86,8 @@ impl ImageService {
     ) -> Result<Option<String>, ClusterImageError> {
         let known = records::pinned(&self.store.read(), image.digest()).cloned().unwrap_or_default();
         let sources: Vec<NodeId> = known.holder_ids().chain(image.holder_ids()).collect();
-        let (parts, mut copies) = (image.parts.clone().unwrap_or_default(), ImageCopies::default());
+        let parts = self.board.lock().protect(&image);
+        let mut copies = ImageCopies::default();
         self.copy(&parts, &sources, preferred, &mut copies).await;
         let (name, count) = (image.repository.clone(), copies.holders.len());
         if count < records::copies_wanted(&self.store.read()) {

@@ -39,7 +39,7 @@ impl ImageService {
     /// Stores the changes that `plan` returns in one transaction.
     async fn write(
         &self,
-        plan: impl Fn(&State) -> Result<Vec<Change>, ClusterImageError>,
+        mut plan: impl FnMut(&State) -> Result<Vec<Change>, ClusterImageError>,
     ) -> Result<(), ClusterImageError> {
         let (_turn, mut tries) = (self.writes.acquire().await, 1);
         loop {

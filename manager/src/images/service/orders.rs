@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -36,6 +37,8 @@ pub(super) struct OrderBoard {
     open: BTreeMap<(NodeId, u64), OpenOrder>,
     last_number: u64,
     requests: RateLimit<NodeId>,
+    /// The images that nodes are getting, and whose holders are not stored yet.
+    arriving: Vec<Weak<pb::ImageParts>>,
 }
 
 #[derive(Debug)]
@@ -71,6 +74,14 @@ impl OrderBoard {
     /// Returns the digests that a node has confirmed, or `None` if it accepts no orders.
     pub(super) fn confirmed(&mut self, node: NodeId) -> Option<&mut BTreeSet<String>> {
         self.listeners.get_mut(&node).filter(|it| !it.orders.is_closed()).map(|it| &mut it.confirmed)
+    }
+
+    /// Keeps all nodes from removing the blobs of an image while the result exists.
+    pub(super) fn protect(&mut self, image: &pb::ImageContent) -> Arc<pb::ImageParts> {
+        let parts = Arc::new(image.parts.clone().unwrap_or_default());
+        self.arriving.retain(|parts| parts.strong_count() > 0);
+        self.arriving.push(Arc::downgrade(&parts));
+        parts
     }
 
     pub(super) fn forget_confirmations(&mut self) {
@@ -199,6 +210,8 @@ impl ImageAgent for ImageService {
         if !self.board.lock().requests.admit(node, sys::now(), IMAGE_REQUEST_PRICE) {
             return Err(ClusterImageError::Busy.into());
         }
+        // An image is stored before its protection ends, so this list comes before the state.
+        let arriving: Vec<_> = self.board.lock().arriving.iter().filter_map(Weak::upgrade).collect();
         // A former leader may not know an image, and the node would then remove its copy.
         self.store.barrier().await.map_err(ClusterImageError::Write)?;
         let state = self.store.read();
@@ -206,7 +219,9 @@ impl ImageAgent for ImageService {
         let kept = records::all(&state).filter(|(_, image)| {
             image.holder_ids().any(|id| id == node) || records::live_holders(&state, image).len() < records::COPIES
         });
-        let parts: Vec<_> = kept.filter_map(|(_, image)| image.parts.clone()).chain([Default::default()]).collect();
+        let kept =
+            kept.filter_map(|(_, image)| image.parts.clone()).chain(arriving.into_iter().map(Arc::unwrap_or_clone));
+        let parts: Vec<_> = kept.chain([Default::default()]).collect();
         Ok(Response::new(stream::iter(parts).map(Ok).boxed()))
     }
 }

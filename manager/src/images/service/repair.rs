@@ -84,7 +84,8 @@ impl ImageService {
     /// Returns whether no node has failed, or the image has all its copies anyway.
     async fn repair(&self, id: ObjectId, image: pb::ImageContent, holders: Vec<NodeId>) -> bool {
         let (sources, mut copies) = (Vec::from_iter(image.holder_ids()), ImageCopies { holders, failures: Vec::new() });
-        self.copy(&image.parts.clone().unwrap_or_default(), &sources, &[], &mut copies).await;
+        let parts = self.board.lock().protect(&image);
+        self.copy(&parts, &sources, &[], &mut copies).await;
         let is_whole = copies.failures.is_empty() || copies.holders.len() >= records::COPIES;
         if !is_whole {
             let (name, digest) = (&image.repository, image.digest());
