@@ -50,9 +50,10 @@ struct Share<'a> {
 
 const STAYS_WITH_DATA: &str = "each of its tasks stays on the node that has its data";
 
-/// Like [`obstacle`], but also knows whether the tasks have written files.
+/// Like [`obstacle`], but also knows whether the tasks have written files, and the nodes.
 pub(crate) fn obstacle_in(state: &State, service: &Service) -> Option<&'static str> {
-    obstacle(service).or_else(|| state.has_local_data(service).then_some(STAYS_WITH_DATA))
+    let away = || state.away_neighbor(service).map(|_| "the daemon of a node on its networks is away; try again later");
+    obstacle(service).or_else(|| state.has_local_data(service).then_some(STAYS_WITH_DATA)).or_else(away)
 }
 
 /// Returns why the tasks of a service cannot be moved now, or `None` if they can.

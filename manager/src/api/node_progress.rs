@@ -97,8 +97,8 @@ impl<'a> NodeProgressBuilder<'a> {
 
     /// Returns the reason why a task is still on the node.
     fn stay_reason(&self, task: &Task) -> String {
-        if self.state.away_host(task).is_some() {
-            return "waits, because the daemon of the node is away".to_owned();
+        if let Some(node) = self.state.away_obstacle(task) {
+            return format!("waits for node {}, whose daemon is away", node.description.hostname);
         }
         if !task.desired.is_live() || matches!(task.slot, Slot::Node(_)) {
             return "is being stopped".to_owned();

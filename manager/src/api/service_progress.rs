@@ -196,7 +196,7 @@ impl<'a> ServiceProgressBuilder<'a> {
         let node = if self.runs(newest) {
             self.state.away_router(self.state.service(old.service)?)
         } else {
-            self.state.away_host(newest)
+            self.state.away_obstacle(newest)
         };
         Some(format!("waits for node {}, whose daemon is away", node?.description.hostname))
     }

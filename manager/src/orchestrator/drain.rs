@@ -20,7 +20,7 @@ use skep_proto::model::{DesiredState, Mode, Moment, Task, TaskState};
 
 use super::plan::{PlanDraft, SuccessorOptions, stop_task};
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{restart, room};
+use super::{monitor, restart, room};
 use crate::store::Change;
 
 /// How long a replacement may wait for a node. After this time, the orchestrator checks whether the
@@ -63,7 +63,11 @@ pub(super) fn is_available(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> boo
 pub(super) fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = head.status.state == TaskState::Running;
     let single = is_exclusive(view, head);
-    if view.state.away_host(head).is_some() || (runs && single && !draft.may_stop()) {
+    if view.state.away_obstacle(head).is_some() {
+        draft.wake_at(view.now + monitor::AWAY_CHECK_INTERVAL);
+        return false;
+    }
+    if runs && single && !draft.may_stop() {
         return false;
     }
     if runs && !single && !(last_failed_replacement(tasks, head).is_some() && draft.may_stop()) {

@@ -37,9 +37,9 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 /// because an image can be missing on two nodes and exist on a third.
 const REFUSALS_MAX: usize = 3;
 
-/// Interval at which an update checks a node whose daemon is away. A change of a node wakes only
+/// Interval at which a replacement checks a node whose daemon is away. A change of a node wakes only
 /// the services that have tasks on it.
-const AWAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const AWAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns when an update stops monitoring this running task for failures, or `None` if that time
 /// has passed.

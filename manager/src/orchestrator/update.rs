@@ -17,6 +17,7 @@
 //! parallelism while its new task starts.
 //!
 //! **Slots on a node whose daemon is away** wait, without a place, until the node is back or down.
+//! If this node shares a network with the service, all running slots wait.
 //!
 //! **Failed slots** do not count towards the parallelism if the update continues despite failures
 //! ([`failure`]). The update then completes with a failure in its status. This failure is cleared
@@ -238,6 +239,10 @@ impl<'a> Rollout<'a> {
         }
         self.check_unplaced(view);
         let mut opening = self.begin(view);
+        if view.state.away_neighbor(view.service).is_some() {
+            self.outdated.clear();
+            draft.wake_at(view.now + monitor::AWAY_CHECK_INTERVAL);
+        }
         self.outdated.retain(|tasks| tasks.wanted().all(|task| view.state.away_host(task).is_none()));
         let next = &self.outdated[..self.free(view).min(self.outdated.len()).min(STOPS_MAX)];
         if !next.is_empty() {

@@ -148,10 +148,10 @@ impl StackDraft<'_> {
 
     /// Adds a notice to each update that stops running tasks first, unless the files ask for that.
     pub(super) fn announce_outages(&mut self, request: &pb::DeployStackRequest) {
-        let notices: Vec<_> = self.plan.steps.iter().map(|step| self.outage(step, request)).collect();
-        for (step, notice) in self.plan.steps.iter_mut().zip(notices) {
-            let Some(notice) = notice else { continue };
-            step.notice = if step.notice.is_empty() { notice } else { format!("{}; {notice}", step.notice) };
+        let outage = |step: &pb::StackStep| Some((step.name.clone(), self.outage(step, request)?));
+        let notices: Vec<_> = self.plan.steps.iter().filter_map(outage).collect();
+        for (service, notice) in notices {
+            self.notice_for(&service, &notice);
         }
     }
 

@@ -20,8 +20,9 @@ use crate::support::swarm::Swarm;
 /// Pause of each client between two requests.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A request fails after this time. It is long, because the machine may be busy.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
+/// A request fails after this time. It allows for a busy machine, but not for a wait until a lost
+/// daemon returns.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(7);
 
 #[derive(Default)]
 struct Record {

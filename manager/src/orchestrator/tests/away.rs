@@ -1,6 +1,6 @@
 //! Tests that replacements wait for a node whose daemon is away.
 
-use skep_proto::model::{Availability, DesiredState, NodeState, ServiceId, Slot, TaskState, UpdateState};
+use skep_proto::model::{Availability, DesiredState, NodeState, ServiceId, Slot, Task, TaskState};
 
 use crate::api::service_progress::service_progress;
 use crate::fixture::{World, replicated};
@@ -43,23 +43,27 @@ fn update_goes_on_in_other_slots_and_names_the_node() {
 
 #[test]
 fn old_task_stays_while_a_node_on_its_network_cannot_learn_of_the_new_one() {
-    for (away, is_held) in [(2, true), (3, false)] {
+    for (away, has_begun, expected) in [(2, false, (1, true)), (2, true, (2, true)), (3, false, (1, false))] {
         let mut world = World::with_networks(3);
         let network = world.network("back", &[]);
         let [web, proxy] = ["web", "proxy"].map(|name| world.service_on(name, &[network]));
         world.task_on(web, 1, 1);
         world.task_on(proxy, 1, 2);
         world.settle(web);
-        world.set_node_state(away, NodeState::Disconnected);
+        let old = world.head(web, 1).id;
         world.update(web, |spec| spec.update.start_first = true);
         force(&mut world, web);
+        if has_begun {
+            world.plan_all(web);
+        }
+        world.set_node_state(away, NodeState::Disconnected);
         let settle = |world: &mut World| {
             world.settle(web);
             let tasks = world.state.slot(web, Slot::Replica(1)).filter(|task| task.is_live()).count();
-            (tasks, world.service(web).update_status.as_ref().unwrap().state)
+            (tasks, world.state.task(old).is_some_and(Task::is_live))
         };
-        assert_eq!(settle(&mut world) == (2, UpdateState::Updating), is_held);
+        assert_eq!(settle(&mut world), expected);
         world.set_node_state(away, NodeState::Ready);
-        assert_eq!(settle(&mut world), (1, UpdateState::Completed));
+        assert_eq!(settle(&mut world), (1, false));
     }
 }
