@@ -55,6 +55,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // other chunks small.
         .boxed(".skep.v1.SnapshotChunk.cluster")
         .boxed(".skep.v1.TunnelPart.copy")
+        .boxed(".skep.v1.TunnelOffer.one_off")
         .boxed(".skep.v1.AgentMessage.message.hello")
         .boxed(".skep.v1.AgentMessage.message.description")
         .boxed(".skep.v1.BackupPart.part.chunk")

@@ -38,6 +38,9 @@ pub const WORKLOADS: FeatureLevel = FeatureLevel(3);
 /// absence of their daemon.
 pub const LOCAL_DATA: FeatureLevel = FeatureLevel(4);
 
+/// The first level at which a one-off container can join the networks of a service.
+pub(crate) const ONE_OFFS: FeatureLevel = FeatureLevel(5);
+
 /// The level that adds API tokens and the audit log.
 pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);
 

@@ -10,6 +10,7 @@ use skep_proto::reason::Reason;
 use tonic::{Code, Status};
 
 use crate::access::AccessError;
+use crate::access::one_off::OneOffError;
 use crate::api::ApiError;
 use crate::api::lookup::LookupError;
 use crate::ca::CaError;
@@ -218,6 +219,22 @@ impl From<AccessError> for Status {
             AccessError::NoContainer { .. } => Code::OutOfRange,
             AccessError::Full { .. } | AccessError::TooFrequent => Code::ResourceExhausted,
             AccessError::Silent { .. } | AccessError::NoReport { .. } | AccessError::Broken => Code::Unavailable,
+        };
+        status(code, &error)
+    }
+}
+
+impl From<OneOffError> for Status {
+    fn from(error: OneOffError) -> Self {
+        let code = match &error {
+            OneOffError::NoService(_) | OneOffError::Removed(_) => Code::NotFound,
+            OneOffError::NoCommand => Code::InvalidArgument,
+            OneOffError::NoPlace { .. } => Code::OutOfRange,
+            OneOffError::OldManagers
+            | OneOffError::NoNode(_)
+            | OneOffError::NoData { .. }
+            | OneOffError::SecondServer(_)
+            | OneOffError::Node { .. } => Code::FailedPrecondition,
         };
         status(code, &error)
     }

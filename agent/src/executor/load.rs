@@ -13,6 +13,7 @@ use skep_runtime::{ContainerStatus, Runtime};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
+use super::machine_load::MachineMeter;
 use super::usage::working_set;
 use crate::task_container::{service_id, task_id};
 
@@ -35,10 +36,15 @@ type NodeCounters = BTreeMap<TaskId, TaskCounters>;
 pub(super) async fn report(runtime: &Arc<Runtime>, channel: Channel) -> Infallible {
     let mut client = TaskAccessClient::new(channel);
     let (mut since, mut before) = (Instant::now(), read_counters(runtime).await);
+    let mut meter = MachineMeter::start();
     sleep(FIRST_PERIOD).await;
     loop {
         let (now, after) = (Instant::now(), read_counters(runtime).await);
-        let report = pb::LoadReport { services: loads(&before, &after, now - since), disk: disk_space(runtime).await };
+        let report = pb::LoadReport {
+            services: loads(&before, &after, now - since),
+            disk: disk_space(runtime).await,
+            machine: meter.read(),
+        };
         // Ignore errors: older managers do not know the call, and the next report replaces this one.
         drop(timeout(PERIOD, client.report_load(report)).await);
         (since, before) = (now, after);

@@ -23,6 +23,7 @@
 //! - The logs of a task survive a reboot, and are removed with the task (`run/task_logs.rs`).
 //! - The data in a `VOLUME` of the image passes to the next task of the slot (`run/image_volumes.rs`).
 //! - The executor sends and receives the volumes that move between nodes (`volume_moves`).
+//! - A one-off container runs one command with the settings of a service (`run/one_off.rs`).
 //! - A task can have a read-only API socket (`api_socket.rs`).
 //! - A task can share namespaces with another container of its node (`run/namespaces.rs`).
 //! - A task is ready after its post-start hooks and its first successful health check. If a hook
@@ -42,6 +43,7 @@ pub mod describe;
 mod image_copy;
 mod inventory;
 mod load;
+mod machine_load;
 mod manager;
 pub mod options;
 mod peer;

@@ -3,6 +3,7 @@
 mod image_volumes;
 mod images;
 mod namespaces;
+mod one_off;
 mod pre_start;
 mod sources;
 mod task_logs;
@@ -105,14 +106,7 @@ impl RuntimeExecutor {
         let invalid = |source| ExecError { action: "expand the task's templates", kind: FaultKind::Task, source };
         let hostname = self.hostname();
         let mut spec = spec(order, &hostname).map_err(|error| invalid(Box::new(error)))?;
-        let content = &order.template.spec.container.image_digest;
-        if !content.is_empty() && self.runtime.images().get(content).is_ok() {
-            let digest = content.rsplit('@').next().unwrap_or_default();
-            // Keep the tag in the image name, because Docker clients then show the name instead of
-            // the digest.
-            let name = parse_reference(&spec.image).map_or_else(|_| spec.image.clone(), |name| name.familiar());
-            spec.image = format!("{name}@{digest}");
-        }
+        self.pin_image(order, &mut spec);
         sources::check_respond(order, &hostname).await?;
         self.inventory.admit(order, &hostname).await?;
         self.networks.connect(order, &mut spec).await.map_err(connect_failed)?;
@@ -131,6 +125,18 @@ impl RuntimeExecutor {
         self.containers.create(request).await.map_err(|error| container_failed("create the container", error))?;
         drop(choice);
         self.create_steps(order.task, steps).await
+    }
+
+    /// Makes a container use the exact image of its task, if this node has it.
+    fn pin_image(&self, order: &TaskOrder, spec: &mut skep_runtime::ContainerSpec) {
+        let content = &order.template.spec.container.image_digest;
+        if !content.is_empty() && self.runtime.images().get(content).is_ok() {
+            let digest = content.rsplit('@').next().unwrap_or_default();
+            // Keep the tag in the image name, because Docker clients then show the name instead of
+            // the digest.
+            let name = parse_reference(&spec.image).map_or_else(|_| spec.image.clone(), |name| name.familiar());
+            spec.image = format!("{name}@{digest}");
+        }
     }
 
     async fn remove_container(&self, id: &ContainerId) -> Result<(), ExecError> {
@@ -344,13 +350,14 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn serve_session(&self, channel: Channel) {
-        let (api, images) = (&self.supervisor.settings.api, self.runtime.images());
+        let (api, orders) = one_off::divert_orders(self.supervisor.settings.api.clone());
         tokio::select! {
             never = self.networks.serve_attachments(channel.clone()) => match never {},
             never = super::load::report(&self.runtime, channel.clone()) => match never {},
             never = Box::pin(self.exchange.serve(channel.clone())) => match never {},
             never = self.mover.serve(channel.clone()) => match never {},
-            never = self.supervisor.manager.serve(channel, api, images) => match never {},
+            never = self.supervisor.manager.serve(channel, &api, self.runtime.images()) => match never {},
+            () = Box::pin(self.serve_one_offs(orders)) => {}
         }
     }
 
@@ -374,6 +381,7 @@ impl Executor for RuntimeExecutor {
     async fn recover(&self) -> Result<Vec<(TaskId, Recovered)>, ExecError> {
         self.supervisor.recover();
         self.remove_abandoned_steps().await;
+        self.remove_abandoned_one_offs();
         self.keep_earlier_volumes().await;
         let all = self.runtime.list().into_iter().filter_map(|info| Some((task_id(&info)?, recovered(info))));
         let mut all: Vec<_> = all.map(|(task, found)| (task, self.supervisor.complete(task, found))).collect();

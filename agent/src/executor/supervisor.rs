@@ -85,7 +85,7 @@ impl Supervisor {
         Self { containers, settings, manager, api_sockets, metadata_lock }
     }
 
-    fn dir(&self, task: TaskId) -> TaskDir {
+    pub(super) fn dir(&self, task: TaskId) -> TaskDir {
         TaskDir::new(&self.settings.dir, task)
     }
 
@@ -366,7 +366,7 @@ impl Supervisor {
 }
 
 /// Returns the owner name that is used to pin the mounted images of a task.
-fn mount_user(task: TaskId) -> String {
+pub(super) fn mount_user(task: TaskId) -> String {
     format!("{task}-mounts")
 }
 

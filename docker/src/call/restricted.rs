@@ -3,7 +3,7 @@
 
 use http::Method;
 use skep_engine::container::Containers;
-use skep_proto::model::TaskId;
+use skep_proto::model::{TaskId, one_off};
 
 use crate::error::HttpError;
 use crate::request::{match_path, split_version};
@@ -49,10 +49,20 @@ impl RestrictedClient {
         self.task.container_ids().into_iter().find(exists).unwrap_or(name)
     }
 
+    /// Returns whether the client's container is a one-off container, which the client itself starts.
+    pub(crate) fn has_one_off(&self, containers: &Containers) -> bool {
+        let found = containers.get(&self.task.container_id());
+        found.is_ok_and(|found| one_off::of_container(&found.id, &found.config.spec.labels).is_some())
+    }
+
     /// Authorizes and logs an API call from the client.
     pub(crate) fn admit(&self, containers: &Containers, method: &Method, path: &str) -> Result<(), HttpError> {
         let (_, path) = split_version(path)?;
-        let is_allowed = self.may_call(method, path, |exec| containers.exec(exec).ok().map(|exec| exec.container));
+        let starts_one_off = method == Method::POST
+            && path == format!("/containers/{}/start", self.task)
+            && self.has_one_off(containers);
+        let is_allowed =
+            starts_one_off || self.may_call(method, path, |exec| containers.exec(exec).ok().map(|exec| exec.container));
         tracing::info!(user = ?self.user, %method, path, is_allowed, "a user of a manager calls the API for a task");
         if is_allowed {
             Ok(())

@@ -43,7 +43,12 @@ pub(super) fn is_probe(route: &Route) -> bool {
 
 /// Returns the record of a call that needs one. Runs before the call, which may remove its object.
 pub(super) fn begin(route: &Route, call: &Call) -> Option<AuditRecord> {
-    let (kind, action, noun) = classify(route)?;
+    let is_one_off = call.guest.as_ref().is_some_and(|guest| guest.has_one_off(&call.api.config.containers));
+    let (kind, action, noun) = match classify(route)? {
+        (_, "attach", _) if is_one_off => return None,
+        (_, "start", noun) if is_one_off => (AuditKind::Exec, "run", noun),
+        other => other,
+    };
     let action = if call.query.text("fromSrc").is_empty() || action != "pull" { action } else { "import" };
     let (mut record, containers) = (call.client.record(kind, action), &call.api.config.containers);
     let asked = ["name", "fromImage", "repo", "t"].map(|key| call.query.text(key));

@@ -20,7 +20,7 @@ use crate::store::State;
 const USERS_MAX: usize = 4;
 
 /// Returns whether a container spec refers to the image with this registry digest.
-fn uses(container: &ContainerSpec, digest: &str) -> bool {
+pub(super) fn uses(container: &ContainerSpec, digest: &str) -> bool {
     container.images().any(|name| name.rsplit_once('@').is_some_and(|(_, named)| named == digest))
 }
 

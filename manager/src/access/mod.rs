@@ -11,6 +11,9 @@
 //! - **Images.** If a node cannot reach a registry, it opens a tunnel to another node that may have
 //!   the image ([`images`]). Workers do not listen for such requests, so the image also passes
 //!   through the leader.
+//! - **One-off containers** run one command with the settings of a service (`one_off`). They are no
+//!   tasks, so they get no traffic and count in no deploy. Each one lives only as long as a tunnel, so
+//!   a lost client or leader leaves nothing to clean up.
 //! - **Imports.** A node can create a secret once, with a permit from a user ([`secret_import`]).
 //! - **Invariants.** A node gets a task's data only if the task is assigned to that node, should
 //!   run, and has not ended. The manager logs each tunnel and the user who opened it. A slow tunnel
@@ -27,6 +30,7 @@
 pub mod attachment;
 pub mod error;
 pub mod images;
+pub(crate) mod one_off;
 pub mod rules;
 pub mod secret_import;
 pub mod service;

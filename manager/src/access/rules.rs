@@ -4,13 +4,11 @@ use std::sync::Arc;
 
 use skep_proto::model::danger::DangerousOption;
 use skep_proto::model::template::TaskValues;
-use skep_proto::model::{
-    DesiredState, Node, NodeId, ObjectKind, OnChange, Revision, Service, Slot, Task, TaskId, TaskState,
-};
+use skep_proto::model::{Node, NodeId, ObjectKind, OnChange, Revision, Service, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
 
 use super::AccessError;
-use crate::store::{ChangedObjects, ResolvedFiles, State};
+use crate::store::{ChangedObjects, OneOff, ResolvedFiles, State};
 
 /// Maximum number of ids in a notice about changed files. A larger change is sent without ids, and
 /// the nodes then check all their files.
@@ -42,6 +40,13 @@ impl OwnTask {
             Some(Self { id, slot: task.slot, node: Arc::clone(state.node(node)?), service, revision })
         });
         found.ok_or(AccessError::NotOnNode { task: id })
+    }
+
+    /// Returns a one-off container in the form of a task.
+    pub(super) fn of_one_off(state: &State, one_off: OneOff) -> Result<Self, AccessError> {
+        let OneOff { id, service, slot, node, .. } = one_off;
+        let node = Arc::clone(state.node(node).ok_or(AccessError::NotOnNode { task: id })?);
+        Ok(Self { id, slot, node, revision: Arc::clone(service.current()), service })
     }
 
     /// Returns the login that the task's service has stored for `registry`.
@@ -108,38 +113,23 @@ pub fn denies_privileges(state: &State) -> bool {
 
 /// Returns the task with this id or name. A name such as `SERVICE.SLOT` or `SERVICE.NODE` selects
 /// the newest running task in that slot or on that node. If none is running, it selects the newest
-/// task that was assigned to a node.
+/// task that was assigned to a node. `SERVICE` alone selects its first running task.
 ///
 /// # Errors
 /// If there is no such task.
 pub fn target(state: &State, word: &str) -> Result<TaskId, AccessError> {
-    let last = word.rsplit('.').next().unwrap_or(word);
-    if let Some(task) = last.parse().ok().and_then(|id| state.task(id)) {
+    if let Some(task) = state.task_by_name(word).or_else(|| state.first_running_task(state.service_by_name(word)?)) {
         return Ok(task.id);
     }
-    let found = word.split_once('.').and_then(|(name, place)| Some((state.service_by_name(name)?, place)));
-    let (service, place) = found.ok_or_else(|| AccessError::NoTask { word: word.to_owned() })?;
-    let is_there = |node: &&Arc<Node>| node.description.hostname == place || node.id.to_string() == place;
-    let tasks: Vec<&Task> = match place.parse() {
-        Ok(number) => state.slot(service.id, Slot::Replica(number)).collect(),
-        Err(_) => {
-            let on_nodes = state.nodes().filter(is_there).flat_map(|node| state.tasks_on(node.id));
-            on_nodes.filter(|task| task.service == service.id).collect()
-        }
-    };
-    let rank = |task: &&Task| {
-        let is_started = task.status.state >= TaskState::Running || task.desired == DesiredState::Running;
-        (task.status.state == TaskState::Running, is_started, task.meta.created_at)
-    };
-    let placed = tasks.into_iter().filter(|task| task.node.is_some() && task.status.state >= TaskState::Assigned);
-    let placed = placed.filter(|task| task.status.state != TaskState::Rejected);
-    let missing = || AccessError::NoContainer { word: word.to_owned(), service: service.spec.name.to_string() };
-    placed.max_by_key(rank).map(|task| task.id).ok_or_else(missing)
+    Err(match word.split('.').next().and_then(|name| state.service_by_name(name)) {
+        Some(service) => AccessError::NoContainer { word: word.to_owned(), service: service.spec.name.to_string() },
+        None => AccessError::NoTask { word: word.to_owned() },
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use skep_proto::model::{FileContent, FileReference, ObjectContent, ObjectId, ObjectSpec};
+    use skep_proto::model::{DesiredState, FileContent, FileReference, ObjectContent, ObjectId, ObjectSpec};
 
     use super::*;
     use crate::fixture::{World, node_id, replicated};
@@ -197,6 +187,15 @@ mod tests {
         }
         assert!(matches!(target(&world.state, &format!("{name}.2")), Err(AccessError::NoContainer { .. })));
         assert!(matches!(target(&world.state, "other.1"), Err(AccessError::NoTask { .. })));
+    }
+
+    #[test]
+    fn service_name_alone_means_a_task_that_has_not_ended() {
+        let (mut world, task) = world();
+        let name = world.service(task.service).spec.name.to_string();
+        assert_eq!(target(&world.state, &name), Ok(task.id));
+        world.report(task.id, TaskState::Failed);
+        assert!(matches!(target(&world.state, &name), Err(AccessError::NoContainer { .. })));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The RPCs for the data of tasks, and the two ends of a tunnel.
 
 mod copies;
+mod one_offs;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::AccessError;
 use super::images::CopyLimits;
-use super::rules::{OwnTask, denies_privileges, file_changes, target};
+use super::rules::{denies_privileges, file_changes, target};
 use crate::caller::{ApiUser, Caller, ForwardedBy};
 use crate::limits::{
     ATTACHMENT_PRICE, NETWORK_REPORT_BYTES_MAX, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX,
@@ -153,6 +154,8 @@ impl AccessService {
             let state = self.store.read();
             state.task(task).and_then(|task| Some((task.node?, state.service(task.service)?.spec.name.to_string())))
         };
+        let one_off = self.store.one_off(task).filter(|one_off| one_off.user == start.user);
+        let found = found.or(one_off.map(|one_off| (one_off.node, one_off.service.spec.name.to_string())));
         let (node, service) = found.ok_or_else(|| AccessError::NoTask { word: task.to_string() })?;
         // Unlike a token, a user belongs to one machine.
         let place =
@@ -249,8 +252,7 @@ impl TaskAccess for AccessService {
     ) -> Result<Response<Self::GetTaskFilesStream>, Status> {
         let (node, request) = (self.calling_node(&request)?, request.into_inner());
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
-        let state = self.store.read();
-        let files = OwnTask::find(&state, node, task)?.files(&state, request.only_followed)?;
+        let files = self.own_task(node, task)?.files(&self.store.read(), request.only_followed)?;
         Ok(Response::new(stream::iter(files).map(|file| file.map_err(Status::from)).boxed()))
     }
 
@@ -270,7 +272,7 @@ impl TaskAccess for AccessService {
     ) -> Result<Response<pb::TaskLoginReply>, Status> {
         let (node, request) = (self.calling_node(&request)?, request.into_inner());
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
-        let login = OwnTask::find(&self.store.read(), node, task)?.login(&request.registry);
+        let login = self.own_task(node, task)?.login(&request.registry);
         Ok(Response::new(pb::TaskLoginReply { login }))
     }
 
@@ -294,6 +296,7 @@ impl TaskAccess for AccessService {
             .then_some(())
             .ok_or(AccessError::TooFrequent)?;
         let wanted = super::attachment::attachment(&self.store.read(), request.into_inner())?;
+        self.admit_attachment(node, &wanted)?;
         let changes = vec![Change::SetAttachment(node, Box::new(wanted.clone()))];
         self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(AccessError::Write)?;
         let state = self.store.read();
@@ -355,6 +358,16 @@ impl SecretImport for AccessService {
 #[tonic::async_trait]
 impl Tunnels for AccessService {
     type OpenTunnelStream = Replies<pb::TunnelPart>;
+    type CreateOneOffStream = Replies<pb::TunnelTarget>;
+
+    async fn create_one_off(
+        &self,
+        request: Request<pb::OneOffRequest>,
+    ) -> Result<Response<Self::CreateOneOffStream>, Status> {
+        self.require_manager(&request)?;
+        let user = request.extensions().get::<ApiUser>().map(|user| user.name.clone()).unwrap_or_default();
+        self.open_one_off(request.into_inner(), user).await.map(Response::new)
+    }
 
     async fn get_tunnel_target(&self, request: Request<pb::RefRequest>) -> Result<Response<pb::TunnelTarget>, Status> {
         self.require_manager(&request)?;

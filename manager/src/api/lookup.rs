@@ -2,7 +2,7 @@
 //! as a name, and then as an id prefix.
 
 use skep_proto::model::id::{prefix_range, to_text};
-use skep_proto::model::{ApiToken, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task, TaskId};
+use skep_proto::model::{ApiToken, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task};
 
 use crate::store::State;
 
@@ -92,12 +92,12 @@ pub(crate) fn api_token<'a>(state: &'a State, word: &str) -> Result<&'a ApiToken
     only_match("token", word, with_id_prefix(word, state.api_tokens().map(|token| (token.id.bits(), &**token))))
 }
 
-/// Returns the task with this id or id prefix.
+/// Returns the task with this id, name or id prefix.
 ///
 /// # Errors
 /// If no task matches, or if several match.
 pub fn task<'a>(state: &'a State, word: &str) -> Result<&'a Task, LookupError> {
-    if let Some(found) = word.parse::<TaskId>().ok().and_then(|id| state.task(id)) {
+    if let Some(found) = state.task_by_name(word) {
         return Ok(found);
     }
     only_match("task", word, with_id_prefix(word, state.tasks().map(|task| (task.id.bits(), task))))

@@ -69,6 +69,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/ServiceLogs" => Logs, logs, _;
         "Tunnels/GetTunnelTarget" => Exec, _, tunnel_target;
         "Tunnels/OpenTunnel" => Exec, tunnel, _;
+        "Tunnels/CreateOneOff" => Exec, one_off, _;
         "Control/UpdateService" => Operate, update, service;
         "Control/ScaleService" | "Control/RestartService" => Operate, service_ref, service;
         "Control/RunJob" | "Control/RebalanceService" => Operate, service_ref, _;

@@ -7,6 +7,7 @@ use std::fmt::Display;
 use bytes::Bytes;
 use prost::Message;
 use skep_proto::convert::object_kind;
+use skep_proto::model::spec::SharedTaskSpec;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Allowance, ApiRights, ApiRole, ObjectKind, ObjectSpec, ServiceId, ServiceSpec, TaskId};
 use skep_proto::pb;
@@ -87,13 +88,18 @@ impl Scope<'_> {
     fn require_task(&self, id: &[u8]) -> Decision {
         let task = TaskId::from_bytes(id).ok().and_then(|id| self.state.task(id));
         if let Some((task, service)) = task.and_then(|task| Some((task, self.state.service(task.service)?))) {
-            self.require_service(&service.spec)?;
             let spec = service.revision_of(task).map_or(&service.spec.task, |revision| &revision.task);
-            let mut spec = ServiceSpec { task: spec.clone(), ports: Vec::new(), ..service.spec.clone() };
-            // Most tasks share a network with a proxy, which reveals no data by itself.
-            spec.task.networks.retain(|network| network.is_local());
-            self.require_needs(&spec, None, &[])?;
+            return self.require_entry(&service.spec, spec);
         }
+        Ok(Passage::Unchanged)
+    }
+
+    fn require_entry(&self, service: &ServiceSpec, task: &SharedTaskSpec) -> Decision {
+        self.require_service(service)?;
+        let mut spec = ServiceSpec { task: task.clone(), ports: Vec::new(), ..service.clone() };
+        // Most tasks share a network with a proxy, which reveals no data by itself.
+        spec.task.networks.retain(|network| network.is_local());
+        self.require_needs(&spec, None, &[])?;
         Ok(Passage::Unchanged)
     }
 
@@ -162,6 +168,11 @@ pub(super) fn tunnel_target(scope: &Scope<'_>, target: &mut pb::TunnelTarget) ->
 
 pub(super) fn tunnel(scope: &Scope<'_>, part: &mut pb::TunnelPart) -> Decision {
     part.start.as_ref().map_or(Ok(Passage::Unchanged), |start| scope.require_task(&start.task))
+}
+
+pub(super) fn one_off(scope: &Scope<'_>, request: &mut pb::OneOffRequest) -> Decision {
+    let service = scope.state.service_by_name(&request.service);
+    service.map_or(Ok(Passage::Unchanged), |service| scope.require_entry(&service.spec, &service.spec.task))
 }
 
 /// Restores the hidden values in the update of an operator. Clients scale and restart a service by

@@ -25,6 +25,7 @@ pub struct LeaderState {
     renewals: BTreeSet<NodeId>,
     /// The nodes whose agents are newer than the first release. Only filled at the oldest level.
     pub(crate) upgraded_agents: BTreeSet<NodeId>,
+    pub(super) one_offs: BTreeMap<TaskId, super::OneOff>,
     /// The measurements for the autoscaler.
     pub usage: super::usage::UsageRound,
     /// The CPU and memory use of all services, and the disks of the nodes.

@@ -54,6 +54,7 @@ pub struct ClusterLoad {
 struct KeptReport {
     at: Moment,
     disk: Option<pb::DiskSpace>,
+    machine: Option<pb::MachineLoad>,
     services: Box<[(ServiceId, MeasuredLoad)]>,
 }
 
@@ -100,6 +101,11 @@ impl ClusterLoad {
         self.reports.get(&node)?.disk
     }
 
+    /// Returns the CPU and memory use of a node, if the node has reported it recently.
+    pub(crate) fn machine(&self, node: NodeId) -> Option<pb::MachineLoad> {
+        self.reports.get(&node)?.machine
+    }
+
     /// Replaces the report of a node. Ignores services that have no task there.
     pub(super) fn record(&mut self, state: &State, node: NodeId, report: &pb::LoadReport, now: Moment) {
         // The distance counts in both directions, because the clock can be set back.
@@ -115,7 +121,15 @@ impl ClusterLoad {
             history.total.memory_bytes += load.memory_bytes;
             history.reports += 1;
         }
-        self.reports.insert(node, KeptReport { at: now, disk: report.disk, services: services.into_iter().collect() });
+        self.reports.insert(
+            node,
+            KeptReport {
+                at: now,
+                disk: report.disk,
+                machine: report.machine,
+                services: services.into_iter().collect(),
+            },
+        );
         // A new leader waits for one interval, so that its first sample includes all nodes.
         if age_ms(*self.sampled_at.get_or_insert(now)) >= SAMPLE_INTERVAL_MS {
             let expired = self.reports.iter().filter(|(_, report)| age_ms(report.at) > REPORT_LIFE_MS);
@@ -204,7 +218,7 @@ mod tests {
         fn report(&mut self, second: u64, node: u32, amount: u64) -> u64 {
             let service = self.service.to_bytes();
             let services = vec![pb::ServiceLoad { service, nano_cpus: amount * CORE, memory_bytes: amount << 20 }];
-            let report = pb::LoadReport { services, disk: Some(pb::DiskSpace::default()) };
+            let report = pb::LoadReport { services, disk: Some(pb::DiskSpace::default()), machine: None };
             self.load.record(&self.world.state, node_id(node), &report, Moment(second * 1000));
             self.load.current(self.service).unwrap().nano_cpus / CORE
         }

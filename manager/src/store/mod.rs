@@ -88,6 +88,7 @@ mod rule;
 pub mod run;
 pub mod state;
 mod task_counts;
+mod task_name;
 mod task_table;
 #[cfg(test)]
 mod tests;
@@ -113,6 +114,7 @@ pub use load::{ClusterLoad, MeasuredLoad};
 pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
 pub use read_guard::ReadGuard;
 pub use retired::RetiredReason;
+pub(crate) use run::one_offs::OneOff;
 #[cfg(any(test, feature = "testing"))]
 pub use run::testing;
 pub use run::{

@@ -2,6 +2,7 @@
 //! objects.
 
 mod epochs;
+pub(super) mod one_offs;
 mod publish;
 mod recent_changes;
 mod restarts;

@@ -53,6 +53,8 @@ pub mod name;
 pub mod network;
 pub mod node;
 pub mod object;
+#[doc(hidden)]
+pub mod one_off;
 pub mod placement;
 pub mod rights;
 pub mod rollout;

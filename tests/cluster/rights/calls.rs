@@ -31,7 +31,7 @@ const CALLS: [(&str, &str); 5] = [
          ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage Local/ListImageVolumes \
          RemoveClusterVolume RestoreClusterVolume ListStackVolumes",
     ),
-    ("deployer --allow-exec", "GetTunnelTarget OpenTunnel"),
+    ("deployer --allow-exec", "GetTunnelTarget OpenTunnel CreateOneOff"),
     (
         "admin",
         "UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup \

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
 use skep_engine::volume::{ANONYMOUS, Volume, VolumeError};
-use skep_proto::model::TaskId;
 use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::model::{TaskId, one_off};
 use skep_runtime::rootfs::targets::clean;
 use tokio::task::spawn_blocking;
 
@@ -88,7 +88,9 @@ impl SlotVolumes {
         // A starting task leaves the list after its container runs, so the list is read first.
         let is_taken =
             self.unstarted.tasks.lock().iter().any(|(id, it)| *id != self.task && it.taken.contains(&volume.name));
-        let mut users = volume.users.iter().filter_map(|id| self.containers.get(id).ok());
+        let users = volume.users.iter().filter_map(|id| self.containers.get(id).ok());
+        // A one-off container must not make the next task start on a new volume.
+        let mut users = users.filter(|user| one_off::of_container(&user.id, &user.config.spec.labels).is_none());
         !is_taken && !users.any(|user| matches!(user.state, ContainerState::Running | ContainerState::Paused))
     }
 
@@ -179,7 +181,11 @@ impl RuntimeExecutor {
                 it.is_due
             });
             let (slot, target) = (self.slot_volumes(order.task, config), path.clone());
-            let Some(name) = spawn_blocking(move || slot.best(&target, is_due)).await.map_err(failure)? else {
+            // A one-off container also shares a volume that has no data yet.
+            let is_one_off = one_off::of_container(&order.task.container_id(), &config.spec.labels).is_some();
+            let shared = if is_one_off { slot.at(&path).into_iter().next().map(|last| last.name) } else { None };
+            let Some(name) = spawn_blocking(move || slot.best(&target, is_due)).await.map_err(failure)?.or(shared)
+            else {
                 continue;
             };
             let fresh = || VolumeMount { target: path.clone(), ..VolumeMount::default() };

@@ -102,6 +102,14 @@ impl NodeNetworks {
         self.0.attachments.session.borrow().clone()
     }
 
+    /// Frees all addresses that were reserved under this id.
+    pub(crate) fn release_attachments(&self, id: &str) {
+        if let Some(held) = &mut *self.0.attachments.held.lock() {
+            held.retain(|(other, _)| other != id);
+        }
+        self.0.attachments.released.notify_one();
+    }
+
     /// Sends the requests for network attachments over `channel`, until the caller drops the
     /// future.
     pub(crate) async fn serve_attachments(&self, channel: Channel) -> Infallible {

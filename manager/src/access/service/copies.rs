@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use parking_lot::Mutex;
-use skep_proto::model::NodeId;
+use skep_proto::model::{NodeId, Task, TaskId};
 use skep_proto::pb;
 use tokio::time::sleep;
 use tonic::{Response, Status};
 
 use super::{AccessService, Parts, Replies, new_offer, relayed};
 use crate::access::AccessError;
-use crate::access::images::{CopyLimits, permit, sources};
+use crate::access::images::{CopyLimits, permit, sources, uses};
+use crate::access::one_off::next_task;
 use crate::limits::IMAGE_COPY_TIME_MAX;
 use crate::sys;
 
@@ -26,12 +27,19 @@ impl Drop for RunningCopy {
 }
 
 impl AccessService {
+    /// Returns the task or the one-off container for which a node may fetch an image.
+    fn task_with_image(&self, node: NodeId, image: &pb::TaskImage) -> Result<Task, AccessError> {
+        let id = TaskId::from_bytes(&image.task)?;
+        match self.store.one_off_on(node, id).filter(|it| uses(&it.service.spec.task.container, &image.digest)) {
+            Some(one_off) => Ok(Task { id, node: Some(node), ..next_task(&one_off.service, one_off.slot, sys::now()) }),
+            None => permit(&self.store.read(), node, image).cloned(),
+        }
+    }
+
     pub(super) fn image_sources(&self, node: NodeId, image: &pb::TaskImage) -> Result<pb::ImageSources, AccessError> {
         self.copies.lock().admit(node, sys::now())?;
-        let found = {
-            let state = self.store.read();
-            sources(&state, permit(&state, node, image)?, &image.digest)
-        };
+        let task = self.task_with_image(node, image)?;
+        let found = sources(&self.store.read(), &task, &image.digest);
         let source = |id: NodeId| pb::ImageSource { node: id.to_bytes(), hostname: self.hostname(id) };
         Ok(pb::ImageSources { sources: found.into_iter().map(source).collect() })
     }
@@ -49,7 +57,7 @@ impl AccessService {
         let start = from_receiver.message().await?.and_then(|part| part.copy).ok_or(AccessError::NoStart)?;
         let source = NodeId::from_bytes(&start.source).map_err(AccessError::Id)?;
         let image = start.image.ok_or(AccessError::NoStart)?;
-        let task = permit(&self.store.read(), node, &image)?.id;
+        let task = self.task_with_image(node, &image)?.id;
         self.copies.lock().begin(node)?;
         let running = RunningCopy(Arc::clone(&self.copies), node);
         tracing::info!(digest = %image.digest, task.id = %task, node.id = %node, source.id = %source, "a node asks another node for an image");

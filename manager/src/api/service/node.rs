@@ -128,6 +128,7 @@ fn node_entry(
         self_: node.id == connected,
         clock_ahead_ms: leader_state.clock_ahead_ms(node.id),
         disk: leader_state.load.disk(node.id),
+        load: leader_state.load.machine(node.id),
         bound_data: Vec::new(),
     }
 }

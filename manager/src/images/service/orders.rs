@@ -145,6 +145,8 @@ impl ImageService {
         let state = self.store.read();
         let task = state.task(TaskId::from_bytes(&claim.task)?).filter(|task| task.node == Some(node));
         let revision = task.and_then(|task| state.service(task.service)?.revision_of(task));
+        let one_off = self.store.one_off_on(node, TaskId::from_bytes(&claim.task)?);
+        let revision = revision.or(one_off.as_ref().map(|one_off| one_off.service.current()));
         let mut images = records::used_by(&state, &revision.ok_or(ClusterImageError::Claim)?.task.container);
         images.retain(|image| image.pins().any(|pin| pin == claim.digest));
         let image = images.into_iter().max_by_key(|image| records::live_holders(&state, image).len());

@@ -2,10 +2,11 @@
 //! in the status of their node, so their addresses become free as soon as the node is removed.
 
 use ipnet::IpNet;
-use skep_proto::model::{AttachedContainer, NetworkAddress, Node, NodeId};
+use skep_proto::model::{AttachedContainer, NetworkAddress, Node, NodeId, one_off};
 
 use super::super::apply::ApplyContext;
 use super::super::error::{NetworkRefusal, Refusal};
+use crate::feature;
 use crate::limits::ATTACHMENTS_MAX;
 use crate::store::NetworkMember;
 
@@ -34,6 +35,12 @@ impl ApplyContext<'_> {
         }
         self.write_node(id, Some(node));
         Ok(())
+    }
+
+    /// Returns whether an attachment belongs to a one-off container. Such a container may use any
+    /// network, and does not prevent its removal.
+    pub(super) fn is_one_off(&self, container: &AttachedContainer) -> bool {
+        self.state.feature_level() >= feature::ONE_OFFS && one_off::of_attachment(&container.id).is_some()
     }
 
     /// Refuses a user-specified MAC address that is invalid, reserved, or already in use on the
@@ -70,7 +77,7 @@ impl ApplyContext<'_> {
         let id = wanted.network;
         let (name, network) = self.state.network(id).ok_or(NetworkRefusal::Missing(id))?;
         let refuse = |why: String| Err(NetworkRefusal::Attach { name: name.to_owned(), why });
-        if !network.is_attachable {
+        if !network.is_attachable && !self.is_one_off(wanted) {
             return refuse("it is only for services; create the network with --attachable".to_owned());
         }
         if others >= ATTACHMENTS_MAX {

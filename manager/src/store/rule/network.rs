@@ -158,7 +158,9 @@ impl ApplyContext<'_> {
             return Ok(self.check_ingress_is_unused()?);
         }
         for node in self.state.nodes().filter(|node| node.has_contact()) {
-            if let Some(found) = node.status.containers.iter().find(|container| container.network == object.id) {
+            if let Some(found) =
+                node.status.containers.iter().find(|it| it.network == object.id && !self.is_one_off(it))
+            {
                 let (name, node) = (object.spec.name.clone(), node.description.hostname.clone());
                 let container = found.names.first().unwrap_or(&found.id).clone();
                 return Err(NetworkRefusal::HasContainer { name, container, node }.into());

@@ -1,0 +1,224 @@
+//! Creates one-off containers, which run one command with the settings of a service.
+//!
+//! The order arrives through a tunnel, and the container lives only while this tunnel is open. The
+//! user attaches to the container and starts it through further tunnels. The container has no task
+//! labels, so the agent, the load balancer and proxies ignore it.
+
+use std::error::Error;
+use std::sync::Arc;
+
+use futures_util::{FutureExt, StreamExt};
+use skep_engine::container::{
+    ClusterNetworks, ContainerConfig, ContainerError, Containers, HealthCheck, HealthTest, LogChoice, NewContainer,
+    RemoveRequest, StopRequest, WaitCondition,
+};
+use skep_engine::network::NetworkRequest;
+use skep_proto::chain::chain;
+use skep_proto::model::network::overlays;
+use skep_proto::model::one_off::{ONE_OFF_LABEL, attachment_id, of_container};
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
+use skep_proto::model::{NodeId, TaskId};
+use skep_proto::pb;
+use skep_runtime::container::StdinMode;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::image_volumes::UnstartedTasks;
+use super::{RuntimeExecutor, sources};
+use crate::executor::container::spec;
+use crate::executor::inventory::{Inventory, WriterPhase};
+use crate::executor::supervisor::mount_user;
+use crate::executor::task_dir::TaskDir;
+use crate::executor::tunnel::GuestApi;
+use crate::network::NodeNetworks;
+use crate::order::TaskOrder;
+use crate::sys::Executor;
+use crate::task_container::LABEL_PREFIX;
+
+type OneOffOrders = mpsc::Receiver<(UnixStream, Box<pb::OneOffOrder>)>;
+type PrepareResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// Returns an API that passes the tunnels with an order to the receiver, and all others to `api`.
+pub(super) fn divert_orders(api: GuestApi) -> (GuestApi, OneOffOrders) {
+    let (sender, orders) = mpsc::channel(1);
+    let serve = move |tunnel, mut offer: pb::TunnelOffer| {
+        let Some(order) = offer.one_off.take() else { return (api.0)(tunnel, offer) };
+        let sender = sender.clone();
+        async move { drop(sender.send((tunnel, order)).await) }.boxed()
+    };
+    (GuestApi(Arc::new(serve)), orders)
+}
+
+/// The files, images and addresses of a one-off container. Dropping the value releases them.
+struct OneOffResources {
+    task: TaskId,
+    dir: TaskDir,
+    containers: Containers,
+    networks: NodeNetworks,
+    inventory: Inventory,
+    unstarted: UnstartedTasks,
+}
+
+impl Drop for OneOffResources {
+    fn drop(&mut self) {
+        self.networks.release_attachments(&attachment_id(self.task));
+        self.inventory.forget(self.task);
+        self.unstarted.forget(self.task);
+        self.containers.runtime().images().unpin(&mount_user(self.task));
+        if let Err(error) = self.dir.remove() {
+            tracing::warn!(task.id = %self.task, %error, "the files of a one-off container cannot be removed");
+        }
+    }
+}
+
+impl OneOffResources {
+    /// Creates the container, and keeps it until its program ends or the tunnel closes.
+    async fn hold(self, container: NewContainer, mut tunnel: UnixStream) {
+        let created = self.containers.create(container).await;
+        self.dir.detach_files();
+        let ended = match created.and_then(|created| self.containers.wait(&created.id, WaitCondition::NextExit)) {
+            Ok(ended) => ended,
+            Err(error) => return refuse(tunnel, error.into()).await,
+        };
+        // If the tunnel is closed, the next read notices it.
+        let _ = tunnel.write_all(b"\n").await;
+        tokio::select! {
+            exit = ended => {
+                let is_success = exit.code == 0 && exit.error.is_empty();
+                self.inventory.follow(self.task, WriterPhase::Ended { is_success }).await;
+                drop(self);
+                // An earlier end of the tunnel would cut off the output that the user still reads.
+                let _ = tunnel.read_u8().await;
+            }
+            _ = tunnel.read_u8() => self.remove().await,
+        }
+    }
+
+    /// Stops the program with the signal and the grace period of its service, and removes the container.
+    async fn remove(self) {
+        let id = self.task.container_id();
+        // The removal kills a program that could not be stopped.
+        let _ = self.containers.stop(&id, StopRequest::default()).await;
+        match self.containers.remove(&id, RemoveRequest { force: true, volumes: true }).await {
+            Ok(()) | Err(ContainerError::NotFound { .. } | ContainerError::Removing { .. }) => {}
+            Err(error) => tracing::warn!(container.id = id, %error, "a one-off container cannot be removed"),
+        }
+    }
+}
+
+async fn refuse(mut tunnel: UnixStream, error: Box<dyn Error + Send + Sync>) {
+    let line = format!("{}\n", chain(&*error));
+    // The write fails only if the user has gone.
+    let _ = tunnel.write_all(line.as_bytes()).await;
+}
+
+impl RuntimeExecutor {
+    /// Carries out the orders of one session. The limit on tunnels also limits their number.
+    pub(super) async fn serve_one_offs(&self, orders: OneOffOrders) {
+        let serve = |(mut tunnel, order): (UnixStream, Box<pb::OneOffOrder>)| async move {
+            let prepared = tokio::select! {
+                prepared = Box::pin(self.prepare_one_off(*order)) => prepared,
+                _ = tunnel.read_u8() => return,
+            };
+            match prepared {
+                // The removal of the container must outlive the session.
+                Ok((resources, container)) => drop(tokio::spawn(resources.hold(container, tunnel))),
+                Err(error) => refuse(tunnel, error).await,
+            }
+        };
+        ReceiverStream::new(orders).for_each_concurrent(None, serve).await;
+    }
+
+    /// Begins to remove the one-off containers whose tunnels have ended with the previous daemon.
+    pub(super) fn remove_abandoned_one_offs(&self) {
+        for info in self.runtime.list() {
+            if let Some(task) = of_container(info.id.as_str(), &info.spec.labels) {
+                tokio::spawn(self.resources_of(task).remove());
+            }
+        }
+    }
+
+    fn resources_of(&self, task: TaskId) -> OneOffResources {
+        OneOffResources {
+            task,
+            dir: self.supervisor.dir(task),
+            containers: self.containers.clone(),
+            networks: self.networks.clone(),
+            inventory: self.inventory.clone(),
+            unstarted: self.unstarted.clone(),
+        }
+    }
+
+    async fn prepare_one_off(&self, message: pb::OneOffOrder) -> PrepareResult<(OneOffResources, NewContainer)> {
+        let order = TaskOrder {
+            task: TaskId::from_bytes(&message.task)?,
+            slot: message.slot,
+            node: NodeId::from_bytes(&message.node)?,
+            template: Arc::new(message.template.unwrap_or_default().try_into()?),
+        };
+        let resources = self.resources_of(order.task);
+        let hostname = self.hostname();
+        self.fetch_image(&order).await?;
+        sources::check_respond(&order, &hostname).await?;
+        self.inventory.admit(&order, &hostname).await?;
+        self.inventory.before_start(order.task).await?;
+
+        let mut config = ContainerConfig { spec: spec(&order, &hostname)?, ..ContainerConfig::default() };
+        config.spec.name = format!("{}.run.{}", order.template.service_name, order.task);
+        // The task labels stay until they have found the kept volumes of the slot.
+        config.spec.labels.retain(|key, _| key.starts_with(LABEL_PREFIX));
+        config.spec.labels.insert(ONE_OFF_LABEL.to_owned(), order.task.to_string());
+        self.pin_image(&order, &mut config.spec);
+        self.connect_one_off(&order, &mut config).await?;
+        self.supervisor.configure(&mut config, &order, &hostname)?;
+        self.add_kept_volumes(&order, &mut config).await?;
+        self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
+        config.spec.labels.retain(|key, _| key == ONE_OFF_LABEL);
+        if let Some(stack) = stack_of(&order.template.service_labels) {
+            config.spec.labels.insert(NAMESPACE_LABEL.to_owned(), stack.to_owned());
+        }
+        set_command(&mut config, message.request.unwrap_or_default());
+        let name = config.spec.name.clone();
+        Ok((resources, NewContainer { name, id: Some(order.task.container_id()), config, is_transient: true }))
+    }
+
+    /// Adds the networks of the service. The container has only its own name on them.
+    async fn connect_one_off(&self, order: &TaskOrder, config: &mut ContainerConfig) -> PrepareResult<()> {
+        let networks: Vec<String> = overlays(&order.template.spec.networks).map(|id| id.to_string()).collect();
+        if networks.is_empty() {
+            self.networks.connect(order, &mut config.spec).await?;
+        }
+        for network in networks {
+            let request = NetworkRequest::named(&network);
+            let endpoint = self.networks.attach(&attachment_id(order.task), &config.spec.name, &request).await?;
+            config.spec.endpoints.push(endpoint.ok_or("a network of the service was removed")?);
+        }
+        Ok(())
+    }
+}
+
+/// Replaces the program of the service with the user's command.
+fn set_command(config: &mut ContainerConfig, request: pb::OneOffRequest) {
+    config.auto_remove = true;
+    config.health = Some(HealthCheck { test: HealthTest::None, ..HealthCheck::default() });
+    // The output can be a database dump, which must reach neither the disk nor a log server.
+    config.log = Some(LogChoice { driver: "none".to_owned(), options: [].into() });
+    let spec = &mut config.spec;
+    // With the hostname of the service, a client would connect to its own container.
+    spec.hostname = None;
+    spec.args = request.args;
+    spec.env.extend(request.env);
+    spec.terminal = request.tty;
+    spec.stdin = if request.stdin { StdinMode::Once } else { StdinMode::Null };
+    if let Some(program) = request.entrypoint {
+        spec.entrypoint = vec![program];
+    }
+    if !request.user.is_empty() {
+        spec.user = Some(request.user);
+    }
+    if !request.dir.is_empty() {
+        spec.workdir = Some(request.dir);
+    }
+}

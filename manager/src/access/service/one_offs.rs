@@ -1,0 +1,95 @@
+//! The RPC that creates a one-off container, and keeps it while the user's call is open.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use skep_proto::model::network::overlays;
+use skep_proto::model::one_off::of_attachment;
+use skep_proto::model::text::REASON_BYTES_MAX;
+use skep_proto::model::{AttachedContainer, NodeId, TaskId};
+use skep_proto::pb;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::{AccessService, Replies, new_offer, relayed};
+use crate::access::AccessError;
+use crate::access::one_off::{OneOffError, order, place};
+use crate::access::rules::OwnTask;
+use crate::store::OneOff;
+use crate::sys;
+
+/// How often the leader checks that the service of a one-off container still exists.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+impl AccessService {
+    /// Waits until a node has created the container. The stream names it, and then ends only with
+    /// an error. Dropping the stream makes the node remove the container.
+    pub(super) async fn open_one_off(
+        &self,
+        request: pb::OneOffRequest,
+        user: String,
+    ) -> Result<Replies<pb::TunnelTarget>, Status> {
+        let permit = self.take_permit()?;
+        let one_off = self.plan_one_off(&request, user)?;
+        let entry = self.store.add_one_off(one_off.clone());
+        let (lease, to_node) = mpsc::channel(1);
+        let offer = pb::TunnelOffer { one_off: Some(Box::new(order(&one_off, request))), ..new_offer() };
+        let from_node = self.connect(one_off.node, offer, ReceiverStream::new(to_node).boxed()).await?;
+        let mut from_node = relayed(from_node, &self.stop);
+        if let Some(reason) = read_refusal(&mut from_node).await? {
+            return Err(OneOffError::Node { node: self.hostname(one_off.node), reason }.into());
+        }
+        let target = pb::TunnelTarget { task: one_off.id.to_bytes() };
+        let store = self.store.clone();
+        let holding = async move {
+            let _held = (permit, entry, lease);
+            while timeout(CHECK_INTERVAL, from_node.next()).await.is_err() {
+                if store.read().service(one_off.service.id).is_none_or(|service| service.removing) {
+                    return Err(OneOffError::Removed(one_off.service.spec.name.to_string()).into());
+                }
+            }
+            Err(AccessError::Broken.into())
+        };
+        Ok(stream::once(ready(Ok(target))).chain(stream::once(holding)).boxed())
+    }
+
+    fn plan_one_off(&self, request: &pb::OneOffRequest, user: String) -> Result<OneOff, OneOffError> {
+        let state = self.store.read();
+        let service = state.service_by_name(&request.service);
+        let service = Arc::clone(service.ok_or_else(|| OneOffError::NoService(request.service.clone()))?);
+        let (slot, node) = place(&state, &service, request, sys::now())?;
+        Ok(OneOff { id: TaskId::new(sys::random_id()), service, slot, node, user })
+    }
+
+    /// Finds a task or a one-off container of a node.
+    pub(super) fn own_task(&self, node: NodeId, id: TaskId) -> Result<OwnTask, AccessError> {
+        match self.store.one_off_on(node, id) {
+            Some(one_off) => OwnTask::of_one_off(&self.store.read(), one_off),
+            None => OwnTask::find(&self.store.read(), node, id),
+        }
+    }
+
+    /// Checks that a node connects only its own one-off containers, to the networks of their services.
+    pub(super) fn admit_attachment(&self, node: NodeId, wanted: &AttachedContainer) -> Result<(), AccessError> {
+        let Some(task) = of_attachment(&wanted.id).filter(|_| !wanted.names.is_empty()) else { return Ok(()) };
+        let uses = |one_off: &OneOff| overlays(&one_off.service.spec.task.networks).any(|id| id == wanted.network);
+        self.store.one_off_on(node, task).filter(uses).map(drop).ok_or(AccessError::NotOnNode { task })
+    }
+}
+
+/// Reads the answer of a node. Returns `None` if it has created the container.
+async fn read_refusal(from_node: &mut Replies<pb::TunnelPart>) -> Result<Option<String>, Status> {
+    let mut line = Vec::new();
+    while !line.ends_with(b"\n") && line.len() < REASON_BYTES_MAX {
+        let part = from_node.next().await.ok_or(AccessError::Broken)??;
+        if part.end {
+            return Ok(Some("it has not answered; upgrade it if it has an older version of skep".to_owned()));
+        }
+        line.extend(part.data);
+    }
+    Ok((line != b"\n").then(|| String::from_utf8_lossy(&line).trim_end().to_owned()))
+}
