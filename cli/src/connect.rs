@@ -26,7 +26,7 @@ use super::error::usage;
 use super::host::DaemonHost;
 use super::json::id_text;
 use super::remote::dial_stdio::DaemonApi;
-use super::remote::{ssh, tcp};
+use super::remote::{failover, ssh};
 
 /// Default socket of the daemon.
 pub(crate) const HOST_DEFAULT: &str = "unix:///run/skep/skep.sock";
@@ -156,7 +156,7 @@ pub(crate) async fn connect_main(host: &DaemonHost) -> anyhow::Result<UnixStream
     match host {
         DaemonHost::Local(path) => connect_unix(path, "the skep daemon", "is it running?").await,
         DaemonHost::Ssh(host) => ssh::connect(host, DaemonApi::Grpc).await,
-        DaemonHost::Tcp(host) => tcp::connect(host).await,
+        DaemonHost::Tcp(hosts) => failover::connect(hosts).await,
     }
 }
 
@@ -180,6 +180,9 @@ pub(crate) async fn connect_unix(path: &Path, what: &str, question: &str) -> any
 pub(crate) async fn resolve_self(daemon: &Daemon, word: &str) -> anyhow::Result<String> {
     if word != "self" {
         return Ok(word.to_owned());
+    }
+    if matches!(daemon.docker.host(), DaemonHost::Tcp(hosts) if hosts.len() > 1) {
+        return Err(usage("failed to find the node self: the address names several managers; use the name of a node"));
     }
     let own = daemon.local().info(pb::InfoRequest {}).await?.into_inner().node_id;
     if own.is_empty() {

@@ -13,8 +13,8 @@ pub(crate) enum DaemonHost {
     Local(PathBuf),
     /// A daemon on another machine.
     Ssh(SshHost),
-    /// The address of a manager's API.
-    Tcp(TcpHost),
+    /// The addresses of the APIs of one or more managers.
+    Tcp(Vec<TcpHost>),
 }
 
 /// The parts of `tcp://HOST:PORT`.
@@ -26,6 +26,8 @@ pub(crate) struct TcpHost {
 
 impl TcpHost {
     fn parse(text: &str) -> Option<Self> {
+        let text = text.trim();
+        let text = text.strip_prefix("tcp://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
         let (name, port) = text.trim_end_matches('/').rsplit_once(':')?;
         let in_brackets = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
         let (name, signs) = in_brackets.map_or((name, "._-"), |address| (address, ".:"));
@@ -54,6 +56,11 @@ impl DaemonHost {
     /// # Errors
     /// If the text is neither the path of a unix socket nor a valid `ssh://` or `tcp://` address.
     pub(crate) fn parse(host: &str) -> anyhow::Result<Self> {
+        // Other connections can change one machine, so they must not reach another one by surprise.
+        let is_for_one_machine = |part: &str| ["ssh://", "unix://", "/"].iter().any(|start| part.starts_with(start));
+        if host.split(',').skip(1).any(|part| part.contains("://")) && host.split(',').any(is_for_one_machine) {
+            bail!("use several addresses: all of them must be tcp://HOST:PORT; create a context for each other one");
+        }
         if let Some(rest) = host.strip_prefix("ssh://") {
             // The message omits the address, because it may contain a password.
             let invalid = |why| anyhow!("use the ssh address: {why}; write it as ssh://[USER@]HOST[:PORT][/SOCKET]");
@@ -61,7 +68,7 @@ impl DaemonHost {
         }
         if let Some(rest) = host.strip_prefix("tcp://").or_else(|| host.strip_prefix("https://")) {
             let invalid = || anyhow!("use the tcp address: write it as tcp://HOST:PORT, and the token in SKEP_TOKEN");
-            return TcpHost::parse(rest).map(Self::Tcp).ok_or_else(invalid);
+            return rest.split(',').map(TcpHost::parse).collect::<Option<_>>().map(Self::Tcp).ok_or_else(invalid);
         }
         let path = host.strip_prefix("unix://").unwrap_or(host);
         if !path.starts_with('/') {
@@ -130,6 +137,17 @@ impl fmt::Display for SshHost {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_tcp_addresses_form_a_list() {
+        let both = [("a", 1), ("::1", 2)].map(|(name, port)| TcpHost { name: name.to_owned(), port });
+        for text in ["tcp://a:1,tcp://[::1]:2", "https://a:1, [::1]:2"] {
+            assert_eq!(DaemonHost::parse(text).unwrap(), DaemonHost::Tcp(both.to_vec()));
+        }
+        for text in ["tcp://a:1,", "tcp://a:1,ssh://b", "ssh://a/s,ssh://b", "unix:///a,tcp://b:1"] {
+            assert!(DaemonHost::parse(text).is_err(), "{text}");
+        }
+    }
     use crate::connect::HOST_DEFAULT;
 
     #[test]

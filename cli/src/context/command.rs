@@ -59,9 +59,9 @@ pub(crate) enum ContextCommand {
 /// Flags of `context create`.
 #[derive(Args, Debug)]
 pub(crate) struct ContextFlags {
-    /// Address of the daemon, as for -H
+    /// Address of the daemon, as for -H; repeat it for the tcp:// addresses of several managers
     #[arg(long = "host", alias = "docker", value_name = "ADDRESS")]
-    address: Option<String>,
+    address: Vec<String>,
     /// Description of the context
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
@@ -130,7 +130,8 @@ async fn create(choice: &HostChoice, flags: ContextFlags) -> anyhow::Result<()> 
     let ContextFlags { address, description, token_stdin, name } = flags;
     let missing = || usage("failed to create the context: it needs an address; add --host tcp://HOST:PORT");
     // Docker's form is `--docker host=ADDRESS`.
-    let host = address.or_else(|| choice.address()).ok_or_else(missing)?.trim_start_matches("host=").to_owned();
+    let given: Vec<&str> = address.iter().map(|text| text.trim_start_matches("host=")).collect();
+    let host = if given.is_empty() { choice.address().ok_or_else(missing)? } else { given.join(",") };
     let is_tcp = matches!(DaemonHost::parse(&host)?, DaemonHost::Tcp(_));
     let text = match variable("SKEP_TOKEN").filter(|_| is_tcp && !token_stdin) {
         None if is_tcp || token_stdin => Some(crate::secret::ask("Token: ", "token").await?),

@@ -19,7 +19,7 @@ use crate::connect::connect_unix;
 use crate::context::token;
 use crate::host::DaemonHost;
 use crate::remote::dial_stdio::DaemonApi;
-use crate::remote::{ssh, tcp};
+use crate::remote::{failover, ssh};
 
 /// File name of the Docker API socket, which is in the same directory as the daemon's main socket.
 const SOCKET: &str = "docker.sock";
@@ -60,7 +60,7 @@ impl DockerClient {
         let main_socket = match (&self.tunnel, &self.host) {
             (Some(tunnel), _) => return tunnel.connect().await,
             (None, DaemonHost::Ssh(host)) => return ssh::connect(host, DaemonApi::Docker).await,
-            (None, DaemonHost::Tcp(host)) => return tcp::connect(host).await,
+            (None, DaemonHost::Tcp(hosts)) => return failover::connect(hosts).await,
             (None, DaemonHost::Local(path)) => path,
         };
         let socket = main_socket.with_file_name(SOCKET);
