@@ -10,6 +10,7 @@ use super::life::{
 };
 use super::run::{AttachCommandFlags, RunFlags, StartFlags};
 use super::show::{ContainerLogsFlags, PortFlags, TopFlags};
+use super::task::{ContainerRoute, redirect};
 use super::{ContainersFlags, copy, create, exec, files, list, run as session, show, stats};
 use crate::deferred::Deferred;
 use crate::docker::{ApiRequest, DockerClient};
@@ -114,9 +115,16 @@ pub(crate) async fn run(client: &DockerClient, command: ContainerCommand) -> any
 /// # Errors
 /// Returns the error of the command.
 pub(crate) async fn act(client: &DockerClient, mut action: ContainerAction) -> anyhow::Result<Exit> {
-    let Some(tunnel) = super::task::redirect(client, &mut action).await? else { return act_on(client, action).await };
-    let result = act_on(&client.through(tunnel.clone()), action).await;
-    tunnel.check().and(result)
+    match (redirect(client, &mut action).await?, action) {
+        (ContainerRoute::Tunnel(tunnel), action) => {
+            let result = act_on(&client.through(tunnel.clone()), action).await;
+            tunnel.check().and(result)
+        }
+        (ContainerRoute::ServiceLogs(daemon), ContainerAction::Logs(flags)) => {
+            show::service_logs(&daemon, &flags).await
+        }
+        (_, action) => act_on(client, action).await,
+    }
 }
 
 async fn act_on(client: &DockerClient, action: ContainerAction) -> anyhow::Result<Exit> {

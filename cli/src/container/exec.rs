@@ -41,7 +41,7 @@ pub(crate) struct ExecFlags {
     /// Working directory inside the container
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
     workdir: String,
-    /// Name or id of the container, or SERVICE.SLOT for a task on any node
+    /// Name or id of the container, or SERVICE[.SLOT] for a task on any node
     #[arg(value_name = "CONTAINER")]
     pub(super) container: String,
     /// Command to run in the container

@@ -13,6 +13,7 @@ mod exec;
 mod files;
 mod life;
 mod list;
+mod one_off;
 mod ports;
 mod run;
 mod show;
@@ -21,4 +22,5 @@ mod task;
 
 pub(crate) use command::{ContainerAction, ContainerCommand, act, inspect, run};
 pub(crate) use list::{ContainersFlags, name, row as summary_row, run as list};
+pub(crate) use one_off::OneOffFlags;
 pub(crate) use show::seconds;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use clap::Args;
 use skep_docker::model::{ContainerInspect, InspectedState, Waited};
+use skep_proto::pb::OneOffRequest;
 use tokio::time::timeout;
 
 use super::create::{CreateFlags, StreamName, command as create};
@@ -115,14 +116,25 @@ impl<'a> TerminalSession<'a> {
 /// # Errors
 /// If the container cannot be started. The exit code is then 125, 126 or 127.
 pub(super) async fn run(client: &DockerClient, flags: &RunFlags) -> anyhow::Result<Exit> {
-    run_container(client, flags).await.map_err(|error| {
-        let message = error::message(&error);
-        let exit = match error::exit(&error) {
-            code @ Exit::Program(_) => code,
-            _ => exit_code(&message),
-        };
-        CommandError { exit, message }.into()
-    })
+    run_container(client, flags).await.map_err(|error| with_start_code(&error))
+}
+
+/// Gives an error one of the exit codes 125 to 127, unless it has the code of a signal.
+pub(super) fn with_start_code(error: &anyhow::Error) -> anyhow::Error {
+    let message = error::message(error);
+    let exit = match error::exit(error) {
+        code @ Exit::Program(_) => code,
+        _ => exit_code(&message),
+    };
+    CommandError { exit, message }.into()
+}
+
+/// Starts a one-off container, and stays attached until it is removed.
+pub(super) async fn start_one_off(client: &DockerClient, id: &str, request: &OneOffRequest) -> anyhow::Result<Exit> {
+    let flags = SessionFlags { detach_keys: String::new(), sig_proxy: true };
+    let streams = [request.stdin, true, true];
+    let session = TerminalSession { client, id, flags: &flags, has_terminal: request.tty, streams };
+    session.start("removed").await?.context("finish the command: you have detached, so the program is stopped")
 }
 
 async fn run_container(client: &DockerClient, flags: &RunFlags) -> anyhow::Result<Exit> {
@@ -139,7 +151,7 @@ async fn run_container(client: &DockerClient, flags: &RunFlags) -> anyhow::Resul
     }
     let streams = [StreamName::Stdin, StreamName::Stdout, StreamName::Stderr].map(|stream| attach.has(stream));
     let session = TerminalSession { client, id: &id, flags: &flags.session, has_terminal: attach.tty, streams };
-    session.start(if create_flags.rm { "removed" } else { "next-exit" }).await
+    Ok(session.start(if create_flags.rm { "removed" } else { "next-exit" }).await?.unwrap_or(Exit::Done))
 }
 
 /// Returns the exit code for a container that could not be started. Like Docker, derives the code
@@ -165,8 +177,9 @@ pub(super) fn check_terminal() -> anyhow::Result<()> {
 
 impl TerminalSession<'_> {
     /// Attaches to the container, starts it, and waits for its exit code. `condition` is the event
-    /// to wait for, as named in the Docker API: `next-exit` or `removed`.
-    async fn start(&self, condition: &str) -> anyhow::Result<Exit> {
+    /// to wait for, as named in the Docker API: `next-exit` or `removed`. Returns `None` if the
+    /// user detaches.
+    async fn start(&self, condition: &str) -> anyhow::Result<Option<Exit>> {
         // Register the signal handlers first. A signal that arrives before the container starts
         // must also be forwarded to the container.
         let mut signals = Signals::register()?;
@@ -182,8 +195,8 @@ impl TerminalSession<'_> {
             return Err(error);
         }
         match connect(self.client, stream, &self.settings(), &mut signals).await? {
-            AttachOutcome::Detached => Ok(Exit::Done),
-            AttachOutcome::Closed => exit_of(ended).await,
+            AttachOutcome::Detached => Ok(None),
+            AttachOutcome::Closed => exit_of(ended).await.map(Some),
         }
     }
 
@@ -269,7 +282,7 @@ pub(super) async fn start(client: &DockerClient, flags: &StartFlags) -> anyhow::
     };
     let container = inspect(client, name).await?;
     let session = TerminalSession::with_output(client, &container, &flags.session, flags.interactive)?;
-    session.start("next-exit").await
+    Ok(session.start("next-exit").await?.unwrap_or(Exit::Done))
 }
 
 #[cfg(test)]

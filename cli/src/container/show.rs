@@ -7,6 +7,7 @@ use clap::Args;
 use skep_common::terminal::escape_line;
 use skep_docker::model::{ContainerInspect, PortBinding, ProcessTable};
 
+use crate::connect::Daemon;
 use crate::docker::output::print_body;
 use crate::docker::{ApiRequest, DockerClient};
 use crate::exit::Exit;
@@ -14,6 +15,7 @@ use crate::flags::since::since as parse_time;
 use crate::format::table::align_wide;
 use crate::log::LogFlags;
 use crate::output::{now, print, zone};
+use crate::service::logs::{ServiceLogStyle, print_logs};
 
 /// Flags of `port`.
 #[derive(Args, Clone, Debug)]
@@ -52,6 +54,16 @@ pub(crate) struct ContainerLogsFlags {
     /// Name or id of the container, or SERVICE.SLOT for a task on any node
     #[arg(value_name = "CONTAINER")]
     pub(super) container: String,
+}
+
+/// Prints the log of a task or a service as the managers send it.
+///
+/// # Errors
+/// If there is no such task or service, or if the stream breaks.
+pub(super) async fn service_logs(daemon: &Daemon, flags: &ContainerLogsFlags) -> anyhow::Result<Exit> {
+    let until = flags.until.as_deref().map(|text| parse_time(text, now(), &zone())).transpose()?;
+    let style = ServiceLogStyle::plain(flags.log.clone(), until);
+    print_logs(daemon, &style, std::slice::from_ref(&flags.container)).await
 }
 
 /// The published ports of a container. The key is the port in the container. The value is the list

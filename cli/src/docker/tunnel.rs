@@ -12,7 +12,6 @@ use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_proto::pb::tunnels_client::TunnelsClient;
 use tokio::net::UnixStream;
-use tonic::Code;
 
 /// Opens connections to the container of one task.
 #[derive(Clone, Debug)]
@@ -26,28 +25,9 @@ pub(crate) struct TaskTunnel {
 }
 
 impl TaskTunnel {
-    /// Asks the managers for the task with the given name. Returns `None` if no service or task has
-    /// this name, or if this node is not a manager.
-    ///
-    /// # Errors
-    /// If the service exists but has no such task, or if the managers do not answer.
-    pub(crate) async fn find(
-        mut managers: TunnelsClient<DaemonChannel>,
-        name: &str,
-        purpose: &'static str,
-    ) -> anyhow::Result<Option<Self>> {
-        match managers.get_tunnel_target(pb::RefRequest { r#ref: name.to_owned() }).await {
-            Ok(reply) => {
-                let task = TaskId::from_bytes(&reply.into_inner().task)?;
-                Ok(Some(Self { managers, task, purpose, broken: Arc::default() }))
-            }
-            Err(status) if matches!(status.code(), Code::OutOfRange | Code::Unavailable) => Err(status.into()),
-            Err(_) if crate::context::token().is_none() => Ok(None),
-            Err(status) if status.code() == Code::NotFound && !name.contains('.') => {
-                Err(anyhow!("find task {name:?}: there is no such task; for a service, add the slot, as in {name}.1"))
-            }
-            Err(status) => Err(status.into()),
-        }
+    /// Creates the tunnel to a task. It connects only when it is used.
+    pub(crate) fn new(managers: TunnelsClient<DaemonChannel>, task: TaskId, purpose: &'static str) -> Self {
+        Self { managers, task, purpose, broken: Arc::default() }
     }
 
     /// Returns the container name to use in requests through the tunnel. This name is the task id.

@@ -43,7 +43,7 @@ pub(crate) enum ServiceCommand {
     Rm(ServiceRemoveFlags),
     /// Return a service to an earlier version
     Rollback(super::rollback::RollbackFlags),
-    /// Start a run of a job now
+    /// Run a command once with the settings of a service, or start a run of a job
     Run(runs::JobRunFlags),
     /// List the runs of a job
     Runs(runs::JobRunsFlags),

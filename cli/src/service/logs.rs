@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use skep_proto::model::Moment;
 use skep_proto::pb;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
@@ -28,6 +29,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ServiceLogsFlags {
     #[command(flatten)]
+    style: ServiceLogStyle,
+    /// Names or ids of services or tasks, or SERVICE.SLOT
+    #[arg(required = true, value_name = "SERVICE|TASK")]
+    targets: Vec<String>,
+}
+
+/// The flags that select and format the lines of `service logs` and `stack logs`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ServiceLogStyle {
+    #[command(flatten)]
     log: LogFlags,
     /// Do not neatly format logs
     #[arg(long)]
@@ -41,9 +52,21 @@ pub(crate) struct ServiceLogsFlags {
     /// Do not map ids to names in output
     #[arg(long)]
     no_resolve: bool,
-    /// Names or ids of services or tasks
-    #[arg(required = true, value_name = "SERVICE|TASK")]
-    targets: Vec<String>,
+    /// Later lines are left out.
+    #[arg(skip)]
+    until: Option<Moment>,
+}
+
+impl ServiceLogStyle {
+    /// Returns the style of `skep logs`, whose lines have no prefix.
+    pub(crate) fn plain(log: LogFlags, until: Option<Moment>) -> Self {
+        Self { log, raw: true, no_task_ids: false, no_trunc: false, no_resolve: false, until }
+    }
+}
+
+/// Runs `service logs`.
+pub(super) async fn run(daemon: &Daemon, flags: &ServiceLogsFlags) -> anyhow::Result<Exit> {
+    print_logs(daemon, &flags.style, &flags.targets).await
 }
 
 /// Prints the log lines in chronological order. With `--follow`, the command continues with the
@@ -51,22 +74,26 @@ pub(crate) struct ServiceLogsFlags {
 ///
 /// # Errors
 /// If a service or task does not exist, or if the stream ends with an error.
-pub(super) async fn run(daemon: &Daemon, flags: &ServiceLogsFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn print_logs(daemon: &Daemon, flags: &ServiceLogStyle, targets: &[String]) -> anyhow::Result<Exit> {
     let now = now();
-    let options = flags.log.options(now, &zone())?;
+    let mut options = flags.log.options(now, &zone())?;
+    options.follow &= flags.until.is_none_or(|until| until > now);
     let style = PrefixStyle {
         raw: flags.raw,
         no_task_ids: flags.no_task_ids,
         no_trunc: flags.no_trunc,
         no_resolve: flags.no_resolve,
     };
-    let prefixes = Prefixes::new(style, slot_width(daemon, &flags.targets).await?);
+    let prefixes = Prefixes::new(style, slot_width(daemon, targets).await?);
     let (lines, printed, tail) = (LineAssembler::default(), PrintedLines::new(options, now.0), tail(options, now.0));
-    let mut printer = LogPrinter { timestamps: flags.log.timestamps, prefixes, lines, printed, tail, tries: 0 };
-    let mut request = pb::ServiceLogsRequest { refs: flags.targets.clone(), options: Some(options) };
+    let mut printer =
+        LogPrinter { timestamps: flags.log.timestamps, until: flags.until, prefixes, lines, printed, tail, tries: 0 };
+    let mut request = pb::ServiceLogsRequest { refs: targets.to_vec(), options: Some(options) };
     let mut is_resumed = false;
     while let Err(error) = printer.read(daemon, request.clone(), is_resumed).await {
         let code = error.downcast_ref::<Status>().map(Status::code);
+        // A broken connection to the manager has one of the last two codes.
+        let is_lost = matches!(code, Some(Code::Unavailable | Code::Unknown | Code::Cancelled));
         if is_resumed && code == Some(Code::NotFound) {
             // Some of the services or tasks were removed during the interruption. Continue with
             // those that still exist.
@@ -74,7 +101,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceLogsFlags) -> anyhow::Re
             if request.refs.is_empty() {
                 break;
             }
-        } else if !options.follow || code != Some(Code::Unavailable) || printer.tries >= RETRIES_MAX {
+        } else if !options.follow || !is_lost || printer.tries >= RETRIES_MAX {
             printer.release()?;
             return Err(error);
         }
@@ -97,6 +124,7 @@ fn tail(options: pb::LogOptions, now: u64) -> Option<Tail<(Sink, Vec<u8>)>> {
 /// Prints the log lines of the stream.
 struct LogPrinter {
     timestamps: bool,
+    until: Option<Moment>,
     prefixes: Prefixes,
     lines: LineAssembler,
     printed: PrintedLines,
@@ -122,6 +150,9 @@ impl LogPrinter {
             let Some(reply) = next else { return Ok(()) };
             self.tries = 0;
             self.handle(&reply, is_resumed)?;
+            if follows && self.until.is_some_and(|until| reply.lines.iter().any(|line| line.at > until.0)) {
+                return Ok(());
+            }
         }
     }
 
@@ -149,6 +180,9 @@ impl LogPrinter {
     }
 
     fn show(&mut self, at: u64, sink: Sink, prefix: &str, data: &[u8]) -> anyhow::Result<()> {
+        if self.until.is_some_and(|until| at > until.0) {
+            return Ok(());
+        }
         let line = formatted_line(self.timestamps.then_some(at), prefix, data);
         match &mut self.tail {
             Some(tail) => tail.push(at, (sink, line)),

@@ -11,6 +11,7 @@ use skep_proto::pb;
 
 use super::wait::{schedule, wait_for_run};
 use crate::connect::Daemon;
+use crate::container::OneOffFlags;
 use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
@@ -25,9 +26,11 @@ use crate::wait::WaitFlags;
 pub(crate) struct JobRunFlags {
     #[command(flatten)]
     wait: WaitFlags,
-    /// Name or id of the job
+    /// Name or id of the job or service; for a command also SERVICE.SLOT or SERVICE.NODE
     #[arg(value_name = "SERVICE")]
     service: String,
+    #[command(flatten)]
+    one_off: OneOffFlags,
 }
 
 /// Flags of `service runs`.
@@ -51,12 +54,16 @@ const COLUMNS: [Column; 8] = [
     Column { header: "MESSAGE", field: "Message" },
 ];
 
-/// Starts a run of a job, prints the run number, and waits until the run ends.
+/// Starts a run of a job, prints the run number, and waits until the run ends. With a command, runs
+/// that command instead.
 ///
 /// # Errors
 /// If the service is not a job, if no run may start now, or if the run does not complete
 /// successfully.
 pub(in super::super) async fn start(daemon: &Daemon, flags: &JobRunFlags) -> anyhow::Result<Exit> {
+    if flags.one_off.has_program() {
+        return flags.one_off.run(daemon, &flags.service, &flags.wait).await;
+    }
     let found = service::get(daemon, &flags.service).await?;
     let iteration =
         daemon.control().run_job(pb::RefRequest { r#ref: service::id(&found) }).await?.into_inner().iteration;
