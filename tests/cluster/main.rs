@@ -9,6 +9,7 @@ mod attacks;
 mod build_clients;
 mod build_steps;
 mod certificates;
+mod daily;
 mod dashboard;
 mod data;
 mod data_identity;

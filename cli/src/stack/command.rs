@@ -5,6 +5,7 @@ use clap::Subcommand;
 use super::deploy::{self, DeployFlags, PlanFlags, StackRollbackFlags};
 use super::files::{self, ConfigFlags};
 use super::list::{self, StackHistoryFlags, StackServicesFlags, StackTasksFlags, StacksFlags};
+use super::logs::{self, StackLogsFlags};
 use super::remove::{self, StackRemoveFlags};
 use crate::connect::Daemon;
 use crate::exit::Exit;
@@ -26,6 +27,8 @@ pub(crate) enum StackCommand {
     Ps(StackTasksFlags),
     /// List the services in the stack
     Services(StackServicesFlags),
+    /// Fetch the logs of the services in the stack
+    Logs(StackLogsFlags),
     /// List the revisions of the stack
     History(StackHistoryFlags),
     /// Return all services of the stack to an earlier revision
@@ -50,6 +53,7 @@ pub(crate) async fn run(host: &str, command: StackCommand) -> anyhow::Result<Exi
         StackCommand::Ps(flags) => list::tasks(&daemon.await?, &flags).await,
         StackCommand::Services(flags) => list::services(&daemon.await?, &flags).await,
         StackCommand::History(flags) => list::history(&daemon.await?, &flags).await,
+        StackCommand::Logs(flags) => logs::run(&daemon.await?, &flags).await,
         StackCommand::Rm(flags) => remove::run(&daemon.await?, &flags).await,
     }
 }

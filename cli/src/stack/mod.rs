@@ -19,6 +19,8 @@ mod deploy;
 mod files;
 mod git;
 mod list;
+mod logs;
+mod outside_users;
 mod plan;
 mod remove;
 mod running;

@@ -3,17 +3,14 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use skep_proto::model::ObjectKind;
 use skep_proto::pb;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::list::belongs_to;
-use super::{volumes, wait};
+use super::{outside_users, volumes, wait};
 use crate::connect::Daemon;
 use crate::error;
 use crate::exit::Exit;
-use crate::list::collect;
 use crate::output::{print, print_to_stderr};
 use crate::wait::WaitFlags;
 
@@ -22,6 +19,9 @@ use crate::wait::WaitFlags;
 pub(crate) struct StackRemoveFlags {
     #[command(flatten)]
     wait: WaitFlags,
+    /// Remove the services even if a network, secret or config is in use outside the stack
+    #[arg(short, long)]
+    force: bool,
     /// Also remove the volumes of the stack on all nodes, with their data
     #[arg(short, long)]
     volumes: bool,
@@ -35,6 +35,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &StackRemoveFlags) -> anyhow::Re
     if flags.volumes && flags.wait.detach {
         return Err(error::usage("failed to remove the stack: --volumes must wait for its tasks; leave out --detach"));
     }
+    check_users(daemon, flags).await?;
     let (mut removed, mut errors) = (Vec::new(), Vec::new());
     for name in &flags.stacks {
         let external = if flags.volumes { volumes::external(daemon, name).await? } else { BTreeSet::new() };
@@ -90,17 +91,24 @@ async fn finish(daemon: &Daemon, name: &str, limit: (&WaitFlags, Instant)) -> an
     if exit != Exit::Done {
         return Ok(exit);
     }
-    let mut errors = Vec::new();
-    for kind in [ObjectKind::Network, ObjectKind::Secret, ObjectKind::Config] {
-        let request = pb::ListObjectsRequest { kind: pb::ObjectKind::from(kind).into(), ..Default::default() };
-        let objects = collect(daemon.control().list_objects(request).await?.into_inner()).await?;
-        let specs = objects.into_iter().filter_map(|reply| reply.object?.spec);
-        errors.extend(specs.filter(|spec| belongs_to(&spec.labels, name)).map(|spec| {
-            anyhow::anyhow!(
-                "remove {kind} {} of stack {name}: it is in use outside the stack; remove its users, and run this command again",
-                spec.name
-            )
-        }));
+    let errors = outside_users::parts_of(daemon, name).await?.into_iter().map(|part| {
+        anyhow::anyhow!(
+            "remove {} of stack {name}: it is in use outside the stack; remove its users, and run this command again",
+            part.title
+        )
+    });
+    error::all(errors.collect()).map(|()| Exit::Done)
+}
+
+/// Refuses a removal that cannot finish. With `--detach`, the command promises no end, so it only warns.
+async fn check_users(daemon: &Daemon, flags: &StackRemoveFlags) -> anyhow::Result<()> {
+    for name in &flags.stacks {
+        let Some(users) = outside_users::describe(daemon, name, &flags.stacks).await? else { continue };
+        anyhow::ensure!(
+            flags.force || flags.wait.detach,
+            "remove stack {name}: {users}; nothing was removed; remove these users first, or add --force to remove the rest"
+        );
+        print_to_stderr(&format!("WARNING: a part of stack {name} stays: {users}"))?;
     }
-    error::all(errors).map(|()| Exit::Done)
+    Ok(())
 }
