@@ -16,6 +16,7 @@ export const openSocket = (path) =>
 
 // Changes only the nodes that differ, so that focus, selection and scroll positions stay.
 function morph(old, fresh) {
+  if (old.nodeName === "DETAILS") fresh.open = old.open;
   if (old.isEqualNode(fresh)) return;
   // A link is never reused for another target, because the user may be about to press it.
   if (old.nodeName !== fresh.nodeName || old.getAttribute?.("href") !== fresh.getAttribute?.("href")) {
@@ -142,8 +143,8 @@ addEventListener("click", async (event) => {
 
 addEventListener("input", ({ target }) => {
   if (target.name === "replicas") find("output", target.form).value = target.value;
-  if (target.matches("select")) {
-    const chosen = [...target.form.querySelectorAll("option:checked")];
+  if (target.matches("select, [data-flag]")) {
+    const chosen = [...target.form.querySelectorAll(":checked")];
     find("output", target.form).value = chosen.map((option) => option.dataset.flag ?? "").join("");
   }
   if (target.name === "q") history.replaceState(null, "", `?${new URLSearchParams({ q: target.value })}`);

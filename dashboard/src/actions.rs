@@ -8,16 +8,16 @@ use axum::{Extension, Form};
 use maud::{Markup, html};
 use serde::Deserialize;
 use skep_proto::model::data_mark::is_wait_for_data;
-use skep_proto::pb::{self, ApiRole, Availability, DataChoice, UpdateAction};
+use skep_proto::pb::{self, ApiRole, Availability, DataChoice, SpecOutcome, UpdateAction};
 use tonic::Status;
 
 use crate::client::{UserClient, explain, http_status, is_outage, reference, within};
-use crate::diff;
 use crate::html::{encode, quote, sentence, url};
 use crate::layout::WebPage;
 use crate::server::Visitor;
 use crate::summary::word;
 use crate::view::ClusterView;
+use crate::{diff, drain};
 
 /// After this time, the user reads that the result of a change is unknown.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(30);
@@ -48,6 +48,8 @@ pub(crate) struct ActionForm {
     node: String,
     #[serde(default)]
     slot: u32,
+    #[serde(default)]
+    move_volumes: bool,
 }
 
 impl PageAction {
@@ -68,11 +70,9 @@ impl PageAction {
                 "stack rollback",
                 "All later changes of its services are undone. Newer services are removed.",
             ),
-            Self::Drain => (
-                "Drain",
-                "node update --availability drain",
-                "Its tasks move to other nodes. Tasks with data on this node stop and wait for it.",
-            ),
+            Self::Drain => {
+                ("Drain", "node update --availability drain", "The node runs no tasks until you activate it.")
+            }
             Self::Activate => ("Activate", "node update --availability active", "The node takes tasks again."),
             Self::UseCopy => (
                 "Use a copy",
@@ -138,8 +138,9 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         }
     };
     let history = if action == PageAction::Rollback { view.history(name).await? } else { Vec::new() };
-    let about_data = match action {
-        PageAction::Drain => bound_data(&view.bound_data(name).await?),
+    let details = match action {
+        PageAction::Drain => drain::effects(view, name).await?,
+        PageAction::Rollback => failed_versions(&history, to)?,
         _ if action.is_for_data() => data_choices(view, name).await?,
         _ => Markup::default(),
     };
@@ -155,14 +156,14 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
             p { (effect) }
             @if let Some((current, target)) = versions { (diff::between(view.site.spec_format, current, target)) }
             @if let Some(count) = replicas { label { "Replicas" input type="number" name="replicas" min="0" value=(count) required; } }
-            (about_data)
+            (details)
             input type="hidden" name="to" value=(to);
             div {
                 small { "The same on the command line" }
                 pre {
                     "skep " (command) @if to > 0 { " --to " (to) } " " (quote(&shown))
                     @if let Some(count) = replicas { "=" output { (count) } }
-                    @if action.is_for_data() { output {} }
+                    @if action.is_for_data() || action == PageAction::Drain { output {} }
                 }
             }
             p.bad role="alert" {}
@@ -172,16 +173,14 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
     Ok(WebPage { is_static: true, ..WebPage::new(label, body) })
 }
 
-/// Names the data for which tasks will wait after a drain.
-fn bound_data(names: &[String]) -> Markup {
-    html! {
-        @if !names.is_empty() {
-            .banner.warning { p {
-                "Only this node has " (names.join(", ")) ". To take the volumes along, add " code { "--move-volumes" }
-                " to the command."
-            } }
-        }
+/// Names the failed versions that a rollback passes over. Refuses a failed version as the target.
+fn failed_versions(history: &[pb::SpecRecord], to: u64) -> Result<Markup, Status> {
+    let failed = history.iter().filter(|record| record.outcome() == SpecOutcome::Failed && record.spec_version >= to);
+    let failed: Vec<u64> = failed.map(|record| record.spec_version).collect();
+    if failed.contains(&to) {
+        return Err(Status::failed_precondition(format!("version {to} has failed; choose another one in the history")));
     }
+    Ok(html! { @for version in failed { p.muted { "Version " (version) " has failed, so it is not offered." } } })
 }
 
 /// Lets the user choose a node, and a replica if several wait. An option has its flag for the command.
@@ -246,6 +245,9 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
             return Ok(plan.steps.into_iter().map(|step| step.notice).filter(|notice| !notice.is_empty()).collect());
         }
         PageAction::Drain | PageAction::Activate => {
+            if action == PageAction::Drain && form.move_volumes {
+                drain::move_volumes(client, &name).await?;
+            }
             let node = control.get_node(reference(&name)).await?.into_inner().node.unwrap_or_default();
             let (version, mut spec) = (node.meta.unwrap_or_default().version, node.spec.unwrap_or_default());
             spec.set_availability(if action == PageAction::Drain { Availability::Drain } else { Availability::Active });

@@ -16,6 +16,7 @@ mod assets;
 mod chart;
 mod client;
 mod diff;
+mod drain;
 mod html;
 mod layout;
 mod logs;

@@ -242,11 +242,14 @@ impl<'a> ClusterView<'a> {
         Ok(self.read_one(&format!("task {id}"), unary(self.client.control().get_task(reference(id)))).await?.into())
     }
 
+    /// Returns all nodes as the managers send them.
+    pub(crate) async fn node_entries(&self) -> Result<Vec<pb::NodeEntry>, Status> {
+        self.read("nodes", whole(self.client.control().list_nodes(pb::ListNodesRequest::default()))).await
+    }
+
     /// Returns all nodes, those with problems first.
     pub(crate) async fn nodes(&self) -> Result<Vec<NodeSummary>, Status> {
-        let entries =
-            self.read("nodes", whole(self.client.control().list_nodes(pb::ListNodesRequest::default()))).await?;
-        let mut nodes: Vec<_> = entries.into_iter().map(NodeSummary::from).collect();
+        let mut nodes: Vec<_> = self.node_entries().await?.into_iter().map(NodeSummary::from).collect();
         nodes.sort_by_cached_key(|node| (node.state().0.rank(), !node.is_manager, node.name().to_owned()));
         Ok(nodes)
     }

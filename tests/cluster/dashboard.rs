@@ -110,6 +110,31 @@ fn browser_starts_a_task_without_the_data_for_which_it_waits() {
     browser.see("1 of 1 running");
 }
 
+#[test]
+fn browser_takes_the_volumes_along_in_a_drain() {
+    if !can_run() || !has_browser() {
+        return;
+    }
+    let swarm = Swarm::new(1, 1);
+    swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
+    let machine = &swarm.machines[0];
+    let browser = Browser::start(&swarm.network);
+    create(machine, "--name db --mount src=rows,dst=/data", "echo $SKEP_NODE >>/data/nodes; exec sleep 600");
+    let first = skep(machine, "service ps --format {{.Node}} db");
+    let (_server, link) = serve(&swarm.network, machine);
+    browser.open(&link);
+    browser.see("No problems");
+    browser.open(&format!("{LOCAL}/ui/nodes/{first}"));
+    browser.see("Memory");
+    browser.click("header", "Drain");
+    browser.see("Tasks of db stop here");
+    browser.type_into("input[@name='move_volumes']", " ");
+    browser.see(&format!("drain {first} --move-volumes"));
+    browser.click("dialog", "Drain");
+    browser.see("accepted the change");
+    wait_for_value("both lines", 2, || machine.skep(&["exec", "db", "cat", "/data/nodes"]).out.lines().count());
+}
+
 fn curl(network: &TestNetwork, arguments: &[&str]) -> String {
     let output = network.run(&[&["curl", "-si", "-m", "30", "--noproxy", "*"], arguments].concat());
     String::from_utf8_lossy(&output.stdout).into_owned()
@@ -246,6 +271,9 @@ fn viewer_is_refused(browser: &Browser<'_>, machine: &Machine) {
         ("services/noisy/logs", "50000"),
         ("services/web/history", "Version 4"),
         ("services/web", "Memory"),
+        ("services/web", "sh -c 'exec sleep 600'"),
+        ("services/web", "COLOUR · the values need the role deployer"),
+        ("services/web", "Ended tasks"),
     ] {
         browser.open(&format!("{remote}/ui/{page}"));
         browser.wait_until(page, |text| {

@@ -4,6 +4,7 @@ mod lists;
 mod node;
 mod overview;
 mod service;
+mod settings;
 mod stack;
 mod task;
 

@@ -17,21 +17,37 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let found = nodes
         .iter()
         .filter(|node| view.query.matches(&[node.name(), node.state().1, node.role(), &node.status.address]));
-    let body = view.query.listing(["Node", "State", "Role", "Address", "Tasks", "Size", "Disk"], found, |node| {
-        let name = html! { a href=(url("nodes", &node.id)) { (node.name()) } };
-        let tone = if node.is_disk_full() { Tone::Warning } else { Tone::Idle };
-        let disk = html! { @if let Some(percent) = node.disk_percent() { (bar(tone, percent, 100)) (percent) "%" } };
-        [
-            name,
-            node.state().render(),
-            html! { span.role { (node.role()) } },
-            node.status.address.render(),
-            node.entry.tasks.render(),
-            resources(node),
-            disk,
-        ]
-    });
+    let body = view.query.listing(
+        ["Node", "State", "Role", "Address", "Tasks", "Size", "CPU", "Memory", "Disk"],
+        found,
+        |node| {
+            let name = html! { a href=(url("nodes", &node.id)) { (node.name()) } };
+            let tone = if node.is_disk_full() { Tone::Warning } else { Tone::Idle };
+            let disk =
+                html! { @if let Some(percent) = node.disk_percent() { (bar(tone, percent, 100)) (percent) "%" } };
+            [
+                name,
+                node.state().render(),
+                html! { span.role { (node.role()) } },
+                node.status.address.render(),
+                node.entry.tasks.render(),
+                resources(node),
+                cpu(node),
+                memory(node),
+                disk,
+            ]
+        },
+    );
     Ok(WebPage::new("Nodes", body))
+}
+
+fn cpu(node: &NodeSummary) -> Markup {
+    html! { @if let Some(load) = node.entry.load { (bar(Tone::Idle, load.cpu_percent.into(), 100)) (load.cpu_percent) "%" } }
+}
+
+fn memory(node: &NodeSummary) -> Markup {
+    let total = node.description.resources.unwrap_or_default().memory_bytes;
+    html! { @if let Some(load) = node.entry.load { (bar(Tone::Idle, load.memory_bytes, total)) (size(load.memory_bytes)) } }
 }
 
 fn resources(node: &NodeSummary) -> Markup {
@@ -50,6 +66,8 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
             ("Availability", word(node.spec.availability()).render()),
             ("Address", node.status.address.render()),
             ("Size", resources(&node)),
+            ("CPU", cpu(&node)),
+            ("Memory", memory(&node)),
             ("Disk", commas(disk)),
             ("Architecture", commas(node.description.platform.iter().map(|platform| &platform.architecture))),
             ("Version", node.description.engine_version.render()),

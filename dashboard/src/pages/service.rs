@@ -7,7 +7,7 @@ use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::{self, SpecOutcome};
 use tonic::Status;
 
-use super::{Tab, lists, task};
+use super::{Tab, lists, settings, task};
 use crate::actions::PageAction;
 use crate::html::{Badge, Tone, bar, commas, duration, facts, labels, link, missing, prose, table, time};
 use crate::layout::WebPage;
@@ -60,12 +60,13 @@ pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result
         @if let Some(stack) = service.stack() { a href="/ui/stacks" { "Stacks" } " / " (link("stacks", stack)) }
         @else { a href="/ui/services" { "Services" } }
     };
+    let target = rollback_target(&view.history(name).await.unwrap_or_default());
     let actions = html! {
         @if let Some(Mode::Replicated(_)) = service.spec.mode { (PageAction::Scale.button(view, name)) }
         @if service.job.is_some() { (PageAction::Run.button(view, name)) } @else { (PageAction::Restart.button(view, name)) }
         @if service.is_updating() { (PageAction::Pause.button(view, name)) }
         @if service.is_paused() { (PageAction::Resume.button(view, name)) }
-        @if service.version > 1 { (PageAction::Rollback.button_to(view, name, service.version - 1)) }
+        @if let Some(version) = target { (PageAction::Rollback.button_to(view, name, version)) }
     };
     Ok(WebPage {
         parents,
@@ -74,6 +75,19 @@ pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result
         tabs: Tab::links("services", name),
         ..WebPage::new(name, body)
     })
+}
+
+/// Returns the newest version that has not failed, and that is not the current one or its original.
+fn rollback_target(history: &[pb::SpecRecord]) -> Option<u64> {
+    let mut current = history.last()?.spec_version;
+    for record in history.iter().rev() {
+        if record.spec_version == current {
+            current = record.restores;
+        } else if record.outcome() != SpecOutcome::Failed {
+            return Some(record.spec_version);
+        }
+    }
+    None
 }
 
 async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
@@ -110,6 +124,7 @@ async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
         (usage.map_or_else(|status| missing(&status), |usage| chart::usage(&[usage])))
         @if let Some(job) = &service.job { h2 { "Runs" } (runs(job)) }
         (tasks)
+        (settings::section(view, service))
         (volumes)
     }
 }
@@ -163,11 +178,38 @@ async fn history(view: &ClusterView<'_>, service: &ServiceSummary) -> Result<Mar
                     small { (time(record.created_at)) @if record.restores > 0 { " · restores version " (record.restores) } }
                     small.end {
                         @if is_current { "Current" }
-                        @else { (PageAction::Rollback.button_to(view, &service.spec.name, record.spec_version)) }
+                        @else if record.outcome() != SpecOutcome::Failed { (PageAction::Rollback.button_to(view, &service.spec.name, record.spec_version)) }
                     }
                 }
                 @if let Some(before) = records[..place].last() { (diff::between(view.site.spec_format, before, record)) }
             }
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::pb::SpecOutcome::{Completed, Failed};
+
+    use super::*;
+
+    #[test]
+    fn rollback_offers_neither_a_failed_version_nor_the_current_one() {
+        // Each version has its outcome, and the version that it restores.
+        let table: [(&[(SpecOutcome, u64)], _); 4] = [
+            (&[(Completed, 0), (Failed, 0)], Some(1)),
+            (&[(Completed, 0), (Completed, 0), (Completed, 1)], Some(2)),
+            (&[(Completed, 0), (Completed, 0), (Failed, 0), (Completed, 2)], Some(1)),
+            (&[(Completed, 0), (Failed, 0), (Completed, 1), (Failed, 0), (Completed, 3)], None),
+        ];
+        for (versions, expected) in table {
+            let records = versions.iter().zip(1..).map(|(&(outcome, restores), spec_version)| pb::SpecRecord {
+                spec_version,
+                restores,
+                outcome: outcome.into(),
+                ..Default::default()
+            });
+            assert_eq!(rollback_target(&records.collect::<Vec<_>>()), expected, "{versions:?}");
+        }
+    }
 }

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::{Tab, lists, service, task};
 use crate::actions::PageAction;
 use crate::html::{
-    Badge, ROWS_MAX, Tone, bar, commas, duration, empty, encode, link, missing, prose, table, time, url,
+    Badge, ROWS_MAX, Tone, bar, commas, duration, empty, encode, facts, link, missing, prose, table, time, url,
 };
 use crate::layout::WebPage;
 use crate::summary::{ServiceSummary, revision_state};
@@ -143,6 +143,14 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
     html! {
         (problems::list(found))
         .grid hidden[updates.is_empty()] { @for update in &updates { (update) } }
+        @if let Some(last) = stack.revisions.last() {
+            (facts(&[
+                ("Revision", html! { (last.number) ", " (time(last.created_at)) }),
+                ("Author", last.author.render()),
+                ("Commit", last.commit.render()),
+                ("Message", last.note.render()),
+            ]))
+        }
         (table(service::COLUMNS, stack.services.iter().take(SERVICES_MAX).map(service::row)))
         @if stack.services.len() > SERVICES_MAX {
             p.toolbar { a href={ "/ui/services?q=" (encode(name)) } { "All " (stack.services.len()) " services" } }
@@ -167,11 +175,19 @@ async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Ma
                     (revision_state(revision))
                     small {
                         (time(revision.created_at))
+                        @if !revision.author.is_empty() { " · by " (revision.author) }
+                        @if !revision.commit.is_empty() { " · commit " code { (revision.commit) } }
                         @if revision.restores > 0 { " · restores revision " (revision.restores) }
                         @if revision.origin() == pb::StackOrigin::Found { " · records changes outside of deploys" }
                     }
-                    small.end { @if next.is_some() { (PageAction::RollbackStack.button_to(view, name, revision.number)) } @else { "Current" } }
+                    small.end {
+                        @if next.is_none() { "Current" }
+                        @else if !matches!(revision.state(), pb::StackState::Failed | pb::StackState::RolledBack) {
+                            (PageAction::RollbackStack.button_to(view, name, revision.number))
+                        }
+                    }
                 }
+                @if !revision.note.is_empty() { p { strong { (revision.note) } } }
                 (prose(&revision.summary))
                 (prose(revision.message()))
                 (changes(view, histories.as_deref().unwrap_or_default(), revision.created_at..next.map_or(u64::MAX, |next| next.created_at)))

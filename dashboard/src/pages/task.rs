@@ -10,7 +10,7 @@ use crate::summary::{TaskSummary, id_text};
 use crate::view::ClusterView;
 use crate::{logs, terminal};
 
-/// Shows one page of the selected tasks, those with problems first.
+/// Shows one page of the selected tasks, those with problems first. Ended tasks are folded away.
 pub(super) async fn section(view: &ClusterView<'_>, selection: pb::ListTasksRequest) -> Markup {
     let tasks = view.tasks(pb::ListTasksRequest { limit: ROWS_MAX + 1, offset: view.query.skip, ..selection }).await;
     let row = |task: &TaskSummary| {
@@ -34,12 +34,24 @@ pub(super) async fn section(view: &ClusterView<'_>, selection: pb::ListTasksRequ
         h2 { "Tasks" }
         @match tasks {
             Ok(tasks) => {
-                (table(columns, tasks.iter().take(ROWS_MAX as usize).map(row)))
+                @let (old, current) = tasks.iter().take(ROWS_MAX as usize).partition::<Vec<_>, _>(|task| is_old(task));
+                @let is_all_old = current.is_empty() && !old.is_empty();
+                div { @if !is_all_old { (table(columns, current.into_iter().map(row))) } }
+                @if !old.is_empty() {
+                    details open[is_all_old] {
+                        summary { "Ended tasks (" (old.len()) ")" }
+                        (table(columns, old.into_iter().map(row)))
+                    }
+                }
                 (view.query.pager(tasks.len() > ROWS_MAX as usize))
             }
             Err(status) => (missing(&status)),
         }
     }
+}
+
+fn is_old(task: &TaskSummary) -> bool {
+    task.status.state() > pb::TaskState::Running
 }
 
 fn node_link(task: &TaskSummary) -> Markup {
