@@ -77,7 +77,11 @@ pub(super) fn check_stage(stage: &StagePlanner<'_>, node: &StageNode) {
 pub(super) fn check_statement(stage: &StagePlanner<'_>, statement: &Statement, action: Option<&StepAction>) {
     let checks = stage.scope.checks;
     let lines = statement.lines;
-    for name in stage.scope.unset.take().iter().filter(|name| stage.variables.declared.get(name).is_none()) {
+    // Docker does not check the variables of ports, and a file that passes there must pass here.
+    let is_checked = !matches!(statement.kind, StatementKind::Expose(_));
+    for name in
+        stage.scope.unset.take().iter().filter(|name| is_checked && stage.variables.declared.get(name).is_none())
+    {
         checks.warn(
             lines,
             "UndefinedVar",

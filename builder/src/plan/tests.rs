@@ -274,7 +274,7 @@ fn each_rule_names_the_lines_that_break_it() {
         ("FROM --platform=$TARGETPLATFORM base\nFROM --platform=$BUILDPLATFORM base", "1 RedundantTargetPlatform"),
         ("FROM --platform=linux/arm64 arm", "1 FromPlatformFlagConstDisallowed"),
         ("FROM arm\nFROM --platform=linux/arm64 arm AS on-arm64", "1 InvalidBaseImagePlatform"),
-        ("FROM base\nEXPOSE 1:2 3/TCP 4/udp", "2 ExposeInvalidFormat, 2 ExposeProtoCasing"),
+        ("FROM base\nEXPOSE 1:2 3/TCP 4/udp $PORT", "2 ExposeInvalidFormat, 2 ExposeProtoCasing"),
         ("FROM base\nCOPY . doc tmp/a /\nCOPY --from=base tmp /", "2 CopyIgnoredFile"),
     ]);
 }
