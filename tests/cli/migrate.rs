@@ -255,3 +255,15 @@ fn socket_of_skep_is_refused_as_the_source() {
         assert_contains(&result.err, &["this socket is Skep's own; give the socket of dockerd with --from"]);
     }
 }
+
+#[test]
+fn plan_names_lost_quotas_and_shifted_owners() {
+    let mut answers = answers();
+    answers["/info"]["SecurityOptions"] = json!(["name=userns"]);
+    answers["/volumes"] = json!({"Volumes": [{"Name": "small", "Driver": "local", "Options": {"size": "1g"}}]});
+    let options = json!({"DriverConfig": {"Options": {"size": "1g"}}});
+    service(&mut answers, "files")["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+        json!([{"Type": "volume", "Source": "small", "Target": "/d", "VolumeOptions": options}]);
+    let lines = ["userns-remap: ", "small: an import copies it", "its limit size=1g", "small loses its option size"];
+    assert_contains(&Migration::new(&answers).run(&["plan", "--daemon-json", "daemon.json"]).out, &lines);
+}
