@@ -321,7 +321,7 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
         ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
         ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await,
         ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await,
-        ClientCommand::Inspect(flags) => inspect::run(daemon, &flags).await,
+        ClientCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), &flags).await,
         ClientCommand::Images(flags) => image::list(daemon, &flags).await,
         ClientCommand::Pull(flags) => image::pull(daemon, &flags).await,
         ClientCommand::Load(flags) => image::load(daemon, &flags).await,

@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context, anyhow};
 use hyper_util::rt::TokioIo;
 use skep_docker::{CallMetadata, DaemonChannel};
+use skep_proto::model::id::SHORT_IDS_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::authority_client::AuthorityClient;
 use skep_proto::pb::cluster_images_client::ClusterImagesClient;
@@ -72,8 +73,17 @@ impl Daemon {
         // tonic requires a well-formed address, but the connector ignores it.
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
         let channel = channel.map_err(|error| innermost(&error)).context("greet the skep daemon")?;
-        let metadata = token().map(|token| CallMetadata::default().with_token(token)).unwrap_or_default();
-        Ok(Self { channel: metadata.on(channel.clone()), plain: channel, docker: DockerClient::new(host) })
+        Ok(Self { channel: metadata().on(channel.clone()), plain: channel, docker: DockerClient::new(host) })
+    }
+
+    /// Returns the same connection with a further entry in the metadata of each call.
+    pub(crate) fn with_metadata(&self, name: &'static str, value: &str) -> Self {
+        Self { channel: metadata().with(name, value).on(self.plain.clone()), ..self.clone() }
+    }
+
+    /// Returns the same connection for a command that changes nothing, and so accepts any id prefix.
+    pub(crate) fn for_reading(&self) -> Self {
+        self.with_metadata(SHORT_IDS_HEADER, "true")
     }
 
     /// Returns the client of the Docker API of this daemon.
@@ -130,6 +140,10 @@ impl Daemon {
     pub(crate) fn local(&self) -> LocalClient<DaemonChannel> {
         LocalClient::new(self.channel.clone())
     }
+}
+
+fn metadata() -> CallMetadata {
+    token().map(|token| CallMetadata::default().with_token(token)).unwrap_or_default()
 }
 
 fn innermost(error: &(dyn Error + 'static)) -> anyhow::Error {

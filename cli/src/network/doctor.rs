@@ -44,7 +44,7 @@ type NodeReport = (String, Result<pb::NetworkReport, String>);
 /// If the daemon returns an error, or if a report contains a fault.
 pub(crate) async fn doctor(host: &str, flags: &DoctorFlags) -> anyhow::Result<Exit> {
     let format = InspectFormat::parse(flags.format.as_deref())?;
-    let daemon = Daemon::connect(host).await?;
+    let daemon = Daemon::connect(host).await?.for_reading();
     let (text, objects, faults) = if flags.all || !flags.nodes.is_empty() {
         summary(&examine_nodes(&daemon, flags.nodes.clone()).await?, now())
     } else {

@@ -84,9 +84,9 @@ pub(crate) async fn run(daemon: &Daemon, command: NodeCommand) -> anyhow::Result
     match command {
         NodeCommand::Demote(flags) => role::run(daemon, &flags, pb::NodeRole::Worker).await,
         NodeCommand::Promote(flags) => role::run(daemon, &flags, pb::NodeRole::Manager).await,
-        NodeCommand::Inspect(flags) => inspect::run(daemon, &flags).await,
+        NodeCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), &flags).await,
         NodeCommand::Ls(flags) => list::run(daemon, &flags).await,
-        NodeCommand::Ps(flags) => tasks(daemon, &flags).await,
+        NodeCommand::Ps(flags) => tasks(&daemon.for_reading(), &flags).await,
         NodeCommand::Rm(flags) => remove(daemon, &flags).await,
         NodeCommand::Update(flags) => update::run(daemon, &flags).await,
     }

@@ -74,7 +74,7 @@ fn value_name(kind: ObjectKind) -> &'static str {
 pub(crate) async fn run(daemon: &Daemon, kind: ObjectKind, command: ObjectCommand) -> anyhow::Result<Exit> {
     match command {
         ObjectCommand::Create(flags) => create::run(daemon, kind, flags).await,
-        ObjectCommand::Inspect(flags) => inspect::run(daemon, kind, &flags).await,
+        ObjectCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), kind, &flags).await,
         ObjectCommand::Ls(flags) => list::run(daemon, kind, &flags).await,
         ObjectCommand::Update(flags) => update::run(daemon, kind, flags).await,
         ObjectCommand::Rm(flags) => remove(daemon, kind, &flags).await,

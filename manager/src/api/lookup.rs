@@ -1,7 +1,7 @@
 //! Finds objects by user input (the argument `word`). The input is tried first as a full id, then
-//! as a name, and then as an id prefix.
+//! as a name, and then as an id prefix of at least six characters.
 
-use skep_proto::model::id::{prefix_range, to_text};
+use skep_proto::model::id::{ID_PREFIX_MIN, prefix_range, to_text};
 use skep_proto::model::{ApiToken, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task};
 
 use crate::store::State;
@@ -20,7 +20,7 @@ pub enum LookupError {
         kind: &'static str,
     },
     /// No object has this id, name or id prefix.
-    #[error("find {kind} {word:?}: there is none with this id, name or id prefix")]
+    #[error("find {kind} {word:?}: there is none with this id, name or id prefix{}", length_advice(kind, word))]
     None {
         /// Kind of object.
         kind: &'static str,
@@ -37,6 +37,12 @@ pub enum LookupError {
         /// Some of the matching objects.
         candidates: String,
     },
+}
+
+/// Names the minimum length if a word looks like the beginning of an id. Stacks have only names.
+fn length_advice(kind: &str, word: &str) -> String {
+    let is_short_id = word.len() < ID_PREFIX_MIN && prefix_range(word).is_some_and(|(low, _)| low < u128::MAX);
+    if is_short_id && kind != "stack" { format!(" of at least {ID_PREFIX_MIN} characters") } else { String::new() }
 }
 
 /// Returns the service with this id, name or id prefix.
@@ -105,7 +111,7 @@ pub fn task<'a>(state: &'a State, word: &str) -> Result<&'a Task, LookupError> {
 
 /// Returns the objects whose id has this prefix. The iterator must be sorted by id.
 fn with_id_prefix<'a, T>(word: &str, all: impl Iterator<Item = (u128, &'a T)>) -> Vec<(u128, &'a T)> {
-    let Some((low, high)) = prefix_range(word) else { return Vec::new() };
+    let Some((low, high)) = prefix_range(word).filter(|_| word.len() >= ID_PREFIX_MIN) else { return Vec::new() };
     all.skip_while(|(id, _)| *id < low).take_while(|(id, _)| *id <= high).collect()
 }
 

@@ -26,6 +26,7 @@ mod needs;
 mod rules;
 mod scope;
 mod service;
+mod short_ids;
 
 pub(crate) use describe::leader_record;
 pub(crate) use error::GuardError;

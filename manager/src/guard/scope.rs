@@ -67,6 +67,10 @@ impl Scope<'_> {
         Err(GuardError::Stack { object: format!("{kind} {name}"), stack: stack.map(str::to_owned), own })
     }
 
+    pub(super) fn owns_service(&self, spec: &ServiceSpec) -> bool {
+        self.rights.covers(stack_of(&spec.labels))
+    }
+
     pub(super) fn require_service(&self, spec: &ServiceSpec) -> Result<(), GuardError> {
         self.require_stack(stack_of(&spec.labels), "service", spec.name.as_str())
     }

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use skep_proto::chain::chain;
+use skep_proto::model::id::SHORT_IDS_HEADER;
 use skep_proto::pb::authority_client::AuthorityClient;
 use skep_proto::pb::cluster_images_client::ClusterImagesClient;
 use skep_proto::pb::control_client::ControlClient;
@@ -25,6 +26,12 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Chunk size in bytes for streaming a list.
 const LIST_PIECE_BYTES: usize = 64 << 10;
 
+/// Returns whether the client is `docker`, or `skep`, which sends no user agent.
+pub(super) fn is_command_line(call: &Call) -> bool {
+    let agent = call.header("user-agent");
+    agent.is_empty() || agent.starts_with("Docker-Client/")
+}
+
 /// A connection to the gRPC services of this daemon.
 #[derive(Clone, Debug)]
 pub(super) struct DaemonConnection(DaemonChannel);
@@ -35,7 +42,11 @@ impl DaemonConnection {
     /// # Errors
     /// If the daemon's socket is closed.
     pub(super) async fn open(call: &Call) -> Result<Self, HttpError> {
-        let named = |channel| Self(call.client.metadata.clone().on(channel));
+        Self::with_metadata(call, call.client.metadata.clone()).await
+    }
+
+    async fn with_metadata(call: &Call, metadata: CallMetadata) -> Result<Self, HttpError> {
+        let named = |channel| Self(metadata.on(channel));
         if let Some(source) = call.client.limited.as_ref().and_then(|limited| limited.source.as_ref()) {
             let unconnected = "failed to ask the managers: this node has no connection to them; try again later";
             return source().map(named).ok_or_else(|| HttpError::unavailable(unconnected));
@@ -66,6 +77,15 @@ impl DaemonConnection {
     /// If this node is not a manager, or if it is locked.
     pub(super) async fn to_manager(call: &Call) -> Result<Self, HttpError> {
         if is_manager(call) { Self::open(call).await } else { Err(refusal(call)) }
+    }
+
+    /// Like [`Self::to_manager`]. Accepts short id prefixes if the client `only_shows` the answer. Other
+    /// clients go on to change the object by its id, so a missing name must find nothing.
+    pub(super) async fn for_reading(call: &Call, only_shows: bool) -> Result<Self, HttpError> {
+        if only_shows && is_manager(call) {
+            return Self::with_metadata(call, call.client.metadata.clone().with(SHORT_IDS_HEADER, "true")).await;
+        }
+        Self::to_manager(call).await
     }
 
     pub(super) fn control(&self) -> ControlClient<DaemonChannel> {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use skep_proto::pb;
 use tonic::Code;
 
-use super::daemon::{DaemonConnection, collect, is_manager, refusal};
+use super::daemon::{DaemonConnection, collect, is_command_line, is_manager, refusal};
 use crate::call::{Call, Reply, now_ns};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
@@ -103,7 +103,9 @@ pub(in crate::endpoint) async fn inspect(call: &Call) -> Answer {
     if let Some(network) = built_in(&call.name) {
         return Ok(Reply::json(&network));
     }
-    let daemon = DaemonConnection::open(call).await?;
+    // The `docker` command names the scope when it looks up a network for a service.
+    let daemon =
+        DaemonConnection::for_reading(call, is_command_line(call) && call.query.text("scope").is_empty()).await?;
     let found = daemon.control().get_object(request(&call.name)).await.map_err(lookup_error("network", &call.name))?;
     let network = found.into_inner().object.unwrap_or_default();
     let (id, mut shown) = (meta_id(network.meta.as_ref()), overlay(&network));

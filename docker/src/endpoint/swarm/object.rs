@@ -5,7 +5,7 @@ use serde_json::json;
 use skep_proto::pb;
 use tonic::Code;
 
-use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
+use super::daemon::{DaemonConnection, is_command_line, list_reply, object_reply, requested_version};
 use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
@@ -69,7 +69,7 @@ async fn create<const IS_SECRET: bool>(mut call: Call) -> Answer {
 }
 
 async fn inspect<const IS_SECRET: bool>(call: Call) -> Answer {
-    let daemon = DaemonConnection::to_manager(&call).await?;
+    let daemon = DaemonConnection::for_reading(&call, is_command_line(&call)).await?;
     object_reply(object(&get(&daemon, IS_SECRET, &call.name).await?))
 }
 

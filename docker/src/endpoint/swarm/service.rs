@@ -56,7 +56,8 @@ async fn list(call: Call) -> Answer {
 /// Describes a service. A stored spec already contains all default values, except for the rollback
 /// settings.
 async fn inspect(call: Call) -> Answer {
-    let daemon = DaemonConnection::to_manager(&call).await?;
+    // A client that prepares an update does not ask for the defaults.
+    let daemon = DaemonConnection::for_reading(&call, call.query.flag("insertDefaults")).await?;
     let stored = get(&daemon, &call.name).await?;
     let mut shown = service_for_docker(&stored);
     if !call.query.flag("insertDefaults") && stored.spec.is_some_and(|spec| spec.rollback.is_none()) {

@@ -41,7 +41,7 @@ async fn list(call: Call) -> Answer {
 }
 
 async fn inspect(call: Call) -> Answer {
-    let daemon = DaemonConnection::to_manager(&call).await?;
+    let daemon = DaemonConnection::for_reading(&call, true).await?;
     let entry = match daemon.control().get_task(pb::RefRequest { r#ref: call.name.clone() }).await {
         Ok(found) => found.into_inner(),
         Err(status) => {
@@ -60,7 +60,7 @@ async fn inspect(call: Call) -> Answer {
 }
 
 async fn service_logs(call: Call) -> Answer {
-    let daemon = DaemonConnection::to_manager(&call).await?;
+    let daemon = DaemonConnection::for_reading(&call, true).await?;
     let service = service::get(&daemon, &call.name).await?;
     let id = meta_id(service.meta.as_ref());
     let format = ServiceLogFormat::new(&call.query, id.clone(), service.spec.and_then(|spec| spec.task).as_ref())?;
@@ -68,7 +68,7 @@ async fn service_logs(call: Call) -> Answer {
 }
 
 async fn task_logs(call: Call) -> Answer {
-    let daemon = DaemonConnection::to_manager(&call).await?;
+    let daemon = DaemonConnection::for_reading(&call, true).await?;
     let entry = get(&daemon, &call.name).await?;
     let task = entry.task.unwrap_or_default();
     let format = ServiceLogFormat::new(&call.query, id_text(&task.service_id), entry.spec.as_ref())?;

@@ -7,11 +7,26 @@ use crate::fixture::{World, node_id, replicated};
 fn service_lookup_accepts_a_name_an_id_or_an_id_prefix() {
     let mut world = World::new(1);
     let id = world.create(replicated(1));
-    for word in [id.to_string(), "web".into(), "WEB".into(), id.to_string()[..8].to_owned()] {
+    for word in [id.to_string(), "web".into(), "WEB".into(), id.to_string()[..6].to_owned()] {
         assert_eq!(service(&world.state, &word).unwrap().id, id, "{word}");
     }
     assert!(matches!(service(&world.state, "nope"), Err(LookupError::None { .. })));
     assert!(matches!(service(&world.state, ""), Err(LookupError::Empty { .. })));
+}
+
+#[test]
+fn short_name_does_not_select_the_object_whose_id_begins_with_it() {
+    let mut world = World::with_networks(1);
+    let web = world.create(replicated(1)).to_string();
+    let back = world.network("back", &[]).to_string();
+    for length in 1..=7 {
+        let found = [
+            service(&world.state, &web[..length]).is_ok(),
+            object(&world.state, ObjectKind::Network, &back[..length]).is_ok(),
+            node(&world.state, &node_id(1).to_string()[..length]).is_ok(),
+        ];
+        assert_eq!(found, [length >= 6; 3], "{length} characters");
+    }
 }
 
 #[test]
@@ -56,6 +71,6 @@ fn lookup_of_an_ambiguous_hostname_fails() {
     world.edit_node(3, |node| node.description.hostname = "N2".into());
     let ambiguous = node(&world.state, "n2").unwrap_err();
     assert!(ambiguous.to_string().contains(&node_id(3).to_string()), "{ambiguous}");
-    assert!(matches!(node(&world.state, "0000"), Err(LookupError::Ambiguous { .. })), "all ids have this prefix");
+    assert!(matches!(node(&world.state, "000000"), Err(LookupError::Ambiguous { .. })), "all ids have this prefix");
     assert_eq!(node(&world.state, &node_id(3).to_string()).unwrap().id, node_id(3));
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use parking_lot::Mutex;
+use skep_proto::model::id::SHORT_IDS_HEADER;
 use skep_proto::model::rights::PEER_HEADER;
 use skep_proto::model::{ApiRole, NodeId};
 use skep_proto::pb::{self, AuditKind, AuditRecord};
@@ -22,7 +23,7 @@ use crate::guard::describe::{describe, hostname};
 use crate::guard::identity::{ANONYMOUS, Actor};
 use crate::guard::rules::{self, Right};
 use crate::guard::scope::{Filter, Scope};
-use crate::guard::{GuardError, changes};
+use crate::guard::{GuardError, changes, short_ids};
 use crate::limits::TOKEN_STREAMS_MAX;
 use crate::store::run::review::{Reviewer, reviewed};
 use crate::store::{Change, ProposeError, State, Store, Transaction};
@@ -82,6 +83,9 @@ impl Guard {
         if let Actor::Task(..) = call.actor {
             // The services would refuse the certificate of a worker.
             extensions.insert(Caller::Local);
+        }
+        if let Some(filter) = request.headers().get(SHORT_IDS_HEADER).and(short_ids::filter(request.uri().path())) {
+            request = request.map(|body| GuardedBody::wrap(body, BodySide::Request, &call, Some(filter)));
         }
         if !is_limited {
             return Box::pin(reviewed(call, serve(request)));
