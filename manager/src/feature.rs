@@ -41,6 +41,9 @@ pub const LOCAL_DATA: FeatureLevel = FeatureLevel(4);
 /// The first level at which a one-off container can join the networks of a service.
 pub(crate) const ONE_OFFS: FeatureLevel = FeatureLevel(5);
 
+/// The first level at which a cluster does not deny options that only repeat the default.
+pub(crate) const HARDENING: FeatureLevel = FeatureLevel(5);
+
 /// The level that adds API tokens and the audit log.
 pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);
 

@@ -8,6 +8,13 @@ use super::mount::{Mount, MountKind};
 use super::network::{has_host_network, network_container};
 use super::spec::TaskSpec;
 
+/// The capabilities that each container has by default. *Source:* Docker.
+const DEFAULT_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE NET_RAW \
+                                    SETFCAP SETGID SETPCAP SETUID SYS_CHROOT";
+
+/// The names of the default AppArmor profile.
+const DEFAULT_PROFILES: [&str; 3] = ["", "docker-default", "skep-default"];
+
 /// A group of options that a cluster can deny.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DangerousOption {
@@ -52,11 +59,14 @@ impl DangerousOption {
             || container.pre_start.iter().any(|step| step.hook.privileged)
             || match self {
                 Self::Privileged => {
-                    let has_profile = !privileges.seccomp.is_empty() || !privileges.apparmor.is_empty();
+                    let has_profile =
+                        !privileges.seccomp.is_empty() || !DEFAULT_PROFILES.contains(&privileges.apparmor.as_str());
                     let has_labels = privileges.selinux_disabled || !privileges.selinux_options.is_empty();
                     has_privileged_hook || has_profile || has_labels
                 }
-                Self::Capabilities => has_privileged_hook || !container.cap_add.is_empty(),
+                Self::Capabilities => {
+                    has_privileged_hook || !container.cap_add.iter().all(|name| is_default_capability(name))
+                }
                 Self::Devices => !privileges.devices.is_empty() || !privileges.device_rules.is_empty(),
                 Self::HostNamespaces => {
                     has_host_network(&task.networks)
@@ -71,6 +81,20 @@ impl DangerousOption {
                 Self::BindMounts => container.mounts.iter().any(reaches_the_node),
             }
     }
+
+    /// Like [`Self::is_used_by`], but an option also counts if it only repeats the default.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_named_by(self, task: &TaskSpec) -> bool {
+        self.is_used_by(task)
+            || (self == Self::Privileged && !task.container.privileges.apparmor.is_empty())
+            || (self == Self::Capabilities && !task.container.cap_add.is_empty())
+    }
+}
+
+fn is_default_capability(name: &str) -> bool {
+    let name = name.to_ascii_uppercase();
+    DEFAULT_CAPABILITIES.split(' ').any(|default| default == name.strip_prefix("CAP_").unwrap_or(&name))
 }
 
 /// Returns whether a mount gives access to the node's files. A volume with driver options can give

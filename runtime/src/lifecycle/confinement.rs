@@ -49,11 +49,12 @@ impl Runtime {
         let reason = match name.as_str() {
             "unconfined" => return Ok(None),
             "" if spec.privileged => return Ok(None),
-            "" | DEFAULT_PROFILE if self.security.ensure_default_profiles() => {
+            "" | DEFAULT_PROFILE | "docker-default" if self.security.ensure_default_profiles() => {
                 let has_init = spec.init && spec.namespaces.pid == NamespaceMode::Own;
                 return Ok(Some(if has_init { INIT_PROFILE } else { DEFAULT_PROFILE }.to_owned()));
             }
             "" => return Ok(None),
+            "docker-default" if !self.security.has_apparmor => return Ok(None),
             // The kernel would cut off a name that is too long or contains a control character.
             _ if name.len() > 255 || name.contains(char::is_control) => "a name has at most 255 printable characters",
             _ if self.security.has_apparmor => return Ok(Some(name.clone())),

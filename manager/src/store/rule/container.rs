@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_proto::model::danger::DangerousOption;
 use skep_proto::model::network::{has_host_network, network_container};
 use skep_proto::model::{
     ContainerSpec, FileContent, Object, ObjectContent, ObjectId, RegistryLogin, Service, ServiceId, ServiceSpec,
@@ -14,6 +15,7 @@ use zeroize::Zeroizing;
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
 use super::super::files::FileError;
+use crate::feature;
 use crate::limits::OBJECTS_BYTES_MAX;
 
 /// Maximum number of services that are listed in an error message.
@@ -40,9 +42,11 @@ impl ApplyContext<'_> {
         // the service can keep that spec or roll back to it.
         let previous = before.and_then(|before| before.previous_spec.as_deref()).map(|spec| &spec.task);
         let known = || before.iter().flat_map(|before| before.revisions.values()).map(|it| &it.task).chain(previous);
-        for option in denied.iter().filter(|option| option.is_used_by(&spec.task)) {
+        let counts_defaults = self.state.feature_level() < feature::HARDENING;
+        let uses = if counts_defaults { DangerousOption::is_named_by } else { DangerousOption::is_used_by };
+        for option in denied.iter().filter(|option| uses(*option, &spec.task)) {
             let is_same = |task: &TaskSpec| {
-                option.is_used_by(task)
+                uses(option, task)
                     && without_versions(task) == without_versions(&spec.task)
                     && network_container(&task.networks) == network_container(&spec.task.networks)
                     && has_host_network(&task.networks) == has_host_network(&spec.task.networks)
