@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use skep_network::dns::{NameRecord, NameScope};
+use skep_network::dns::{NameRecord, NameScope, full_names_on};
 use skep_proto::model::{ObjectId, ServiceId, TaskId};
 use skep_proto::pb;
 use skep_runtime::container::default_hostname;
@@ -56,6 +56,11 @@ impl NetworkView {
         let (id, records) = (network.to_string(), self.records(network, service));
         let mut zones = Vec::new();
         let Some(known) = self.service(network, service) else { return vec![(id, records)] };
+        // Any stack can choose a name without its prefix, so such a name counts only as an alias.
+        if known.stack.is_empty() || known.name.starts_with(&format!("{}_", known.stack)) {
+            let full = records.iter().filter(|it| it.name.strip_prefix("tasks.").unwrap_or(&it.name) == known.name);
+            zones.push((full_names_on(&id), full.cloned().collect()));
+        }
         if !known.stack.is_empty() {
             // The names with a reverse lookup are unique in the swarm.
             let short = records.iter().filter(|record| !record.has_reverse).cloned();

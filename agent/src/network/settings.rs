@@ -195,9 +195,11 @@ mod tests {
             };
             given.catch_up(view, &LocalTasks::new()).into_iter().filter_map(names).collect()
         };
-        let Ok([(network, false), (own, false)]) = <[_; 2]>::try_from(zones(&mut view)) else { panic!("two zones") };
+        let Ok([(full, false), (network, false), (own, false)]) = <[_; 3]>::try_from(zones(&mut view)) else {
+            panic!("three zones")
+        };
         receive(&mut view, Change::NetworkLeft(NETWORK.to_bytes()));
-        assert_eq!(zones(&mut view), [(network, true), (own, true)]);
+        assert_eq!(zones(&mut view), [(full, true), (network, true), (own, true)]);
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub use answer::{QueryTransport, Resolution, resolve};
 pub use records::{DnsNetwork, NameRecord, Records};
 pub use resolv_conf::listed_servers;
 pub(crate) use resolv_conf::machine_name_servers;
-pub use scope::{NameScope, with_scopes};
+pub use scope::{NameScope, full_names_on, with_scopes};
 pub use server::{
     DNS_ADDRESS, DnsError, DnsListener, DnsSockets, DnsView, NameServer, RecordKeeper, ServerParts, Upstreams,
 };

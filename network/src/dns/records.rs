@@ -5,6 +5,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::scope::full_names_on;
+
 /// A DNS name with its addresses. If several owners (such as containers) register the same name, it
 /// resolves to all their addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,13 +75,17 @@ impl Records {
     /// name, or the first stack that has the name (see `scope.rs`). Returns `None` if no network
     /// knows the name.
     pub(super) fn addresses(&self, networks: &[DnsNetwork], name: &str) -> Option<Vec<IpAddr>> {
-        let lookup = |network: &DnsNetwork| {
-            let zone = self.zones.get(&network.id)?;
+        let in_zone = |id: &str, network: &DnsNetwork| {
+            let zone = self.zones.get(id)?;
             zone.addresses(name).or_else(|| zone.addresses(without_suffix(name, &network.name)?))
         };
+        let lookup = |network: &DnsNetwork| in_zone(&network.id, network);
+        let full_name = |network: &DnsNetwork| in_zone(&full_names_on(&network.id), network);
+        let is_full_name = networks.iter().any(|network| full_name(network).is_some());
         let mut found = None;
         for network in networks.iter().filter(|network| !network.is_service()) {
-            let Some(mut addresses) = lookup(network) else { continue };
+            let known = if is_full_name && !network.is_stack() { full_name(network) } else { lookup(network) };
+            let Some(mut addresses) = known else { continue };
             let own_service = networks.iter().filter(|it| it.is_service() && it.name == network.name);
             addresses.extend(own_service.filter_map(lookup).flatten());
             addresses.sort_unstable();

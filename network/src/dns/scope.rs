@@ -34,6 +34,14 @@ impl NameScope<'_> {
     }
 }
 
+/// Returns the id under which the full names of the services on a network are stored once more. Such a
+/// name hides equal aliases and hostnames, on all networks of a container.
+#[doc(hidden)]
+#[must_use]
+pub fn full_names_on(network_id: &str) -> String {
+    format!("full names on {network_id}")
+}
+
 /// Returns the scopes of a container with these labels on its networks, followed by the networks.
 pub fn with_scopes(networks: Vec<DnsNetwork>, labels: &BTreeMap<String, String>) -> Vec<DnsNetwork> {
     let stack = labels.get(STACK_LABEL).map(|name| NameScope::Stack(name));
@@ -80,6 +88,21 @@ mod tests {
         assert_eq!(answer(&records, (STACK_LABEL, "wiki"), "api"), "[10.0.0.2]");
         records.set(&shop, "shop_api", vec![record("api", &[])]);
         assert_eq!(answer(&records, (STACK_LABEL, "shop"), "api"), "[]", "a service without ready tasks");
+    }
+
+    #[test]
+    fn full_name_of_a_service_hides_the_aliases_of_others() {
+        for network in ["shared", "back"] {
+            let mut records = Records::default();
+            let qualified = format!("bank_a.{network}");
+            records.set("shared", "shop_a", vec![record("bank_a", &["10.0.0.6"]), record(&qualified, &["10.0.0.6"])]);
+            for zone in [network, &full_names_on(network)] {
+                records.set(zone, "bank_a", vec![record("bank_a", &["10.0.0.2"])]);
+            }
+            for name in ["bank_a", &qualified] {
+                assert_eq!(answer(&records, (STACK_LABEL, "wiki"), name), "[10.0.0.2]", "{name} on {network}");
+            }
+        }
     }
 
     #[test]
