@@ -193,6 +193,7 @@ fn is_refusal(error: &anyhow::Error) -> bool {
 
 /// Fails if the managers find problems in the stack.
 async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) -> anyhow::Result<()> {
+    let daemon = &daemon.with_metadata(skep_proto::model::rights::PLAN_FOR_HEADER, "DeployStack");
     refuse_problems("deploy", stack, control(daemon).get_stack_plan(request).await?.get_ref().problems.iter())
 }
 

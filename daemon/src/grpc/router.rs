@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use http::Request;
 use http::header::AUTHORIZATION;
+use skep_manager::guard::named_object;
 use skep_proto::model::{ApiRole, ApiToken};
 use skep_proto::pb::local_server::{self, LocalServer};
 use skep_proto::pb::secret_import_server::{self, SecretImportServer};
@@ -16,7 +17,7 @@ use super::local::LocalService;
 use super::public::{PublicApi, StandardServices};
 use crate::audit;
 use crate::deadline::with_deadline;
-use crate::gate::{Gate, ResponseFuture, bearer_token, is_call_of, is_cluster_call, refuse};
+use crate::gate::{Gate, ResponseFuture, bearer_token, is_call_of, is_cluster_call};
 
 /// Maximum size of a message on the local socket in bytes. A backup sends each object in one
 /// message, and an object can be large.
@@ -72,16 +73,13 @@ impl Router {
 
     /// Answers a call that has the label of its origin. A call without a token has all rights.
     pub(crate) fn call(&self, request: Request<Body>) -> ResponseFuture {
-        with_deadline(request, |request| match self.admit(&request) {
-            Ok(()) => self.public().call(request),
-            Err(refusal) => refuse(refusal),
-        })
+        with_deadline(request, |request| self.admit(request, |request| self.public().call(request)))
     }
 
     /// Returns the outer layer. Its own calls in the name of a client are checked like the client's.
     fn public(&self) -> PublicApi {
         let router = self.clone();
-        let inner = move |request| router.admit(&request).map_or_else(refuse, |()| router.route(request));
+        let inner = move |request| router.admit(request, |request| router.route(request));
         PublicApi { inner: Arc::new(inner), standard: self.standard.clone() }
     }
 
@@ -97,11 +95,11 @@ impl Router {
         }
     }
 
-    /// Checks the token of a call, unless the leader does so.
-    fn admit(&self, request: &Request<Body>) -> Result<(), Status> {
+    /// Checks the token of a call, unless the leader does so, and passes the call to `serve`.
+    fn admit(&self, request: Request<Body>, serve: impl FnOnce(Request<Body>) -> ResponseFuture) -> ResponseFuture {
         let (headers, path) = (request.headers(), request.uri().path());
         if !headers.contains_key(AUTHORIZATION) || (is_cluster_call(path) && !DAEMON_CALLS.contains(&path)) {
-            return Ok(());
+            return serve(request);
         }
         let (service, method) = path.strip_prefix('/').and_then(|rest| rest.split_once('/')).unwrap_or_default();
         let mut record = audit::record(AuditKind::Refusal, &format!("{method:.40}"), headers);
@@ -109,7 +107,13 @@ impl Router {
             record.actor = token.actor();
             check(&token, service, method)
         });
-        checked.inspect_err(|refusal| self.local.audit.add(AuditRecord { detail: refusal.message().into(), ..record }))
+        let Err(refusal) = checked else { return serve(request) };
+        let audit = self.local.audit.clone();
+        Box::pin(async move {
+            let object = named_object(request).await.unwrap_or_default();
+            audit.add(AuditRecord { object, detail: refusal.message().into(), ..record });
+            Ok(refusal.into_http())
+        })
     }
 }
 

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
-use skep_proto::model::{ApiRole, Object, ObjectId, ObjectKind, ObjectSpec, Service, ServiceSpec};
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
+use skep_proto::model::{Allowance, ApiRole, Object, ObjectId, ObjectKind, ObjectSpec, Service, ServiceSpec};
 use skep_proto::pb;
 
 use super::GuardError;
 use super::scope::Scope;
-use crate::stack::objects::owner_of;
+use crate::stack::objects::{OWNER_LABEL, owner_of};
 use crate::store::{Change, State};
 
 /// Checks all changes. `restores` says that the call can only return to stored specs.
@@ -19,6 +20,37 @@ pub(super) fn check(scope: &Scope<'_>, changes: &[Change], restores: bool) -> Re
     scope.require_role(ApiRole::Operator, "change the swarm")?;
     let check = ChangeCheck { scope, changes, restores };
     changes.iter().try_for_each(|change| check.change(change))
+}
+
+/// Returns a problem for each change of a deploy for which the caller lacks a right.
+pub(super) fn problems(scope: &Scope<'_>, changes: &[Change]) -> Vec<pb::StackProblem> {
+    if scope.rights.role == ApiRole::Admin {
+        return Vec::new();
+    }
+    // The filter of the request has checked the right to the stack itself.
+    let Some((Change::ChangeStack { change, .. }, direct)) = changes.split_last() else { return Vec::new() };
+    let deferred = deferred_updates(scope.state, change).unwrap_or_default();
+    let check = ChangeCheck { scope, changes, restores: false };
+    let mut all = Vec::new();
+    for change in direct.iter().chain(&deferred) {
+        let Err(mut error) = check.change(change) else { continue };
+        if let GuardError::Beyond { needed, .. } = &mut error {
+            // The plan itself reports an external object that does not exist.
+            needed.retain(
+                |it| !matches!(it, Allowance::Object(kind, name) if scope.state.object_by_name(*kind, name).is_none()),
+            );
+            if needed.is_empty() {
+                continue;
+            }
+        }
+        let subject = match change {
+            Change::CreateService { spec, .. } | Change::UpdateService { spec, .. } => spec.name.to_string(),
+            Change::CreateObject { spec, .. } => spec.name.clone(),
+            _ => "the stack".to_owned(),
+        };
+        all.push(pb::StackProblem { subject, message: error.to_string(), denied: true, ..Default::default() });
+    }
+    all
 }
 
 /// Returns `spec` with the number of replicas and the restart counter of `other`.
@@ -72,6 +104,7 @@ impl ChangeCheck<'_> {
                 self.deployer("remove an image")
             }
             Change::CreateObject { spec, .. } => {
+                self.has_owner(owner_of(&spec.labels), spec.content.kind().word(), &spec.name)?;
                 self.object(spec).and_then(|()| self.new_name(spec.content.kind().word(), &spec.name))
             }
             Change::SetObjectLabels { id, labels, .. } => {
@@ -96,6 +129,14 @@ impl ChangeCheck<'_> {
         if self.restores { Ok(()) } else { self.scope.require_role(ApiRole::Deployer, action) }
     }
 
+    /// Names the label that a caller has forgotten.
+    fn has_owner(&self, owner: Option<&str>, kind: &str, name: &str) -> Result<(), GuardError> {
+        let Some(first) = self.scope.rights.stacks.first().filter(|_| owner.is_none()) else { return Ok(()) };
+        let stack = self.scope.stack_of_name(name).filter(|it| self.scope.rights.covers(Some(it))).unwrap_or(first);
+        let key = if kind == "service" { NAMESPACE_LABEL } else { OWNER_LABEL };
+        Err(GuardError::NoOwner { object: format!("{kind} {name}"), label: format!("{key}={stack}") })
+    }
+
     /// Keeps a caller from taking a name that another stack will need.
     fn new_name(&self, kind: &str, name: &str) -> Result<(), GuardError> {
         self.scope.stack_of_name(name).map_or(Ok(()), |stack| self.scope.require_stack(Some(stack), kind, name))
@@ -112,6 +153,7 @@ impl ChangeCheck<'_> {
 
     /// Decides on a spec that results from a call. `live` is the spec that it replaces.
     fn spec(&self, spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Result<(), GuardError> {
+        self.has_owner(stack_of(&spec.labels), "service", spec.name.as_str())?;
         self.scope.require_service(spec)?;
         if live.is_some_and(|live| with_scale_of(live, spec) == *spec) {
             return Ok(());
@@ -121,7 +163,8 @@ impl ChangeCheck<'_> {
             self.scope.require_images(spec, live)?;
         }
         // A rollback may keep what the service has, but must not bring back what an admin has removed.
-        self.scope.require_needs(spec, live.filter(|_| self.restores), self.changes)
+        self.scope.require_needs(spec, live.filter(|_| self.restores), self.changes)?;
+        self.scope.require_dns_names(spec, live)
     }
 
     fn object(&self, spec: &ObjectSpec) -> Result<(), GuardError> {
@@ -134,6 +177,7 @@ impl ChangeCheck<'_> {
     /// A label proves ownership only because a caller must own the object before and after.
     fn labels(&self, object: &Object, labels: &BTreeMap<String, String>) -> Result<(), GuardError> {
         self.object(&object.spec)?;
+        self.has_owner(owner_of(labels), object.kind().word(), &object.spec.name)?;
         self.scope.require_stack(owner_of(labels), object.kind().word(), &object.spec.name)
     }
 
@@ -162,14 +206,21 @@ impl ChangeCheck<'_> {
     fn stack(&self, change: &pb::StackChange) -> Result<(), GuardError> {
         self.scope.require_stack(Some(&change.name), "stack", &change.name)?;
         self.deployer(format_args!("change stack {}", change.name))?;
-        let deferred = change.rollout.as_ref().map_or(&[][..], |rollout| &rollout.deferred);
-        let Some(newest) = change.added.last().filter(|_| !deferred.is_empty()) else { return Ok(()) };
-        for spec in specs_of(newest)? {
-            let live = self.scope.state.service_by_name(spec.name.as_str());
-            if let Some(live) = live.filter(|live| deferred.iter().any(|it| it.id == live.id.to_bytes())) {
-                self.spec(&spec, Some(&live.spec))?;
-            }
-        }
-        Ok(())
+        deferred_updates(self.scope.state, change)?.iter().try_for_each(|update| self.change(update))
     }
+}
+
+/// Returns the updates that a deploy leaves to the leader.
+fn deferred_updates(state: &State, change: &pb::StackChange) -> Result<Vec<Change>, GuardError> {
+    let deferred = change.rollout.as_ref().map_or(&[][..], |rollout| &rollout.deferred);
+    let Some(newest) = change.added.last().filter(|_| !deferred.is_empty()) else { return Ok(Vec::new()) };
+    let mut updates = Vec::new();
+    for spec in specs_of(newest)? {
+        let live = state.service_by_name(spec.name.as_str());
+        if let Some(live) = live.filter(|live| deferred.iter().any(|it| it.id == live.id.to_bytes())) {
+            let spec = Box::new(spec);
+            updates.push(Change::UpdateService { service: live.id, if_version: live.meta.version, spec });
+        }
+    }
+    Ok(updates)
 }

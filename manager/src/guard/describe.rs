@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{ApiToken, Mode, NodeId, NodeSpec, ObjectSpec, ServiceId, ServiceSpec};
+use skep_proto::model::{ApiToken, ClusterSpec, Mode, NodeId, NodeSpec, ObjectSpec, ServiceId, ServiceSpec};
 use skep_proto::pb::{AuditBatch, AuditKind, AuditRecord, StackChange};
 
 use super::backlog::bounded;
@@ -99,7 +99,10 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
         Change::PutNode(it) => node(it.id, &node_settings(&it.spec)),
         Change::SetNodeSpec { node: id, spec, .. } => node(*id, &node_settings(spec)),
         Change::RemoveNode { node: id, .. } => node(*id, "removed"),
-        Change::PutCluster(_) => Some(about("swarm".to_owned(), None, "")),
+        Change::PutCluster(new) => {
+            let detail = state.cluster().map(|old| swarm_settings(&old.spec, &new.spec));
+            Some(about("swarm".to_owned(), None, detail.unwrap_or_default()))
+        }
         Change::SetVolumeMove(it) => {
             let way = format!("from {} to {}", hostname(state, it.source), hostname(state, it.target));
             Some(about(format!("volume {}", it.volumes.join(",")), None, way))
@@ -124,6 +127,27 @@ fn data_choice(claim: &crate::store::DataClaim) -> String {
         true => format!("uses the copy of {source}{place}"),
         false => format!("starts without its data in {source}{place}"),
     }
+}
+
+/// Names the settings of the swarm that differ.
+fn swarm_settings(old: &ClusterSpec, new: &ClusterSpec) -> String {
+    let mut words = Vec::new();
+    for (verb, with, without) in [("deny", new, old), ("allow", old, new)] {
+        let changed = with.denied.iter().filter(|option| without.denied.iter().all(|other| other != *option));
+        words.extend(changed.map(|option| format!("{verb} {option}")));
+    }
+    let settings = [
+        (old.autolock != new.autolock, format!("autolock {}", new.autolock)),
+        (old.task_history_limit != new.task_history_limit, format!("task history limit {}", new.task_history_limit)),
+        (old.heartbeat != new.heartbeat, format!("heartbeat {:?}", new.heartbeat)),
+        (old.daemon_grace != new.daemon_grace, format!("daemon grace {:?}", new.daemon_grace)),
+        (old.certificate_life != new.certificate_life, format!("certificate expiry {:?}", new.certificate_life)),
+        (old.raft != new.raft, "Raft timing".to_owned()),
+        (old.snapshots != new.snapshots, "snapshots".to_owned()),
+        (old.overlay != new.overlay, "overlay settings".to_owned()),
+    ];
+    words.extend(settings.into_iter().filter(|(differs, _)| *differs).map(|(_, text)| text));
+    words.join(", ")
 }
 
 fn node_settings(spec: &NodeSpec) -> String {

@@ -27,12 +27,21 @@ pub(crate) enum GuardError {
     Stack { object: String, stack: Option<String>, own: String },
     #[error("use {object}: it is outside of the token's stacks; this needs a token with `--allow {needed}`")]
     Foreign { object: String, needed: Allowance },
+    #[error(
+        "store {object}: it would belong to no stack, and the token is limited to its stacks; add the label `{label}`"
+    )]
+    NoOwner { object: String, label: String },
+    #[error(
+        "give service {service} the name {name} on network {network}: it is a name of another stack; choose another alias, hostname or name"
+    )]
+    DnsName { service: String, name: String, network: String },
     #[error("call {0}: the token has {TOKEN_STREAMS_MAX} such calls open; end some of them")]
     Streams(String),
     #[error("connect to a task: this needs a token with `--allow-exec`")]
     Exec,
-    #[error("use service {service}: it reaches beyond its stack; this needs a token with `{}`",
-        needed.iter().map(|it| format!("--allow {it}")).collect::<Vec<_>>().join(" "))]
+    #[error("use service {service}: it reaches beyond its stack; this needs a token with `{}`{}",
+        needed.iter().map(|it| format!("--allow {it}")).collect::<Vec<_>>().join(" "),
+        if needed.contains(&Allowance::Priority) { ", or no priority and only soft anti-affinities to other stacks" } else { "" })]
     Beyond { service: String, needed: Vec<Allowance> },
     #[error("read the request: it is no valid, uncompressed message of this call")]
     Malformed,

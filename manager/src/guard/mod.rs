@@ -12,8 +12,9 @@
 //! - **Leader change.** Other records and the uses of tokens wait in memory for a common write
 //!   (`backlog`). A leader that fails loses them.
 //!
-//! `identity` finds the caller. `needs` lists what a spec uses outside of its stack. `hide` removes
-//! confidential values. `describe` writes the record of a transaction. `service` connects them.
+//! `identity` finds the caller. `needs` lists what a spec uses outside of its stack, and `neighbors`
+//! what it would take from other stacks. `hide` removes confidential values from specs, and `reports`
+//! from messages. `describe` writes the record of a transaction. `service` connects them.
 
 mod backlog;
 mod changes;
@@ -23,12 +24,16 @@ mod hide;
 mod identity;
 mod images;
 mod needs;
+mod neighbors;
+mod reports;
 mod rules;
 mod scope;
 mod service;
 mod short_ids;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use describe::leader_record;
 pub(crate) use error::GuardError;
-pub use service::ApiTokens;
+pub use service::{ApiTokens, named_object};
 pub(crate) use service::{Guard, UserCall};

@@ -68,13 +68,16 @@ impl Scope<'_> {
         // A published port takes the traffic of a program on the nodes, such as their SSH server.
         let ports = spec.ports.iter().map(|port| port.published);
         needs.extend(ports.filter(|port| *port < 1024 && !matches!(port, 0 | 80 | 443)).map(Allowance::Port));
+        needs.extend(
+            spec.ports.iter().filter(|port| self.takes_host_port(port)).map(|it| Allowance::Port(it.published)),
+        );
         if container.labels.contains_key(API_SOCKET_LABEL) && !self.rights.covers(None) {
             needs.insert(Allowance::ApiSocket);
         }
         if container.log_driver.options.keys().any(|key| key.ends_with("address")) {
             needs.insert(Allowance::LogAddress);
         }
-        if task.placement.priority > 0 && !self.rights.covers(None) {
+        if !self.rights.covers(None) && (task.placement.priority > 0 || self.repels_others(spec, changes)) {
             needs.insert(Allowance::Priority);
         }
         needs

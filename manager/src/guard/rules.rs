@@ -56,14 +56,15 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/GetService" => View, _, service;
         "Control/ListServices" => View, _, listed_service;
         "Control/GetServiceHistory" => View, service_ref, history;
-        "Control/WatchService" | "Control/GetServiceUsage" => View, service_ref, _;
+        "Control/WatchService" => View, service_ref, progress;
+        "Control/GetServiceUsage" => View, service_ref, _;
         "Control/GetTask" => View, _, task;
         "Control/ListTasks" => View, task_page, listed_task;
         "Control/GetObject" => View, _, object;
         "Control/ListObjects" => View, _, listed_object;
         "Control/WatchObjects" => View, _, object_change;
         "Control/WatchChanges" => View, _, change_batch;
-        "Control/WatchStack" => View, stack_ref, _;
+        "Control/WatchStack" => View, stack_ref, stack_progress;
         "Volumes/ListClusterVolumes" => View, _, volumes;
         "Volumes/ListVolumeMoves" => View, _, volume_moves;
         "Control/ServiceLogs" => Logs, logs, _;
@@ -73,12 +74,13 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/UpdateService" => Operate, update, service;
         "Control/ScaleService" | "Control/RestartService" => Operate, service_ref, service;
         "Control/RunJob" | "Control/RebalanceService" => Operate, service_ref, _;
-        "Control/RebindData" => Deploy, service_ref, _;
+        "Control/RebindData" => Deploy, service_ref, rebound;
         "Control/RollbackService" | "Control/ControlUpdate" => Restore, service_ref, service;
-        "Control/RollbackStack" => Restore, stack_ref, _;
-        "Control/CreateService" | "Control/RemoveService" | "Control/CreateObject" => Deploy, _, _;
+        "Control/RollbackStack" => Restore, stack_ref, plan;
+        "Control/CreateService" => Deploy, _, created;
+        "Control/RemoveService" | "Control/CreateObject" => Deploy, _, _;
         "Control/UpdateObject" | "Control/AddObjectVersion" | "Control/RemoveObject" => Deploy, object_ref, _;
-        "Control/GetStackPlan" | "Control/DeployStack" => Deploy, deploy, _;
+        "Control/GetStackPlan" | "Control/DeployStack" => Deploy, deploy, plan;
         "Control/RemoveStack" | "Volumes/ListStackVolumes" => Deploy, stack_ref, _;
         // These two check the stack when the node has told it (`service/orders.rs`).
         "Volumes/RemoveClusterVolume" | "Volumes/RestoreClusterVolume" => Deploy, _, _;

@@ -17,6 +17,8 @@ use super::GuardError;
 use super::changes::with_scale_of;
 use super::hide::{HIDDEN, hide_service, hide_task};
 pub(super) use super::images::{listed_image, repository, shared_image};
+pub(super) use super::reports::{created, plan, progress, rebound, stack_progress};
+use super::reports::{of_service, of_stack};
 use crate::api::lookup;
 use crate::stack::objects::owner_of;
 use crate::store::State;
@@ -103,11 +105,12 @@ impl Scope<'_> {
         let mut spec = ServiceSpec { task: task.clone(), ports: Vec::new(), ..service.clone() };
         // Most tasks share a network with a proxy, which reveals no data by itself.
         spec.task.networks.retain(|network| network.is_local());
+        spec.task.placement.affinities.clear();
         self.require_needs(&spec, None, &[])?;
         Ok(Passage::Unchanged)
     }
 
-    fn hides_values(&self) -> bool {
+    pub(super) fn hides_values(&self) -> bool {
         self.rights.role < ApiRole::Deployer
     }
 
@@ -122,7 +125,8 @@ impl Scope<'_> {
         }
     }
 
-    fn show_service(&self, service: Option<&mut pb::Service>) -> Decision {
+    fn show_service(&self, mut service: Option<&mut pb::Service>) -> Decision {
+        self.censor(service.as_deref_mut().into_iter().flat_map(of_service));
         let Some(pb::Service { spec: Some(spec), previous_spec, .. }) = service else { return Ok(Passage::Unchanged) };
         self.require_stack(stack_of(&spec.labels), "service", &spec.name)?;
         previous_spec.iter_mut().chain([spec]).for_each(|spec| self.show_spec(spec));
@@ -218,14 +222,17 @@ pub(super) fn node(scope: &Scope<'_>, entry: &mut pb::NodeEntry) -> Decision {
 
 pub(super) fn node_progress(scope: &Scope<'_>, progress: &mut pb::NodeProgress) -> Decision {
     progress.moves.retain(|it| scope.sees_service(&it.service_name));
+    scope.censor(progress.moves.iter_mut().map(|it| &mut it.reason));
     Ok(Passage::Edited)
 }
 
 pub(super) fn service(scope: &Scope<'_>, reply: &mut pb::ServiceReply) -> Decision {
+    scope.censor(&mut reply.warnings);
     scope.show_service(reply.service.as_mut())
 }
 
 pub(super) fn listed_service(scope: &Scope<'_>, entry: &mut pb::ServiceEntry) -> Decision {
+    scope.censor(&mut entry.warnings);
     scope.show_service(entry.service.as_mut()).or(Ok(Passage::Omitted))
 }
 
@@ -237,8 +244,9 @@ pub(super) fn history(scope: &Scope<'_>, reply: &mut pb::ServiceHistoryReply) ->
 pub(super) fn task(scope: &Scope<'_>, entry: &mut pb::TaskEntry) -> Decision {
     let service = entry.task.as_ref().and_then(|task| ServiceId::from_bytes(&task.service_id).ok());
     scope.require_service_id(service.ok_or(GuardError::Malformed)?)?;
-    let Some(spec) = entry.spec.as_mut().filter(|_| scope.hides_values()) else { return Ok(Passage::Unchanged) };
-    hide_task(spec);
+    entry.spec.iter_mut().filter(|_| scope.hides_values()).for_each(hide_task);
+    let status = entry.task.iter_mut().flat_map(|task| &mut task.status);
+    scope.censor(status.flat_map(|status| [&mut status.error, &mut status.message]));
     Ok(Passage::Edited)
 }
 
@@ -264,7 +272,10 @@ pub(super) fn object(scope: &Scope<'_>, reply: &mut pb::ObjectReply) -> Decision
         Content::Network(network) if network.ingress => return Ok(Passage::Unchanged),
         Content::Network(_) => (ObjectKind::Network, owner_of(&spec.labels)),
         Content::Secret(_) => (ObjectKind::Secret, owner_of(&spec.labels)),
-        Content::Stack(_) => (ObjectKind::Stack, Some(spec.name.as_str())),
+        Content::Stack(stack) => {
+            scope.censor(of_stack(stack));
+            (ObjectKind::Stack, Some(spec.name.as_str()))
+        }
         Content::Image(_) => (ObjectKind::Image, None),
         Content::Config(file) => {
             if scope.hides_values() {
@@ -292,6 +303,7 @@ pub(super) fn object_change(scope: &Scope<'_>, change: &mut pb::ObjectChange) ->
 
 pub(super) fn change_batch(scope: &Scope<'_>, batch: &mut pb::ChangeBatch) -> Decision {
     batch.changes.retain(|it| it.kind() == pb::ChangeKind::Node || scope.rights.covers(Some(&it.stack)));
+    scope.censor(batch.changes.iter_mut().map(|it| &mut it.detail));
     Ok(Passage::Edited)
 }
 

@@ -17,7 +17,7 @@ use crate::store::{Change, State};
 pub(super) const NAME_LABEL: &str = "skep.stack.name";
 
 /// The label of an object that the tokens of a stack may use and change, but that outlives the stack.
-const OWNER_LABEL: &str = "skep.owner";
+pub(crate) const OWNER_LABEL: &str = "skep.owner";
 
 /// Returns the stack whose tokens have the rights to an object.
 pub(crate) fn owner_of(labels: &BTreeMap<String, String>) -> Option<&str> {

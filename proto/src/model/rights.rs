@@ -16,6 +16,10 @@ pub const USER_HEADER: &str = "skep-user";
 pub const PEER_HEADER: &str = "skep-peer";
 /// Metadata with the id of a task. A node sets it when it calls for the API socket of this task.
 pub const TASK_HEADER: &str = "skep-task";
+/// Metadata of GetStackPlan with the name of the deploy call that the plan prepares. The audit log records
+/// a refusal under that name.
+#[doc(hidden)]
+pub const PLAN_FOR_HEADER: &str = "plan-for";
 /// The container label that asks for a read-only API socket. Its value is the path of the socket.
 pub const API_SOCKET_LABEL: &str = "skep.api-socket";
 
@@ -70,13 +74,13 @@ pub enum Allowance {
     Object(ObjectKind, String),
     /// A volume of others, or one on a file server.
     Volume(String),
-    /// A published port on which programs of the nodes may listen.
+    /// A published port on which programs of the nodes may listen, or a host port of others.
     Port(u16),
     /// The read-only API socket, which shows all stacks.
     ApiSocket,
     /// An address to which the node sends logs.
     LogAddress,
-    /// A priority that can stop the tasks of others.
+    /// A priority or an anti-affinity that can keep the tasks of others from running.
     Priority,
 }
 

@@ -57,7 +57,7 @@ fn deployer_stays_within_its_stack_unless_an_admin_allows_more() {
         (&format!("service update -d --network-add {proxy} shop_web"), "proxy"),
         (&format!("service update -d --secret-add {key} shop_web"), "secret"),
         ("service update -d --label-add com.docker.stack.namespace=bank shop_web", "--stack bank"),
-        ("service create -d --name loose skep/hello", "without `--stack`"),
+        ("service create -d --name loose skep/hello", "com.docker.stack.namespace=shop"),
         (&format!("service create -d --name shop_eu_web {IN_SHOP} skep/hello"), "--stack shop_eu"),
         (&format!("service rm {}", other.trim()), "--stack shop_eu"),
         ("service logs shop_eu_db", "--stack shop_eu"),

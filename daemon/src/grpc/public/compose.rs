@@ -41,7 +41,9 @@ pub(super) async fn deploy(
     let mut plan = channel.control().get_stack_plan(deploy.clone()).await?.into_inner();
     let problems = problems(&stack, &plan);
     if !request.dry_run && !problems.is_empty() {
-        return Err(Status::invalid_argument(short(&problems.join("\n"))));
+        let code =
+            if plan.problems.iter().any(|it| it.denied) { Code::PermissionDenied } else { Code::InvalidArgument };
+        return Err(Status::new(code, short(&problems.join("\n"))));
     }
     let mut notices = texts(stack.remarks.notices.iter().map(ToString::to_string));
     drop(stack);

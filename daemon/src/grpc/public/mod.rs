@@ -19,9 +19,11 @@ mod wait;
 
 use std::sync::Arc;
 
+use skep_proto::model::rights::PLAN_FOR_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::automation_server::{self, Automation, AutomationServer};
 use tonic::body::Body;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 use tower::Service;
 
@@ -60,7 +62,13 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Automation for PublicApi {
-    async fn deploy_compose(&self, request: Request<pb::DeployComposeRequest>) -> RpcResult<pb::DeployComposeReply> {
+    async fn deploy_compose(
+        &self,
+        mut request: Request<pb::DeployComposeRequest>,
+    ) -> RpcResult<pb::DeployComposeReply> {
+        if !request.get_ref().dry_run {
+            request.metadata_mut().insert(PLAN_FOR_HEADER, MetadataValue::from_static("DeployCompose"));
+        }
         compose::deploy(&self.channel(&request), request.into_inner()).await.map(Response::new)
     }
 

@@ -26,10 +26,8 @@ const TRIES_MAX: u32 = 16;
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
-    let StackTransaction { changes, plan } = deploy::deploy(&store.read(), request, sys::now(), sys::seed())?;
-    if plan.problems.is_empty() {
-        store.check_rights(&changes)?;
-    }
+    let StackTransaction { changes, mut plan } = deploy::deploy(&store.read(), request, sys::now(), sys::seed())?;
+    plan.problems.extend(store.missing_rights(&changes));
     Ok(plan)
 }
 

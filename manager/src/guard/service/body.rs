@@ -18,7 +18,7 @@ use crate::guard::scope::Filter;
 use crate::limits::REQUEST_BYTES_MAX;
 
 /// Each message follows a compression flag and its length.
-const PREFIX_LEN: usize = 5;
+pub(super) const PREFIX_LEN: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum BodySide {

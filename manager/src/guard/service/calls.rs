@@ -6,17 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use parking_lot::Mutex;
 use skep_proto::model::id::SHORT_IDS_HEADER;
-use skep_proto::model::rights::PEER_HEADER;
+use skep_proto::model::rights::{PEER_HEADER, PLAN_FOR_HEADER};
 use skep_proto::model::{ApiRole, NodeId};
 use skep_proto::pb::{self, AuditKind, AuditRecord};
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 use super::body::{BodySide, GuardedBody};
+use super::named_object;
 use crate::caller::{ApiUser, Caller, ForwardedBy, PeerAddress, has_limited_rights};
 use crate::guard::backlog::{AuditBacklog, bounded};
 use crate::guard::describe::{describe, hostname};
@@ -70,7 +71,14 @@ impl Guard {
         if rule.is_none() && !is_limited && !rules::is_audited_for_nodes(request.uri().path()) {
             return serve(request);
         }
-        let call = match self.admit(&request, rule.map(|rule| rule.right)).and_then(|call| self.counted(call)) {
+        let (call, admitted) = self.admit(&request, rule.map(|rule| rule.right));
+        if let Err(error) = admitted {
+            return Box::pin(async move {
+                let object = if let Actor::Token(_) = call.actor { named_object(request).await } else { None };
+                Ok(call.refuse_for(object.unwrap_or_default(), error).into_http())
+            });
+        }
+        let call = match self.counted(call) {
             Ok(call) => call,
             Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
         };
@@ -93,11 +101,13 @@ impl Guard {
         let (on_request, on_reply) = rule.filter(|_| !is_admin).map_or((None, None), |rule| (rule.request, rule.reply));
         let answer = serve(request.map(|body| GuardedBody::wrap(body, BodySide::Request, &call, on_request)));
         Box::pin(reviewed(call.clone(), async move {
-            Ok(answer.await?.map(|body| GuardedBody::wrap(body, BodySide::Reply, &call, on_reply)))
+            let mut response = answer.await?;
+            call.censor(response.headers_mut());
+            Ok(response.map(|body| GuardedBody::wrap(body, BodySide::Reply, &call, on_reply)))
         }))
     }
 
-    fn admit(&self, request: &Request<Body>, right: Option<Right>) -> Result<UserCall, Status> {
+    fn admit(&self, request: &Request<Body>, right: Option<Right>) -> (UserCall, Result<(), GuardError>) {
         let (state, now, caller) = (self.store.read(), sys::now(), Caller::of(request.extensions()));
         let peer = match PeerAddress::of(request.extensions()) {
             Some(peer) => peer.0.ip().to_canonical().to_string(),
@@ -108,7 +118,7 @@ impl Guard {
             guard: self.clone(),
             actor: actor.clone().unwrap_or_else(|_| Actor::Machine(ANONYMOUS.to_owned())),
             right,
-            action: request.uri().path().rsplit('/').next().unwrap_or_default().to_owned(),
+            action: action_of(request).to_owned(),
             node: hostname(&state, ForwardedBy::of(request.extensions()).map_or(self.own, |via| via.0)),
             peer,
         };
@@ -116,11 +126,10 @@ impl Guard {
             self.backlog.lock().note_use(token, now);
         }
         let admitted = actor.and_then(|actor| rules::admit(&call.scope(&state), &actor, &call.action, right));
-        admitted.map_err(|error| call.refuse(error))?;
-        if right == Some(Right::Export) {
+        if admitted.is_ok() && right == Some(Right::Export) {
             call.note(AuditKind::Export, AuditRecord::default());
         }
-        Ok(call)
+        (call, admitted)
     }
 
     /// Keeps one token from taking all log readers or tunnels of the swarm.
@@ -157,10 +166,30 @@ impl Guard {
     }
 }
 
+/// Returns the name of a call for refusals and for the audit log.
+fn action_of(request: &Request<Body>) -> &str {
+    let method = request.uri().path().rsplit('/').next().unwrap_or_default();
+    match (method, request.headers().get(PLAN_FOR_HEADER).and_then(|it| it.to_str().ok())) {
+        ("GetStackPlan", Some(deploy @ ("DeployStack" | "DeployCompose"))) => deploy,
+        _ => method,
+    }
+}
+
 impl UserCall {
     /// Returns the stacks to which the caller is limited. Empty: the caller has all stacks.
     pub(crate) fn stacks(&self) -> &[String] {
         &self.actor.rights().stacks
+    }
+
+    /// Removes from the error of a call what its user must not see.
+    fn censor(&self, headers: &mut HeaderMap) {
+        // These errors repeat the caller's own words.
+        let repeats = |status: &Status| matches!(status.code(), Code::PermissionDenied | Code::NotFound);
+        let Some(status) = Status::from_header_map(headers).filter(|status| !repeats(status)) else { return };
+        let mut text = status.message().to_owned();
+        self.scope(&self.guard.store.read()).censor([&mut text]);
+        // The encoding makes each text a valid header.
+        let _ = Status::new(status.code(), text).add_header(headers);
     }
 
     pub(super) fn scope<'a>(&'a self, state: &'a State) -> Scope<'a> {
@@ -177,7 +206,11 @@ impl UserCall {
 
     /// Records a refusal, and returns its status.
     pub(super) fn refuse(&self, error: GuardError) -> Status {
-        let mut record = AuditRecord { detail: format!("failed to {error}"), ..Default::default() };
+        self.refuse_for(String::new(), error)
+    }
+
+    fn refuse_for(&self, object: String, error: GuardError) -> Status {
+        let mut record = AuditRecord { object, detail: format!("failed to {error}"), ..Default::default() };
         if let GuardError::Stack { object, .. } | GuardError::Foreign { object, .. } = &error {
             record.object.clone_from(object);
         }
@@ -216,6 +249,15 @@ impl Reviewer for UserCall {
 
     fn author(&self) -> String {
         self.actor.name()
+    }
+
+    fn problems(&self, state: &State, changes: &[Change]) -> Vec<pb::StackProblem> {
+        let problems = changes::problems(&self.scope(state), changes);
+        if let Some(first) = problems.first() {
+            let detail = format!("failed to {}", first.message);
+            self.note(AuditKind::Refusal, AuditRecord { detail, ..describe(state, changes) });
+        }
+        problems
     }
 
     fn record(&self, state: &State, transaction: &Transaction) -> Option<Change> {

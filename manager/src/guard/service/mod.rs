@@ -6,7 +6,9 @@ mod body;
 mod calls;
 mod orders;
 mod rights;
+mod subject;
 mod tokens;
 
 pub(crate) use calls::{Guard, UserCall};
+pub use subject::named_object;
 pub use tokens::ApiTokens;

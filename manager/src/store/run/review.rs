@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use skep_proto::pb;
+
 use super::Store;
 use crate::store::{Change, ProposeError, State, Transaction};
 
@@ -12,6 +14,9 @@ use crate::store::{Change, ProposeError, State, Transaction};
 pub(crate) trait Reviewer: Send + Sync {
     /// Fails if the caller lacks a right.
     fn check(&self, state: &State, changes: &[Change]) -> Result<(), ProposeError>;
+
+    /// Returns all rights that the caller lacks for a deploy.
+    fn problems(&self, state: &State, changes: &[Change]) -> Vec<pb::StackProblem>;
 
     /// Returns the change that records the transaction.
     fn record(&self, state: &State, transaction: &Transaction) -> Option<Change>;
@@ -44,9 +49,9 @@ pub(crate) fn author() -> Option<String> {
 }
 
 impl Store {
-    /// Checks that the current caller could propose these changes.
-    pub(crate) fn check_rights(&self, changes: &[Change]) -> Result<(), ProposeError> {
-        reviewer().map_or(Ok(()), |reviewer| reviewer.check(&self.read(), changes))
+    /// Returns all rights that the current caller lacks for a deploy with these changes.
+    pub(crate) fn missing_rights(&self, changes: &[Change]) -> Vec<pb::StackProblem> {
+        reviewer().map(|reviewer| reviewer.problems(&self.read(), changes)).unwrap_or_default()
     }
 
     pub(super) fn review(&self, transaction: &mut Transaction) -> Result<(), ProposeError> {
