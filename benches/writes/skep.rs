@@ -47,7 +47,11 @@ impl Writer {
     pub(crate) async fn write(&mut self, key: String) -> anyhow::Result<()> {
         let spec = pb::ServiceSpec { name: key, ..self.spec.clone() };
         self.control
-            .create_service(pb::CreateServiceRequest { spec: Some(Box::new(spec)), ..Default::default() })
+            .create_service(pb::CreateServiceRequest {
+                spec: Some(Box::new(spec)),
+                zeros: pb::Zeros::Literal.into(),
+                ..Default::default()
+            })
             .await?;
         Ok(())
     }

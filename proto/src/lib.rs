@@ -28,6 +28,7 @@ pub mod derived;
 pub mod disk;
 pub mod merge;
 pub mod model;
+mod omitted;
 pub mod pb;
 pub mod proof;
 pub mod reason;

@@ -183,7 +183,12 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::
     let mut spec = pb::ServiceSpec::from(&spec);
     flags.registry.pin(daemon, &mut spec, PinnedImages::All).await?;
     warn_of_image_volumes(daemon, [&spec], !flags.registry.no_resolve_image).await?;
-    let request = pb::CreateServiceRequest { spec: Some(Box::new(spec.clone())), registry_login, deployed_with: None };
+    let request = pb::CreateServiceRequest {
+        spec: Some(Box::new(spec.clone())),
+        registry_login,
+        deployed_with: None,
+        zeros: pb::Zeros::Literal.into(),
+    };
     let reply = daemon.control().create_service(request).await?.into_inner();
     for warning in &reply.warnings {
         print_to_stderr(&format!("WARNING: {warning}"))?;

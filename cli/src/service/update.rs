@@ -236,6 +236,7 @@ async fn change_with_login(
         }
         let request = pb::UpdateServiceRequest {
             deployed_with: None,
+            zeros: pb::Zeros::Literal.into(),
             r#ref: super::id(&current),
             version,
             spec: Some(sent),

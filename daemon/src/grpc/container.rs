@@ -37,7 +37,7 @@ pub(crate) fn logs(
     containers: &Containers,
     request: &pb::ContainerLogsRequest,
 ) -> Result<ReplyStream<pb::ContainerLogsReply>, Status> {
-    let pb::LogOptions { follow, tail, since, stdout, stderr } = request.options.unwrap_or_default();
+    let pb::LogOptions { follow, tail, since, stdout, stderr } = request.options.unwrap_or_default().with_defaults();
     let query = LogQuery { tail: usize::try_from(tail).ok(), since_ms: since, until_ms: 0, follow, stdout, stderr };
     let id = find(containers, &request.r#ref)?.id;
     let items = containers.logs(&id, query).map_err(|error| container_status(&error))?;

@@ -75,8 +75,12 @@ async fn create(mut call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
     let unpinned = pin_images(&call, &daemon, &mut spec, None).await?;
     let deployed_with = call.client.deploy.add(&spec);
-    let request =
-        pb::CreateServiceRequest { spec: Some(Box::new(spec)), registry_login: registry_login(&call), deployed_with };
+    let request = pb::CreateServiceRequest {
+        spec: Some(Box::new(spec)),
+        registry_login: registry_login(&call),
+        deployed_with,
+        zeros: pb::Zeros::Literal.into(),
+    };
     match daemon.control().create_service(request).await.map(tonic::Response::into_inner) {
         Ok(reply) => {
             let created =
@@ -140,9 +144,10 @@ async fn update(mut call: Call) -> Answer {
         } else {
             let (spec, registry_login) = (Some(spec.clone()), registry_login(&call));
             let deployed_with = deployed_with.clone();
+            let zeros = pb::Zeros::Literal.into();
             daemon
                 .control()
-                .update_service(pb::UpdateServiceRequest { r#ref, version, spec, registry_login, deployed_with })
+                .update_service(pb::UpdateServiceRequest { r#ref, version, spec, registry_login, deployed_with, zeros })
                 .await
         };
         match written {

@@ -93,7 +93,8 @@ async fn logs(
         let remember = |source| api.log_sources.add(service_id.clone(), source, now_ns());
         let outcome = tokio::time::timeout(time_limit, send_lines(replies, &mut format, &sender, remember)).await;
         let mut rest = format.finish();
-        if let Ok(Some(problem)) = outcome {
+        // No line can be missing if the client has asked for none.
+        if let Some(problem) = outcome.ok().flatten().filter(|_| options.follow || options.tail != 0) {
             rest.extend(format.error(&problem));
         }
         if !rest.is_empty() {

@@ -10,8 +10,8 @@ use skep_proto::pb::control_server::Control;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
-use super::{changes, cluster, node, object, scale, service, stack, task};
-use crate::api::ApiError;
+use super::{changes, cluster, node, object, scale, service, specs, stack, task};
+use crate::api::{ApiError, defaults};
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};
 use crate::limits::BACKUPS_MAX;
@@ -215,7 +215,10 @@ impl Control for ControlService {
     }
 
     async fn service_logs(&self, request: Request<pb::ServiceLogsRequest>) -> RpcResult<Self::ServiceLogsStream> {
-        Ok(Response::new((self.logs)(task::select_logs(&self.store, self.authorize(request)?)?)?))
+        let warning = request.get_ref().options.and_then(defaults::log_warning);
+        let first = stream::iter(warning.map(|warning| Ok(pb::ServiceLogsReply { warning, ..Default::default() })));
+        let lines = (self.logs)(task::select_logs(&self.store, self.authorize(request)?)?)?;
+        Ok(Response::new(Box::pin(first.chain(lines))))
     }
 
     async fn run_job(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::RunJobReply> {
@@ -321,11 +324,15 @@ impl Control for ControlService {
     }
 
     async fn get_stack_plan(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
-        Ok(Response::new(stack::plan(&self.store, &self.authorize(request)?)?))
+        let mut request = self.authorize(request)?;
+        let warnings = specs::complete_stack(&self.store, &mut request)?;
+        Ok(Response::new(warnings.add_to(stack::plan(&self.store, &request)?)))
     }
 
     async fn deploy_stack(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
-        Ok(Response::new(stack::apply(&self.store, &self.authorize(request)?).await?))
+        let mut request = self.authorize(request)?;
+        let warnings = specs::complete_stack(&self.store, &mut request)?;
+        Ok(Response::new(warnings.add_to(stack::apply(&self.store, &request).await?)))
     }
 
     async fn rollback_stack(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {

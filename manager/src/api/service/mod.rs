@@ -13,6 +13,7 @@ mod object;
 mod scale;
 #[expect(clippy::module_inception, reason = "the folder of the RPCs and the object have the same name")]
 mod service;
+mod specs;
 mod stack;
 mod task;
 

@@ -12,13 +12,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::control::{ReplyStream, propose, propose_newest, stream_entries};
+use super::specs;
 use crate::api::changes::login_change;
 use crate::api::data::{self, conflicts};
 use crate::api::rollout;
 use crate::api::service_progress::{
     JobCount, can_have_warnings, check_external_volumes, count_tasks, service_progress, warnings,
 };
-use crate::api::{ApiError, defaults, lookup, network, validate};
+use crate::api::{ApiError, lookup, network, validate};
 use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
 use crate::sys;
@@ -41,7 +42,8 @@ pub(super) async fn create(
     store: &Store,
     mut request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceReply, ApiError> {
-    let forgotten = request.spec.as_deref_mut().and_then(defaults::complete_new);
+    let zeros = request.zeros();
+    let forgotten = request.spec.as_mut().map_or(Ok(Vec::new()), |spec| specs::complete(spec, None, zeros))?;
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
     let needs_state = can_have_warnings(&spec);
     if needs_state {
@@ -63,7 +65,9 @@ pub(super) async fn create(
     Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [idle, warnings].concat() })
 }
 
-pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+    let zeros = request.zeros();
+    let forgotten = request.spec.as_mut().map_or(Ok(Vec::new()), |spec| specs::complete_update(store, spec, zeros))?;
     let spec = check_spec(store, request.spec, "update service request")?;
     let (service, name, scale) = {
         let state = store.read();
@@ -78,7 +82,7 @@ pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> 
     }
     let login = login_change(service, &spec, request.registry_login)?;
     let (claims, conflicts) = admit(store, (service, &spec), request.deployed_with.as_ref())?;
-    let idle = [spec.ineffective_warnings(), conflicts].concat();
+    let idle = [spec.ineffective_warnings(), forgotten, conflicts].concat();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
     let changes = [change].into_iter().chain(login).chain(claims).collect();
@@ -154,7 +158,7 @@ fn service_to_watch(store: &Store, word: &str) -> Result<ServiceId, ApiError> {
 }
 
 fn check_spec(store: &Store, spec: Option<pb::ServiceSpec>, message: &'static str) -> Result<ServiceSpec, ApiError> {
-    let mut spec = ServiceSpec::try_from(defaults::with_choices(required(spec, message, "spec")?))?;
+    let mut spec = ServiceSpec::try_from(required(spec, message, "spec")?)?;
     validate::service(&spec)?;
     // Most specs can be checked without the state. For such specs, avoid the state lock,
     // because Raft may hold it.

@@ -32,7 +32,7 @@ pub(super) fn get(store: &Store, word: &str) -> Result<pb::TaskEntry, ApiError> 
 /// a service, and then as a task.
 pub(super) fn select_logs(store: &Store, request: pb::ServiceLogsRequest) -> Result<LogSelection, ApiError> {
     let state = store.read();
-    let options = request.options.unwrap_or_default();
+    let options = request.options.unwrap_or_default().with_defaults();
     let mut selection = LogSelection { services: Vec::new(), tasks: Vec::new(), options };
     for word in &request.refs {
         match lookup::service(&state, word) {

@@ -1,0 +1,84 @@
+//! Completes the specs in requests with defaults, and with the rules of time zones.
+
+use skep_proto::convert::ConvertError;
+use skep_proto::pb::{self, Zeros};
+
+use crate::api::{ApiError, defaults};
+use crate::store::Store;
+
+/// The warnings about the services of a stack, each with the name of its service.
+pub(super) struct SpecWarnings(Vec<(String, String)>);
+
+impl SpecWarnings {
+    /// Adds the warnings to the notices of a plan.
+    pub(super) fn add_to(self, mut plan: pb::StackPlan) -> pb::StackPlan {
+        for (name, text) in self.0 {
+            if let Some(step) = plan.steps.iter_mut().find(|step| step.kind == "service" && step.name == name) {
+                let separator = if step.notice.is_empty() { "" } else { "; " };
+                step.notice += &format!("{separator}in service {name}, {text}");
+            }
+        }
+        plan
+    }
+}
+
+/// Completes the specs of a deploy. A complete spec comes from a Compose file, whose zeros are meant.
+pub(super) fn complete_stack(store: &Store, request: &mut pb::DeployStackRequest) -> Result<SpecWarnings, ApiError> {
+    let asked = request.zeros();
+    let mut warnings = Vec::new();
+    for spec in request.spec.iter_mut().flat_map(|stack| &mut stack.services).flat_map(|it| &mut it.spec) {
+        let zeros = if asked == Zeros::Unspecified && spec.is_complete() { Zeros::Literal } else { asked };
+        let texts = complete_update(store, spec, zeros)?;
+        warnings.extend(texts.into_iter().map(|text| (spec.name.clone(), text)));
+    }
+    Ok(SpecWarnings(warnings))
+}
+
+/// Completes a spec that replaces the spec of the service with its name, and returns the warnings.
+pub(super) fn complete_update(
+    store: &Store,
+    spec: &mut pb::ServiceSpec,
+    zeros: Zeros,
+) -> Result<Vec<String>, ApiError> {
+    let stored = store.read().service_by_name(&spec.name).map(|service| pb::ServiceSpec::from(&service.spec));
+    complete(spec, stored, zeros)
+}
+
+/// Completes a spec, and returns the warnings. `stored` is the spec that it replaces.
+pub(super) fn complete(
+    spec: &mut pb::ServiceSpec,
+    stored: Option<pb::ServiceSpec>,
+    zeros: Zeros,
+) -> Result<Vec<String>, ApiError> {
+    if let Some(schedule) = spec.job.as_mut().and_then(|job| job.schedule.as_mut()) {
+        let old = stored.as_ref().and_then(|it| it.job.as_ref()?.schedule.as_ref());
+        set_zone_rule(schedule, old, zeros == Zeros::Literal)?;
+    }
+    Ok(defaults::complete(spec, stored, zeros))
+}
+
+/// Looks up the rule of a time zone if it is missing, or may belong to another zone. The command line
+/// sends a literal spec with the right rule, so managers need no time zone database for it.
+fn set_zone_rule(
+    schedule: &mut pb::Schedule,
+    old: Option<&pb::Schedule>,
+    is_literal: bool,
+) -> Result<(), ConvertError> {
+    let pb::Schedule { timezone: name, timezone_rule: rule, .. } = schedule;
+    let is_missing = rule.is_empty() && !name.is_empty();
+    let is_stale = old.is_some_and(|old| old.timezone != *name && old.timezone_rule == *rule);
+    let may_be_copied = old.is_none() && !is_literal && !name.is_empty();
+    if !(is_missing || is_stale || may_be_copied) {
+        return Ok(());
+    }
+    // A name without a dot cannot leave the time zone database.
+    let wanted = Some(if name.is_empty() { "UTC" } else { name.as_str() }).filter(|name| !name.contains('.'));
+    if let Some(zone) = wanted.and_then(|name| skep_proto::sys::time_zone(name).ok()) {
+        zone.name().clone_into(name);
+        zone.rule().clone_into(rule);
+    } else if is_missing || (is_stale && !is_literal) {
+        let rule = "give a name such as Europe/Berlin, and install tzdata on the managers or send timezone_rule";
+        return Err(ConvertError::Form { field: "the time zone", value: format!("{name:.64}"), rule });
+    }
+    Ok(())
+}
