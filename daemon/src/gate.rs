@@ -14,9 +14,12 @@ use skep_proto::pb::{
 };
 use skep_proto::reason::Reason;
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
+
+use crate::leader_contact::{self, LeaderContact};
 
 /// The gRPC services of a manager that are available on the local socket.
 const SERVICES: [&str; 6] = [
@@ -37,11 +40,12 @@ pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Respon
 pub(crate) struct Gate {
     state: Arc<RwLock<GateState>>,
     is_open: watch::Sender<bool>,
+    contact: watch::Sender<LeaderContact>,
 }
 
 #[derive(Debug)]
 enum GateState {
-    Open(LocalApi, Store),
+    Open { api: LocalApi, store: Store, _tracker: AbortOnDropHandle<()> },
     Closed(Status),
 }
 
@@ -49,12 +53,18 @@ impl Gate {
     /// Returns a gate that refuses all calls with `reason`.
     #[must_use]
     pub(crate) fn closed(reason: &str) -> Self {
-        Self { state: Arc::new(RwLock::new(GateState::Closed(closed(reason)))), is_open: watch::Sender::default() }
+        Self {
+            state: Arc::new(RwLock::new(GateState::Closed(closed(reason)))),
+            is_open: watch::Sender::default(),
+            contact: watch::Sender::default(),
+        }
     }
 
     /// Forwards all further calls to the manager.
     pub(crate) fn open(&self, manager: &Manager) {
-        self.set(GateState::Open(manager.control(), manager.store().clone()));
+        let api = manager.control();
+        let tracker = tokio::spawn(leader_contact::track(api.leader(), self.contact.clone()));
+        self.set(GateState::Open { api, store: manager.store().clone(), _tracker: AbortOnDropHandle::new(tracker) });
     }
 
     /// Refuses all further calls. Calls in progress continue.
@@ -72,14 +82,23 @@ impl Gate {
         self.is_open.subscribe()
     }
 
+    /// Returns a receiver that says whether this node is a manager in contact with a leader.
+    pub(crate) fn contact(&self) -> watch::Receiver<LeaderContact> {
+        self.contact.subscribe()
+    }
+
     fn set(&self, state: GateState) {
-        self.is_open.send_replace(matches!(state, GateState::Open(..)));
+        let is_open = matches!(state, GateState::Open { .. });
+        self.is_open.send_replace(is_open);
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+        if !is_open {
+            self.contact.send_replace(LeaderContact::Lost);
+        }
     }
 
     fn manager(&self) -> Result<LocalApi, Status> {
         match &*self.state.read().unwrap_or_else(PoisonError::into_inner) {
-            GateState::Open(manager, _) => Ok(manager.clone()),
+            GateState::Open { api, .. } => Ok(api.clone()),
             GateState::Closed(refusal) => Err(refusal.clone()),
         }
     }
@@ -87,7 +106,7 @@ impl Gate {
     /// Returns the cluster object, while this node is a manager.
     pub(crate) fn cluster(&self) -> Option<Arc<Cluster>> {
         let store = match &*self.state.read().unwrap_or_else(PoisonError::into_inner) {
-            GateState::Open(_, store) => store.clone(),
+            GateState::Open { store, .. } => store.clone(),
             GateState::Closed(_) => return None,
         };
         store.read().cluster().cloned()
@@ -97,9 +116,14 @@ impl Gate {
         Ok(self.manager()?.tokens())
     }
 
-    /// Checks a token with the state of this manager.
+    /// Checks a token with the state of this manager, unless that state may be out of date.
     pub(crate) fn authenticate(&self, token: &BearerToken) -> Result<Arc<ApiToken>, Status> {
-        self.tokens()?.authenticate(token)
+        let found = self.tokens()?.authenticate(token);
+        match *self.contact.borrow() {
+            LeaderContact::Present => found,
+            LeaderContact::Interrupted if found.is_ok() => found,
+            _ => Err(leader_contact::refusal()),
+        }
     }
 
     /// Passes a call to the manager, or refuses it.

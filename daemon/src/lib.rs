@@ -34,6 +34,7 @@ pub(crate) mod docker;
 mod docker_link;
 pub(crate) mod gate;
 pub(crate) mod grpc;
+mod leader_contact;
 pub mod lifecycle;
 mod machine_network;
 pub(crate) mod membership;

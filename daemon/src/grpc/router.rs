@@ -68,7 +68,7 @@ fn check(token: &ApiToken, service: &str, method: &str) -> Result<(), Status> {
 
 impl Router {
     pub(crate) fn new(local: LocalService, gate: Gate) -> Self {
-        Self { local: Arc::new(local), standard: StandardServices::new(gate.watch()), gate }
+        Self { local: Arc::new(local), standard: StandardServices::new(gate.watch()).with_quorum(gate.contact()), gate }
     }
 
     /// Answers a call that has the label of its origin. A call without a token has all rights.

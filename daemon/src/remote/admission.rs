@@ -31,6 +31,7 @@ use tonic::body::Body;
 
 use crate::audit::{self, AuditQueue};
 use crate::gate::Gate;
+use crate::leader_contact;
 use crate::origin::Origin;
 
 /// Maximum number of connections that have shown no valid token. At the limit, the address with the
@@ -134,12 +135,15 @@ impl RemotePeer {
     /// Authenticates a request. `action` names the request in the record of a refusal.
     pub(super) async fn admit(&self, token: Result<BearerToken, Status>, action: &str) -> Result<Pass, Status> {
         let Admission { gate, handshakes, known, .. } = &*self.admission;
-        let check = || token.clone().and_then(|token| Ok((token, gate.authenticate(&token)?)));
+        let check = || token.clone().and_then(|token| Ok((token, gate.tokens()?.authenticate(&token)?)));
         let (token, stored) = match check() {
             Ok(found) => found,
             Err(_) => {
                 if self.refusals.fetch_add(1, Ordering::Relaxed) >= REFUSALS_MAX {
                     self.refused_often.notify_one();
+                }
+                if token.is_ok() && gate.tokens().is_ok() {
+                    leader_contact::require(gate.contact()).await?;
                 }
                 sleep(SECOND_LOOK).await;
                 let stored = |it: &BearerToken| {
@@ -200,6 +204,12 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 impl Pass {
+    /// Checks that the token is up to date, for a call that the leader may never see.
+    pub(super) async fn confirm(&self) -> Result<(), Status> {
+        leader_contact::require(self.gate.contact()).await?;
+        self.gate.authenticate(&self.token).map(drop)
+    }
+
     /// Makes a long request fail when the token becomes invalid, or when its requests need too much memory.
     pub(super) fn upload(&self, body: Incoming) -> BoxBody<Bytes, io::Error> {
         if body.is_end_stream() {

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
-use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, WWW_AUTHENTICATE};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::Limited;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use skep_dashboard::Dashboard;
 use skep_docker::{DockerApi, LimitedClient};
+use skep_manager::forward::policy::allows_stale_read;
+use skep_proto::pb::local_server;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::admission::{RemotePeer, is_grpc};
 use super::dashboard;
-use crate::gate::bearer_token;
+use crate::gate::{bearer_token, is_call_of};
 use crate::grpc::router::Router;
 use crate::registry::{ClusterRegistry, DistributionError, is_registry_path, use_password_as_token};
 
@@ -35,7 +37,17 @@ pub(crate) struct Routes {
 
 impl Routes {
     /// Answers a request. Each protocol authenticates its requests, and refuses in its own format.
-    pub(super) async fn answer(&self, peer: &Arc<RemotePeer>, mut request: Request<Incoming>) -> Response<Body> {
+    pub(super) async fn answer(&self, peer: &Arc<RemotePeer>, request: Request<Incoming>) -> Response<Body> {
+        // hyper leaves the body of an answer to HEAD out only for HTTP/1.
+        let omits_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+        let mut response = self.route(peer, request).await;
+        if omits_body && let Some(length @ 1..) = std::mem::take(response.body_mut()).size_hint().exact() {
+            response.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
+        }
+        response
+    }
+
+    async fn route(&self, peer: &Arc<RemotePeer>, mut request: Request<Incoming>) -> Response<Body> {
         peer.origin.label(request.headers_mut());
         match request.uri().path() {
             HEALTH_CHECK if !request.headers().contains_key(AUTHORIZATION) => {
@@ -55,6 +67,9 @@ impl Routes {
     async fn call_grpc(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {
         let method = request.uri().path().rsplit('/').next().unwrap_or_default();
         let pass = peer.admit(bearer_token(request.headers()), method).await?;
+        if is_call_of(local_server::SERVICE_NAME, request.uri().path()) || allows_stale_read(request.uri().path()) {
+            pass.confirm().await?;
+        }
         let Ok(response) = self.grpc.call(request.map(|body| Body::new(pass.upload(body)))).await;
         Ok(pass.watch(response))
     }
@@ -68,6 +83,7 @@ impl Routes {
         use_password_as_token(request.headers_mut())?;
         let action = format!("{} {}", request.method(), request.uri().path());
         let pass = peer.admit(bearer_token(request.headers()), &action).await?;
+        pass.confirm().await?;
         let registry = ClusterRegistry::open(&self.grpc.local, request.headers()).await;
         let registry = registry.ok_or_else(|| Status::unavailable("failed to answer: this node is not a manager"))?;
         let request = request.map(|body| Body::new(pass.upload(body)));
@@ -77,6 +93,7 @@ impl Routes {
     async fn call_docker(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {
         let action = format!("{} {}", request.method(), request.uri().path());
         let pass = peer.admit(bearer_token(request.headers()), &action).await?;
+        pass.confirm().await?;
         let client = LimitedClient::with_token(pass.token, &pass.stored, peer.origin.metadata());
         // A handler continues without its client, and must count as an open call until it ends.
         let (docker, request) = (self.docker.clone(), request.map(|body| pass.upload(body)));

@@ -8,18 +8,30 @@ Generate the stubs first, in the root of Skep's repository:
     python3 -m grpc_tools.protoc -I proto --python_out=stubs --grpc_python_out=stubs proto/skep/v1/*.proto
     PYTHONPATH=stubs python3 deploy/examples/api/service.py
 
-On another machine, set SKEP_HOST=tcp://HOST:PORT and SKEP_TOKEN. SKEP_CA_FILE names a file with
-the output of `skep swarm ca`.
+On another machine, set SKEP_TOKEN, and list all managers as in SKEP_HOST=tcp://A:2378,B:2378,C:2378.
+The program then survives the loss of one. SKEP_CA_FILE names a file with the output of `skep swarm ca`.
 """
 import os
+import socket
 import sys
 import time
 from pathlib import Path
 
 import grpc
+from grpc import StatusCode
 from skep.v1 import automation_pb2, automation_pb2_grpc, changes_pb2, control_pb2, control_pb2_grpc
 
 NAME = f"python-example-{os.getpid()}"
+OPTIONS = [
+    ("grpc.lb_policy_name", "round_robin"),
+    # A manager that loses power closes no connection. Pings end its calls with UNAVAILABLE.
+    ("grpc.keepalive_time_ms", 5_000),
+    ("grpc.keepalive_timeout_ms", 5_000),
+    ("grpc.http2.ping_timeout_ms", 5_000),
+    ("grpc.http2.max_pings_without_data", 0),
+]
+# After these errors, a change may or may not have been made.
+OUTAGES = (StatusCode.UNAVAILABLE, StatusCode.UNKNOWN)
 
 
 def connect(host, token):
@@ -28,19 +40,39 @@ def connect(host, token):
     ca_file = os.environ.get("SKEP_CA_FILE")
     tls = grpc.ssl_channel_credentials(Path(ca_file).read_bytes() if ca_file else None)
     credentials = grpc.composite_channel_credentials(tls, grpc.access_token_call_credentials(token))
-    return grpc.secure_channel(host.removeprefix("tcp://"), credentials)
+    managers = host.replace("tcp://", "").split(",")
+    if len(managers) == 1:
+        return grpc.secure_channel(managers[0], credentials, OPTIONS)
+    addresses = [f"{socket.gethostbyname(name)}:{port}" for name, port in (it.split(":") for it in managers)]
+    # The certificates of all managers have this name.
+    name = ("grpc.ssl_target_name_override", "skep-api")
+    return grpc.secure_channel("ipv4:" + ",".join(addresses), credentials, [*OPTIONS, name])
+
+
+def repeat(method, request, done=None):
+    """Repeats a call during an outage. The code `done` then says that an earlier attempt has worked."""
+    for attempt in range(60):
+        try:
+            return method(request)
+        except grpc.RpcError as error:
+            if attempt > 0 and error.code() == done:
+                return None
+            if error.code() not in OUTAGES:
+                raise
+        time.sleep(0.5)
+    return method(request)
 
 
 def update(control, ref, edit):
-    """Reads a spec, edits it and writes it. Starts again if the service has changed meanwhile."""
+    """Reads a spec, edits it and writes it. Starts again after a conflict, so `edit` may see its own result."""
     while True:
-        service = control.GetService(control_pb2.RefRequest(ref=ref)).service
+        service = repeat(control.GetService, control_pb2.RefRequest(ref=ref)).service
         edit(service.spec)
         request = control_pb2.UpdateServiceRequest(ref=ref, version=service.meta.version, spec=service.spec)
         try:
-            return control.UpdateService(request).service
+            return repeat(control.UpdateService, request).service
         except grpc.RpcError as error:
-            if error.code() != grpc.StatusCode.ABORTED:
+            if error.code() != StatusCode.ABORTED:
                 raise
 
 
@@ -54,32 +86,37 @@ def changes(control, cursor):
                 yield from batch.changes
                 cursor = batch.cursor
         except grpc.RpcError as error:
-            if error.code() != grpc.StatusCode.UNAVAILABLE:
+            if error.code() not in OUTAGES:
                 raise
         time.sleep(0.5)
+
+
+def paint_green(spec):
+    spec.task.container.env[:] = ["COLOR=green"]
 
 
 def main():
     channel = connect(os.environ.get("SKEP_HOST", "unix:///run/skep/skep.sock"), os.environ.get("SKEP_TOKEN"))
     control = control_pb2_grpc.ControlStub(channel)
     automation = automation_pb2_grpc.AutomationStub(channel)
-    cursor = next(control.WatchChanges(changes_pb2.WatchChangesRequest())).cursor
+    cursor = repeat(lambda it: next(control.WatchChanges(it)), changes_pb2.WatchChangesRequest()).cursor
 
     def wait(step, **request):
-        progress = automation.WaitForService(automation_pb2.WaitForServiceRequest(timeout_ms=120_000, **request))
-        print(f"{step}: {progress.running} running")
+        progress = repeat(automation.WaitForService, automation_pb2.WaitForServiceRequest(timeout_ms=120_000, **request))
+        print(f"{step}: {progress.running} running", flush=True)
 
     spec = {"name": NAME, "task": {"container": {"image": "skep/hello"}}}
-    ref = control.CreateService(control_pb2.CreateServiceRequest(spec=spec)).meta.id_text
+    repeat(control.CreateService, control_pb2.CreateServiceRequest(spec=spec), done=StatusCode.ALREADY_EXISTS)
+    ref = repeat(control.GetService, control_pb2.RefRequest(ref=NAME)).service.meta.id_text
     wait("created", ref=ref)
 
-    service = control.ScaleService(control_pb2.ScaleServiceRequest(ref=ref, replicas=2)).service
+    service = repeat(control.ScaleService, control_pb2.ScaleServiceRequest(ref=ref, replicas=2)).service
     wait("scaled", ref=ref, spec_version=service.spec_version)
 
-    service = update(control, ref, lambda spec: spec.task.container.env.append("COLOR=green"))
+    service = update(control, ref, paint_green)
     wait("updated", ref=ref, spec_version=service.spec_version)
 
-    control.RemoveService(control_pb2.RefRequest(ref=ref))
+    repeat(control.RemoveService, control_pb2.RefRequest(ref=ref), done=StatusCode.NOT_FOUND)
     wait("removed", ref=ref, until_removed=True)
 
     for change in changes(control, cursor):

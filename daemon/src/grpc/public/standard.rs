@@ -17,6 +17,7 @@ use tower::Service;
 use tower::util::BoxCloneSyncService;
 
 use crate::gate::{ResponseFuture, refuse};
+use crate::leader_contact::LeaderContact;
 
 /// A reflection service. It is built at its first call, because most nodes never need its memory.
 type Reflection = LazyLock<BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Infallible>>;
@@ -37,6 +38,7 @@ fn reflection() -> Builder<'static> {
 #[derive(Clone, Debug)]
 pub(crate) struct StandardServices {
     health: Arc<HealthService>,
+    reporter: HealthReporter,
 }
 
 impl StandardServices {
@@ -44,6 +46,7 @@ impl StandardServices {
     pub(crate) fn new(mut is_open: watch::Receiver<bool>) -> Self {
         let reporter = HealthReporter::new();
         let health = Arc::new(HealthService::from_health_reporter(reporter.clone()));
+        let services = Self { health, reporter: reporter.clone() };
         is_open.mark_changed();
         tokio::spawn(async move {
             while is_open.changed().await.is_ok() {
@@ -54,7 +57,21 @@ impl StandardServices {
                 }
             }
         });
-        Self { health }
+        services
+    }
+
+    /// Adds the health name that needs a leader.
+    pub(crate) fn with_quorum(self, mut contact: watch::Receiver<LeaderContact>) -> Self {
+        let reporter = self.reporter.clone();
+        contact.mark_changed();
+        tokio::spawn(async move {
+            while contact.changed().await.is_ok() {
+                let has_leader = *contact.borrow() == LeaderContact::Present;
+                let status = if has_leader { ServingStatus::Serving } else { ServingStatus::NotServing };
+                reporter.set_service_status("skep.quorum", status).await;
+            }
+        });
+        self
     }
 
     pub(super) fn call(&self, request: http::Request<Body>) -> ResponseFuture {

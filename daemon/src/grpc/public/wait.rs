@@ -58,7 +58,8 @@ pub(super) async fn for_service(
 async fn asked_version(channel: &CallerChannel, request: &pb::WaitForServiceRequest) -> Result<pb::Service, Status> {
     let name = &request.r#ref;
     let get = || async { channel.control().get_service(pb::RefRequest { r#ref: name.clone() }).await };
-    let service = with_retries(get).await?.service.unwrap_or_default();
+    let patience = if request.timeout_ms == 0 { OUTAGE_MAX } else { Duration::from_millis(request.timeout_ms) };
+    let service = with_retries(get, patience.min(OUTAGE_MAX)).await?.service.unwrap_or_default();
     // An update can fail and be rolled back before the wait begins.
     let rollback = service.update_status.as_ref().and_then(|status| status.rollback.as_ref());
     let spec_version = match request.spec_version {
@@ -128,7 +129,7 @@ async fn follow<T, F: Future<Output = Result<Response<Streaming<T>>, Status>>>(
     let mut last = None;
     let following = async {
         loop {
-            let mut reports = with_retries(&watch).await?;
+            let mut reports = with_retries(&watch, OUTAGE_MAX).await?;
             while let Some(mut progress) = unless_outage(reports.message().await)?.flatten() {
                 if is_over(&mut progress)? {
                     return Ok(progress);
@@ -148,9 +149,12 @@ async fn follow<T, F: Future<Output = Result<Response<Streaming<T>>, Status>>>(
 }
 
 /// Repeats a read while the cluster has no leader.
-async fn with_retries<T, F: Future<Output = Result<Response<T>, Status>>>(call: impl Fn() -> F) -> Result<T, Status> {
+async fn with_retries<T, F: Future<Output = Result<Response<T>, Status>>>(
+    call: impl Fn() -> F,
+    patience: Duration,
+) -> Result<T, Status> {
     let begun = Instant::now();
-    while begun.elapsed() < OUTAGE_MAX {
+    while begun.elapsed() < patience {
         if let Some(response) = unless_outage(call().await)? {
             return Ok(response.into_inner());
         }

@@ -10,6 +10,7 @@ use skep_proto::pb::control_server::Control;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
+use super::heartbeat::with_heartbeat;
 use super::{changes, cluster, node, object, scale, service, specs, stack, task};
 use crate::api::{ApiError, defaults};
 use crate::caller::{Caller, ForwardedBy};
@@ -178,7 +179,11 @@ impl Control for ControlService {
     }
 
     async fn watch_changes(&self, request: Request<pb::WatchChangesRequest>) -> RpcResult<Self::WatchChangesStream> {
-        Ok(Response::new(changes::watch(&self.store, self.authorize(request)?)))
+        let replies = changes::watch(&self.store, self.authorize(request)?);
+        Ok(Response::new(with_heartbeat(replies, |last| pb::ChangeBatch {
+            cursor: last.cursor.clone(),
+            ..Default::default()
+        })))
     }
 
     async fn rollback_service(&self, request: Request<pb::RollbackServiceRequest>) -> RpcResult<pb::ServiceReply> {
@@ -211,14 +216,15 @@ impl Control for ControlService {
     }
 
     async fn watch_service(&self, request: Request<pb::WatchServiceRequest>) -> RpcResult<Self::WatchServiceStream> {
-        Ok(Response::new(service::watch(&self.store, &self.authorize(request)?)?))
+        let replies = service::watch(&self.store, &self.authorize(request)?)?;
+        Ok(Response::new(with_heartbeat(replies, Clone::clone)))
     }
 
     async fn service_logs(&self, request: Request<pb::ServiceLogsRequest>) -> RpcResult<Self::ServiceLogsStream> {
         let warning = request.get_ref().options.and_then(defaults::log_warning);
         let first = stream::iter(warning.map(|warning| Ok(pb::ServiceLogsReply { warning, ..Default::default() })));
         let lines = (self.logs)(task::select_logs(&self.store, self.authorize(request)?)?)?;
-        Ok(Response::new(Box::pin(first.chain(lines))))
+        Ok(Response::new(with_heartbeat(Box::pin(first.chain(lines)), |_| pb::ServiceLogsReply::default())))
     }
 
     async fn run_job(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::RunJobReply> {
@@ -252,7 +258,8 @@ impl Control for ControlService {
     }
 
     async fn watch_node(&self, request: Request<pb::RefRequest>) -> RpcResult<Self::WatchNodeStream> {
-        Ok(Response::new(node::watch(&self.store, &self.authorize(request)?.r#ref)?))
+        let replies = node::watch(&self.store, &self.authorize(request)?.r#ref)?;
+        Ok(Response::new(with_heartbeat(replies, Clone::clone)))
     }
 
     async fn update_node(&self, request: Request<pb::UpdateNodeRequest>) -> RpcResult<pb::NodeEntry> {
@@ -304,7 +311,8 @@ impl Control for ControlService {
     }
 
     async fn watch_objects(&self, request: Request<pb::ListObjectsRequest>) -> RpcResult<Self::WatchObjectsStream> {
-        Ok(Response::new(object::watch(&self.store, &self.authorize(request)?)?))
+        let replies = object::watch(&self.store, &self.authorize(request)?)?;
+        Ok(Response::new(with_heartbeat(replies, |_| pb::ObjectChange { caught_up: true, ..Default::default() })))
     }
 
     async fn update_object(&self, request: Request<pb::UpdateObjectRequest>) -> RpcResult<pb::ObjectReply> {
@@ -345,7 +353,8 @@ impl Control for ControlService {
     }
 
     async fn watch_stack(&self, request: Request<pb::RefRequest>) -> RpcResult<Self::WatchStackStream> {
-        Ok(Response::new(stack::watch(&self.store, self.authorize(request)?.r#ref)))
+        let replies = stack::watch(&self.store, self.authorize(request)?.r#ref);
+        Ok(Response::new(with_heartbeat(replies, Clone::clone)))
     }
 
     async fn get_backup(&self, request: Request<pb::Empty>) -> RpcResult<Self::GetBackupStream> {

@@ -8,6 +8,7 @@
 mod changes;
 mod cluster;
 pub mod control;
+mod heartbeat;
 mod node;
 mod object;
 mod scale;
