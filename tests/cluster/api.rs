@@ -85,6 +85,7 @@ fn stock_clients_automate_a_swarm() {
     let [remote, ci] = tokens.each_ref().map(|token| Client { token: Some(token.trim()), ..local });
     thread::scope(|scope| {
         scope.spawn(|| local.run(&check("services")));
+        scope.spawn(|| local.run(&check("defaults")));
         scope.spawn(|| ci.run(&check(&format!("compose {}", server_file.display()))));
         let script = grpcurl.map(|_| "deploy/examples/api/service.sh".to_owned());
         for example in [format!("{PYTHON} deploy/examples/api/service.py")].into_iter().chain(script) {
@@ -96,7 +97,35 @@ fn stock_clients_automate_a_swarm() {
             check_standard_services(local);
         }
     });
+    let refused = machine.column(&["audit", "-f", "action=DeployCompose"], "{{.Object}}");
+    assert!(refused.contains(&"stack bank".to_owned()), "{refused:?}");
+    check_lost_manager(remote);
     check_failover(&mut swarm);
+}
+
+/// Pulls the cable of the leader while the example runs. The client gets no sign of that.
+fn check_lost_manager(client: Client<'_>) {
+    let Swarm { machines, network, .. } = client.swarm;
+    let lost = &machines[client.swarm.leader()];
+    let all: Vec<_> = machines.iter().map(|it| format!("{}:{API_PORT}", it.address)).collect();
+    let mut example =
+        client.command(&format!("SKEP_HOST=tcp://{} {PYTHON} deploy/examples/api/service.py", all.join(",")));
+    let mut python = example.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(python.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().unwrap(), "created: 1 running");
+    network.cable(lost, false);
+    assert!(lines.any(|line| line == "updated: 2 running"));
+    let known = client.token.unwrap();
+    for token in [known, &format!("{}{}", &known[..known.len() - 25], "0".repeat(25))] {
+        let url = format!("https://{}:{API_PORT}/_ping", lost.address);
+        wait_for("the lost manager to refuse a decision", SOON, || {
+            let curl = lost.run(&["curl", "-skI", "--http2", "--noproxy", "*", "--oauth2-bearer", token, &url]);
+            (curl.status.success() && curl.stdout.starts_with(b"HTTP/2 503")).then_some(())
+        });
+    }
+    network.cable(lost, true);
+    assert!(python.wait().unwrap().success());
+    wait_for("the return of the manager", SOON, || (lost.skep(&["node", "ls"]).code == 0).then_some(()));
 }
 
 fn run_example(client: Client<'_>, example: &str) {

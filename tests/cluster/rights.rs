@@ -2,6 +2,7 @@
 //! these tests use the local one. `remote.rs` tests the way over TLS.
 
 mod calls;
+mod names;
 mod specs;
 
 use std::fs;

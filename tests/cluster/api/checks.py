@@ -78,6 +78,25 @@ def services():
     assert "stop_grace_ms" in create("idle", replicated={}).warnings[0]
 
 
+def defaults():
+    secret = {"name": "pw", "secret": {"data": b"readable"}}
+    control.CreateObject(c.CreateObjectRequest(spec=secret))
+    container = {"image": "busybox", "user": "1000", "command": ["cat", "/run/secrets/pw"], "secrets": [{"name": "pw"}]}
+    create("reader", task={"container": container}, replicated_job={}, job={"backoff_limit": 0})
+    wait("reader")
+    assert get("reader").spec.task.container.image_digest
+    replies = control.ServiceLogs(c.ServiceLogsRequest(refs=["reader"]))
+    assert [line.data for reply in replies for line in reply.lines] == [b"readable"]
+
+    create("yearly", replicated_job={}, job={"schedule": {"cron": "0 12 1 7 *", "timezone": "Europe/Berlin"}})
+    moved = update(control, "yearly", lambda spec: setattr(spec.job.schedule, "timezone", "Asia/Tokyo"))
+    assert moved.spec.job.schedule.timezone_rule == "JST-9"
+
+    batches = control.WatchChanges(w.WatchChangesRequest())
+    next(batches)
+    assert any(batch.cursor and not batch.changes for batch in batches), "an idle stream has heartbeats"
+
+
 SHOP = """
 services:
   web:
@@ -140,6 +159,9 @@ def compose(server_file):
 
     refused("PERMISSION_DENIED", "bank", lambda: deploy("not even YAML: [", name="bank"))
     refused("PERMISSION_DENIED", "bind", lambda: deploy(web(f"volumes: ['{server_file}:/file']")))
+    two = "services: {a: {image: skep/hello, pid: host}, b: {image: skep/hello, cap_add: [ALL], env_file: absent}}"
+    problems = "\n".join(deploy(two, dry_run=True).problems)
+    assert all(text in problems for text in ["host-namespaces", "capabilities", "absent"]), problems
     refused("PERMISSION_DENIED", "", lambda: create("outside"))
     control.RemoveStack(c.RefRequest(ref="shop"))
     wait_for_shop(until_removed=True)
