@@ -20,10 +20,16 @@ use crate::gate::ResponseFuture;
 pub(super) const CREATE_SERVICE: &str = "/skep.v1.Control/CreateService";
 pub(super) const UPDATE_SERVICE: &str = "/skep.v1.Control/UpdateService";
 
+/// The field that both requests have in common.
+#[derive(Message)]
+struct ZerosField {
+    #[prost(enumeration = "pb::Zeros", tag = "540")]
+    zeros: i32,
+}
+
 // Numbers of fields. Most requests need no lookup, and are passed on without decoding them.
 const SPEC_OF_CREATE: u32 = 1;
 const SPEC_OF_UPDATE: u32 = 3;
-const MODES_OF_SPEC: [u32; 4] = [4, 5, 9, 10];
 const CONTAINER_OF_SPEC: [u32; 2] = [3, 1];
 const IMAGE: u32 = 1;
 const IMAGE_DIGEST: u32 = 16;
@@ -73,9 +79,12 @@ fn needs_digest(request: &[u8], is_new: bool) -> Option<bool> {
     let spec = field_content(request, &[if is_new { SPEC_OF_CREATE } else { SPEC_OF_UPDATE }])?;
     let container = field_content(spec, &CONTAINER_OF_SPEC)?;
     let text = |number| field_content(container, &[number]).filter(|text| !text.is_empty());
-    let has_mode = MODES_OF_SPEC.iter().any(|mode| field_content(spec, &[*mode]).is_some());
+    let wants_defaults = || match ZerosField::decode(request).map(|field| field.zeros()) {
+        Ok(pb::Zeros::Unspecified) => pb::ServiceSpec::decode(spec).is_ok_and(|spec| !spec.is_complete()),
+        zeros => zeros == Ok(pb::Zeros::Default),
+    };
     let has_other_image = text(DERIVED_OFFSET + IMAGE).is_some_and(|resolved| Some(resolved) != text(IMAGE));
-    Some(has_other_image || (is_new && !has_mode && text(IMAGE_DIGEST).is_none()))
+    Some(has_other_image || (text(IMAGE_DIGEST).is_none() && wants_defaults()))
 }
 
 /// Returns the body of the request with new digests, and the warnings about them.
