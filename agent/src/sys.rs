@@ -38,7 +38,7 @@ pub trait Executor: Send + Sync + 'static {
     /// Sets the data to which slots are bound. Later tasks start on no other data with these names.
     /// Must not block.
     #[doc(hidden)]
-    fn bind_data(&self, _copies: &[pb::BoundCopy]) {}
+    fn bind_data(&self, _bound: &pb::BoundCopies) {}
 
     /// Waits until the volumes or the watched paths differ from the last description.
     async fn data_changed(&self) {

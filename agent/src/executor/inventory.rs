@@ -80,8 +80,10 @@ impl Inventory {
     }
 
     /// Replaces the list of the data to which slots are bound.
-    pub(super) fn bind(&self, copies: &[pb::BoundCopy]) {
-        let copies = copies.iter().cloned().map(|pb::BoundCopy { source, service, id, is_filled, is_in_use }| {
+    pub(super) fn bind(&self, bound: &pb::BoundCopies) {
+        let [given_up, restored] = [&bound.given_up, &bound.restored].map(|list| pb::CopyEvent::read_all(list));
+        self.0.containers.volumes().edit_bindings(|bindings| bindings.add_given_up(given_up, &restored));
+        let copies = bound.copies.iter().cloned().map(|pb::BoundCopy { source, service, id, is_filled, is_in_use }| {
             BoundCopy { source, service, id: DataId::new(id), is_filled, is_in_use }
         });
         self.0.containers.volumes().bind(copies.collect());
@@ -151,6 +153,7 @@ impl InventoryState {
 
         let mut data = NodeData { is_complete: true, stacks: stacks(&volumes), ..NodeData::default() };
         data.marks.deleted.clone_from(&bindings.deleted);
+        data.marks.given_up.clone_from(&bindings.given_up);
         data.marks.kept_for = kept_for;
         if let Some(round) = round {
             self.skip_idle(&mut volumes, &bound, round, &mut data);

@@ -229,8 +229,8 @@ impl Executor for RuntimeExecutor {
         self.inventory.watch_paths(paths);
     }
 
-    fn bind_data(&self, copies: &[pb::BoundCopy]) {
-        self.inventory.bind(copies);
+    fn bind_data(&self, bound: &pb::BoundCopies) {
+        self.inventory.bind(bound);
     }
 
     async fn data_changed(&self) {

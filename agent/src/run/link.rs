@@ -158,7 +158,7 @@ impl SessionLink {
                     executor.watch_paths(watched.paths.clone());
                 }
                 if let Some(bound) = bound_copies {
-                    executor.bind_data(&bound.copies);
+                    executor.bind_data(bound);
                 }
             }
             FromManager::UsageRequest(request) => self.measure(request.clone(), Arc::clone(executor)),

@@ -234,7 +234,7 @@ fn described(description: &NodeDescription) -> usize {
     let data = &description.data;
     let sources = data.volumes.keys().chain(data.paths.keys()).chain(&data.stacks).map(|name| name.len() + 8);
     let marks = data.marks.sources.keys().map(|name| name.len() + 32).sum::<usize>()
-        + (data.marks.deleted.len() + data.marks.kept_for.len()) * 32;
+        + (data.marks.deleted.len() + data.marks.kept_for.len() + data.marks.given_up.len()) * 32;
     128 + description.hostname.len() + description.trouble.len() + labels.chain(sources).sum::<usize>() + marks
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::data_mark::{DataContent, DataId, DataMark, DataMarks};
+use crate::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, DataMarks};
 use crate::model::{DataKind, NodeData};
 use crate::pb;
 
@@ -51,7 +51,12 @@ impl From<pb::DataMarks> for DataMarks {
     fn from(part: pb::DataMarks) -> Self {
         let sources = part.sources.into_iter().map(|(source, mark)| (source, mark.into())).collect();
         let kept_for = part.kept_for.iter().filter_map(|id| id.parse().ok()).collect();
-        Self { sources, deleted: part.deleted.into_iter().filter_map(DataId::new).collect(), kept_for }
+        Self {
+            sources,
+            deleted: part.deleted.into_iter().filter_map(DataId::new).collect(),
+            kept_for,
+            given_up: pb::CopyEvent::read_all(&part.given_up),
+        }
     }
 }
 
@@ -59,7 +64,27 @@ impl From<&DataMarks> for pb::DataMarks {
     fn from(part: &DataMarks) -> Self {
         let sources = part.sources.iter().map(|(source, mark)| (source.clone(), (*mark).into())).collect();
         let kept_for = part.kept_for.iter().map(ToString::to_string).collect();
-        Self { sources, deleted: part.deleted.iter().map(|id| id.get()).collect(), kept_for }
+        Self {
+            sources,
+            deleted: part.deleted.iter().map(|id| id.get()).collect(),
+            kept_for,
+            given_up: pb::CopyEvent::list(&part.given_up),
+        }
+    }
+}
+
+#[doc(hidden)]
+impl pb::CopyEvent {
+    /// Returns the messages for some events.
+    #[must_use]
+    pub fn list(events: &CopyEvents) -> Vec<Self> {
+        events.iter().map(|(id, &(epoch, index))| Self { id: id.get(), epoch, index }).collect()
+    }
+
+    /// Returns the events of the messages that have an id.
+    #[must_use]
+    pub fn read_all(events: &[Self]) -> CopyEvents {
+        events.iter().filter_map(|event| Some((DataId::new(event.id)?, (event.epoch, event.index)))).collect()
     }
 }
 

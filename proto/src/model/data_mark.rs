@@ -11,6 +11,9 @@ pub const DELETED_MAX: usize = 1_024;
 /// Identifies data on all nodes. A move carries the id along, and any other copy gets a new one.
 pub type DataId = NonZeroU64;
 
+/// For some copies, the epoch and the Raft index at which a slot has got or left them.
+pub type CopyEvents = BTreeMap<DataId, (u64, u64)>;
+
 /// Says whether a directory has files. The order is that of knowledge: a slot remembers the highest
 /// value that a node has reported for its data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +57,8 @@ pub struct DataMarks {
     pub deleted: Vec<DataId>,
     /// The services whose tasks have written to a `VOLUME` of their image without a mount.
     pub kept_for: BTreeSet<ServiceId>,
+    /// The last copies that users have given up.
+    pub given_up: CopyEvents,
 }
 
 /// Returns whether the managers give this reason for a task that waits for its data. Each such

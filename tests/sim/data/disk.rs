@@ -96,6 +96,7 @@ impl DataDisk {
     pub(crate) fn report(&self) -> NodeData {
         let mut data = NodeData { is_complete: true, ..NodeData::default() };
         data.marks.deleted.clone_from(&self.bindings.deleted);
+        data.marks.given_up.clone_from(&self.bindings.given_up);
         for (name, copy) in self.visible.copies.iter().filter(|(name, _)| !is_path(name)) {
             let kind = if copy.state == CopyState::Old { DataKind::Old } else { DataKind::Local };
             data.volumes.insert(name.clone(), kind);
@@ -131,6 +132,8 @@ impl DataDisk {
                 is_filled,
                 is_in_use,
             };
+            let [given_up, restored] = [&bound.given_up, &bound.restored].map(|list| pb::CopyEvent::read_all(list));
+            self.bindings.add_given_up(given_up, &restored);
             self.bindings.copies = bound.copies.into_iter().map(copy).collect();
         }
     }
@@ -145,7 +148,7 @@ impl DataDisk {
     pub(crate) fn mount(&mut self, rng: &mut SimRng, task: &TaskData) -> Result<&mut DataCopy, Fault> {
         let refused = |reason| Fault { kind: FaultKind::Node, reason };
         let required = required_copies(&self.bindings, &task.service_name, &task.source);
-        let refusal = data_refusal(&required, &task.service_name, Some(self.mark(&task.source)));
+        let refusal = data_refusal(&required, &self.bindings.stale, &task.service_name, Some(self.mark(&task.source)));
         if let Some(reason) = refusal.filter(|_| task.is_guarded) {
             return Err(refused(reason));
         }

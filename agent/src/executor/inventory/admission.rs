@@ -3,7 +3,7 @@
 
 use skep_engine::volume::{BoundCopy, DataBindings};
 use skep_proto::model::data::source_text;
-use skep_proto::model::data_mark::{DataContent, DataMark};
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 
 use crate::order::DATA_REFUSED;
 
@@ -18,19 +18,22 @@ pub fn required<'a>(bindings: &'a DataBindings, service: &str, source: &str) -> 
 }
 
 /// Returns why a task of `service` must not start, or `None` if it may. `seen` is `None` if the mark
-/// of the source is unknown.
+/// of the source is unknown. `stale` comes from the bindings.
 #[must_use]
-pub fn refusal(required: &[&BoundCopy], service: &str, seen: Option<DataMark>) -> Option<String> {
+pub fn refusal(required: &[&BoundCopy], stale: &[DataId], service: &str, seen: Option<DataMark>) -> Option<String> {
     let used = |copy: &BoundCopy| {
         let content = if copy.is_filled { DataContent::Filled } else { DataContent::Empty };
         DataMark { id: copy.id, generation: 0, content }
     };
-    if required.iter().any(|copy| seen.unwrap_or_default().satisfies(used(copy))) {
+    let is_stale =
+        |copy: &BoundCopy| copy.service.eq_ignore_ascii_case(service) && copy.id.is_some_and(|id| stale.contains(&id));
+    if required.iter().any(|copy| !is_stale(copy) && seen.unwrap_or_default().satisfies(used(copy))) {
         return None;
     }
     let copy = required.iter().max_by_key(|copy| (seen.is_some_and(|seen| seen.id == copy.id), copy.is_in_use))?;
     let (source, owner) = (source_text(&copy.source), &copy.service);
     let problem = match seen {
+        _ if is_stale(copy) => "was given up later",
         None => "cannot be identified",
         Some(seen) if seen.id.is_none() => "is missing",
         Some(seen) if seen.id == copy.id => "is empty again",
@@ -46,14 +49,14 @@ pub fn refusal(required: &[&BoundCopy], service: &str, seen: Option<DataMark>) -
 #[cfg(test)]
 mod tests {
     use skep_proto::model::data_mark::DataContent::{Empty, Filled, Scratch};
-    use skep_proto::model::data_mark::DataId;
 
     use super::*;
 
     #[test]
     fn task_starts_only_on_the_bound_data() {
-        // The entries are pairs of a service and an id. The task belongs to `DB`, and id 9 was deleted.
-        let table: [(&[(&str, u64)], _, _); 13] = [
+        // The entries are pairs of a service and an id. The task belongs to `DB`. Id 8 is stale, and 9 was deleted.
+        let table: [(&[(&str, u64)], _, _); 14] = [
+            (&[("db", 8)], Some((8, Filled)), Some("was given up")),
             (&[], Some((0, Empty)), None),
             (&[("db", 1)], Some((1, Filled)), None),
             (&[("db", 1)], Some((1, Scratch)), None),
@@ -79,10 +82,11 @@ mod tests {
             let bindings = DataBindings {
                 copies: copies.collect(),
                 deleted: DataId::new(9).into_iter().collect(),
-                emptied: Vec::new(),
+                stale: DataId::new(8).into_iter().collect(),
+                ..DataBindings::default()
             };
             let mark = seen.map(|(id, content)| DataMark { id: DataId::new(id), generation: 0, content });
-            let found = refusal(&required(&bindings, "DB", "data"), "DB", mark);
+            let found = refusal(&required(&bindings, "DB", "data"), &bindings.stale, "DB", mark);
             let fits = found.as_ref().map(|text| expected.is_some_and(|part| text.contains(part)));
             assert_eq!(fits, expected.map(|_| true), "{entries:?} {seen:?}: {found:?}");
         }

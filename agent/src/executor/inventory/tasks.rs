@@ -178,7 +178,7 @@ impl Inventory {
         let seen = self.look_now(sources, RESPONSE_TIME_MAX).await;
         for (source, required) in entries {
             let mark = seen.get(source).map(|seen| self.0.tasks.lock().with_scratch(seen.mark));
-            if let Some(reason) = refusal(&required, &data.service, mark) {
+            if let Some(reason) = refusal(&required, &bindings.stale, &data.service, mark) {
                 self.check_now();
                 return Err(ExecError { action: "check the data", kind: FaultKind::Node, source: reason.into() });
             }

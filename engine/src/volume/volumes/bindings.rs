@@ -1,7 +1,7 @@
 //! Remembers which volumes and paths of this machine hold the data of services, and which volumes
 //! users have deleted. Both lists are stored, so they hold while the managers are away.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +17,9 @@ const FILE: &str = "engine/bound-data.json";
 
 /// Maximum number of deleted volumes that are remembered. The oldest is forgotten first.
 const DELETED_MAX: usize = 1_024;
+
+/// For some ids of data, an epoch and a Raft index of the managers.
+type CopyEvents = BTreeMap<NonZeroU64, (u64, u64)>;
 
 /// Binds a service to a volume or path of this machine.
 #[doc(hidden)]
@@ -47,6 +50,10 @@ pub struct DataBindings {
     /// The ids of the data that applications have emptied during a shutdown of the machine. An id stays
     /// for as long as a binding expects files in it.
     pub emptied: Vec<NonZeroU64>,
+    /// The last copies that users have given up, on any node.
+    pub given_up: CopyEvents,
+    /// The copies that are bound only because the managers have returned to an older state.
+    pub stale: Vec<NonZeroU64>,
 }
 
 /// The way in which a user removes a volume.
@@ -58,6 +65,15 @@ pub(super) enum Removal {
 }
 
 impl DataBindings {
+    /// Remembers more copies that users have given up, and finds the stale ones among `restored`.
+    pub fn add_given_up(&mut self, given_up: CopyEvents, restored: &CopyEvents) {
+        let mut all: Vec<_> = std::mem::take(&mut self.given_up).into_iter().chain(given_up).collect();
+        all.sort_by_key(|(_, at)| *at);
+        self.given_up.extend(all.split_off(all.len().saturating_sub(DELETED_MAX)));
+        let stale = restored.iter().filter(|(id, bound)| self.given_up.get(id).is_some_and(|at| at > bound));
+        self.stale = stale.map(|(id, _)| *id).collect();
+    }
+
     /// Checks that no service needs a volume. Returns whether the removal ends the claims on the
     /// volume, so that a service of the same name starts anew.
     pub(super) fn allow(&self, name: &str, volume: &StoredVolume, removal: Removal) -> Result<bool, VolumeError> {
@@ -136,6 +152,14 @@ impl Volumes {
             bindings.copies = copies;
             state.has_unstored_bindings = true;
         }
+    }
+
+    /// Changes the bindings in memory. Does not block. The caller then calls [`Self::store_bindings`].
+    pub fn edit_bindings(&self, edit: impl FnOnce(&mut DataBindings)) {
+        let mut state = self.inner.state.lock();
+        let before = Arc::clone(&state.bindings);
+        edit(Arc::make_mut(&mut state.bindings));
+        state.has_unstored_bindings |= state.bindings != before;
     }
 
     /// Stores that applications have emptied some data.

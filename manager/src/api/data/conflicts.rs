@@ -97,6 +97,7 @@ impl<'a> DataStory<'a> {
                 {
                     None
                 }
+                TieCause::Claim(old) if self.state.is_given_up(old) => None,
                 TieCause::Claim(old) => Some(format!("new data, because its {text} on node {} is gone", old.hostname)),
                 TieCause::Moved(old) => {
                     Some(format!("new data, because node {} has only an old copy of {text}", name_of(self.state, old)))
@@ -213,7 +214,7 @@ pub fn admit(
         }
         let old = other.claim;
         let own = story.view.new_claim(&old.source, other.target, Slot::Replica(1), old.node);
-        claims.push(DataClaim { mark: old.mark, since: old.since, rival: old.service.clone(), ..own });
+        claims.push(DataClaim { mark: old.mark, rival: old.service.clone(), ..own }.with_history_of(old));
         warnings.push(format!("service {name} would write {text}, so it waits unless this deploy has both services"));
     }
     // The tasks of a stack wait for a decision instead, and say so themselves.

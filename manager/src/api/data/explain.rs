@@ -130,7 +130,10 @@ impl DataStory<'_> {
         let is_usable =
             |node: &NodeId| self.absence(*node).is_none() && !matches!(slot, Slot::Node(own) if own != *node);
         let holders = self.state.data_holders(source).map(|(node, _)| node);
-        holders.filter(is_usable).find(|node| self.view.has_files(*node, source))
+        let claim = self.state.claims().get(source, slot, &self.spec.name.folded());
+        let stale = claim.filter(|it| self.state.is_given_up(it)).map(|it| self.state.nodes_with_data(it));
+        let stale = stale.unwrap_or_default();
+        holders.filter(is_usable).find(|node| !stale.contains(node) && self.view.has_files(*node, source))
     }
 
     fn wait_for_node(&self, node: NodeId, hostname: &str, source: &str) -> Option<Wait> {
@@ -148,6 +151,13 @@ impl DataStory<'_> {
         let (subject, cure) = match (tie.cause, tie.nodes.first()) {
             _ if self.is_available(tie) => return None,
             (_, Some(node)) => return self.wait_for_node(*node, &name_of(self.state, *node), &tie.source),
+            (TieCause::Claim(claim), _) if self.state.is_given_up(claim) => (
+                format!(
+                    "a decision, because the managers have an older state, and {} was given up since then",
+                    place_of(self.state, claim)
+                ),
+                "find the newer copy with `skep volume ls --cluster`".to_owned(),
+            ),
             (TieCause::Claim(claim), _) => return self.wait_for_lost(claim),
             (TieCause::Moved(node), _) => return Some(self.wait_for_newer(node, &tie.source)),
             (TieCause::Replaces(old), _) => (

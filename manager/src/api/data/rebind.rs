@@ -107,7 +107,10 @@ impl<'a> DataStory<'a> {
                 claim.mark = mark_on(node, &open.source).unwrap_or_default();
             }
             match ties.iter().find(|tie| tie.target == open.target).map(|tie| tie.cause) {
-                Some(TieCause::Claim(old)) => claims.extend(self.partners_of(old, &claim)),
+                Some(TieCause::Claim(old)) => {
+                    claim.replaces = old.mark.id.or(old.replaces);
+                    claims.extend(self.partners_of(old, &claim));
+                }
                 Some(TieCause::Rival(hold)) if hold.slot != slot => {
                     claims.push(DataClaim { rival: String::new(), ..hold.clone() });
                 }
@@ -129,8 +132,10 @@ impl<'a> DataStory<'a> {
             is_same_copy && can_follow && other.service != new.service && other.stack == new.stack && !runs(other)
         };
         let partners = self.state.claims().on_source(&old.source).filter(is_partner).cloned();
-        let DataClaim { node, mark, is_shared, since, .. } = *new;
-        partners.map(|it| DataClaim { node, hostname: new.hostname.clone(), mark, is_shared, since, ..it }).collect()
+        let DataClaim { node, mark, is_shared, .. } = *new;
+        partners
+            .map(|it| DataClaim { node, hostname: new.hostname.clone(), mark, is_shared, ..it }.with_history_of(new))
+            .collect()
     }
 
     /// Returns the sources of a slot whose data is not on a node.

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skep_proto::model::data_mark::{DataContent, DataId, DataMark, DataMarks};
+use skep_proto::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, DataMarks};
 use skep_proto::model::mount::BindOptions;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{
-    Availability, DataKind, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName, ServiceSpec,
-    Slot, Task, TaskState,
+    Availability, Cluster, DataKind, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName,
+    ServiceSpec, Slot, Task, TaskState,
 };
 use skep_proto::pb::{self, DataChoice};
 
@@ -18,7 +18,7 @@ use crate::api::service_progress::placement_reason;
 use crate::api::single_writer::check_removal;
 use crate::fixture::{World, node_id, nodes, replicated};
 use crate::stack::deploy::deploy;
-use crate::store::{Change, DataView};
+use crate::store::{Change, DataView, State};
 use crate::{orchestrator, scheduler};
 
 const SOURCES: [&str; 2] = ["data", "/srv/db"];
@@ -30,6 +30,7 @@ struct Swarm {
     world: World,
     disks: BTreeMap<u32, Disk>,
     deleted: Vec<DataId>,
+    given_up: BTreeMap<u32, CopyEvents>,
     last_id: u64,
 }
 
@@ -64,7 +65,13 @@ impl Swarm {
     fn new() -> Self {
         let mut world = World::new(3);
         world.create_cluster(2);
-        Self { world, disks: (1..=3).map(|node| (node, Disk::new())).collect(), deleted: Vec::new(), last_id: 0 }
+        Self {
+            world,
+            disks: (1..=3).map(|node| (node, Disk::new())).collect(),
+            deleted: Vec::new(),
+            given_up: BTreeMap::new(),
+            last_id: 0,
+        }
     }
 
     /// Starts a service, and returns the node and the id of its first copy.
@@ -98,12 +105,19 @@ impl Swarm {
 
     fn report(&mut self) {
         for (node, disk) in &self.disks {
+            let given_up = self.given_up.entry(*node).or_default();
             let Some(node) = self.world.state.node(node_id(*node)).filter(|it| it.has_contact()) else { continue };
             let Node { id, status, mut description, .. } = Node::clone(node);
             let mut disk = disk.clone();
             disk.entry("/srv/db".to_owned()).or_insert((DataKind::Missing, DataMark::default()));
             let sources = disk.iter().map(|(source, (_, mark))| (source.clone(), *mark)).collect();
-            let marks = DataMarks { sources, deleted: self.deleted.clone(), ..DataMarks::default() };
+            given_up.extend(pb::CopyEvent::read_all(&self.world.state.bound_copies(id).given_up));
+            let marks = DataMarks {
+                sources,
+                given_up: given_up.clone(),
+                deleted: self.deleted.clone(),
+                ..DataMarks::default()
+            };
             disk.insert("/srv/agent.sock".to_owned(), (DataKind::Shared, DataMark::default()));
             let (paths, volumes) =
                 disk.into_iter().map(|(name, it)| (name, it.0)).partition(|it| it.0.starts_with('/'));
@@ -224,6 +238,15 @@ impl Swarm {
         self.world.update(service, |stored| *stored = spec);
         self.settle();
         service
+    }
+
+    /// Returns the managers to an older state, in a new epoch.
+    fn restore(&mut self, backup: State) {
+        let mut cluster = Cluster::clone(backup.cluster().unwrap());
+        cluster.epoch = cluster.epoch.next(self.world.now);
+        self.world.state = backup;
+        self.world.apply(vec![Change::PutCluster(Box::new(cluster))]);
+        self.settle();
     }
 
     fn named(&self, name: &str) -> ServiceId {
@@ -653,4 +676,22 @@ fn node_learns_which_of_its_data_is_bound_and_whether_the_service_exists() {
     swarm.remove(service);
     assert_eq!(swarm.world.state.bound_copies(node_id(home)).copies, [copy(false)]);
     assert!(swarm.world.state.claims().get("data", Slot::Replica(1), "db").is_some());
+}
+
+#[test]
+fn restore_does_not_return_a_slot_to_a_copy_that_was_given_up() {
+    for (source, wants_old) in [("data", false), ("data", true), ("/srv/db", false)] {
+        let (mut swarm, service, old) = Swarm::with(db(source));
+        let backup = swarm.world.state.clone();
+        swarm.lose(old.0);
+        swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
+        let new = swarm.copies(service)[0];
+        swarm.restore(backup);
+        assert_eq!(swarm.copies(service), []);
+        assert!(swarm.reason(service).contains(&format!("use-copy db --node n{}", new.0)), "{}", swarm.reason(service));
+        let wanted = if wants_old { old } else { new };
+        swarm.choose("db", DataChoice::UseCopy, &format!("n{}", wanted.0)).unwrap();
+        swarm.restore(swarm.world.state.clone());
+        assert_eq!(swarm.copies(service), [wanted]);
+    }
 }

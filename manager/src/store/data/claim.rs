@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::convert::ConvertError;
-use skep_proto::model::data_mark::{DataContent, DataMark};
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{Moment, NodeId, Slot};
 use skep_proto::pb;
 
@@ -36,6 +36,10 @@ pub struct DataClaim {
     pub is_external: bool,
     /// The Raft index at which the slot has got this copy.
     pub since: u64,
+    /// The epoch of `since`.
+    pub epoch: u64,
+    /// The copy that a user has given up for this one.
+    pub replaces: Option<DataId>,
     /// For a removed node, the time at which it went down.
     pub lost_at: Moment,
     /// The Raft index at which the service was removed, or 0.
@@ -53,6 +57,11 @@ impl DataClaim {
 
     pub(in crate::store) fn key(&self) -> ClaimKey {
         (self.source.clone(), self.slot, self.service.clone())
+    }
+
+    /// Returns this claim with the history of another claim on the same copy.
+    pub(crate) fn with_history_of(self, other: &Self) -> Self {
+        Self { since: other.since, epoch: other.epoch, replaces: other.replaces, ..self }
     }
 
     /// Returns whether the slot has written files to its copy.
@@ -113,6 +122,11 @@ impl ClaimTable {
         starting_at(&self.claims, source, Slot::Replica(0))
     }
 
+    /// Returns the claims on a source, without those of global services, which never leave their nodes.
+    pub(super) fn of_replicas<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+        self.on_source(source).take_while(|claim| matches!(claim.slot, Slot::Replica(_)))
+    }
+
     /// Returns the claims that one slot of any service has on a source.
     pub(crate) fn on_slot<'a>(&'a self, source: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
         starting_at(&self.claims, source, slot).take_while(move |claim| claim.slot == slot)
@@ -167,6 +181,8 @@ impl From<&DataClaim> for pb::DataClaim {
             since: claim.since,
             left: claim.left,
             lost_at: claim.lost_at.0,
+            epoch: claim.epoch,
+            replaces: claim.replaces.map_or(0, DataId::get),
             rival: claim.rival.clone(),
         }
     }
@@ -192,6 +208,8 @@ impl TryFrom<pb::DataClaim> for DataClaim {
             since: claim.since,
             left: claim.left,
             lost_at: Moment(claim.lost_at),
+            epoch: claim.epoch,
+            replaces: DataId::new(claim.replaces),
             rival: claim.rival,
         })
     }

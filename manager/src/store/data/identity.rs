@@ -135,8 +135,7 @@ impl State {
     fn claims_concerning(&self, id: NodeId) -> Vec<&DataClaim> {
         let mut all: Vec<&DataClaim> = self.claims.on_node(id).collect();
         for (source, mark) in self.node(id).iter().flat_map(|node| &node.description.data.marks.sources) {
-            // The slots of a global service come last, and never leave their nodes.
-            let claims = self.claims.on_source(source).take_while(|claim| matches!(claim.slot, Slot::Replica(_)));
+            let claims = self.claims.of_replicas(source);
             all.extend(claims.filter(|claim| claim.node != id && mark.id.is_some() && claim.mark.id == mark.id));
         }
         all
@@ -146,6 +145,7 @@ impl State {
     pub(crate) fn bound_copies(&self, node: NodeId) -> pb::BoundCopies {
         let mut seen = BTreeSet::new();
         let mut claims = self.claims_concerning(node);
+        let restored = pb::CopyEvent::list(&self.restored_copies(&claims));
         claims.retain(|claim| {
             !claim.is_void() && seen.insert((&claim.source, &claim.service, claim.mark.id, claim.mark.content))
         });
@@ -166,7 +166,7 @@ impl State {
                 copies.push(pb::BoundCopy { id: 0, ..copy(claim) });
             }
         }
-        pb::BoundCopies { copies }
+        pb::BoundCopies { copies, given_up: pb::CopyEvent::list(&self.given_up_copies(node)), restored }
     }
 
     /// Returns whether a slot of the service has left files on the disk of a node.

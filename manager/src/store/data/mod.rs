@@ -7,7 +7,8 @@
 //!   `identity.rs`). So a failed mount, a deleted volume, a namesake and an old state of the managers
 //!   need no rules of their own. Each node gets its claims, and checks them again before a start.
 //! - **Names** find the data only the first time, and for tasks that only read (`needs.rs`).
-//! - **Invariant.** A slot leaves its files only if a user has said so, once or in the spec.
+//! - **Invariant.** A slot leaves its files only if a user has said so, once or in the spec. A restore
+//!   does not take that back (`given_up.rs`).
 //! - **Why a claim names its service.** It must outlive the service and the node, so it cannot be a
 //!   part of either.
 //! - **Without identities.** Nodes of older versions report none, and earlier feature levels store
@@ -17,6 +18,7 @@
 
 mod binding;
 mod claim;
+mod given_up;
 mod identity;
 mod index;
 mod kept;

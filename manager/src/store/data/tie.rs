@@ -67,8 +67,10 @@ impl<'a> DataView<'a> {
             (None, Some(_)) => return None,
             (None, None) => self.first_cause(mount, &source, target, slot)?,
         };
-        let nodes =
-            if let TieCause::Claim(claim) = cause { self.state.nodes_with_data(claim) } else { BTreeSet::new() };
+        let nodes = match cause {
+            TieCause::Claim(claim) if !self.state.is_given_up(claim) => self.state.nodes_with_data(claim),
+            _ => BTreeSet::new(),
+        };
         Some(DataTie { source, target, nodes, cause })
     }
 
@@ -256,6 +258,8 @@ impl<'a> DataView<'a> {
             is_shared: self.kind(node, source) == Some(DataKind::Shared),
             is_external: self.task.data_mounts().any(|mount| mount.source == source && mount.is_external(self.spec)),
             since: self.state.index(),
+            epoch: self.state.epoch_of_claims(),
+            replaces: None,
             lost_at: Moment(0),
             left: 0,
             rival: String::new(),

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::data_mark::DataMark;
-use skep_proto::model::{DataKind, DataMount, Node, NodeId, NodeState, Service, Slot, Task, TaskState, VolumeMove};
+use skep_proto::model::{
+    DataKind, DataMount, DesiredState, Node, NodeId, NodeState, Service, Slot, Task, TaskState, VolumeMove,
+};
 
 use super::super::apply::ApplyContext;
 use super::super::data::{DataClaim, DataView, TieCause, mark_on};
@@ -45,13 +47,11 @@ impl DataUse<'_> {
         }
         let next = match known {
             None => self.first_claim(state, seen, mount)?,
-            Some(known) if known.mark.id.is_none() && known.node == self.node.id => {
-                DataClaim { since: known.since, ..seen }
-            }
+            Some(known) if known.mark.id.is_none() && known.node == self.node.id => seen.with_history_of(known),
             Some(_) if !self.is_current => return None,
             Some(known) if known.mark.id.is_some() && mark.satisfies(known.mark) => {
                 let mark = DataMark { content: mark.content.max(known.mark.content), ..mark };
-                DataClaim { mark, since: known.since, ..seen }
+                DataClaim { mark, ..seen }.with_history_of(known)
             }
             // The disk can vanish below a running task, so only the spec lets a slot leave its files.
             Some(known) if self.may_leave(known) && (reported.is_some() || known.node != self.node.id) => seen,
@@ -183,9 +183,9 @@ impl ApplyContext<'_> {
         let view = DataView::of(state, service, revision);
         let inherited = view.ties(task.slot).into_iter().filter_map(|tie| match tie.cause {
             TieCause::Claim(old) if state.service_by_name(&old.service).is_none() => {
-                let DataClaim { mark, is_shared, since, lost_at, .. } = *old;
+                let DataClaim { mark, is_shared, lost_at, .. } = *old;
                 let new = view.new_claim(&tie.source, tie.target, task.slot, old.node);
-                Some(DataClaim { hostname: old.hostname.clone(), mark, is_shared, since, lost_at, ..new })
+                Some(DataClaim { hostname: old.hostname.clone(), mark, is_shared, lost_at, ..new }.with_history_of(old))
             }
             _ => None,
         });
@@ -223,8 +223,25 @@ impl ApplyContext<'_> {
             claims.extend(self.state.claims_of_idle_slots(&node));
         }
         claims.into_iter().for_each(|claim| self.record(claim));
+        if marks.given_up != before.description.data.marks.given_up {
+            self.stop_tasks_on_given_up_data();
+        }
         self.effects.changed.assignments.insert(node.id);
         self.freed = true;
+    }
+
+    /// Stops the tasks that restored managers have placed before they heard of a user's choice.
+    fn stop_tasks_on_given_up_data(&mut self) {
+        let state = &*self.state;
+        let mut stale = Vec::new();
+        for claim in state.claims.iter().filter(|claim| state.is_given_up(claim)) {
+            let tasks = state.claimant(claim).into_iter().flat_map(|service| state.slot(service.id, claim.slot));
+            stale.extend(tasks.filter(|it| it.is_live() && it.holds_resources()).map(|it| (it.id, it.meta.version)));
+        }
+        for (task, version) in stale {
+            // The second claim of a slot finds its task stopped already.
+            let _ = self.set_desired(task, version, DesiredState::Shutdown);
+        }
     }
 
     /// Tells the nodes that a service has begun or ceased to use its claims. Wakes its rivals.

@@ -1,0 +1,48 @@
+//! Keeps restored managers from returning a slot to a copy that a user has given up since their backup.
+//!
+//! The nodes with a copy of the source remember the choice, and report it. A report can only make a slot
+//! wait, because the managers do not let a node decide where tasks run.
+
+use skep_proto::model::NodeId;
+use skep_proto::model::data_mark::CopyEvents;
+
+use super::super::state::State;
+use super::DataClaim;
+
+impl State {
+    pub(super) fn epoch_of_claims(&self) -> u64 {
+        self.cluster().map_or(0, |cluster| cluster.epoch.0)
+    }
+
+    /// Returns whether a claim is from an earlier epoch, in which a user has later given up its copy.
+    pub(crate) fn is_given_up(&self, claim: &DataClaim) -> bool {
+        let Some(id) = claim.mark.id.filter(|_| claim.epoch < self.epoch_of_claims()) else { return false };
+        let holders = self.data_holders(&claim.source).filter_map(|(node, _)| self.node(node));
+        let mut choices = holders.filter_map(|node| node.description.data.marks.given_up.get(&id));
+        choices.any(|chosen| *chosen > (claim.epoch, claim.since))
+    }
+
+    /// Returns the copies of a node's sources that users have given up, and that no slot uses.
+    pub(super) fn given_up_copies(&self, node: NodeId) -> CopyEvents {
+        let sources = self.node(node).into_iter().flat_map(|node| node.description.data.marks.sources.keys());
+        let others = sources.flat_map(|source| self.claims.of_replicas(source));
+        let given_up = |claim: &DataClaim| {
+            let id = claim.replaces?;
+            let is_used = self.claims.on_source(&claim.source).any(|other| other.mark.id == Some(id));
+            (!is_used).then_some((id, (claim.epoch, claim.since)))
+        };
+        others.chain(self.claims.on_node(node)).filter_map(given_up).collect()
+    }
+
+    /// Returns the copies whose newest claim is from an earlier epoch.
+    pub(super) fn restored_copies(&self, claims: &[&DataClaim]) -> CopyEvents {
+        let mut all = CopyEvents::new();
+        for claim in claims {
+            let Some(id) = claim.mark.id else { continue };
+            let newest = all.entry(id).or_default();
+            *newest = (claim.epoch, claim.since).max(*newest);
+        }
+        all.retain(|_, (epoch, _)| *epoch < self.epoch_of_claims());
+        all
+    }
+}
