@@ -139,6 +139,11 @@ pub trait Executor: Send + Sync + 'static {
     /// run tasks twice.
     async fn recover(&self) -> Result<Vec<(TaskId, Recovered)>, ExecError>;
 
+    /// Gives the anonymous volumes that a reboot has left behind to the slots of these tasks, and removes
+    /// the others.
+    #[doc(hidden)]
+    async fn recover_volumes(&self, _started: &[TaskOrder]) {}
+
     /// Measures a running task for the autoscaler. Returns `None` if the task does not run. The call
     /// takes at most two seconds.
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage>;

@@ -77,9 +77,27 @@ fn successor_gets_the_data_in_a_volume_of_the_image() {
     wait_for_value("the row in the last used volume", [2, 3], || rows(&machine));
     skep(&machine, "service rm db").ok();
     wait_for_value("the removal of the containers", "", || skep(&machine, "ps -aq").ok());
+    skep(&machine, "volume prune -af").ok();
     assert_eq!(rows(&machine), [2, 3]);
-    skep(&machine, "volume prune -f").ok();
-    assert!(rows(&machine).is_empty());
+}
+
+#[test]
+fn volume_of_the_image_survives_an_upgrade_by_a_reboot() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let mut machine = with_image(&network);
+    create(&machine, "--restart-delay 0s --mount dst=/scratch", &format!("touch /scratch/a; {DATABASE}")).ok();
+    wait_for_value("the first row", [0, 1], || rows(&machine));
+    let volumes = machine.column(&["volume", "ls"], "{{.Mountpoint}}");
+    machine.lose_power();
+    // Earlier versions do not label the volumes.
+    for record in volumes.iter().map(|data| format!("{data}/../volume.json")) {
+        fs::write(&record, fs::read_to_string(&record).unwrap().replace("skep.kept.", "other.")).unwrap();
+    }
+    machine.start();
+    wait_for_value("the second row", [0, 2], || rows(&machine));
 }
 
 #[test]

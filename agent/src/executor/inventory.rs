@@ -16,6 +16,7 @@ mod source;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,8 +24,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skep_engine::container::Containers;
 use skep_engine::volume::{ANONYMOUS, BoundCopy, Volume};
-use skep_proto::model::data::{DATA_BYTES_MAX, is_path, source_text};
-use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
+use skep_proto::model::data::{
+    DATA_BYTES_MAX, image_volume_path, image_volume_source, is_path, is_system_path, source_text,
+};
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark, DataMarks};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, NodeData, ServiceId};
 use skep_proto::pb;
@@ -41,6 +44,8 @@ use self::tasks::TaskDataTable;
 
 /// The label that names the service of a volume which a task has got from its image.
 const KEPT_FOR: &str = "skep.kept.service-id";
+/// The label with the path of such a volume in the container.
+const KEPT_PATH: &str = "skep.kept.path";
 
 /// Time between two checks. The kernel sends no event for all the ways in which data can appear or
 /// vanish, such as a mount or a new parent directory.
@@ -145,16 +150,15 @@ impl InventoryState {
     fn read(&self, round: Option<usize>) -> NodeData {
         self.containers.volumes().follow_disk();
         let (mut volumes, bindings) = self.containers.volumes().list_with_bindings();
-        let kept_for = self.services_with_kept_data(&volumes);
+        let marks = self.image_volumes(&volumes);
         volumes.retain(|volume| !volume.labels.contains_key(ANONYMOUS));
         let bound: BTreeSet<&str> = bindings.copies.iter().map(|copy| copy.source.as_str()).collect();
         let mut paths: BTreeSet<String> = self.paths.borrow().iter().cloned().collect();
         paths.extend(bound.iter().filter(|source| is_path(source)).map(|path| (*path).to_owned()));
 
-        let mut data = NodeData { is_complete: true, stacks: stacks(&volumes), ..NodeData::default() };
+        let mut data = NodeData { is_complete: true, stacks: stacks(&volumes), marks, ..NodeData::default() };
         data.marks.deleted.clone_from(&bindings.deleted);
         data.marks.given_up.clone_from(&bindings.given_up);
-        data.marks.kept_for = kept_for;
         if let Some(round) = round {
             self.skip_idle(&mut volumes, &bound, round, &mut data);
         }
@@ -180,14 +184,21 @@ impl InventoryState {
         data
     }
 
-    /// Returns the services whose tasks have written to a volume of their image.
-    fn services_with_kept_data(&self, volumes: &[Volume]) -> BTreeSet<ServiceId> {
-        let known = self.reported.lock().marks.kept_for.clone();
-        let service = |volume: &Volume| {
-            let service: ServiceId = volume.labels.get(KEPT_FOR)?.parse().ok()?;
-            (known.contains(&service) || self.containers.volumes().has_kept_data(&volume.name)).then_some(service)
-        };
-        volumes.iter().filter_map(service).collect()
+    /// Returns the marks of the volumes that tasks have got from their images, and have written to.
+    fn image_volumes(&self, volumes: &[Volume]) -> DataMarks {
+        let mut marks = DataMarks::default();
+        for Volume { name, labels, .. } in volumes {
+            let service = labels.get(KEPT_FOR).and_then(|id| id.parse::<ServiceId>().ok());
+            let Some(service) = service.filter(|_| self.containers.volumes().confirm_kept_data(name)) else { continue };
+            marks.kept_for.insert(service);
+            if let Some(path) = labels.get(KEPT_PATH).filter(|path| !is_disposable(Path::new(path))) {
+                // A slot can have several such volumes, and none can move. So the machine identifies them.
+                let source = image_volume_source(service, path);
+                let id = self.containers.volumes().fingerprints().of_location(Path::new(&source)).ok();
+                marks.sources.insert(source, DataMark { id, generation: 0, content: DataContent::Filled });
+            }
+        }
+        marks
     }
 
     /// Takes the idle volumes whose turn has not come out of `volumes`, and copies their last report.
@@ -218,6 +229,13 @@ impl InventoryState {
     }
 }
 
+/// Returns whether an application can do without its files at this path. *Source:* the Filesystem
+/// Hierarchy Standard.
+fn is_disposable(path: &Path) -> bool {
+    is_system_path(path)
+        || ["/tmp", "/var/tmp", "/var/cache", "/var/lock", "/var/log"].iter().any(|it| path.starts_with(it))
+}
+
 /// Returns the stacks after which volumes are named.
 fn stacks(volumes: &[Volume]) -> BTreeSet<String> {
     let stacks =
@@ -245,6 +263,9 @@ fn hide_mount_points(paths: &mut BTreeMap<String, DataKind>, shared: &mut BTreeS
 pub fn data_of_services(containers: &Containers) -> Vec<String> {
     let (bindings, table) = (containers.volumes().bindings(), MountTable::read());
     let is_here = |copy: &&BoundCopy| {
+        if image_volume_path(&copy.source).is_some() {
+            return copy.is_filled;
+        }
         let source = Source::named(containers, &copy.source, &table);
         let is_it = |mark: DataMark| mark.id == copy.id && mark.content == DataContent::Filled;
         source.kind.is_local()

@@ -398,6 +398,10 @@ impl Executor for RuntimeExecutor {
         Ok(all)
     }
 
+    async fn recover_volumes(&self, started: &[TaskOrder]) {
+        self.keep_lost_volumes(started).await;
+    }
+
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {
         super::usage::measure(&self.runtime, probe).await
     }

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use skep_proto::model::{TaskId, TaskStatus};
+use skep_proto::model::{DesiredState, NodeId, TaskId, TaskState, TaskStatus};
 
 use super::{Worker, WorkerTask};
 use crate::assignment::TaskAssignment;
-use crate::order::Template;
+use crate::order::{TaskOrder, Template};
 use crate::record::{EncodedList, encode_record};
 
 /// Estimated size of an encoded task in bytes.
@@ -28,6 +28,22 @@ pub struct TaskList {
     pub templates: Vec<Arc<Template>>,
     /// The tasks.
     pub records: Vec<TaskRecord>,
+}
+
+impl TaskList {
+    /// Returns the tasks whose programs may have run, with those that have not ended last.
+    pub(crate) fn started(&self, node: NodeId) -> Vec<TaskOrder> {
+        let mut records: Vec<&TaskRecord> = self.records.iter().collect();
+        records.retain(|record| {
+            record.assignment.desired >= DesiredState::Running && record.status.state != TaskState::Rejected
+        });
+        records.sort_by_key(|record| (!record.status.state.is_terminal(), record.assignment.generation));
+        let order = |TaskRecord { assignment, .. }: &TaskRecord| {
+            let template = self.templates.iter().find(|template| template.key() == assignment.template)?;
+            Some(TaskOrder { task: assignment.task, slot: assignment.slot, node, template: Arc::clone(template) })
+        };
+        records.into_iter().filter_map(order).collect()
+    }
 }
 
 impl Worker {

@@ -70,6 +70,8 @@ pub(super) trait MachineAccess: Debug + Send + Sync {
     /// Releases the volumes that a container has reserved. Then removes each volume in the list
     /// `unneeded`, unless another container has reserved it, or it has the data of a task.
     async fn release_volumes(&self, container: &str, unneeded: Vec<String>);
+    /// Leaves the anonymous volumes of a task that a reboot has ended to the agent.
+    async fn keep_lost_volumes(&self, container: &str, names: Vec<String>);
     /// Unmounts all unused volumes that the previous daemon left mounted.
     async fn unmount_unused_volumes(&self);
     /// Removes the logs that a reboot has left of containers with `auto_remove`. The logs of tasks
@@ -246,6 +248,13 @@ impl MachineAccess for LocalMachine {
             }
         };
         self.with_volumes(release).await;
+    }
+
+    async fn keep_lost_volumes(&self, container: &str, names: Vec<String>) {
+        if !is_random_id(container) {
+            let container = container.to_owned();
+            self.with_volumes(move |volumes| volumes.keep_lost(&container, &names)).await;
+        }
     }
 
     async fn unmount_unused_volumes(&self) {

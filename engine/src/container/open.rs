@@ -187,6 +187,7 @@ impl Engine {
     /// Removes the files and volumes that a transient container has left behind after a reboot.
     async fn remove_leftover(&self, id: &str, volumes: Vec<String>) {
         if !volumes.is_empty() {
+            self.machine.keep_lost_volumes(id, volumes.clone()).await;
             self.machine.release_volumes(id, volumes).await;
         }
         if let Err(error) = self.machine.discard(self.records.transient_dir(id)).await {

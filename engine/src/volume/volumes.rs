@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use self::bindings::{BindingsFile, Removal};
 pub use self::bindings::{BoundCopy, DataBindings};
 pub use self::identity::VolumeIdentity;
+pub use self::kept::LOST_BY;
 use super::directories::{VolumesDir, file_error};
 use super::fingerprint::Fingerprints;
 use super::record::{ANONYMOUS, VolumeRecord, check};
@@ -192,7 +193,12 @@ impl Volumes {
     /// Like [`Self::remove`]. Also if the volume holds the data of a removed service.
     #[doc(hidden)]
     pub fn prune_one(&self, name: &str) -> Result<u64, VolumeError> {
-        self.bindings().allow(name, &self.existing(name)?, Removal::Prune)?;
+        let volume = self.existing(name)?;
+        self.bindings().allow(name, &volume, Removal::Prune)?;
+        if self.has_kept_data(name) {
+            let services = volume.record.labels.get("skep.kept.service").cloned().into_iter().collect();
+            return Err(VolumeError::Bound { name: name.to_owned(), services });
+        }
         let bytes = self.size_bytes(name).unwrap_or(0);
         self.discard(name, Removal::Prune).map(|()| bytes)
     }

@@ -13,7 +13,7 @@ use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
 use super::volumes::{by_ties, has_other_writer, node_with_kept_data, report_deadline, waits_for_removed_service};
-use crate::store::{Change, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
+use crate::store::{Change, DataView, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows
@@ -142,7 +142,7 @@ impl<'a> PassBuilder<'a> {
         for (service, _, group, tasks) in groups {
             let Some(revision) = service.revisions.get(&group.1) else { continue };
             self.nodes.select_service(service.id);
-            if revision.task.data_mounts().any(|mount| mount.is_written) {
+            if DataView::of(state, service, revision).writes_data() {
                 for tasks in by_ties(state, service, revision, tasks) {
                     waits_for_neighbor |= self.place_tasks(service, revision, group.1, tasks.into_iter());
                 }

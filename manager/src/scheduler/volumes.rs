@@ -32,7 +32,7 @@ pub(super) fn by_ties<'a>(
 }
 
 /// Returns the node on which the predecessor of a task has left data in a volume of its image. Such a
-/// volume binds no task, but the successor takes it over if it can run there.
+/// volume binds only a single replica, but any successor takes it over if it can run there.
 pub(super) fn node_with_kept_data(state: &State, task: &Task) -> Option<NodeId> {
     let old = state.task(task.replaces?).filter(|old| !old.is_live())?;
     let node = state.node(old.node?).filter(|_| old.status.state != TaskState::Rejected)?;

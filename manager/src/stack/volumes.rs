@@ -78,7 +78,7 @@ impl StackDraft<'_> {
         let Some(NewData { message, .. }) = all.first() else { return Vec::new() };
         let message = message.clone();
         let cure =
-            "mount that data again (a volume with \"name:\", a path in its absolute form), or use --allow-new-data"
+            "mount that data again (a volume with \"name:\", a path in its absolute form), or copy it, or use --allow-new-data"
                 .to_owned();
         let permits = all.into_iter().map(|new| if is_allowed { new.permit } else { Err(cure.clone()) });
         match permits.collect::<Result<Vec<_>, _>>() {

@@ -10,7 +10,7 @@ use super::MoveError;
 use crate::api::data::explain::bound_data;
 use crate::api::lookup;
 use crate::feature;
-use crate::store::{State, VolumeUser, is_tied_to_data};
+use crate::store::{DataView, State, VolumeUser, is_tied_to_data};
 
 /// The nodes whose agents accept orders for volumes.
 pub(super) type AbleNodes = BTreeSet<NodeId>;
@@ -201,6 +201,13 @@ impl<'a> VolumeGroup<'a> {
             let service = &user.service.spec.name;
             if matches!(user.slot, Slot::Node(_)) {
                 return Err(format!("the global service {service} uses it, and its task cannot leave node {host}"));
+            }
+            let unmounted = DataView::of(self.state, user.service, user.service.current()).image_volumes();
+            if let Some((_, path)) = unmounted.first() {
+                return Err(format!(
+                    "service {service} also has data in an anonymous volume at {}, which cannot move; put that data into a named volume first",
+                    path.escape_debug()
+                ));
             }
             let is_local_path =
                 |path: &str| is_path(path) && self.source.description.data.kind(path) != Some(DataKind::Shared);

@@ -1,7 +1,8 @@
 //! The data of tasks: which volumes and host paths a spec mounts, and which of them a node has.
 //!
 //! A *source* is the name of a volume or an absolute path. Volume names contain no slash, so one
-//! string identifies both.
+//! string identifies both. The anonymous volume for a `VOLUME` of an image has another name on each node,
+//! so its source is `:SERVICE-ID:PATH`, and a node lists it only among its marks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -71,6 +72,9 @@ impl NodeData {
         if is_path(source) {
             return self.paths.get(source).copied();
         }
+        if image_volume_path(source).is_some() && self.marks.sources.contains_key(source) {
+            return Some(DataKind::Local);
+        }
         let is_missing = self.is_complete && !source.contains("{{");
         self.volumes.get(source).copied().or(is_missing.then_some(DataKind::Missing))
     }
@@ -78,7 +82,8 @@ impl NodeData {
     /// Returns the sources that exist on the node.
     pub fn sources(&self) -> impl Iterator<Item = (&String, DataKind)> {
         let all = self.volumes.iter().chain(&self.paths).map(|(source, kind)| (source, *kind));
-        all.filter(|(_, kind)| *kind != DataKind::Missing)
+        let of_images = self.marks.sources.keys().filter(|source| image_volume_path(source).is_some());
+        all.filter(|(_, kind)| *kind != DataKind::Missing).chain(of_images.map(|source| (source, DataKind::Local)))
     }
 
     /// Drops entries until the names in each list fit into `bytes_max`.
@@ -88,11 +93,14 @@ impl NodeData {
             *bytes += name.len() + 8;
             *bytes <= bytes_max
         };
-        let [volume_bytes, path_bytes, stack_bytes] = &mut [0; 3];
+        let [volume_bytes, path_bytes, stack_bytes, image_bytes] = &mut [0; 4];
         self.volumes.retain(|name, _| fits(volume_bytes, name));
         self.paths.retain(|path, _| fits(path_bytes, path));
         self.stacks.retain(|name| fits(stack_bytes, name));
-        self.marks.sources.retain(|name, _| self.volumes.contains_key(name) || self.paths.contains_key(name));
+        self.marks.sources.retain(|name, _| match image_volume_path(name) {
+            Some(_) => fits(image_bytes, name),
+            None => self.volumes.contains_key(name) || self.paths.contains_key(name),
+        });
         self.marks.deleted.drain(..self.marks.deleted.len().saturating_sub(DELETED_MAX));
         self.marks.kept_for = self.marks.kept_for.iter().copied().take(bytes_max / 64).collect();
         self.marks.given_up = std::mem::take(&mut self.marks.given_up).into_iter().take(DELETED_MAX).collect();
@@ -214,9 +222,26 @@ pub fn is_path(source: &str) -> bool {
     source.starts_with('/')
 }
 
+/// Returns the source that stands for the anonymous volume of a service at a `VOLUME` of its image.
+#[doc(hidden)]
+#[must_use]
+pub fn image_volume_source(service: ServiceId, path: &str) -> String {
+    format!(":{service}:{path}")
+}
+
+/// Returns the path in the container, if a source comes from [`image_volume_source`].
+#[doc(hidden)]
+#[must_use]
+pub fn image_volume_path(source: &str) -> Option<&str> {
+    source.strip_prefix(':')?.split_once(':').map(|(_, path)| path)
+}
+
 /// Returns the name of a source for a message, such as `volume data` or `path /srv/data`.
 #[must_use]
 pub fn source_text(source: &str) -> String {
+    if let Some(path) = image_volume_path(source) {
+        return format!("anonymous volume {}", path.escape_debug());
+    }
     format!("{} {}", if is_path(source) { "path" } else { "volume" }, source.escape_debug())
 }
 

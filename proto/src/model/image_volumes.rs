@@ -44,8 +44,8 @@ impl pb::ServiceSpec {
             let parent = targets.iter().filter(|target| path.starts_with(&format!("{target}/"))).max();
             let parent = parent.map(|it| format!(", which the mount at {} does not cover", it.escape_debug()));
             format!(
-                "the image of service {} has the VOLUME {}{}; the data there goes into an anonymous volume, and a task on \
-                 another node starts without it; to keep it, {}",
+                "the image of service {} has the VOLUME {}{}; the data there goes into an anonymous volume, which cannot \
+                 move, and which a start-first update or a removal leaves behind; to keep it, {}",
                 self.name,
                 path.escape_debug(),
                 parent.unwrap_or_default(),

@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
-use skep_engine::volume::{ANONYMOUS, Volume, VolumeError};
+use skep_engine::volume::{ANONYMOUS, LOST_BY, Volume, VolumeError};
 use skep_proto::model::stack::NAMESPACE_LABEL;
-use skep_proto::model::{TaskId, one_off};
+use skep_proto::model::{Mount, MountKind, TaskId, one_off};
 use skep_runtime::rootfs::targets::clean;
 use tokio::task::spawn_blocking;
 
 use super::RuntimeExecutor;
-use crate::executor::container::{container_id, task_id};
+use crate::executor::container::{container_id, spec, task_id};
 use crate::order::{FaultKind, TaskOrder};
 use crate::sys::{ExecError, Executor};
 use crate::task_container::LABEL_PREFIX;
@@ -226,6 +226,51 @@ impl RuntimeExecutor {
         Err(failure("another task of the slot has used them since this task was prepared"))
     }
 
+    /// Returns the path of each anonymous volume of a task, in the engine's order, if the image declares it.
+    fn anonymous_paths(&self, order: &TaskOrder) -> Vec<Option<String>> {
+        let container = &order.template.spec.container;
+        let is_pinned =
+            !container.image_digest.is_empty() && self.runtime.images().get(&container.image_digest).is_ok();
+        let declared =
+            self.declared_paths(if is_pinned { &container.image_digest } else { container.fallback_image() });
+        let is_anonymous = |mount: &&Mount| matches!(mount.kind, MountKind::Volume(_)) && mount.source.is_empty();
+        let own = container.mounts.iter().filter(is_anonymous).map(|mount| clean(&mount.target));
+        let added = declared.iter().filter(|path| container.mounts.iter().all(|mount| clean(&mount.target) != **path));
+        own.chain(added.cloned()).map(|path| declared.contains(&path).then_some(path)).collect()
+    }
+
+    /// Like [`Self::keep_earlier_volumes`], for tasks whose containers a reboot has removed.
+    pub(super) async fn keep_lost_volumes(&self, started: &[TaskOrder]) {
+        let mut lost = self.containers.volumes().list();
+        lost.retain(|it| !it.labels.contains_key(TURN) && it.labels.keys().any(|key| key.starts_with(LOST_BY)));
+        for order in started {
+            let keys = order.task.container_ids().map(|id| format!("{LOST_BY}{id}"));
+            let mount = |volume: &Volume| {
+                let position: usize = keys.iter().find_map(|key| volume.labels.get(key))?.parse().ok()?;
+                let target = self.anonymous_paths(order).into_iter().nth(position)??;
+                Some(VolumeMount { name: volume.name.clone(), target, ..VolumeMount::default() })
+            };
+            for mount in lost.iter().filter_map(mount).collect::<Vec<_>>() {
+                lost.retain(|volume| volume.name != mount.name);
+                let Ok(spec) = spec(order, &self.hostname()) else { continue };
+                self.keep_earlier(order.task, &ContainerConfig { spec, ..ContainerConfig::default() }, mount).await;
+            }
+        }
+        for Volume { name, .. } in lost {
+            let volumes = self.containers.volumes().clone();
+            if let Ok(Err(error)) = spawn_blocking(move || volumes.remove(&name, true)).await {
+                tracing::warn!(%error, "an anonymous volume cannot be removed");
+            }
+        }
+    }
+
+    async fn keep_earlier(&self, task: TaskId, config: &ContainerConfig, mount: VolumeMount) {
+        let slot = self.slot_volumes(task, config);
+        if let Ok(Err(error)) = spawn_blocking(move || slot.label(&mount, false)).await {
+            tracing::warn!(task.id = %task, %error, "an anonymous volume cannot be kept for the next task");
+        }
+    }
+
     /// Keeps the volumes of the tasks that an earlier version has started. All their files count as data.
     pub(super) async fn keep_earlier_volumes(&self) {
         let mut started: Vec<_> = self.runtime.list().into_iter().filter(|info| info.started_ms.is_some()).collect();
@@ -234,10 +279,7 @@ impl RuntimeExecutor {
         for info in started {
             let (Some(task), Ok(container)) = (task_id(&info), self.containers.get(info.id.as_str())) else { continue };
             for mount in self.image_volumes(&container).into_iter().filter(|mount| !is_kept(&mount.name)) {
-                let slot = self.slot_volumes(task, &container.config);
-                if let Ok(Err(error)) = spawn_blocking(move || slot.label(&mount, false)).await {
-                    tracing::warn!(task.id = %task, %error, "an anonymous volume cannot be kept; it goes with its task");
-                }
+                self.keep_earlier(task, &container.config, mount).await;
             }
         }
     }

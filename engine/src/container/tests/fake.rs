@@ -470,6 +470,8 @@ impl MachineAccess for FakeMachine {
         self.step().await;
     }
 
+    async fn keep_lost_volumes(&self, _: &str, _: Vec<String>) {}
+
     async fn unmount_unused_volumes(&self) {}
 
     fn remove_unneeded_logs(&self) {}

@@ -17,7 +17,44 @@ use crate::volume::record::VolumeRecord;
 /// The label with the summary, as `COUNT:TIMES`.
 const INITIAL_FILES: &str = "skep.kept.initial-files";
 
+/// Replaces the summary of a volume that counts as data, whatever its files are.
+const WRITTEN: &str = "written";
+
+/// With the id of a container that a reboot has ended, the label for the position of a volume among the
+/// anonymous volumes of that container.
+#[doc(hidden)]
+pub const LOST_BY: &str = "skep.kept.lost-by.";
+
 impl Volumes {
+    /// Keeps the anonymous volumes of a task that a reboot has ended, unless its agent has chosen
+    /// among them already. Earlier versions did not choose.
+    pub(crate) fn keep_lost(&self, container: &str, names: &[String]) {
+        let is_chosen = |labels: &BTreeMap<String, String>| {
+            labels.contains_key(INITIAL_FILES) && !labels.keys().any(|key| key.starts_with(LOST_BY))
+        };
+        if names.iter().filter_map(|name| self.stored(name)).any(|volume| is_chosen(&volume.record.labels)) {
+            return;
+        }
+        for (position, name) in names.iter().enumerate() {
+            let label = (format!("{LOST_BY}{container}"), position.to_string());
+            if let Err(error) = self.keep(name, [label].into(), false) {
+                tracing::warn!(volume = name, %error, "an anonymous volume cannot be kept; it goes with its task");
+            }
+        }
+    }
+
+    /// Like [`Self::has_kept_data`], but after the first `true`, the volume stays even without files.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn confirm_kept_data(&self, name: &str) -> bool {
+        let has_data = self.has_kept_data(name);
+        if has_data {
+            // On a full disk, the files still keep the volume, and the next call tries again.
+            let _ = self.keep(name, [(INITIAL_FILES.to_owned(), WRITTEN.to_owned())].into(), false);
+        }
+        has_data
+    }
+
     /// Adds labels to a volume, and keeps it when its containers are removed, if it has data then. If
     /// `is_unused`, its present files are no data.
     ///
@@ -55,7 +92,7 @@ impl Volumes {
         };
         let limit = initial.split(':').next().and_then(|count| count.parse().ok()).unwrap_or(0);
         let is_untouched = |(count, times)| count == 0 || format!("{count}:{times}") == initial;
-        !summary(&self.inner.dir.data(name), limit).is_ok_and(is_untouched)
+        initial == WRITTEN || !summary(&self.inner.dir.data(name), limit).is_ok_and(is_untouched)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Explains why a slot waits for its data, and names the ways out.
 
-use skep_proto::model::data::{is_path, source_text};
+use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::{Availability, DataKind, Mode, NodeId, NodeState, ServiceSpec, Slot, TaskId, TaskSpec};
 
@@ -139,7 +139,8 @@ impl DataStory<'_> {
     fn wait_for_node(&self, node: NodeId, hostname: &str, source: &str) -> Option<Wait> {
         let (what, cure) = self.absence(node)?;
         let mut cures = vec![cure.to_owned()];
-        if !is_path(source) && self.state.node(node).is_some_and(|node| node.has_contact()) {
+        let can_move = !is_path(source) && image_volume_path(source).is_none();
+        if can_move && self.state.node(node).is_some_and(|node| node.has_contact()) {
             cures.push(format!("move the data with `skep volume move {} --to NODE`", source.escape_debug()));
         }
         let subject = format!("node {hostname}, which has {} and {what}", source_text(source));

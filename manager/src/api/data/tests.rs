@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, DataMarks};
 use skep_proto::model::mount::BindOptions;
 use skep_proto::model::stack::NAMESPACE_LABEL;
@@ -54,6 +55,13 @@ fn db(source: &str) -> ServiceSpec {
 fn in_stack(stack: &str, service: &str, source: &str) -> ServiceSpec {
     let mut spec = spec(&format!("{stack}_{service}"), replicas(1), source);
     spec.labels.insert(NAMESPACE_LABEL.to_owned(), stack.to_owned());
+    spec
+}
+
+/// Returns a service whose tasks write to a `VOLUME` of their image.
+fn unmounted(mode: Mode) -> ServiceSpec {
+    let mut spec = ServiceSpec { mode, ..in_stack("a", "db", "") };
+    spec.task.container.mounts.clear();
     spec
 }
 
@@ -118,6 +126,7 @@ impl Swarm {
                 deleted: self.deleted.clone(),
                 ..DataMarks::default()
             };
+            disk.retain(|source, _| image_volume_path(source).is_none());
             disk.insert("/srv/agent.sock".to_owned(), (DataKind::Shared, DataMark::default()));
             let (paths, volumes) =
                 disk.into_iter().map(|(name, it)| (name, it.0)).partition(|it| it.0.starts_with('/'));
@@ -138,7 +147,8 @@ impl Swarm {
         let tasks = state.tasks_of(service.id).filter(|it| it.is_live() && it.holds_resources() && is_reachable(it));
         let source = |task: &Task| {
             let view = DataView::of(state, service, service.revision_of(task).unwrap());
-            view.source_in(&service.revision_of(task).unwrap().task.data_mounts().next().unwrap(), task.slot)
+            let mount = service.revision_of(task).unwrap().task.data_mounts().next();
+            mount.map_or_else(|| image_volume_source(service.id, "/d"), |mount| view.source_in(&mount, task.slot))
         };
         tasks.map(|task| (number(task), source(task))).collect()
     }
@@ -694,4 +704,32 @@ fn restore_does_not_return_a_slot_to_a_copy_that_was_given_up() {
         swarm.restore(swarm.world.state.clone());
         assert_eq!(swarm.copies(service), [wanted]);
     }
+}
+
+#[test]
+fn single_replica_waits_for_the_volume_of_its_image_until_it_may_start_empty() {
+    let (mut swarm, service, copy) = Swarm::with(unmounted(replicas(1)));
+    for count in [3, 0, 1] {
+        swarm.scale(service, count);
+    }
+    assert_eq!(swarm.copies(service), [copy]);
+    swarm.disks.iter_mut().filter(|(node, _)| **node != copy.0).for_each(|(_, disk)| disk.clear());
+    swarm.lose(copy.0);
+    assert!(swarm.reason(service).contains("has anonymous volume /d and is down"), "{}", swarm.reason(service));
+    swarm.choose("a_db", DataChoice::StartEmpty, "").unwrap();
+    assert_eq!(swarm.copies(service).len(), 1);
+}
+
+#[test]
+fn several_replicas_do_not_wait_for_the_volumes_of_their_image() {
+    let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(2)));
+    swarm.lose(home);
+    assert_eq!(swarm.copies(service).len(), 2);
+}
+
+#[test]
+fn deploy_refuses_an_empty_volume_in_place_of_the_volume_of_the_image() {
+    let (mut swarm, ..) = Swarm::with(unmounted(replicas(1)));
+    let problem = swarm.deploy(&[in_stack("a", "db", "data")], pb::DeployStackRequest::default()).unwrap_err();
+    assert!(problem.contains("the data is in anonymous volume /d"), "{problem}");
 }

@@ -17,8 +17,11 @@ const CHECKED_MAX: usize = 256;
 
 /// Returns a message if a task waits for its data.
 pub(super) fn wait_reason(state: &State, service: &Service, task: &Task) -> Option<String> {
-    let revision = service.revision_of(task).filter(|it| it.task.data_mounts().next().is_some())?;
+    let revision = service.revision_of(task)?;
     let view = DataView::of(state, service, revision);
+    if revision.task.data_mounts().next().is_none() && !view.writes_data() {
+        return None;
+    }
     DataStory { state, view, spec: &service.spec, task: &revision.task }.reason(task.slot, task.replaces)
 }
 

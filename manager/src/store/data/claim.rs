@@ -127,6 +127,13 @@ impl ClaimTable {
         self.on_source(source).take_while(|claim| matches!(claim.slot, Slot::Replica(_)))
     }
 
+    /// Returns the source of each claim whose source has this prefix.
+    pub(super) fn sources_with<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        let prefix = prefix.to_owned();
+        let later = self.claims.range((prefix.clone(), Slot::Replica(0), String::new())..);
+        later.map(|(key, _)| key.0.as_str()).take_while(move |source| source.starts_with(&prefix))
+    }
+
     /// Returns the claims that one slot of any service has on a source.
     pub(crate) fn on_slot<'a>(&'a self, source: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
         starting_at(&self.claims, source, slot).take_while(move |claim| claim.slot == slot)

@@ -178,10 +178,10 @@ impl State {
     /// Returns the slots that have left files under a name which all replicas mount. The slot with
     /// the oldest copy comes first, so a service that shrinks keeps its original data.
     pub(crate) fn slots_by_data_age(&self, service: &Service) -> Vec<Slot> {
-        if service.spec.task.container.mounts.is_empty() || service.spec.task.has_slot_data() {
+        let view = DataView::of(self, service, service.current());
+        if !view.writes_data() || service.spec.task.has_slot_data() {
             return Vec::new();
         }
-        let view = DataView::of(self, service, service.current());
         let claims = self.claims.of_service(&service.spec.name.folded());
         let claims = claims.filter(|claim| matches!(claim.slot, Slot::Replica(_)) && claim.is_filled());
         let mut claims: Vec<&DataClaim> = claims.filter(|claim| view.writes_data_of(claim)).collect();

@@ -66,6 +66,13 @@ impl DataIndex {
         }
     }
 
+    /// Returns the reported sources with this prefix.
+    pub(super) fn sources_with<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        let prefix = prefix.to_owned();
+        let later = self.holders.range(prefix.clone()..).map(|(source, _)| source.as_str());
+        later.take_while(move |source| source.starts_with(&prefix))
+    }
+
     pub(super) fn nodes_that_keep(&self, name: &str) -> impl Iterator<Item = NodeId> + use<'_> {
         let key = |bits| (name.to_owned(), NodeId::new(bits));
         self.kept.range(key(0)..=key(u128::MAX)).map(|(_, node)| *node)

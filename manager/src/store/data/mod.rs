@@ -20,6 +20,7 @@ mod binding;
 mod claim;
 mod given_up;
 mod identity;
+mod image_volumes;
 mod index;
 mod kept;
 mod needs;

@@ -2,7 +2,9 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::path::Path;
 
+use skep_proto::model::data::image_volume_path;
 use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::template::TaskValues;
@@ -55,7 +57,7 @@ impl<'a> DataView<'a> {
 
     /// Returns the mounts that tasks write, each with its path in the container.
     pub(crate) fn written_targets(&self) -> impl Iterator<Item = (DataMount, &'a str)> + use<'a> {
-        self.task.data_targets().filter(|(mount, _)| mount.is_written)
+        self.task.data_targets().filter(|(mount, _)| mount.is_written).chain(self.image_volumes())
     }
 
     fn tie(&self, mount: &DataMount, target: &'a str, slot: Slot) -> Option<DataTie<'a>> {
@@ -123,7 +125,7 @@ impl<'a> DataView<'a> {
 
     /// Returns whether the claim's slot writes the claim's source under this spec.
     pub(crate) fn writes_data_of(&self, claim: &DataClaim) -> bool {
-        self.task.data_mounts().any(|mount| mount.is_written && self.is_mount_of(&mount, claim))
+        self.written_targets().any(|(mount, _)| self.is_mount_of(&mount, claim))
     }
 
     /// Returns the claim of a slot on the source of a mount.
@@ -213,8 +215,12 @@ impl<'a> DataView<'a> {
         let claims = &self.state.claims;
         let name = self.spec.name.folded();
         let stack = stack_of(&self.spec.labels).unwrap_or_default();
-        let is_replaced =
-            |old: &&DataClaim| old.slot == slot && old.target == target && old.is_filled() && !self.writes_data_of(old);
+        let is_replaced = |old: &&DataClaim| {
+            old.slot == slot
+                && Path::new(&old.target) == Path::new(target)
+                && old.is_filled()
+                && !self.writes_data_of(old)
+        };
         let is_renamed = |old: &&DataClaim| {
             let is_related = old.stack == stack || short_name(&old.service, &old.stack) == short_name(&name, stack);
             let is_left = self.state.service_by_name(&old.service).is_none() || leaves(&old.service);
@@ -233,7 +239,7 @@ impl<'a> DataView<'a> {
         let is_filled = self.state.data_holders(source).any(|(node, _)| is_usable(node) && is_provided(node));
         let is_allowed = claims.get(source, slot, &name).is_some_and(|own| !own.is_void())
             || self.task.placement.volume_move_after.is_some();
-        (!is_filled && !is_allowed && !source.contains("{{")).then_some(old)
+        (!is_filled && !is_allowed && !source.contains("{{") && image_volume_path(source).is_none()).then_some(old)
     }
 
     /// Returns the time at which a slot stops waiting for its data, if its spec allows that.

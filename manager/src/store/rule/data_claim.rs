@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_proto::model::data::image_volume_path;
 use skep_proto::model::data_mark::DataMark;
 use skep_proto::model::{
     DataKind, DataMount, DesiredState, Node, NodeId, NodeState, Service, Slot, Task, TaskState, VolumeMove,
@@ -69,6 +70,9 @@ impl DataUse<'_> {
 
     /// Returns the claim of a slot that has none yet.
     fn first_claim(&self, state: &State, seen: DataClaim, mount: &DataMount) -> Option<DataClaim> {
+        if image_volume_path(&seen.source).is_some() && (self.service.removing || !self.view.claims_image_volumes()) {
+            return None;
+        }
         // A node reports a path that depends on the node only after a claim has named it.
         let is_unwatched = self.view.source_in(mount, Slot::Replica(1)).contains("{{");
         let is_known = seen.mark.id.is_some() || (is_unwatched && mark_on(self.node, &seen.source).is_none());
@@ -96,7 +100,7 @@ impl State {
     fn claims_of_task(&self, task: &Task, is_reported: bool) -> Vec<DataClaim> {
         let find = || {
             let service = self.service(task.service)?;
-            let revision = service.revision_of(task).filter(|it| !it.task.container.mounts.is_empty())?;
+            let revision = service.revision_of(task).filter(|it| DataView::of(self, service, it).writes_data())?;
             let mut later = self.slot(service.id, task.slot).skip_while(|other| other.id != task.id).skip(1);
             let is_replaced = service.removing && self.service_by_name(service.spec.name.as_str()).is_some();
             let has_moved_on = |next: &Task| has_run(next) || (next.holds_resources() && next.node != task.node);
@@ -256,8 +260,10 @@ impl ApplyContext<'_> {
     pub(super) fn leave_claims(&mut self, removed: &Service) {
         let claims: Vec<DataClaim> = self.state.claims.of_service(&removed.spec.name.folded()).cloned().collect();
         for claim in claims {
-            // A service that has waited for a rival has never used the data.
-            let is_kept = claim.mark.id.is_some() && claim.rival.is_empty();
+            // A service that has waited for a rival has never used the data. No other service can
+            // mount an anonymous volume.
+            let is_kept =
+                claim.mark.id.is_some() && claim.rival.is_empty() && image_volume_path(&claim.source).is_none();
             self.write_claim(claim.key(), is_kept.then_some(DataClaim { left: self.state.index, ..claim }));
         }
         if self.state.claims.iter().len() > LEFT_CLAIMS_MAX {
