@@ -159,8 +159,14 @@ fn subject(entry: &pb::VolumeMoveEntry) -> String {
 
 fn failure(entry: &pb::VolumeMoveEntry) -> Option<String> {
     let (state, what, source, target) = (state(entry), subject(entry), &entry.source_name, &entry.target_name);
-    let sentence = format!("move {what} to {target}: {}; the data stays on {source}", state.error);
-    (state.phase() == Phase::Failed).then(|| sentence.replace(char::is_control, " "))
+    let outcome = match state.phase() {
+        Phase::Failed => format!("the data stays on {source}"),
+        Phase::Committed if state.is_target_done && !state.error.is_empty() => {
+            format!("mount its disk, or get the old copy back with `skep volume restore --node {source}`")
+        }
+        _ => return None,
+    };
+    Some(format!("move {what} to {target}: {}; {outcome}", state.error).replace(char::is_control, " "))
 }
 
 /// Returns the progress of one move: its step, and a bar while bytes are copied or verified.
@@ -173,7 +179,9 @@ fn lines(entry: &pb::VolumeMoveEntry) -> Vec<String> {
         Phase::Stopping => format!("stopping {}", entry.services.join(", ")).trim_end().to_owned(),
         Phase::Copying if done <= total => format!("copying {} from {source} to {target}", decimal_size(total)),
         Phase::Copying => format!("verifying the copy on {target}"),
-        Phase::Committed if state.is_target_done => format!("moved to {target}; {source} keeps an old copy"),
+        Phase::Committed if state.is_target_done && state.error.is_empty() => {
+            format!("moved to {target}; {source} keeps an old copy")
+        }
         Phase::Committed => format!("waiting for {target} to use its copy {}", state.error).trim_end().to_owned(),
         Phase::Failed => "failed".to_owned(),
     };

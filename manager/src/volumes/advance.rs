@@ -117,7 +117,11 @@ pub fn after_report(state: &State, node: NodeId, report: &pb::VolumeMoveReport) 
         let error = shorten(&format!("node {host} {}", report.error), REASON_BYTES_MAX).into_owned();
         return match it.phase {
             MovePhase::Failed => None,
-            MovePhase::Committed => Some(VolumeMove { error, ..it.clone() }),
+            MovePhase::Committed if it.is_target_done => None,
+            // A target that is done and has an error has lost its copy.
+            MovePhase::Committed => {
+                Some(VolumeMove { error, is_target_done: report.is_done && node == it.target, ..it.clone() })
+            }
             _ => Some(it.failed(error)),
         };
     }
@@ -128,6 +132,7 @@ pub fn after_report(state: &State, node: NodeId, report: &pb::VolumeMoveReport) 
     }
     Some(VolumeMove {
         is_target_done: report.is_done,
+        error: String::new(),
         port: u16::try_from(report.port).ok()?,
         total_bytes: it.total_bytes.max(report.total_bytes),
         done_bytes: it.done_bytes.max(report.done_bytes),

@@ -394,3 +394,26 @@ fn drain_moves_one_group_at_a_time_and_leaves_unused_volumes() {
     }
     assert_eq!([cache, bed.db].map(|id| bed.nodes_of(id)), [[2], [3]]);
 }
+
+#[test]
+fn managers_do_not_believe_in_a_copy_that_the_target_has_lost() {
+    // Without an error, the target has lost its disk right after the installation.
+    for error in ["has lost its copy", ""] {
+        let mut bed = MoveBed::new();
+        bed.request(["data", "", "n2"]).unwrap();
+        bed.run_until(|it| it.phase == MovePhase::Committed);
+        let report = pb::VolumeMoveReport {
+            id: bed.last_move().id.to_bytes(),
+            phase: pb::VolumeMovePhase::Committed.into(),
+            is_done: true,
+            error: error.into(),
+            ..Default::default()
+        };
+        let next = after_report(&bed.world.state, node_id(2), &report).unwrap();
+        bed.world.apply(vec![Change::SetVolumeMove(Box::new(next))]);
+        if error.is_empty() {
+            bed.describe(2);
+        }
+        assert_eq!(bed.world.state.node(node_id(2)).unwrap().description.data.kind("data"), Some(DataKind::Missing));
+    }
+}

@@ -88,6 +88,8 @@ pub(crate) struct DataDisk {
     pub(crate) first_agent: Option<usize>,
     /// The daemon stores this list on the root filesystem.
     bindings: DataBindings,
+    /// The committed moves whose copies were on the missing disk.
+    pub(super) missed_moves: Vec<VolumeMoveId>,
     pub(crate) watched_paths: Vec<String>,
 }
 

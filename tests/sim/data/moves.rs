@@ -17,6 +17,9 @@ const TICK: Micros = 250 * MS;
 /// Probability that a node does a part of its periodic work in a round, in permille.
 const WORK_PERMILLE: u64 = 400;
 
+/// The error with which a target ends its part in a committed move.
+const LOST: &str = "has lost its copy";
+
 impl Simulation {
     /// Runs one round of the periodic work.
     pub(crate) fn tick_data(&mut self) {
@@ -74,7 +77,7 @@ impl Simulation {
             let report = pb::VolumeMoveReport {
                 id: it.id.to_bytes(),
                 phase: pb::VolumeMovePhase::from(it.phase).into(),
-                is_done: result.is_ok(),
+                is_done: result.is_ok() || result == Err(LOST),
                 error: result.err().unwrap_or_default().to_owned(),
                 ..Default::default()
             };
@@ -125,6 +128,10 @@ impl Simulation {
                 let arrived = files.incoming.remove(name);
                 self.ctx.scenarios.count_if(arrived.is_some(), "volumes moved with their rows");
                 files.copies.extend(arrived.map(|(_, copy)| (name.clone(), copy)));
+                if files.copies.get(name).is_none_or(|copy| copy.state == CopyState::Old) {
+                    self.agents[agent].executor.disk.missed_moves.push(it.id);
+                    return Some(Err(LOST));
+                }
             }
         }
         Some(Ok(()))
@@ -135,6 +142,9 @@ impl DataDisk {
     /// Undoes the moves that are not open. The volumes in `old` have moved.
     fn abandon_moves(&mut self, moves: &[VolumeMove], old: &[String]) {
         let is_open = |id| moves.iter().any(|it| it.id == id && it.phase != MovePhase::Failed);
+        let missed =
+            self.visible.incoming.iter().filter(|(_, (id, _))| self.missed_moves.contains(id) && !is_open(*id));
+        self.visible.copies.extend(missed.map(|(name, (_, copy))| (name.clone(), copy.clone())));
         self.visible.incoming.retain(|_, (id, _)| is_open(*id));
         for (name, copy) in &mut self.visible.copies {
             if matches!(copy.state, CopyState::Leaving(id) if !is_open(id)) {

@@ -212,7 +212,7 @@ impl Simulation {
     fn reboot_and_toggle_disk(&mut self, agent: usize) {
         let observations = self.agents[agent].start(&mut self.ctx);
         self.check_observations(agent, observations);
-        if self.agents[agent].daemon.is_some() && !self.receives_a_volume(agent) {
+        if self.agents[agent].daemon.is_some() {
             self.kill_agent(agent, true);
             let disk = &mut self.agents[agent].executor.disk;
             disk.toggle_mount();
@@ -229,8 +229,8 @@ impl Simulation {
         copies.map(|(name, _)| name.clone()).filter(|name| !is_path(name) && !is_mounted(name)).collect()
     }
 
-    /// Returns whether a machine may have a moved volume that it has not reported yet. The operator leaves
-    /// it alone, because the managers would believe in that volume even after its loss.
+    /// Returns whether a machine may have a moved volume that it has not reported yet. The API refuses to
+    /// remove such a volume.
     fn receives_a_volume(&self, agent: usize) -> bool {
         let (agent, Some(store)) = (&self.agents[agent], self.newest_store()) else { return true };
         let is_unreported = store.read().node(agent.node).is_some_and(|node| !node.status.moved_volumes.is_empty());

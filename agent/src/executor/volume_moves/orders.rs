@@ -164,7 +164,7 @@ impl MoveWork {
         }
         let reports = moves.iter().filter_map(|(state, order)| {
             let report = match state.phase {
-                MovePhase::Committed => step_report(self.finish(state, &order.target_name, own)),
+                MovePhase::Committed => self.finish(state, &order.target_name, own),
                 MovePhase::Failed => step_report(abandoned.clone()),
                 _ => self.job(state, order, own)?.report(),
             };
@@ -187,12 +187,20 @@ impl MoveWork {
             .map_err(|error| format!("failed to {}", chain(&error)))
     }
 
-    fn finish(&self, state: &VolumeMove, target_name: &str, own: &Identity) -> Result<(), String> {
-        let finished = state.volumes.iter().try_for_each(|name| match state.target == own.node {
-            true => self.volumes.install(name, &state.id.to_string()),
-            false => self.volumes.mark_old(name, target_name),
-        });
-        finished.map_err(|error| format!("failed to {}", chain(&error)))
+    fn finish(&self, state: &VolumeMove, target_name: &str, own: &Identity) -> pb::VolumeMoveReport {
+        let mut report = step_report(Ok(()));
+        for name in &state.volumes {
+            let is_complete = match state.target == own.node {
+                true => self.volumes.install_or_await(name, &state.id.to_string()),
+                false => self.volumes.mark_old(name, target_name).map(|()| true),
+            };
+            match is_complete {
+                Ok(true) => {}
+                Ok(false) => report.error = format!("has lost its copy of volume {name}"),
+                Err(error) => return step_report(Err(format!("failed to {}", chain(&error)))),
+            }
+        }
+        report
     }
 
     /// Returns this node's job in the current phase of a move. Starts the job if necessary.

@@ -54,6 +54,8 @@ pub struct DataBindings {
     pub given_up: CopyEvents,
     /// The copies that are bound only because the managers have returned to an older state.
     pub stale: Vec<NonZeroU64>,
+    /// The id of the last committed move of each volume whose copy was on a missing disk.
+    pub missed_moves: BTreeMap<String, String>,
 }
 
 /// The way in which a user removes a volume.

@@ -70,6 +70,9 @@ impl Volumes {
                 (None, None) => None,
             };
         }
+        if let Err(error) = self.install_missed() {
+            tracing::warn!(%error, "a moved volume cannot be installed");
+        }
         self.inner.changes.send_replace(());
     }
 }

@@ -187,6 +187,31 @@ impl Volumes {
         self.sync_parents()
     }
 
+    /// Like [`Self::install`], and returns whether this machine has the volume then. If not, the copy
+    /// is installed when its disk returns.
+    ///
+    /// # Errors
+    /// See [`Self::install`].
+    #[doc(hidden)]
+    pub fn install_or_await(&self, name: &str, move_id: &str) -> Result<bool, VolumeError> {
+        self.install(name, move_id)?;
+        let is_here = self.get(name).is_ok_and(|volume| !volume.is_old());
+        if !is_here {
+            self.edit_bindings(|bindings| drop(bindings.missed_moves.insert(name.to_owned(), move_id.to_owned())));
+            self.store_bindings();
+        }
+        Ok(is_here)
+    }
+
+    /// Installs the copies of committed moves whose disk has returned.
+    pub(super) fn install_missed(&self) -> Result<(), VolumeError> {
+        for (name, move_id) in self.bindings().missed_moves.iter().filter(|(name, id)| self.has_arrived(name, id)) {
+            self.install(name, move_id)?;
+            self.edit_bindings(|bindings| drop(bindings.missed_moves.remove(name)));
+        }
+        Ok(())
+    }
+
     /// Creates a volume from the output of [`skep_runtime::files::send_tree`], which has about
     /// `size_bytes`. The volume appears when the copy is verified and synced, and `stream` has ended
     /// without an error. So the sender can still cancel the import after its last byte. The volume
@@ -241,6 +266,7 @@ impl Volumes {
     /// # Errors
     /// If a file cannot be removed. The call can be repeated.
     pub fn abandon_moves(&self, is_open: &dyn Fn(&str) -> bool) -> Result<(), VolumeError> {
+        self.install_missed()?;
         let is_left = |volume: &StoredVolume| matches!(&volume.record.mark, Some(MoveMark::Leaving { move_id }) if !is_open(move_id));
         for name in self.names(is_left) {
             let _lock = self.lock(&name);
@@ -403,6 +429,19 @@ mod tests {
 
     fn request() -> NewVolume {
         NewVolume { name: "data".to_owned(), labels: [("a".to_owned(), "b".to_owned())].into(), ..NewVolume::default() }
+    }
+
+    #[test]
+    fn committed_copy_is_installed_when_its_disk_returns() {
+        let target = Disk::new("b");
+        Disk::with_volume("a", "1").copy_to(&target, "m", "1").unwrap();
+        let [mounted, away] = ["volumes", "away"].map(|name| target.0.path().join(name));
+        fs::rename(&mounted, &away).unwrap();
+        assert!(!target.open().install_or_await("data", "m").unwrap());
+        fs::remove_dir_all(&mounted).unwrap();
+        fs::rename(&away, &mounted).unwrap();
+        target.open().abandon_moves(&|_| false).unwrap();
+        assert_eq!(target.content().unwrap(), "1");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use super::super::apply::ApplyContext;
 use super::super::data::is_tied_to_data;
 use super::super::error::Refusal;
 use super::check_version;
+use crate::feature;
 
 /// A settled move is kept for at least this long, so that its client learns the result.
 const SETTLED_KEPT: Duration = Duration::from_secs(10 * 60);
@@ -21,10 +22,16 @@ impl ApplyContext<'_> {
         check_version("move", &next.id, before.map_or(0, |it| it.version), next.version)?;
         self.check_step(before, &next).map_err(Refusal::VolumeMove)?;
         let is_commit = next.phase == MovePhase::Committed && before.is_some_and(|it| !it.has_ended());
+        let is_finished = next.phase == MovePhase::Committed
+            && before.is_some_and(|it| it.has_ended() && !it.is_target_done)
+            && next.is_target_done;
         self.effects.changed.scheduling |= before.is_some_and(VolumeMove::holds_users) && next.has_ended();
         self.effects.changed.assignments.extend([next.source, next.target]);
         if is_commit {
             self.commit_move(&next);
+        }
+        if is_finished && !next.error.is_empty() && self.state.feature_level() >= feature::DATA_IDENTITY {
+            self.forget_lost_copies(&next);
         }
         let (at, next) = (self.at, VolumeMove { version: self.state.index, updated_at: self.at, ..next });
         self.edit_node_quietly(next.target, |target| {
@@ -87,11 +94,28 @@ impl ApplyContext<'_> {
         }
     }
 
+    /// Takes back the volumes that the commit has added to the description of the target.
+    fn forget_lost_copies(&mut self, it: &VolumeMove) {
+        self.edit_node_quietly(it.target, |node| {
+            for name in &it.volumes {
+                if node.status.moved_volumes.remove(name).is_some() {
+                    node.description.data.volumes.remove(name);
+                    node.description.data.marks.sources.remove(name);
+                }
+            }
+        });
+    }
+
     /// Corrects a description that the node has sent before it knew of a committed move. Once a
-    /// description shows a move, the later ones need no correction.
+    /// description shows a move, the later ones need no correction. Neither do those of a target that
+    /// has finished the move, because it may have lost the copy since.
     pub(super) fn with_committed_moves(&mut self, id: NodeId, mut description: NodeDescription) -> NodeDescription {
         if self.state.node(id).is_some_and(|node| !node.status.moved_volumes.is_empty()) {
+            let has_identities = self.state.feature_level() >= feature::DATA_IDENTITY;
             self.edit_node_quietly(id, |node| {
+                let open = &node.status.volume_moves;
+                let is_arriving = |name: &String| open.iter().any(|it| it.occupies(id) && it.volumes.contains(name));
+                node.status.moved_volumes.retain(|name, is_here| !has_identities || !*is_here || is_arriving(name));
                 let (moved, volumes) = (&mut node.status.moved_volumes, &mut description.data.volumes);
                 moved.retain(|name, is_here| (volumes.get(name) == Some(&DataKind::Local)) != *is_here);
                 volumes.extend(moved.iter().map(|(name, is_here)| (name.clone(), kind_after_move(*is_here))));
