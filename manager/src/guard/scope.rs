@@ -156,8 +156,10 @@ pub(super) fn object_ref(scope: &Scope<'_>, request: &mut pb::ObjectRequest) -> 
 }
 
 pub(super) fn deploy(scope: &Scope<'_>, request: &mut pb::DeployStackRequest) -> Decision {
-    let Some(spec) = request.spec.take() else { return Ok(Passage::Unchanged) };
-    stack_ref(scope, &mut pb::RefRequest { r#ref: spec.name })
+    let Some(spec) = &request.spec else { return Ok(Passage::Unchanged) };
+    stack_ref(scope, &mut pb::RefRequest { r#ref: spec.name.clone() })?;
+    request.hides_other_stacks |= !scope.rights.covers(None);
+    Ok(if request.hides_other_stacks { Passage::Edited } else { Passage::Unchanged })
 }
 
 pub(super) fn logs(scope: &Scope<'_>, request: &mut pb::ServiceLogsRequest) -> Decision {

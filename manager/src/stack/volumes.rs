@@ -48,8 +48,14 @@ impl StackDraft<'_> {
                 self.problem(name, format!("start service {name}: {reason}"), false);
             }
             let mut claims = story.released_claims(&|other| request.allow_second_writer || is_declared(other));
-            let new_data = story.replaced_data(&|other| dropped.contains(other)).into_iter().chain(story.lost_data());
-            claims.extend(self.allow_new_data(name, new_data.collect(), request.allow_new_data));
+            let mut new_data = story.replaced_data(&|other| dropped.contains(other), request.hides_other_stacks);
+            new_data.extend(story.lost_data());
+            if new_data.is_empty()
+                && let Some(notice) = story.similar_data(&is_declared, request.hides_other_stacks)
+            {
+                self.notice_for(name, &notice);
+            }
+            claims.extend(self.allow_new_data(name, new_data, request.allow_new_data));
             for other in story.other_writers(&is_settled) {
                 let text = other.text(self.state);
                 let cure = match dropped.contains(&other.service.spec.name.folded()) {

@@ -52,7 +52,7 @@ impl SlotRows {
 pub(crate) struct DataChecker {
     slots: BTreeMap<SlotKey, SlotRows>,
     rows: u64,
-    /// The sources on which two services may run. See [`DataChecker::record_entry`].
+    /// The sources on which two services may run. See [`DataChecker::record_choice`].
     shared: BTreeSet<String>,
     /// The tasks that must stop. A node may still start them before it hears of that.
     stopped: BTreeSet<TaskId>,
@@ -88,17 +88,6 @@ impl DataChecker {
         for service in state.services().filter(|service| is_database(&service.spec.task)) {
             let stopped = state.tasks_of(service.id).filter(|task| service.removing || !task.is_live());
             self.stopped.extend(stopped.map(|task| task.id));
-            // The managers keep a second service away only from a live slot with reported rows.
-            let source = &service.spec.task.container.mounts[0].source;
-            let is_guard = |((name, owner, slot), rows): (&SlotKey, &SlotRows)| {
-                let has_task = |owner: &Service| state.slot(owner.id, *slot).any(Task::is_live);
-                name == source
-                    && rows.required().is_some()
-                    && state.service_by_name(owner).is_some_and(|it| has_task(it))
-            };
-            if state.data_users(source).filter(|it| !it.removing).count() > 1 && !self.slots.iter().any(is_guard) {
-                self.shared.insert(source.clone());
-            }
         }
     }
 

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::data::{is_path, source_text};
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Service, ServiceId, ServiceSpec, Slot};
+use skep_proto::model::{DataKind, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb::{self, DataChoice};
 
 use super::explain::{DataStory, name_of, place_of};
 use super::overlap::new_overlap;
 use crate::api::ApiError;
-use crate::store::{Change, DataClaim, DataView, State, TieCause, repository_of};
+use crate::feature;
+use crate::store::{Change, DataClaim, DataView, State, TieCause, mark_on, repository_of};
 
 /// A slot would start on new, empty data in place of old data.
 pub(crate) struct NewData {
@@ -22,7 +23,7 @@ pub(crate) struct NewData {
 
 /// A service would begin to write data that another service writes.
 pub(crate) struct OtherWriter<'a> {
-    claim: &'a DataClaim,
+    claim: DataClaim,
     target: &'a str,
     pub(crate) service: &'a Service,
     /// Whether the other service looks like a former self: it is in the same stack, or it has the same
@@ -33,7 +34,7 @@ pub(crate) struct OtherWriter<'a> {
 impl OtherWriter<'_> {
     /// Returns the data and its writer, as in `volume data on node n2 beside service db`.
     pub(crate) fn text(&self, state: &State) -> String {
-        format!("{} beside service {}", place_of(state, self.claim), self.service.spec.name)
+        format!("{} beside service {}", place_of(state, &self.claim), self.service.spec.name)
     }
 }
 
@@ -54,7 +55,7 @@ impl<'a> DataStory<'a> {
 
     /// Returns the sources that would be new and empty in place of old data. `leaves` says which
     /// services no longer count as the users of their data.
-    pub(crate) fn replaced_data(&self, leaves: &dyn Fn(&str) -> bool) -> Vec<NewData> {
+    pub(crate) fn replaced_data(&self, leaves: &dyn Fn(&str) -> bool, hides_others: bool) -> Vec<NewData> {
         let mut all = Vec::new();
         for slot in self.careful_slots() {
             for (mount, target) in self.view.written_targets() {
@@ -73,12 +74,43 @@ impl<'a> DataStory<'a> {
                     if is_unknown { "perhaps " } else { "" },
                     source_text(&source),
                     target.escape_debug(),
-                    place_of(self.state, old)
+                    self.visible_place(old, hides_others)
                 );
                 all.push(NewData { message, permit: Ok(vec![self.view.new_claim(&source, target, slot, node)]) });
             }
         }
         all
+    }
+
+    fn visible_place(&self, claim: &DataClaim, hides_others: bool) -> String {
+        let is_hidden = hides_others && stack_of(&self.spec.labels) != Some(&claim.stack);
+        if is_hidden { "another stack".to_owned() } else { place_of(self.state, claim) }
+    }
+
+    /// Returns a notice if a new service starts empty, while a similar one outside the files has data.
+    /// The user may want a second stack, or may have renamed the first one.
+    pub(crate) fn similar_data(&self, is_declared: &dyn Fn(&str) -> bool, hides_others: bool) -> Option<String> {
+        self.view.written_targets().filter(|_| self.live().is_none()).find_map(|(mount, target)| {
+            let source = self.view.source_in(&mount, Slot::Replica(1));
+            let has_files = self.state.data_holders(&source).any(|(node, _)| self.view.has_files(node, &source));
+            if has_files || self.state.claims().on_source(&source).any(DataClaim::is_filled) {
+                return None;
+            }
+            let others = self
+                .state
+                .claims()
+                .iter()
+                .filter(|it| it.target == target && it.is_filled() && !is_declared(&it.service));
+            let ranked = others.map(|old| (self.view.likeness(old, &source), old));
+            let (_, old) = ranked.filter(|(signs, _)| *signs > 0).max_by_key(|(signs, _)| *signs)?;
+            Some(format!(
+                "service {} starts with a new, {}empty {}, and not with the data in {}",
+                self.spec.name,
+                if is_path(&source) { "perhaps " } else { "" },
+                source_text(&source),
+                self.visible_place(old, hides_others)
+            ))
+        })
     }
 
     /// Returns the data that a service had before its removal, and that no node has any more.
@@ -109,6 +141,34 @@ impl<'a> DataStory<'a> {
         Some(NewData { message, permit: claims(DataChoice::StartEmpty).or_else(|_| claims(DataChoice::UseCopy)) })
     }
 
+    /// Returns a claim for each writer of a source that has none, because its node has not reported yet,
+    /// or because the feature level has no claims.
+    fn expected_claims(&self, source: &str, is_per_slot: bool) -> Vec<DataClaim> {
+        let state = self.state;
+        let is_unmarked = |node| state.node(node).is_some_and(|node| mark_on(node, source).is_none());
+        let is_socket = state.data_holders(source).any(|(node, kind)| kind == DataKind::Shared && is_unmarked(node));
+        if is_socket || ["/tmp", "/var/tmp"].contains(&source) {
+            return Vec::new();
+        }
+        let users: Vec<&Service> = if is_per_slot {
+            state.services().map(AsRef::as_ref).collect()
+        } else {
+            state.data_users(source).collect()
+        };
+        let expected = |other: &Service| {
+            let view = DataView::of(state, other, other.current());
+            let (_, target) = view.written_targets().find(|(it, _)| view.source_in(it, Slot::Replica(1)) == source)?;
+            let claim = view.new_claim(source, target, Slot::Replica(1), DataClaim::ANY_NODE);
+            let is_known =
+                state.claims().of_service(&claim.service).any(|it| it.source == source && it.rival.is_empty());
+            let waits_for_us = state.claims().of_service(&claim.service).any(|it| it.rival == self.spec.name.folded());
+            let can_meet =
+                state.nodes().any(|it| self.task.placement.allows(it) && other.spec.task.placement.allows(it));
+            (!is_known && !waits_for_us && can_meet).then_some(claim)
+        };
+        users.into_iter().filter(|other| !other.removing).filter_map(expected).collect()
+    }
+
     /// Returns the services that write data which this spec begins to write. `is_declared` says which
     /// services the user deploys together with this one.
     pub(crate) fn other_writers(&self, is_declared: &dyn Fn(&str) -> bool) -> Vec<OtherWriter<'a>> {
@@ -126,15 +186,17 @@ impl<'a> DataStory<'a> {
                 continue;
             }
             let mut seen = BTreeSet::new();
-            for claim in claims().filter(|claim| claim.service != name && !is_declared(&claim.service)) {
+            let all_claims = claims().cloned().chain(self.expected_claims(&source, mount.is_per_slot));
+            for claim in all_claims.filter(|claim| claim.service != name && !is_declared(&claim.service)) {
                 let is_reachable = |node| self.state.node(node).is_some_and(|node| self.task.placement.allows(node));
                 // Both services would wait for data that is missing, and start together when it returns.
-                let nodes = self.state.nodes_with_data(claim);
+                let nodes = self.state.nodes_with_data(&claim);
                 let is_same_copy = nodes.is_empty() || nodes.into_iter().any(is_reachable);
                 let is_active = |other: &&Service| self.state.may_write(other);
-                let other = self.state.claimant(claim).filter(is_active).filter(|other| !self.view.avoids(&other.spec));
+                let other =
+                    self.state.claimant(&claim).filter(is_active).filter(|other| !self.view.avoids(&other.spec));
                 let Some(service) =
-                    other.filter(|_| is_same_copy && claim.rival.is_empty() && seen.insert(&claim.service))
+                    other.filter(|_| is_same_copy && claim.rival.is_empty() && seen.insert(claim.service.clone()))
                 else {
                     continue;
                 };
@@ -199,8 +261,8 @@ pub fn admit(
 ) -> Result<(Option<Change>, Vec<String>), ApiError> {
     let story = DataStory::of_spec(state, id, spec);
     let name = &spec.name;
+    let action = if story.live().is_some() { "update" } else { "create" };
     if let Some(reason) = story.split().or_else(|| story.overlap()) {
-        let action = if story.live().is_some() { "update" } else { "create" };
         return Err(ApiError::NotPossible { action, name: name.to_string(), reason });
     }
     let is_declared = |other: &str| deployed.is_some_and(|it| it.names.iter().any(|it| it.eq_ignore_ascii_case(other)));
@@ -212,14 +274,19 @@ pub fn admit(
             warnings.push(format!("service {name} writes {text}; most databases lose data with two writers"));
             continue;
         }
-        let old = other.claim;
+        // Without claims, a task cannot wait.
+        if state.feature_level() < feature::DATA_IDENTITY {
+            let reason = format!("it would write {text}; remove that service first, or use `skep stack deploy`");
+            return Err(ApiError::NotPossible { action, name: name.to_string(), reason });
+        }
+        let old = &other.claim;
         let own = story.view.new_claim(&old.source, other.target, Slot::Replica(1), old.node);
         claims.push(DataClaim { mark: old.mark, rival: old.service.clone(), ..own }.with_history_of(old));
         warnings.push(format!("service {name} would write {text}, so it waits unless this deploy has both services"));
     }
     // The tasks of a stack wait for a decision instead, and say so themselves.
     if stack_of(&spec.labels).is_none() {
-        let replaced = story.replaced_data(&|_| false).into_iter();
+        let replaced = story.replaced_data(&|_| false, false).into_iter();
         warnings.extend(replaced.take(1).map(|new| format!("service {name} starts with {}", new.message)));
     }
     Ok(((!claims.is_empty()).then_some(Change::SetDataClaims(claims)), warnings))

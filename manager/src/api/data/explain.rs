@@ -37,6 +37,9 @@ pub(crate) fn name_of(state: &State, node: NodeId) -> String {
 
 /// Returns the source of a claim and its place, as in `volume data on node n2`.
 pub(crate) fn place_of(state: &State, claim: &DataClaim) -> String {
+    if claim.node == DataClaim::ANY_NODE {
+        return source_text(&claim.source);
+    }
     let node = state.nodes_with_data(claim).first().map(|node| name_of(state, *node));
     format!("{} on node {}", source_text(&claim.source), node.as_ref().unwrap_or(&claim.hostname))
 }

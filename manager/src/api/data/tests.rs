@@ -8,7 +8,7 @@ use skep_proto::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, Da
 use skep_proto::model::mount::BindOptions;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{
-    Availability, Cluster, DataKind, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName,
+    Availability, Cluster, DataKind, Meta, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName,
     ServiceSpec, Slot, Task, TaskState,
 };
 use skep_proto::pb::{self, DataChoice};
@@ -222,8 +222,8 @@ impl Swarm {
         Ok(())
     }
 
-    /// Deploys the specs as the files of their stack. Returns the first problem.
-    fn deploy(&mut self, specs: &[ServiceSpec], flags: pb::DeployStackRequest) -> Result<(), String> {
+    /// Deploys the specs as the files of their stack. Returns the notices, or the first problem.
+    fn deploy(&mut self, specs: &[ServiceSpec], flags: pb::DeployStackRequest) -> Result<String, String> {
         let services = specs.iter().map(|it| pb::StackService { spec: Some(it.into()), dependencies: Vec::new() });
         let name = specs[0].labels[NAMESPACE_LABEL].clone();
         let spec = Some(pb::StackSpec { name, services: services.collect(), objects: Vec::new() });
@@ -235,7 +235,7 @@ impl Swarm {
         }
         self.world.apply(planned.changes);
         self.settle();
-        Ok(())
+        Ok(planned.plan.steps.into_iter().map(|step| step.notice).collect())
     }
 
     /// Sends one service as `docker stack deploy` does, after the services in `before`.
@@ -539,7 +539,7 @@ fn deploy_refuses_a_second_writer_that_is_not_in_the_files() {
     for (specs, flags, is_allowed) in table {
         let (mut swarm, _, copy) = Swarm::with(in_stack("a", "db", "data"));
         match swarm.deploy(&specs, flags) {
-            Ok(()) => assert!(is_allowed && swarm.copies(swarm.named("a_pg")) == [copy]),
+            Ok(_) => assert!(is_allowed && swarm.copies(swarm.named("a_pg")) == [copy]),
             Err(problem) => assert!(!is_allowed && problem.contains("beside service a_db"), "{problem}"),
         }
     }
@@ -732,4 +732,53 @@ fn deploy_refuses_an_empty_volume_in_place_of_the_volume_of_the_image() {
     let (mut swarm, ..) = Swarm::with(unmounted(replicas(1)));
     let problem = swarm.deploy(&[in_stack("a", "db", "data")], pb::DeployStackRequest::default()).unwrap_err();
     assert!(problem.contains("the data is in anonymous volume /d"), "{problem}");
+}
+
+#[test]
+fn deploy_refuses_a_stack_that_is_renamed_together_with_its_service_or_its_image() {
+    for (name, image) in [("pg", "postgres:17"), ("db", "b_db")] {
+        let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "a_data"));
+        swarm.remove(service);
+        let mut next = in_stack("b", name, "b_data");
+        next.task.container.image = image.into();
+        let problem = swarm.deploy(&[next], pb::DeployStackRequest::default()).unwrap_err();
+        assert!(problem.contains("the data is in volume a_data"), "{problem}");
+    }
+}
+
+#[test]
+fn second_stack_is_told_that_it_starts_without_the_data_of_the_first() {
+    for (hides_other_stacks, place) in [(false, "volume a_data on node"), (true, "another stack")] {
+        let (mut swarm, ..) = Swarm::with(in_stack("a", "db", "a_data"));
+        let flags = pb::DeployStackRequest { hides_other_stacks, ..Default::default() };
+        let notice = swarm.deploy(&[in_stack("b", "pg", "b_files")], flags).unwrap();
+        assert!(notice.contains(&format!("empty volume b_files, and not with the data in {place}")), "{notice}");
+    }
+}
+
+#[test]
+fn service_is_a_writer_before_its_first_report() {
+    for source in ["data", "/srv/db", "data-{{.Task.Slot}}"] {
+        let mut swarm = Swarm::new();
+        let old = swarm.world.create(in_stack("a", "db", source));
+        let problem = swarm.deploy(&[in_stack("a", "pg", source)], pb::DeployStackRequest::default()).unwrap_err();
+        assert!(problem.contains("beside service a_db"), "{problem}");
+        let new = swarm.send(in_stack("a", "pg", source), &[]);
+        let copy = swarm.copies(old)[0];
+        assert_eq!(swarm.copies(new), []);
+        swarm.remove(old);
+        assert_eq!(swarm.copies(new), [copy]);
+    }
+}
+
+#[test]
+fn docker_deploy_refuses_a_second_writer_at_a_level_without_claims() {
+    let cluster = Cluster::clone(Swarm::new().world.state.cluster().unwrap());
+    let cluster = Cluster { feature_level: crate::feature::LOCAL_DATA, meta: Meta::default(), ..cluster };
+    let mut world = World::new(1);
+    world.apply(vec![Change::PutCluster(Box::new(cluster))]);
+    world.create(in_stack("a", "db", "data"));
+    let next = (ServiceId::new(0), &in_stack("a", "pg", "data"));
+    let refusal = admit(&world.state, next, Some(&pb::DeployedServices::default())).unwrap_err().to_string();
+    assert!(refusal.contains("volume data beside service a_db"), "{refusal}");
 }

@@ -44,9 +44,9 @@ pub(crate) fn repository_of(spec: &ServiceSpec) -> &str {
     name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
 }
 
-/// Returns the name that a service has in the files of its stack.
-fn short_name<'n>(service: &'n str, stack: &str) -> &'n str {
-    service.get(stack.len()..).unwrap_or(service)
+/// Returns the name that a service or a volume has in the files of its stack.
+fn short_name<'n>(name: &'n str, stack: &str) -> &'n str {
+    name.split_at_checked(stack.len()).filter(|(start, _)| start.eq_ignore_ascii_case(stack)).map_or(name, |it| it.1)
 }
 
 impl<'a> DataView<'a> {
@@ -61,7 +61,8 @@ impl<'a> DataView<'a> {
     }
 
     fn tie(&self, mount: &DataMount, target: &'a str, slot: Slot) -> Option<DataTie<'a>> {
-        let own = self.own_claim(mount, slot);
+        // A wait for a rival that had no data yet says nothing about the copy to use afterwards.
+        let own = self.own_claim(mount, slot).filter(|own| own.rival.is_empty() || own.node != DataClaim::ANY_NODE);
         let source = own.map_or_else(|| self.source_in(mount, slot), |claim| claim.source.clone());
         let cause = match (self.hold(mount), own) {
             (Some(hold), _) => TieCause::Rival(hold),
@@ -202,6 +203,18 @@ impl<'a> DataView<'a> {
         (!is_found && !is_deleted()).then_some(old)
     }
 
+    /// Counts the signs that this service of a stack is the service of a claim under a new name: the
+    /// same stack or name in the files, the same name of the source there, and the same image.
+    pub(crate) fn likeness(&self, old: &DataClaim, source: &str) -> usize {
+        let Some(stack) = stack_of(&self.spec.labels).filter(|_| !old.stack.is_empty()) else { return 0 };
+        let signs = [
+            old.stack == stack || short_name(&old.service, &old.stack) == short_name(&self.spec.name.folded(), stack),
+            short_name(&old.source, &old.stack) == short_name(source, stack),
+            old.image == repository_of(self.spec),
+        ];
+        signs.into_iter().filter(|sign| *sign).count()
+    }
+
     /// Returns the data that a slot has had at this place in its container, if the new source is
     /// empty. It may have had it under another name, in this stack or in a removed one. `leaves` says
     /// which services no longer count as the users of their data.
@@ -222,10 +235,8 @@ impl<'a> DataView<'a> {
                 && !self.writes_data_of(old)
         };
         let is_renamed = |old: &&DataClaim| {
-            let is_related = old.stack == stack || short_name(&old.service, &old.stack) == short_name(&name, stack);
             let is_left = self.state.service_by_name(&old.service).is_none() || leaves(&old.service);
-            let is_same = is_related && !old.stack.is_empty() && old.image == repository_of(self.spec);
-            is_same && is_left
+            is_left && self.likeness(old, source) >= 2
         };
         let own = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.since);
         // One slot is enough to notice a new name, and the search reads all claims.
