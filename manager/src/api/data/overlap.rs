@@ -1,27 +1,31 @@
 //! Refuses a spec that would run two tasks of a database on one directory.
 //!
 //! Many programs share a volume between replicas on purpose, and most databases lock their files. But
-//! PostgreSQL's lock does not work across containers, and Redis has none. They start, and lose data.
+//! PostgreSQL's lock does not work across containers, and Redis and some others have none. They start,
+//! and lose data.
 
 use skep_proto::model::data::source_text;
 use skep_proto::model::{Mode, ServiceSpec};
 
 use crate::store::repository_of;
 
-/// The places where common images keep the files of PostgreSQL.
-const POSTGRES_DIRECTORIES: [&str; 3] = ["/var/lib/postgresql", "/var/lib/pgsql", "/bitnami/postgresql"];
+/// The places where common images keep the files of a database without a working lock.
+const DIRECTORIES: &str = "/var/lib/postgresql /var/lib/pgsql /home/postgres/pgdata /pgdata /bitnami/postgresql \
+    /var/lib/redis /bitnami/redis /bitnami/valkey /bitnami/keydb /var/lib/rabbitmq /bitnami/rabbitmq \
+    /var/lib/cassandra /bitnami/cassandra /opt/couchdb/data /bitnami/couchdb /var/lib/influxdb \
+    /var/lib/zookeeper /bitnami/zookeeper /mosquitto/data";
 
-/// The images that keep the files of Redis in `/data`.
-const REDIS_IMAGES: [&str; 2] = ["redis", "valkey"];
+/// The images that keep such files in `/data`.
+const IMAGES: &str = "redis redis-stack redis-stack-server valkey valkey-bundle keydb dragonfly nats zookeeper";
 
 /// Returns whether a mount holds the files of a database without a working lock.
 fn is_database(spec: &ServiceSpec, target: &str) -> bool {
     let target = std::path::Path::new(target);
     let image = repository_of(spec).rsplit('/').next().unwrap_or_default();
     let mut own = spec.task.container.env.iter().filter_map(|entry| entry.strip_prefix("PGDATA="));
-    POSTGRES_DIRECTORIES.iter().any(|directory| target.starts_with(directory))
+    DIRECTORIES.split(' ').any(|directory| target.starts_with(directory))
         || own.any(|directory| std::path::Path::new(directory).starts_with(target))
-        || (REDIS_IMAGES.contains(&image) && target == "/data")
+        || (IMAGES.split(' ').any(|known| known == image) && target == std::path::Path::new("/data"))
 }
 
 fn overlap(spec: &ServiceSpec) -> Option<String> {
@@ -83,6 +87,9 @@ mod tests {
             (spec("postgres", "pg-{{.Task.Slot}}:/var/lib/postgresql", 3), false),
             (moved, true),
             (spec("example.com:5000/library/redis:7", "cache:/data", 2), true),
+            (spec("redis/redis-stack-server", "cache:/data/", 2), true),
+            (spec("bitnami/redis", "cache:/bitnami/redis/data", 2), true),
+            (spec("couchdb:3", "docs:/opt/couchdb/data", 2), true),
             (spec("web", "uploads:/data", 3), false),
         ];
         for (spec, is_refused) in table {
