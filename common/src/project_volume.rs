@@ -4,6 +4,9 @@
 /// The label of such a volume. Its value is the path, as in `./data`.
 pub const PATH_LABEL: &str = "skep.stack.path";
 
+/// The service label that lists the paths that travel although their mounts are not read-only.
+pub const SENT_LABEL: &str = "skep.stack.sent-paths";
+
 /// The name of the only file in a volume that stands for a file.
 pub const FILE_NAME: &str = "skep-file";
 

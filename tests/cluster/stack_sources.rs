@@ -352,6 +352,8 @@ fn project_files_arrive_without_the_read_only_option() {
     user.skep("stack deploy shop").ok();
     let show = "echo $(cat /init.sql /plugins/a /acme.json)";
     expect_output(&swarm, "shop_app", &format!("chown 7 /plugins/a && echo key >/acme.json; {show}"), "one one key");
+    let own = "chown 7 /init.sql; echo more 2>&- >>/init.sql || stat -c %u /init.sql";
+    expect_output(&swarm, "shop_app", own, "7");
     user.shell("echo two | tee plugins/a init.sql >acme.json");
     has(&user.skep("stack deploy shop").err, "./plugins stays in the volume");
     expect_output(&swarm, "shop_app", show, "two one key");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use skep_common::project_volume::SENT_LABEL;
 use skep_engine::container::{ContainerConfig, ContainerError, HealthCheck, HealthTest, LogChoice, VolumeMount};
 use skep_proto::model::container::{CgroupSettings, Privileges, UNCONFINED};
 use skep_proto::model::mount::{BindOptions, TmpfsOptions};
@@ -173,7 +174,12 @@ fn add_mount(
         MountKind::Tmpfs(options) => (MountSource::Tmpfs { options: tmpfs(options) }, access, Propagation::default()),
         MountKind::Image => {
             let layers = node.image_layers.get(&mount.source).cloned().unwrap_or_default();
-            (MountSource::Layers { layers, subpath }, MountAccess::ReadOnly, Propagation::default())
+            let is_sent = order.template.service_labels.contains_key(SENT_LABEL);
+            (
+                MountSource::Layers { layers, subpath },
+                if is_sent { access } else { MountAccess::ReadOnly },
+                Propagation::default(),
+            )
         }
     };
     config.spec.mounts.push(Mount { target, source, access, propagation });

@@ -131,7 +131,10 @@ fn check(stack: &Stack, running: &RunningServices, mount: &ProjectMount) -> Resu
     let writes = |other: &pb::Mount| !other.read_only && node_path(other).is_some_and(|path| overlaps(real_path(path)));
     let uses = |old: &pb::Mount| running.is_on_node && node_path(old) == Some(&mount.source);
     let mut all = stack.spec.services.iter().flat_map(|service| &service.spec);
-    let why = if let Some(writer) = all.find(|spec| mounts(Some(*spec)).any(writes)) {
+    let stays = |other: &&pb::Mount| {
+        !stack.project_mounts.iter().any(|it| it.source == other.source && it.target == other.target)
+    };
+    let why = if let Some(writer) = all.find(|spec| mounts(Some(*spec)).filter(stays).any(writes)) {
         format!("the service {} writes there", writer.name)
     } else if let Some(writer) = running.all.iter().find(|spec| running.is_on_node && mounts(Some(*spec)).any(writes)) {
         format!("the service {} was deployed with a writable mount there, so its node may have data", writer.name)

@@ -55,7 +55,6 @@ fn send(stack: &mut Stack) {
         let spec = stack.spec.services.iter_mut().flat_map(|it| &mut it.spec).find(|it| it.name == sent.service);
         let mounts = &mut spec.unwrap().task.as_mut().unwrap().container.as_mut().unwrap().mounts;
         let mount = mounts.iter_mut().find(|mount| mount.target == sent.target).unwrap();
-        assert!(mount.read_only);
         (mount.kind, mount.source, mount.bind) = (MountKind::Image.into(), format!("sent:{}", sent.source), None);
     }
 }

@@ -144,7 +144,6 @@ fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>
             }
             PathHome::Sent if mount.read_only => {}
             PathHome::Sent => {
-                mount.read_only = true;
                 lists.entry(SENT_LABEL).or_default().insert(&path.name);
             }
         }
@@ -200,7 +199,7 @@ fn notice(choice: &PathChoice<'_>, facts: &PathFacts<'_>) -> Option<String> {
             format!("{name} is the path {source} on the node; if it exists, the tasks run only on nodes that have it")
         }
         (PathHome::Sent, _) if path.is_written() => format!(
-            "{name} is sent as a read-only file; add \":ro\", or if the tasks write to it, add {SEND_TRUE}, which \
+            "{name} is sent as a file whose content the tasks cannot change; add \":ro\", or if the tasks write to it, add {SEND_TRUE}, which \
              copies it into a volume once"
         ),
         (PathHome::Sent, Some(PathHome::Node(old, _) | PathHome::Volume(super::PathVolume { name: old, .. }, _))) => {

@@ -17,12 +17,11 @@ mod deployed;
 
 use std::path::Path;
 
+use skep_common::project_volume::SENT_LABEL;
 use skep_proto::pb;
 
 use crate::remark::Place;
 
-/// The service label that lists the paths that travel although their mounts are not read-only.
-const SENT_LABEL: &str = "skep.stack.sent-paths";
 /// The service label that lists the read-only paths that stay on the node, because it may have data.
 const KEPT_LABEL: &str = "skep.stack.kept-paths";
 

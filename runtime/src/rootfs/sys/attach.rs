@@ -65,7 +65,14 @@ impl MountSources {
                 MountSource::Path { path, subpath, recursive } => {
                     open_path(path, subpath).and_then(|source| clone_tree(&source, *recursive)).map(Some)
                 }
-                MountSource::Layers { layers, subpath } => open_image(layers, subpath, scratch).map(Some),
+                MountSource::Layers { layers, subpath } => open_image(layers, subpath, scratch)
+                    .and_then(|tree| {
+                        if mount.access == MountAccess::Writable && !is_directory(&tree)? {
+                            return open_ownable(layers, subpath, scratch);
+                        }
+                        Ok(tree)
+                    })
+                    .map(Some),
                 MountSource::Tmpfs { .. } => Ok(None),
             };
             *source = opened.map_err(|e| describe(mount, &e))?;
@@ -177,6 +184,25 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
     opened
 }
 
+/// Opens a file of an image, so that a container can change its owner and mode, as many entrypoints do.
+/// The writable layer is a full tmpfs: it takes metadata, but no write that would be lost with the container.
+fn open_ownable(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<OwnedFd> {
+    mount("tmpfs", scratch, "tmpfs", MountFlags::empty(), Some(c"nr_blocks=1,huge=never"))?;
+    let open = || {
+        let [upper, work, target] = ["upper", "work", "root"].map(|name| scratch.join(name));
+        [&upper, &work, &target].into_iter().try_for_each(fs::create_dir)?;
+        let dirs = OverlayDirs { layers: layers.to_vec(), upper, work, is_durable: true, target };
+        // A user namespace does not allow this option. The owner cannot change then.
+        mount_overlay(&dirs, None, &[("metacopy", "on")]).or_else(|_| mount_overlay(&dirs, None, &[]))?;
+        fs::write(scratch.join("filler"), "x")?;
+        let root = openat(CWD, &dirs.target, HANDLE, Mode::empty())?;
+        clone_tree(&open_below(&root, subpath, ResolveFlags::IN_ROOT)?, false)
+    };
+    let opened = open();
+    unmount(scratch, UnmountFlags::DETACH)?;
+    opened
+}
+
 /// Attaches the mount `tree` at the directory `at` in the new root. `tree` is a detached mount that
 /// was opened before `pivot_root`.
 ///
@@ -257,7 +283,7 @@ fn restrict(mount: &Mount, tree: &OwnedFd) -> io::Result<()> {
         mount_change(descriptor_path(tree), MountPropagationFlags::REC | MountPropagationFlags::DOWNSTREAM)?;
     }
     let access = match mount.source {
-        MountSource::Layers { .. } => MountAccess::ReadOnly,
+        MountSource::Layers { .. } if is_directory(tree)? => MountAccess::ReadOnly,
         _ => mount.access,
     };
     let is_old = |e: &io::Error| e.raw_os_error() == Some(libc::ENOSYS);
