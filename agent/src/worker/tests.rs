@@ -101,6 +101,18 @@ fn worker_asks_again_for_a_task_that_was_assigned_during_its_removal() {
 }
 
 #[test]
+fn ended_task_does_not_run_when_restored_managers_assign_it_again() {
+    let mut worker = running(&[task(1, 1)]);
+    let mut effects = worker.step(NOW, TaskId::new(1), TaskInput::Exited(Exited::default()));
+    worker.begin_session();
+    effects.extend(worker.receive(NOW, page(1, &[], true)));
+    settle(&mut worker, effects);
+    let effects = worker.receive(NOW, delta(&[task(1, 1)], &[]));
+    settle(&mut worker, effects);
+    assert_eq!(state(&worker, 1), Some(TaskState::Rejected));
+}
+
+#[test]
 fn new_task_is_written_to_disk_before_it_is_reported() {
     let mut worker = Worker::new(NODE);
     let effects = worker.receive(NOW, page(1, &[task(1, 1)], true));
