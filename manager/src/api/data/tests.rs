@@ -782,3 +782,16 @@ fn docker_deploy_refuses_a_second_writer_at_a_level_without_claims() {
     let refusal = admit(&world.state, next, Some(&pb::DeployedServices::default())).unwrap_err().to_string();
     assert!(refusal.contains("volume data beside service a_db"), "{refusal}");
 }
+
+#[test]
+fn copy_keeps_its_slot_in_a_rename() {
+    let (mut swarm, old, _) = Swarm::with(db("data"));
+    swarm.scale(old, 2);
+    let copies = swarm.copies(old);
+    swarm.remove(old);
+    swarm.deleted.extend(DataId::new(copies[0].1));
+    swarm.reboot(copies[0].0, Disk::new());
+    let service = swarm.start(spec("pg", replicas(1), "data"));
+    swarm.scale(service, 2);
+    assert_eq!(swarm.copies(service)[1], copies[1]);
+}

@@ -185,6 +185,14 @@ impl State {
         let claims = self.claims.of_service(&service.spec.name.folded());
         let claims = claims.filter(|claim| matches!(claim.slot, Slot::Replica(_)) && claim.is_filled());
         let mut claims: Vec<&DataClaim> = claims.filter(|claim| view.writes_data_of(claim)).collect();
+        // A renamed service begins with the slot of the copy that it takes over, so no copy changes its slot.
+        if service.spec.mode.is_single() && self.claims.of_service(&service.spec.name.folded()).next().is_none() {
+            let first = Slot::Replica(1);
+            let inherited = view
+                .written_targets()
+                .find_map(|(it, _)| view.inherited_claim(&it, &view.source_in(&it, first), first));
+            claims.extend(inherited.filter(|it| it.left > 0 && matches!(it.slot, Slot::Replica(_))));
+        }
         claims.sort_by_key(|claim| claim.since);
         let mut seen = BTreeSet::new();
         claims.into_iter().map(|claim| claim.slot).filter(|slot| seen.insert(*slot)).collect()
