@@ -275,10 +275,11 @@ fn invariant_database_starts_with_its_rows(key: &SlotKey, required: &[&SlotRows]
 }
 
 /// A database reserves nothing, so only its data can keep it from the active nodes. The operator must
-/// then learn what to do. A cache never waits.
+/// then learn what to do. A cache never waits. The task of a global service has only its own node.
 fn invariant_waiting_database_names_the_way_out(state: &State, task: &Task) -> Verdict {
-    let has_other_reason = !state.nodes().any(|node| node.accepts_tasks())
-        || state.nodes().any(|node| node.spec.availability == Availability::Pause);
+    let has_other_reason =
+        !state.nodes().any(|node| node.accepts_tasks() && task.node.is_none_or(|own| own == node.id))
+            || state.nodes().any(|node| node.spec.availability == Availability::Pause);
     match placement_reason(state, task) {
         Some(reason) if is_wait_for_data(&reason) => Ok(()),
         _ if has_other_reason => Ok(()),
