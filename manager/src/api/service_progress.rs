@@ -187,7 +187,9 @@ impl<'a> ServiceProgressBuilder<'a> {
         let waiting = || self.leader_state.waiting(self.state, task);
         let died = || slot_tasks.iter().rev().find(|t| t.status.state.is_terminal() && self.is_current(t));
         let waiting = if status.state == TaskState::Pending { waiting() } else { node_problem(self.state, task) };
-        waiting.or_else(|| died().map(|t| &*t.status.error)).unwrap_or_default()
+        waiting
+            .or_else(|| died().filter(|t| !data::has_chosen_since(self.state, t)).map(|t| &*t.status.error))
+            .unwrap_or_default()
     }
 
     /// Returns a message if the update of a slot waits for a node whose daemon is away.

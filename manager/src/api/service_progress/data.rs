@@ -25,6 +25,14 @@ pub(super) fn wait_reason(state: &State, service: &Service, task: &Task) -> Opti
     DataStory { state, view, spec: &service.spec, task: &revision.task }.reason(task.slot, task.replaces)
 }
 
+/// Returns whether a user has given other data to the slot of a task since its end. Its error then says
+/// nothing about its successor.
+pub(super) fn has_chosen_since(state: &State, ended: &Task) -> bool {
+    let Some(service) = state.service(ended.service) else { return false };
+    let mut claims = state.claims().of_slot(&service.spec.name.folded(), ended.slot);
+    claims.any(|claim| claim.replaces.is_some() && claim.since >= ended.meta.version)
+}
+
 fn names(state: &State, nodes: &BTreeSet<NodeId>) -> String {
     let mut names: Vec<String> = nodes.iter().take(NAMED_MAX).map(|node| name_of(state, *node)).collect();
     names.sort();
