@@ -98,6 +98,8 @@ pub struct NodeMonitor {
     /// For each node without a session, the time of its last message. If the exact time is unknown,
     /// an upper bound is stored.
     heard: BTreeMap<NodeId, Moment>,
+    /// The address of each node's last session. Its proposal may not be committed yet.
+    addresses: BTreeMap<NodeId, String>,
     fence: FenceTimers,
     absences: Absences,
 }
@@ -116,7 +118,9 @@ impl NodeMonitor {
         let (written_states, fence) = (BTreeMap::new(), FenceTimers::default());
         let heard = state.nodes().map(|node| (node.id, now)).collect();
         let absences = Absences::default();
-        let mut monitor = Self { settings, nodes, deadlines, heartbeat, written_states, heard, fence, absences };
+        let addresses = BTreeMap::new();
+        let mut monitor =
+            Self { settings, nodes, deadlines, heartbeat, written_states, heard, addresses, fence, absences };
         for node in state.nodes() {
             monitor.watch(state, now, node.id);
             if node.status.state == NodeState::Down {
@@ -154,10 +158,13 @@ impl NodeMonitor {
                 self.fence.stop(node);
                 self.absences.forget(node);
                 self.deadlines.set(node, now + self.heartbeat.grace(now));
+                self.addresses.insert(node, address.clone());
                 ready_write(state.node(node), is_known, Some(address), description).into_iter().collect()
             }
             SessionEvent::Described { node, description } => {
-                ready_write(state.node(node), true, None, description).into_iter().collect()
+                ready_write(state.node(node), true, self.addresses.get(&node).cloned(), description)
+                    .into_iter()
+                    .collect()
             }
             SessionEvent::Ended { node, end, heard } => self.session_ended(state, now, (node, heard), &end),
         }
@@ -316,6 +323,7 @@ impl NodeMonitor {
         self.deadlines.clear(node);
         self.fence.stop(node);
         self.heard.remove(&node);
+        self.addresses.remove(&node);
         self.absences.forget(node);
         self.written_states.remove(&node);
         MonitorEffect::EndSession(node, removed())

@@ -413,3 +413,15 @@ fn tasks_are_reported_as_stopped_when_their_node_leaves() {
     let left = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Leaving, heard: world.now };
     assert_eq!(stopped_count(&monitor.handle_event(&world.state, world.now, left)), 1);
 }
+
+#[test]
+fn description_keeps_an_address_that_is_not_committed_yet() {
+    let (world, mut monitor) = two_nodes();
+    let node = node_id(1);
+    let started = SessionEvent::Started { node, address: "10.9.9.9".into(), description: Box::default() };
+    monitor.handle_event(&world.state, world.now, started);
+    let effects =
+        monitor.handle_event(&world.state, world.now, SessionEvent::Described { node, description: Box::default() });
+    let [MonitorEffect::Write(PendingWrite::Node { status, .. })] = &effects[..] else { panic!("{effects:?}") };
+    assert_eq!(status.address, "10.9.9.9");
+}
