@@ -795,3 +795,12 @@ fn copy_keeps_its_slot_in_a_rename() {
     swarm.scale(service, 2);
     assert_eq!(swarm.copies(service)[1], copies[1]);
 }
+
+#[test]
+fn service_that_is_renamed_back_at_once_waits_for_its_successor() {
+    let (mut swarm, old, copy) = Swarm::with(in_stack("a", "db", "data"));
+    let second = swarm.send(in_stack("a", "pg", "data"), &[]);
+    swarm.world.remove(old);
+    let third = swarm.send(in_stack("a", "db", "data"), &[]);
+    assert_eq!([second, third].map(|service| swarm.copies(service)), [vec![copy], Vec::new()]);
+}

@@ -256,8 +256,24 @@ impl ApplyContext<'_> {
         }
     }
 
+    /// Ends the waits for a removed service, so that a later one with its name counts as a new writer. If
+    /// the service has waited itself, the others wait for its rival.
+    fn end_waits_for(&mut self, removed: &Service) {
+        let name = removed.spec.name.folded();
+        let view = DataView::of(self.state, removed, removed.current());
+        let sources = view.written_targets().map(|(mount, _)| view.source_in(&mount, Slot::Replica(1)));
+        let claims = sources.flat_map(|source| self.state.claims.on_slot(&source, Slot::Replica(1)));
+        for claim in claims.filter(|claim| claim.rival == name).cloned().collect::<Vec<_>>() {
+            let own = self.state.claims.get(&claim.source, claim.slot, &name);
+            let rival = own.map(|own| own.rival.clone()).filter(|rival| *rival != claim.service).unwrap_or_default();
+            let is_kept = !rival.is_empty() || claim.node != DataClaim::ANY_NODE;
+            self.write_claim(claim.key(), is_kept.then_some(DataClaim { rival, ..claim }));
+        }
+    }
+
     /// Keeps the claims of a removed service on its files, so that a later service finds them.
     pub(super) fn leave_claims(&mut self, removed: &Service) {
+        self.end_waits_for(removed);
         let claims: Vec<DataClaim> = self.state.claims.of_service(&removed.spec.name.folded()).cloned().collect();
         for claim in claims {
             // A service that has waited for a rival has never used the data. No other service can
