@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_manager::api::service_progress::placement_reason;
 use skep_manager::store::{Change, State};
 use skep_proto::model::data_mark::{DataContent, DataId, is_wait_for_data};
-use skep_proto::model::{Availability, NodeId, Service, Slot, Task, TaskId, TaskState};
+use skep_proto::model::{Availability, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};
 
 use super::super::agent::SimAgent;
-use super::super::data::{CopyState, DataCopy, TaskData, is_database};
+use super::super::data::{CopyState, DataCopy, SEEN_LABEL, TaskData, is_database};
 use super::super::executor::Phase;
 use super::super::scenarios::Scenarios;
 use super::{Verdict, violated};
@@ -52,10 +52,15 @@ impl SlotRows {
 pub(crate) struct DataChecker {
     slots: BTreeMap<SlotKey, SlotRows>,
     rows: u64,
-    /// The sources on which two services may run. See [`DataChecker::record_choice`].
+    /// The sources on which two services may run. See [`DataChecker::record_choice`] and [`SEEN_LABEL`].
     shared: BTreeSet<String>,
     /// The tasks that must stop. A node may still start them before it hears of that.
     stopped: BTreeSet<TaskId>,
+    services: BTreeSet<ServiceId>,
+    /// Whether each service has at most one replica.
+    is_single: BTreeMap<String, bool>,
+    /// The sources whose original rows were written under a former name of their service.
+    renamed: BTreeSet<String>,
 }
 
 fn key_of(agent: &SimAgent, data: &TaskData) -> SlotKey {
@@ -76,7 +81,7 @@ impl DataChecker {
             let Some(copy) = agent.executor.disk.visible.copies.get_mut(&key.0) else { continue };
             self.rows += 1;
             copy.rows.push(self.rows);
-            if let Some(slot) = self.slots.get_mut(&key).filter(|slot| slot.task == task) {
+            if let Some(slot) = self.slots.get_mut(&key).filter(|slot| (slot.task, slot.node) == (task, agent.node)) {
                 slot.last = Some(self.rows);
             }
         }
@@ -88,6 +93,19 @@ impl DataChecker {
         for service in state.services().filter(|service| is_database(&service.spec.task)) {
             let stopped = state.tasks_of(service.id).filter(|task| service.removing || !task.is_live());
             self.stopped.extend(stopped.map(|task| task.id));
+            if !service.removing {
+                self.is_single.insert(service.spec.name.folded(), service.spec.mode.is_single());
+            }
+            let source = &service.spec.task.container.mounts[0].source;
+            let is_unseen = |other: &Service| {
+                let seen = service.spec.labels.get(SEEN_LABEL);
+                other.id != service.id
+                    && !other.removing
+                    && seen.is_some_and(|seen| !seen.contains(&other.id.to_string()))
+            };
+            if self.services.insert(service.id) && state.data_users(source).any(is_unseen) {
+                self.shared.insert(source.clone());
+            }
         }
     }
 
@@ -105,7 +123,8 @@ impl DataChecker {
         };
         let new = self.slots.iter().filter(|(key, slot)| !slot.is_reported && is_reported(&key.0, slot));
         for key in new.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            let is_original = self.slots.keys().all(|other| other.0 != key.0 || *other == key);
+            let is_original =
+                !self.renamed.contains(&key.0) && self.slots.keys().all(|other| other.0 != key.0 || *other == key);
             self.slots.entry(key).and_modify(|slot| (slot.is_reported, slot.is_original) = (true, is_original));
         }
     }
@@ -139,10 +158,12 @@ impl DataChecker {
     }
 
     /// Returns the rows of which a slot must find one set: its own, or else those of a service that had
-    /// the source under another name.
+    /// the source under another name. Of several replicas, only a slot that had rows inherits them.
     fn rows_for(&self, key: &SlotKey) -> Vec<&SlotRows> {
-        let is_heir =
-            key.2 == Slot::Replica(1) && self.slots.keys().all(|other| (&other.0, &other.1) != (&key.0, &key.1));
+        let had_rows =
+            key.2 == Slot::Replica(1) && self.slots.keys().any(|other| (&other.0, other.2) == (&key.0, key.2));
+        let is_heir = (had_rows || self.is_single.get(&key.1) == Some(&true))
+            && self.slots.keys().all(|other| (&other.0, &other.1) != (&key.0, &key.1));
         let counts = |other: &SlotKey| other == key || (is_heir && other.0 == key.0);
         let all: Vec<&SlotRows> = self.slots.iter().filter(|(other, _)| counts(other)).map(|(_, it)| it).collect();
         if self.shared.contains(&key.0) || all.iter().any(|it| it.required().is_none()) { Vec::new() } else { all }
@@ -160,6 +181,9 @@ impl DataChecker {
         seen.count_if(!required.is_empty(), "databases started on their rows");
         seen.count_if(!required.is_empty() && !self.slots.contains_key(&key), "databases renamed");
         invariant_database_starts_with_its_rows(&key, &required, copy)?;
+        if self.slots.iter().any(|(other, rows)| other.0 == key.0 && other.1 != key.1 && rows.copy != copy.id) {
+            self.renamed.insert(key.0.clone());
+        }
         self.slots.retain(|other, _| other.0 != key.0 || other.1 == key.1);
         let (node, id) = (agent.node, copy.id);
         // A report that arrives after a slot has left its first copy can bind the slot to that copy.
@@ -292,8 +316,6 @@ fn invariant_waiting_database_names_the_way_out(state: &State, task: &Task) -> V
 
 #[cfg(test)]
 mod tests {
-    use skep_proto::model::ServiceId;
-
     use super::super::super::executor::FakeContainer;
     use super::super::super::rng::SimRng;
     use super::*;

@@ -27,6 +27,10 @@ const ROWS: &str = "/rows";
 /// The stack that a client deploys service by service, as `docker stack deploy` does.
 const DOCKER_STACK: &str = "app";
 
+/// The label with the services that existed when a request of that client was checked. Two requests at
+/// the same moment do not see each other, so the managers cannot keep their services apart.
+pub(crate) const SEEN_LABEL: &str = "seen";
+
 /// The name and the source of each database outside a stack.
 const DATABASES: [(&str, &str); 5] = [
     ("db", "data"),
@@ -167,7 +171,9 @@ pub(crate) fn changes(ctx: &mut SimContext, request: &DataRequest, state: &State
         }
         DataRequest::DockerDeploy(spec) => {
             let before = state.service_by_name(spec.name.as_str());
-            let (service, spec) = (before.map_or_else(|| ServiceId::new(ctx.rng.bits()), |it| it.id), spec.clone());
+            let service = before.map_or_else(|| ServiceId::new(ctx.rng.bits()), |it| it.id);
+            let mut spec = spec.clone();
+            spec.labels.insert(SEEN_LABEL.to_owned(), state.services().map(|it| it.id.to_string()).collect());
             let (claims, _) = admit(state, (service, &spec), Some(&pb::DeployedServices::default())).ok()?;
             let change = match before {
                 Some(before) => Change::UpdateService { service, if_version: before.meta.version, spec },
