@@ -65,13 +65,16 @@ pub(super) fn place(
     places.sort_by_cached_key(|(slot, node)| {
         let tasks = state.slot(service.id, *slot).filter(|task| task.node == Some(node.id));
         let last_run = tasks.map(|task| (task.status.state == TaskState::Running, task.status.running_since)).max();
-        let has_kept_data = node.description.data.marks.kept_for.contains(&service.id);
-        (std::cmp::Reverse((last_run, has_kept_data)), state.usage(node.id).active)
+        (std::cmp::Reverse((last_run, has_kept_data(service, node))), state.usage(node.id).active)
     });
     let found =
         places.chunk_by(|a, b| a.0 == b.0).find_map(|same_slot| first_with_data(state, service, same_slot, now));
     found.ok_or_else(|| {
-        let sources: Vec<String> = service.spec.task.data_mounts().map(|mount| source_text(&mount.source)).collect();
+        let mut sources: Vec<String> =
+            service.spec.task.data_mounts().map(|mount| source_text(&mount.source)).collect();
+        if state.nodes().any(|node| has_kept_data(service, node)) {
+            sources.push("a VOLUME of its image".to_owned());
+        }
         OneOffError::NoData { service: name, data: sources.join(", ") }
     })
 }
@@ -126,13 +129,21 @@ fn first_with_data(state: &State, service: &Service, places: &[(Slot, &Node)], n
     let needs = state.data_needs(service, &task, now);
     let ties = DataView::of(state, service, service.current()).ties(slot);
     let binding = state.volume_binding(service, &task);
+    let is_kept = !service.spec.mode.is_global() && state.nodes().any(|node| has_kept_data(service, node));
+    let has_task = |node: &Node| state.slot(service.id, slot).any(|it| it.is_live() && it.node == Some(node.id));
     let has_data = |node: &&Node| {
         needs.lacking(node).is_none()
             && ties.iter().all(|tie| tie.nodes.contains(&node.id))
+            && (!is_kept || has_kept_data(service, node) || has_task(node))
             && binding.is_none_or(|binding| binding.node == node.id)
             && !state.waits_for_move(&task, Some(node.id))
     };
     places.iter().map(|(_, node)| *node).find(has_data).map(|node| (slot, node.id))
+}
+
+/// Returns whether tasks have written to a volume of their image on this node.
+fn has_kept_data(service: &Service, node: &Node) -> bool {
+    node.description.data.marks.kept_for.contains(&service.id)
 }
 
 /// Returns a new task of a slot, as the argument for the rules about tasks. It is never stored.
@@ -210,6 +221,17 @@ mod tests {
         assert_eq!(node_for(&world, service, "", "ls"), Ok(node_id(2)));
         assert!(matches!(node_for(&world, service, &node_id(1).to_string(), "ls"), Err(OneOffError::NoData { .. })));
         world.set_availability(2, Availability::Drain);
+        assert!(matches!(node_for(&world, service, "", "ls"), Err(OneOffError::NoData { .. })));
+    }
+
+    #[test]
+    fn command_does_not_run_without_the_data_in_a_volume_of_the_image() {
+        let mut world = World::new(3);
+        world.create_cluster(5);
+        let service = world.create(replicated(0));
+        world.edit_node(3, |node| node.description.data.marks.kept_for = [service].into());
+        assert_eq!(node_for(&world, service, "", "ls"), Ok(node_id(3)));
+        world.set_availability(3, Availability::Drain);
         assert!(matches!(node_for(&world, service, "", "ls"), Err(OneOffError::NoData { .. })));
     }
 

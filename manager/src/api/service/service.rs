@@ -239,7 +239,10 @@ pub(super) async fn begin_run(store: &Store, word: &str) -> Result<pb::RunJobRep
     let change = |state: &State| {
         let service = lookup::service(state, word)?;
         let refuse = |reason: &str| not_possible("run", service, reason);
-        let mut status = service.job_status.clone().ok_or_else(|| refuse("it is not a job"))?;
+        let mut status = service
+            .job_status
+            .clone()
+            .ok_or_else(|| refuse("it is not a job; to run a program with its settings, add a command"))?;
         if let Some(obstacle) = status.obstacle(service.spec.job.concurrency) {
             return Err(refuse(&format!("{obstacle}; wait for the end, or change --concurrency-policy")));
         }
