@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use maud::{Markup, html};
-use skep_proto::model::{Node, ServiceSpec};
+use skep_proto::model::{Node, Placement};
+use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::volumes_client::VolumesClient;
 use skep_proto::pb::{self, VolumeMovePhase as Phase};
 use tokio::time::{Instant, sleep};
@@ -27,11 +28,9 @@ pub(crate) async fn effects(view: &ClusterView<'_>, word: &str) -> Result<Markup
     let nodes = nodes.into_iter().filter_map(|entry| Node::try_from(entry.node?).ok());
     let others: Vec<Node> = nodes.filter(|node| node.accepts_tasks() && node.id.to_string() != id).collect();
     let here: BTreeSet<&String> = tasks.iter().map(|task| &task.entry.service_name).collect();
-    let specs = services.into_iter().filter(|it| here.contains(&it.spec.name)).filter_map(|it| it.spec.try_into().ok());
-    let can_move =
-        |spec: &ServiceSpec| !spec.mode.is_global() && others.iter().any(|node| spec.task.placement.allows(node));
-    let (moving, ending): (Vec<_>, Vec<_>) = specs.partition(can_move);
-    let names = |specs: &[ServiceSpec]| shorten(&Vec::from_iter(specs.iter().map(|it| it.name.as_str())).join(", "));
+    let specs = services.into_iter().map(|service| service.spec).filter(|spec| here.contains(&spec.name));
+    let (moving, ending): (Vec<_>, Vec<_>) = specs.partition(|spec| can_move(spec, &others));
+    let names = |specs: &[pb::ServiceSpec]| shorten(&Vec::from_iter(specs.iter().map(|it| &*it.name)).join(", "));
     Ok(html! {
         @if here.is_empty() { p { "No task runs on this node." } }
         @if !moving.is_empty() {
@@ -48,6 +47,13 @@ pub(crate) async fn effects(view: &ClusterView<'_>, word: &str) -> Result<Markup
             }
         }
     })
+}
+
+/// Returns whether the mode and the constraints of a service let its tasks go to one of these nodes.
+fn can_move(spec: &pb::ServiceSpec, nodes: &[Node]) -> bool {
+    let rules = spec.task.as_ref().and_then(|task| task.placement.clone()).unwrap_or_default();
+    !matches!(spec.mode, Some(Mode::Global(_) | Mode::GlobalJob(_)))
+        && Placement::try_from(rules).is_ok_and(|rules| nodes.iter().any(|node| rules.allows(node)))
 }
 
 /// Moves the volumes that tie services to a node, and waits. The node stays active meanwhile, so that

@@ -125,7 +125,7 @@ fn browser_takes_the_volumes_along_in_a_drain() {
     browser.open(&link);
     browser.see("No problems");
     browser.open(&format!("{LOCAL}/ui/nodes/{first}"));
-    browser.see("Memory");
+    browser.see("% of ");
     browser.click("header", "Drain");
     browser.see("Tasks of db stop here");
     browser.type_into("input[@name='move_volumes']", " ");

@@ -17,10 +17,8 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let found = nodes
         .iter()
         .filter(|node| view.query.matches(&[node.name(), node.state().1, node.role(), &node.status.address]));
-    let body = view.query.listing(
-        ["Node", "State", "Role", "Address", "Tasks", "Size", "CPU", "Memory", "Disk"],
-        found,
-        |node| {
+    let body =
+        view.query.listing(["Node", "State", "Role", "Address", "Tasks", "CPU", "Memory", "Disk"], found, |node| {
             let name = html! { a href=(url("nodes", &node.id)) { (node.name()) } };
             let tone = if node.is_disk_full() { Tone::Warning } else { Tone::Idle };
             let disk =
@@ -31,28 +29,22 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
                 html! { span.role { (node.role()) } },
                 node.status.address.render(),
                 node.entry.tasks.render(),
-                resources(node),
                 cpu(node),
                 memory(node),
                 disk,
             ]
-        },
-    );
+        });
     Ok(WebPage::new("Nodes", body))
 }
 
 fn cpu(node: &NodeSummary) -> Markup {
-    html! { @if let Some(load) = node.entry.load { (bar(Tone::Idle, load.cpu_percent.into(), 100)) (load.cpu_percent) "%" } }
+    let cores = node.description.resources.unwrap_or_default().nano_cpus as f64 / 1e9;
+    html! { @if let Some(load) = node.entry.load { (load.cpu_percent) "% of " } (cores) " CPUs" }
 }
 
 fn memory(node: &NodeSummary) -> Markup {
     let total = node.description.resources.unwrap_or_default().memory_bytes;
-    html! { @if let Some(load) = node.entry.load { (bar(Tone::Idle, load.memory_bytes, total)) (size(load.memory_bytes)) } }
-}
-
-fn resources(node: &NodeSummary) -> Markup {
-    let resources = node.description.resources.unwrap_or_default();
-    html! { (resources.nano_cpus as f64 / 1e9) " CPUs, " (size(resources.memory_bytes)) }
+    html! { @if let Some(load) = node.entry.load { (size(load.memory_bytes)) " of " } (size(total)) }
 }
 
 pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, Status> {
@@ -65,7 +57,6 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
             ("Role", html! { span.role { (node.role()) } }),
             ("Availability", word(node.spec.availability()).render()),
             ("Address", node.status.address.render()),
-            ("Size", resources(&node)),
             ("CPU", cpu(&node)),
             ("Memory", memory(&node)),
             ("Disk", commas(disk)),
