@@ -55,7 +55,7 @@ impl BuildRights {
 
     /// Returns the names under which the node stores a build. Only `STACK_…` cannot be the name of a public
     /// image, so the build also gets such a name as it is, unless a loaded image has it.
-    pub(super) fn local_names(&self, tags: &[String]) -> Vec<String> {
+    pub(crate) fn local_names(&self, tags: &[String]) -> Vec<String> {
         if self.rights.covers(None) {
             return tags.to_vec();
         }

@@ -260,10 +260,12 @@ async fn loaded_descriptor(call: &Call, name: &ImageReference, scope: ImageScope
     }
     let id = match cluster_digest(call, &name.familiar(), scope).await {
         Some(digest) => skep_image::Digest::parse(&digest).ok()?,
+        None if scope == ImageScope::Published => return None,
         // The image of this node may belong to another stack.
-        None if scope == ImageScope::Published || call.client.is_limited() => return None,
+        None if call.client.is_limited() && !call.api.config.images.store().is_builtin_name(name) => return None,
         None => call.api.config.images.registries().loaded_id(name).await?,
     };
+    call.client.described.replace(Some((id.to_string(), ImageScope::Nodes)));
     let (store, digest) = (call.api.config.images.store().clone(), id.to_string());
     let size = blocking(move || store.config_document(&id)).await.map_or(0, |config| config.bytes().len());
     Some(DistributionDescriptor { media_type: CONFIG_TYPES[0].to_owned(), digest, size })

@@ -50,11 +50,13 @@ impl Scope<'_> {
         let repository = name.repository();
         let user = self.image_user();
         let may_be_public = repository.contains('/') || user.repository_stack(&repository) == Some(&repository);
-        let is_on_node = |it: &pb::ImageName| {
-            it.tag == name.tag() && owners::origin(it) != ImageOrigin::Push && !(it.by_token && may_be_public)
+        let is_on_node = |image: &pb::ImageContent, it: &pb::ImageName| {
+            // Before names were stored, every build got its plain name.
+            let has_prefix = it.by_token && may_be_public && !image.names.is_empty();
+            it.tag == name.tag() && owners::origin(it) != ImageOrigin::Push && !has_prefix
         };
         let mut images = records::selected(self.state, &pb::ImageSelector { repository, ..Default::default() });
-        images.retain(|(_, image)| owners::names(self.state, image).iter().any(is_on_node));
+        images.retain(|(_, image)| owners::names(self.state, image).iter().any(|it| is_on_node(image, it)));
         let (_, first) = *images.first()?;
         let is_open =
             images.iter().any(|(_, image)| user.may_use(image)) || choice::is_from_registry(self.state, &name);

@@ -38,7 +38,6 @@ pub(in crate::endpoint) async fn cluster_digest(call: &Call, image: &str, scope:
     let daemon = DaemonConnection::open(call).await.ok().filter(|_| is_manager(call))?;
     let request = pb::ResolveImageRequest { dry_run: true, scope: scope.into(), ..without_registry(image) };
     let reply = daemon.local().resolve_image(request).await.ok()?.into_inner();
-    call.client.described.replace(reply.is_shared.then(|| (reply.content.clone(), ImageScope::Nodes)));
     reply.is_shared.then_some(reply.content)
 }
 

@@ -33,13 +33,15 @@ static TURNS: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
 async fn store_files(mut call: Call) -> Answer {
     let (daemon, name) = (DaemonConnection::to_manager(&call).await?, call.query.text("name").to_owned());
     parse_reference(&name)?;
+    let mut tags = vec![name.clone()];
     if let Some(rights) = build_rights(&call).await? {
         rights.check_name(&name)?;
+        tags = rights.local_names(&tags);
     }
     let (images, mut archive, tag) = (call.api.config.images.store().clone(), call.archive_body(), name.clone());
     let draft = blocking(move || draft_image(&images, &mut archive, &tag)).await?;
     let _turn = TURNS[draft.config.digest().hex().bytes().map(usize::from).sum::<usize>() % TURNS.len()].lock().await;
-    let (images, tags) = (call.api.config.images.store().clone(), [name.clone()]);
+    let images = call.api.config.images.store().clone();
     let id = blocking(move || images.add_draft(&draft, &tags)).await?.id;
     let request = pb::ResolveImageRequest { reference: name, image_id: id.clone(), ..Default::default() };
     let published = daemon.local().resolve_image(request).await;
