@@ -304,3 +304,22 @@ fn node_rejects_a_prepared_task_whose_data_was_replaced() {
     wait_for("the rejection", SOON, || history().iter().any(is_rejected).then_some(()));
     assert_eq!([rows(&away), rows(&data)], [1, 0]);
 }
+
+#[test]
+fn service_can_start_empty_after_its_directory_was_deleted() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    machine.import_busybox("tools");
+    create(&machine, "db", "--mount src=data,dst=/d", DB);
+    expect_bound(&machine, "db");
+    skep(&machine, "service scale db=0").ok();
+    fs::remove_dir_all(volume(&machine, "data")).unwrap();
+    skep(&machine, "service scale -d db=1").ok();
+    expect_waiting(&machine, "db", "is missing");
+    skep(&machine, "service start-empty -d db").ok();
+    wait_for_value("a new first row", 1, || rows(&volume(&machine, "data")));
+}

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_engine::container::ContainerConfig;
+use skep_engine::volume::NewVolume;
 use skep_proto::model::TaskId;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_runtime::container::{MountAccess, MountSource};
@@ -90,9 +91,24 @@ impl Inventory {
         }
         if !data.checked.is_empty() || !data.written.is_empty() {
             self.check(&data, Vec::new()).await?;
+            self.repair_volumes(&data).await;
             self.0.tasks.lock().tasks.insert(order.task, data);
         }
         Ok(())
+    }
+
+    /// Creates the directories of an admitted task's volumes again, if a user has deleted them.
+    async fn repair_volumes(&self, data: &TaskData) {
+        let volumes = self.0.containers.volumes();
+        for name in data.written.keys() {
+            if !volumes.get(name).is_ok_and(|volume| volume.options.is_empty()) {
+                continue;
+            }
+            let request = NewVolume { name: name.clone(), ..NewVolume::default() };
+            let volumes = volumes.clone();
+            // The creation of the container reports a directory that is still missing.
+            let _ = timeout(RESPONSE_TIME_MAX, spawn_blocking(move || volumes.create(request))).await;
+        }
     }
 
     /// Follows a task that the previous daemon has prepared or started.
