@@ -25,8 +25,6 @@ use crate::task_container::{PORTS_LABEL, container_id, host_port, published, run
 /// Maximum time to wait until a new task listens on a published port. After this time, the task is
 /// considered to be running anyway. A program that needs longer should have a health check.
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
-/// The same limit while another task serves the port, so that the wait keeps no client waiting.
-const SERVED_LISTEN_TIME_MAX: Duration = Duration::from_secs(60);
 /// A published port counts as not served if it accepts no connection within this time.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 /// If no connection has arrived for this time, the agent assumes that all nodes have stopped
@@ -126,7 +124,8 @@ impl NodeNetworks {
     }
 
     /// Waits until a started task listens on one of its published TCP ports, or for a limited time.
-    /// Returns `false` if the program has ended instead.
+    /// While another task serves the port, the only limit is the deadline of the update, because a
+    /// task that never listens must not replace it. Returns `false` if the program has ended instead.
     pub(crate) async fn until_listening(&self, task: TaskId) -> bool {
         let id = container_id(&self.0.runtime, task);
         let Ok(info) = self.0.runtime.inspect(&id) else { return true };
@@ -143,7 +142,7 @@ impl NodeNetworks {
             biased;
             _ = self.0.runtime.wait(&id) => false,
             true = listens(pid, &ports) => true,
-            _ = timeout(SERVED_LISTEN_TIME_MAX, patience) => true,
+            () = patience => true,
         }
     }
 
