@@ -79,7 +79,7 @@ def services():
 
 
 def defaults():
-    secret = {"name": "pw", "secret": {"data": b"readable"}}
+    secret = {"name": "pw", "secret": {"data": b"readable\n"}}
     control.CreateObject(c.CreateObjectRequest(spec=secret))
     container = {"image": "busybox", "user": "1000", "command": ["cat", "/run/secrets/pw"], "secrets": [{"name": "pw"}]}
     create("reader", task={"container": container}, replicated_job={}, job={"backoff_limit": 0})

@@ -39,7 +39,7 @@ fn full_name_leads_to_its_service_despite_an_older_alias() {
         root(machine, "service create -d --name shop_a --network name=proxy,alias=bank_a skep/hello");
         root(machine, "service create --update-monitor 1ms --name bank_a --network proxy skep/hello");
         let address = machine.column(&["service", "inspect", "bank_a"], "{{(index .Endpoint.VirtualIPs 0).Addr}}");
-        let answer = root(machine, "run --rm --network proxy busybox nslookup -type=a bank_a.");
+        let answer = root(machine, "run --rm --network proxy busybox busybox nslookup -type=a bank_a.");
         let found: Vec<_> = answer.lines().filter_map(|line| line.strip_prefix("Address: ")).collect();
         assert_eq!(found, [address[0].split('/').next().unwrap()], "{answer}");
     });
