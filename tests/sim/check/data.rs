@@ -282,7 +282,12 @@ impl DataChecker {
         let required = self.rows_for(key);
         let is_available = !required.is_empty() && required.iter().all(|rows| agents.iter().any(|it| has(it, rows)));
         if is_available && state.data_users(&key.0).count() <= 1 {
-            return violated("database_waits_only_for_unavailable_data", format!("{key:?} waits for {required:?}"));
+            let tasks = state.service_by_name(&key.1).into_iter().flat_map(|service| state.slot(service.id, key.2));
+            let tasks: Vec<_> = tasks.map(|task| (task, placement_reason(state, task))).collect();
+            return violated(
+                "database_waits_only_for_unavailable_data",
+                format!("{key:?} waits for {required:?}: {tasks:?}"),
+            );
         }
         Ok(())
     }

@@ -804,3 +804,21 @@ fn service_that_is_renamed_back_at_once_waits_for_its_successor() {
     let third = swarm.send(in_stack("a", "db", "data"), &[]);
     assert_eq!([second, third].map(|service| swarm.copies(service)), [vec![copy], Vec::new()]);
 }
+
+#[test]
+fn node_that_loses_the_data_after_a_placement_still_checks_it() {
+    let (mut swarm, service, (home, id)) = Swarm::with(db("data"));
+    swarm.lose(home);
+    let next = home % 3 + 1;
+    let mut moved = swarm.disk(home)["data"];
+    moved.1.generation += 1;
+    swarm.disk(next).insert("data".to_owned(), moved);
+    swarm.report();
+    let seed = swarm.world.seed();
+    let pass = scheduler::Scheduler::default().run_pass(&swarm.world.state, swarm.world.now, seed);
+    swarm.world.commit(pass.transaction.as_slice());
+    assert_eq!(swarm.copies(service), [(next, id)]);
+    swarm.disk(next).clear();
+    swarm.report();
+    assert_eq!(swarm.world.state.bound_copies(node_id(next)).copies[0].id, id);
+}

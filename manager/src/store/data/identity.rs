@@ -141,10 +141,27 @@ impl State {
         all
     }
 
+    /// Returns the claims from other nodes whose slots are about to start on this one. The node must check
+    /// them even if it has lost their data since the placement.
+    fn claims_arriving_on(&self, node: NodeId) -> Vec<&DataClaim> {
+        let mut all: Vec<&DataClaim> = Vec::new();
+        if self.claims.iter().len() == 0 {
+            return all;
+        }
+        for task in self.tasks_on(node).filter(|task| task.holds_resources() && task.status.running_since.is_none()) {
+            if let Some(service) = self.service(task.service).filter(|it| !it.spec.task.container.mounts.is_empty()) {
+                all.extend(self.claims.of_slot(&service.spec.name.folded(), task.slot));
+            }
+        }
+        all.retain(|claim| claim.node != node && claim.is_filled());
+        all
+    }
+
     /// Returns the list with which a node checks and protects its data.
     pub(crate) fn bound_copies(&self, node: NodeId) -> pb::BoundCopies {
         let mut seen = BTreeSet::new();
         let mut claims = self.claims_concerning(node);
+        claims.extend(self.claims_arriving_on(node));
         let restored = pb::CopyEvent::list(&self.restored_copies(&claims));
         claims.retain(|claim| {
             !claim.is_void() && seen.insert((&claim.source, &claim.service, claim.mark.id, claim.mark.content))
