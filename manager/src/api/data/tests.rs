@@ -822,3 +822,17 @@ fn node_that_loses_the_data_after_a_placement_still_checks_it() {
     swarm.report();
     assert_eq!(swarm.world.state.bound_copies(node_id(next)).copies[0].id, id);
 }
+
+#[test]
+fn slot_finds_a_machine_that_has_joined_again_after_the_clock_went_back() {
+    let mut swarm = Swarm::new();
+    swarm.world.wait(Duration::from_secs(60));
+    swarm.world.apply(nodes(4).split_off(3));
+    let id = swarm.put(4, "data", DataContent::Filled);
+    let service = swarm.start(db("data"));
+    swarm.lose(4);
+    swarm.world.edit_node(1, |node| node.description.hostname = "n4".to_owned());
+    *swarm.disk(1) = swarm.disk(4).clone();
+    swarm.settle();
+    assert_eq!(swarm.copies(service), [(1, id)]);
+}

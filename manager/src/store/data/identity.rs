@@ -54,7 +54,9 @@ impl State {
         }
         let generation = |node: &Node| mark_on(node, &claim.source).map_or(0, |mark| mark.generation);
         let heirs = holders.filter(|node| generation(node) > claim.mark.generation || self.has_rejoined(node, claim));
-        let heir = heirs.max_by_key(|node| (generation(node), node.meta.created_at));
+        // The clock can go back, so the time of the join alone does not find the present node of a machine.
+        let heir =
+            heirs.max_by_key(|node| (generation(node), node.status.state != NodeState::Down, node.meta.created_at));
         heir.map(|node| node.id).or(home).into_iter().collect()
     }
 
