@@ -98,9 +98,9 @@ pub struct Worker {
     successors: BTreeSet<TaskId>,
     /// Tasks that the managers have assigned again during their removal, as after a restore.
     reassigned: BTreeSet<TaskId>,
-    /// The ended tasks that the last full sync did not list. Restored managers can assign such a task
-    /// again, and then store the report of its end, so it must not run.
-    ended_unlisted: BTreeSet<TaskId>,
+    /// The started tasks that the last full sync did not list. Restored managers can assign such a task
+    /// again, and store its earlier reports. It must not run twice.
+    started_unlisted: BTreeSet<TaskId>,
     /// Snapshot of the task list from just before the node began to leave the cluster.
     before_leaving: TaskList,
 }
@@ -120,7 +120,7 @@ impl Worker {
             fenced: BTreeSet::new(),
             successors: BTreeSet::new(),
             reassigned: BTreeSet::new(),
-            ended_unlisted: BTreeSet::new(),
+            started_unlisted: BTreeSet::new(),
             before_leaving: TaskList::default(),
         }
     }
@@ -182,7 +182,11 @@ impl Worker {
         let mut gone: Vec<TaskId> = assignments.removed;
         if assignments.complete_end {
             gone.extend(self.unlisted());
-            self.ended_unlisted = gone.iter().copied().filter(|id| self.ended(*id)).collect();
+            self.started_unlisted = gone
+                .iter()
+                .copied()
+                .filter(|id| self.tasks.get(id).is_some_and(|it| it.machine.state() >= TaskState::Starting))
+                .collect();
         }
         effects.extend(gone.into_iter().flat_map(|id| self.step(now, id, TaskInput::Forget(false))));
         effects.extend(self.release_successors(now));
@@ -213,7 +217,7 @@ impl Worker {
             return self.step(now, order.task, TaskInput::Desired(order.desired, order.generation));
         }
         let input = match self.specs.get(&order.template).map(|spec| &spec.body) {
-            _ if self.ended_unlisted.contains(&order.task) => {
+            _ if self.started_unlisted.contains(&order.task) => {
                 TaskInput::Refused("it has already ended on this node".to_owned())
             }
             Some(Ok(_)) => TaskInput::Desired(order.desired, order.generation),
