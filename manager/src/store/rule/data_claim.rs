@@ -73,6 +73,11 @@ impl DataUse<'_> {
         if image_volume_path(&seen.source).is_some() && (self.service.removing || !self.view.claims_image_volumes()) {
             return None;
         }
+        // The successor of a removed service has taken this copy over already.
+        let is_taken = |other: &DataClaim| other.left == 0 && other.mark.id == seen.mark.id;
+        if self.service.removing && state.claims.on_source(&seen.source).any(is_taken) {
+            return None;
+        }
         // A node reports a path that depends on the node only after a claim has named it.
         let is_unwatched = self.view.source_in(mount, Slot::Replica(1)).contains("{{");
         let is_known = seen.mark.id.is_some() || (is_unwatched && mark_on(self.node, &seen.source).is_none());
@@ -169,6 +174,8 @@ impl ApplyContext<'_> {
                     service: claim.service.clone(),
                     stack: claim.stack.clone(),
                     left: 0,
+                    // Files that are reported late must not outrank the copy on which the service has begun.
+                    since: if old.is_filled() { old.since } else { self.state.index },
                     ..old
                 });
             }
