@@ -45,6 +45,7 @@ const MEASUREMENTS_MAX: usize = 32;
 const CLOCK_OFF_MS: u64 = 1_000;
 
 /// An event of the stream.
+#[expect(clippy::large_enum_variant, reason = "nearly all events are messages, and none is stored")]
 pub(crate) enum LinkEvent {
     /// The stream is open.
     Connected,

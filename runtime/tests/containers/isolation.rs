@@ -420,6 +420,10 @@ fn socketcall_works_only_without_af_alg() {
         let unconfined = ContainerSpec { apparmor: "unconfined".to_owned(), ..spec(&["inet"]) };
         let code = run(&runtime, "inet", unconfined).await.0.code;
         assert_eq!(code, i32::from(refusal != Some(nix::errno::Errno::EAFNOSUPPORT)));
+        // Some kernels ignore AppArmor's rules for networks, but that of `tests/vm` obeys them.
+        if std::env::var_os("SKEP_REQUIRE_APPARMOR_PARSER").is_some() {
+            assert_eq!(run(&runtime, "confined", spec(&["inet"])).await.0.code, 0);
+        }
     });
 }
 

@@ -4,6 +4,8 @@
 //! user attaches to the container and starts it through further tunnels. The container has no task
 //! labels, so the agent, the load balancer and proxies ignore it.
 
+#![expect(clippy::disallowed_methods, reason = "driver: the next daemon finishes a removal that is cut off")]
+
 use std::error::Error;
 use std::sync::Arc;
 
