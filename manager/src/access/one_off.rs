@@ -197,6 +197,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::{World, node_id, replicated};
+    use crate::store::Change;
 
     /// Returns three nodes, and a service without tasks whose volume is on the second one.
     fn world() -> (World, ServiceId) {
@@ -219,7 +220,7 @@ mod tests {
     fn command_runs_at_the_data_or_nowhere() {
         let (mut world, service) = world();
         assert_eq!(node_for(&world, service, "", "ls"), Ok(node_id(2)));
-        assert!(matches!(node_for(&world, service, &node_id(1).to_string(), "ls"), Err(OneOffError::NoData { .. })));
+        assert!(matches!(node_for(&world, service, "n1", "ls"), Err(OneOffError::NoData { .. })));
         world.set_availability(2, Availability::Drain);
         assert!(matches!(node_for(&world, service, "", "ls"), Err(OneOffError::NoData { .. })));
     }
@@ -229,7 +230,9 @@ mod tests {
         let mut world = World::new(3);
         world.create_cluster(5);
         let service = world.create(replicated(0));
-        world.edit_node(3, |node| node.description.data.marks.kept_for = [service].into());
+        let Node { id, status, mut description, .. } = Node::clone(world.state.node(node_id(3)).unwrap());
+        description.data.marks.kept_for = [service].into();
+        world.apply(vec![Change::SetNodeStatus { node: id, status, description: Some(Box::new(description)) }]);
         assert_eq!(node_for(&world, service, "", "ls"), Ok(node_id(3)));
         world.set_availability(3, Availability::Drain);
         assert!(matches!(node_for(&world, service, "", "ls"), Err(OneOffError::NoData { .. })));
