@@ -8,8 +8,8 @@ use skep_proto::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, Da
 use skep_proto::model::mount::BindOptions;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{
-    Availability, Cluster, DataKind, Meta, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName,
-    ServiceSpec, Slot, Task, TaskState,
+    ApiRights, ApiRole, ApiToken, ApiTokenId, Availability, Cluster, DataKind, Meta, Mode, Mount, MountKind, Node,
+    NodeData, NodeState, ServiceId, ServiceName, ServiceSpec, Slot, Task, TaskState,
 };
 use skep_proto::pb::{self, DataChoice};
 
@@ -573,6 +573,29 @@ fn deploy_refuses_a_renamed_stack_while_its_disk_is_missing() {
     swarm.remove(service);
     let problem = swarm.deploy(&[in_stack("b", "db", "b_data")], pb::DeployStackRequest::default()).unwrap_err();
     assert!(problem.contains("the data is in volume a_data"), "{problem}");
+}
+
+#[test]
+fn removed_stack_of_another_team_causes_only_a_notice() {
+    for (tokens, is_refused) in [(&["a", "b"][..], false), (&["b"], true), (&["a", "a b"], true)] {
+        let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "a_data"));
+        swarm.remove(service);
+        for (stacks, number) in tokens.iter().zip(1..) {
+            let stacks = stacks.split(' ').map(str::to_owned).collect();
+            swarm.world.apply(vec![Change::CreateApiToken(Box::new(ApiToken {
+                id: ApiTokenId::new(number),
+                name: format!("team{number}"),
+                hash: [0; 32],
+                rights: ApiRights { stacks, ..ApiRights::of(ApiRole::Deployer) },
+                created_at: swarm.world.now,
+                expires_at: None,
+                last_used_at: None,
+            }))]);
+        }
+        let result = swarm.deploy(&[in_stack("b", "db", "b_data")], pb::DeployStackRequest::default());
+        let (Ok(text) | Err(text)) = &result;
+        assert!(result.is_err() == is_refused && text.contains("a new, empty volume b_data"), "{tokens:?}: {result:?}");
+    }
 }
 
 #[test]

@@ -236,7 +236,7 @@ impl<'a> DataView<'a> {
         };
         let is_renamed = |old: &&DataClaim| {
             let is_left = self.state.service_by_name(&old.service).is_none() || leaves(&old.service);
-            is_left && self.likeness(old, source) >= 2
+            is_left && self.likeness(old, source) >= 2 && !self.state.are_separate_teams(&old.stack, stack)
         };
         let own = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.since);
         // One slot is enough to notice a new name, and the search reads all claims.
