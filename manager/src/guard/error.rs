@@ -25,6 +25,8 @@ pub(crate) enum GuardError {
     #[error("use {object}: the token is limited to the stack {own}; this needs a token {}",
         stack.as_ref().map_or("without `--stack`".to_owned(), |stack| format!("with `--stack {stack}`")))]
     Stack { object: String, stack: Option<String>, own: String },
+    #[error("find the stack: the request names none; the token is limited to the stack {0}")]
+    UnnamedStack(String),
     #[error("use {object}: it is outside of the token's stacks; this needs a token with `--allow {needed}`")]
     Foreign { object: String, needed: Allowance },
     #[error(
@@ -43,6 +45,10 @@ pub(crate) enum GuardError {
         needed.iter().map(|it| format!("--allow {it}")).collect::<Vec<_>>().join(" "),
         if needed.contains(&Allowance::Priority) { ", or no priority and only soft anti-affinities to other stacks" } else { "" })]
     Beyond { service: String, needed: Vec<Allowance> },
+    #[error(
+        "publish port {port} of service {service}: a service outside of the token's stacks has taken it; choose another port, or use a token with `--allow port={port}`"
+    )]
+    PortTaken { service: String, port: u16 },
     #[error("read the request: it is no valid, uncompressed message of this call")]
     Malformed,
     #[error("read the request: it has more than {0} bytes; send less at once")]

@@ -54,6 +54,11 @@ impl Scope<'_> {
         let granted = granted.map(|spec| self.needs(spec, &[])).unwrap_or_default();
         let is_missing = |need: &Allowance| !self.rights.allows(need) && !granted.contains(need);
         let needed: Vec<_> = self.needs(spec, changes).into_iter().filter(is_missing).collect();
+        for port in &spec.ports {
+            if needed.contains(&Allowance::Port(port.published)) && self.takes_host_port(port) {
+                return Err(GuardError::PortTaken { service: spec.name.to_string(), port: port.published });
+            }
+        }
         if needed.is_empty() { Ok(()) } else { Err(GuardError::Beyond { service: spec.name.to_string(), needed }) }
     }
 

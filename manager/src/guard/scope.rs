@@ -146,6 +146,9 @@ pub(super) fn service_ref(scope: &Scope<'_>, request: &mut pb::RefRequest) -> De
 
 /// Checks a request whose first field names a stack.
 pub(super) fn stack_ref(scope: &Scope<'_>, request: &mut pb::RefRequest) -> Decision {
+    if request.r#ref.is_empty() && !scope.rights.covers(None) {
+        return Err(GuardError::UnnamedStack(scope.rights.stacks.join(", ")));
+    }
     scope.require_stack(Some(&request.r#ref), "stack", &request.r#ref).map(|()| Passage::Unchanged)
 }
 

@@ -47,7 +47,6 @@ fn spec_beyond_its_stack_needs_exactly_the_named_exception() {
         (|it| it.task.container.cap_add = vec!["ALL".into()], "capabilities"),
         (|it| it.task.container.privileges.apparmor = "unconfined".into(), "privileged"),
         (|it| it.task.container.privileges.host_pid = true, "host-namespaces"),
-        (|it| it.ports = vec![port(80, 443, PublishMode::Host)], "port=443"),
         (|it| it.ports = vec![port(80, 22, PublishMode::Ingress)], "port=22"),
         (|it| it.task.placement.priority = 1, "priority"),
         (|it| avoid(it, "BANK_api", false), "priority"),
@@ -62,6 +61,21 @@ fn spec_beyond_its_stack_needs_exactly_the_named_exception() {
         assert_eq!(decide(&swarm(), &shop(&[]), &change), Err(refusal));
         assert_eq!(decide(&swarm(), &shop(&[exception]), &change), Ok(()));
     }
+}
+
+#[test]
+fn host_port_of_another_stack_is_reported_as_taken() {
+    let change = creation("web", |it| it.ports = vec![port(80, 443, PublishMode::Host)]);
+    let refusal = GuardError::PortTaken { service: "shop_web".into(), port: 443 };
+    assert_eq!(decide(&swarm(), &shop(&[]), &change), Err(refusal));
+    assert_eq!(decide(&swarm(), &shop(&["port=443"]), &change), Ok(()));
+}
+
+#[test]
+fn request_without_a_stack_is_told_so() {
+    let scope = Scope { state: &swarm().state, rights: &shop(&[]) };
+    let refusal = crate::guard::scope::stack_ref(&scope, &mut pb::RefRequest::default()).err();
+    assert_eq!(refusal, Some(GuardError::UnnamedStack("shop".into())));
 }
 
 #[test]
