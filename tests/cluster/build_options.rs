@@ -46,6 +46,8 @@ fn options_without_an_effect_are_named() {
             );
             assert!(!result.err.contains("\"a\""), "{result:?}");
         }
+        let result = project.run_with(Client::Skep, "build --check -t web -", "FROM busybox");
+        assert_says(&result, 0, &["--check builds nothing"]);
         let result = project.run(Client::Buildx, "build --annotation a=b -o type=image,rewrite-timestamp=true .");
         assert_says(&result, 0, &["annotation", "rewrite-timestamp"]);
         assert_says(

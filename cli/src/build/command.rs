@@ -42,7 +42,7 @@ pub(crate) async fn manage(client: &DockerClient, command: BuilderCommand) -> an
 /// If a flag is invalid, if the build fails, or if the user interrupts it.
 pub(crate) async fn run(client: &DockerClient, flags: &BuildFlags) -> anyhow::Result<Exit> {
     let job = flags.job()?;
-    let results = flags.iidfile.iter().chain(&flags.metadata_file);
+    let results = flags.iidfile.iter().chain(&flags.metadata_file).filter(|_| !job.only_checks);
     for path in results.filter(|path| path.symlink_metadata().is_ok_and(|it| it.is_file())) {
         // After a failed build, a script must not find the id of an earlier one.
         fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;

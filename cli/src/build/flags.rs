@@ -177,7 +177,13 @@ impl BuildFlags {
             ..BuildJob::default()
         };
         self.output.iter().try_for_each(|text| add_output(&mut job, text))?;
-        if job.stores_no_image && (!job.tags.is_empty() || self.iidfile.is_some() || self.metadata_file.is_some()) {
+        let needs_image = !job.tags.is_empty() || self.iidfile.is_some() || self.metadata_file.is_some();
+        if self.check && (needs_image || self.load || self.push || !self.output.is_empty()) {
+            print_to_stderr(
+                "WARNING: --check builds nothing, so --tag, --output, --load, --push, --iidfile and --metadata-file \
+                 have no effect",
+            )?;
+        } else if job.stores_no_image && needs_image {
             print_to_stderr(
                 "WARNING: --tag, --iidfile and --metadata-file have no effect without an image; add --load",
             )?;

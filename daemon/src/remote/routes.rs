@@ -25,6 +25,9 @@ const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 /// Maximum size of a health check in bytes. A larger one is refused.
 const HEALTH_BYTES_MAX: usize = 1 << 10;
 
+/// buildx leaves out the headers that the user has set for `docker`.
+const BUILD_ADVICE: &str = "`docker build` does not work here: use `skep build`, or build on your own machine and push";
+
 /// The protocols on the address of the API.
 #[derive(Debug)]
 pub(crate) struct Routes {
@@ -92,7 +95,11 @@ impl Routes {
 
     async fn call_docker(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {
         let action = format!("{} {}", request.method(), request.uri().path());
-        let pass = peer.admit(bearer_token(request.headers()), &action).await?;
+        let mut token = bearer_token(request.headers());
+        if !request.headers().contains_key(AUTHORIZATION) {
+            token = token.map_err(|status| Status::unauthenticated(format!("{}; {BUILD_ADVICE}", status.message())));
+        }
+        let pass = peer.admit(token, &action).await?;
         pass.confirm().await?;
         let client = LimitedClient::with_token(pass.token, &pass.stored, peer.origin.metadata());
         // A handler continues without its client, and must count as an open call until it ends.

@@ -101,7 +101,8 @@ impl BuildRights {
         }
         build.outputs.iter().try_for_each(|output| match output {
             BuildOutput::Image { push: true, .. } => Err(HttpError::forbidden(
-                "failed to push the image: only an admin may push from a node; use `skep stack deploy --build`",
+                "failed to push the image: only an admin may push from a node; leave out --push, because a deploy \
+                 finds the build by its name, or use `docker push` on your own machine",
             )),
             BuildOutput::Image { tags, .. } => tags.iter().try_for_each(|tag| self.check_name(tag)),
             BuildOutput::Folder | BuildOutput::Archive => Ok(()),
