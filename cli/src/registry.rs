@@ -17,6 +17,9 @@ use crate::format::units::{decimal_size, short_id};
 use crate::list::{ListFlags, collect};
 use crate::output::print;
 
+/// A shorter start of a digest may be a mistyped tag, and is refused.
+const DIGEST_DIGITS_MIN: usize = 6;
+
 const COLUMNS: [Column; 6] = [
     Column { header: "REPOSITORY", field: "Repository" },
     Column { header: "TAGS", field: "Tags" },
@@ -124,6 +127,9 @@ async fn full_digest(daemon: &Daemon, repository: &str, start: &str) -> anyhow::
     images.retain(|image| image.repository == repository && image.digest().starts_with(&prefix));
     let problem = match images.as_slice() {
         _ if prefix.ends_with(':') => "the digest is empty",
+        _ if prefix.split_once(':').is_some_and(|(_, digits)| digits.len() < DIGEST_DIGITS_MIN) => {
+            "a digest needs at least six characters, and a tag follows a colon"
+        }
         [] => "the cluster has no such image",
         [image] => return Ok(image.digest().to_owned()),
         _ => "several digests begin like this",

@@ -83,6 +83,7 @@ fn image_of_one_node_runs_on_every_node() {
     skep(manager, "service rollback web").ok();
     expect_version(&all, "web", "one");
     assert!(skep(manager, "registry rm app@").refused(1).contains("the digest is empty"));
+    assert!(skep(manager, "registry rm app@2").refused(1).contains("at least six characters"));
     let short = skep(manager, "registry ls --format {{.Repository}}@{{.ShortDigest}}").ok();
     for image in skep(manager, "registry ls -q").ok().lines().chain(short.lines()) {
         assert!(skep(manager, &format!("registry rm {image}")).refused(1).contains("service web uses it"));
