@@ -4,20 +4,22 @@ use std::sync::Arc;
 
 use http::Request;
 use http::header::AUTHORIZATION;
+use prost::Message;
 use skep_manager::guard::named_object;
 use skep_proto::model::{ApiRole, ApiToken};
 use skep_proto::pb::local_server::{self, LocalServer};
 use skep_proto::pb::secret_import_server::{self, SecretImportServer};
-use skep_proto::pb::{AuditKind, AuditRecord};
+use skep_proto::pb::{AuditKind, AuditRecord, ImageSelector};
 use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
 use super::local::LocalService;
-use super::public::{PublicApi, StandardServices};
+use super::public::{PublicApi, StandardServices, empty_reply, first_message, read_request};
 use crate::audit;
 use crate::deadline::with_deadline;
 use crate::gate::{Gate, ResponseFuture, bearer_token, is_call_of, is_cluster_call};
+use crate::registry::ClusterRegistry;
 
 /// Maximum size of a message on the local socket in bytes. A backup sends each object in one
 /// message, and an object can be large.
@@ -30,6 +32,9 @@ const TOKEN_MESSAGE_LEN_MAX: usize = 64 << 10;
 /// token, but the client of the token must not.
 const DAEMON_CALLS: [&str; 3] =
     ["/skep.v1.ClusterImages/ShareImage", "/skep.v1.ClusterImages/PushImage", "/skep.v1.ClusterImages/GetBlobCopy"];
+
+/// This call also removes builds from the store of this node.
+const REMOVE_IMAGE: &str = "/skep.v1.ClusterImages/RemoveClusterImage";
 
 /// All gRPC services of the daemon. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -90,9 +95,24 @@ impl Router {
             LocalServer::from_arc(Arc::clone(&self.local)).max_decoding_message_size(limit).call(request)
         } else if is_call_of(secret_import_server::SERVICE_NAME, request.uri().path()) {
             SecretImportServer::from_arc(Arc::clone(&self.local)).call(request)
+        } else if request.uri().path() == REMOVE_IMAGE {
+            let router = self.clone();
+            Box::pin(async move { Ok(router.remove_image(request).await.unwrap_or_else(Status::into_http)) })
         } else {
             self.gate.call(request)
         }
+    }
+
+    async fn remove_image(&self, request: Request<Body>) -> Result<http::Response<Body>, Status> {
+        let headers = request.headers().clone();
+        let Some(registry) = ClusterRegistry::open(&self.local, &headers).await else {
+            let Ok(response) = self.gate.call(request).await;
+            return Ok(response);
+        };
+        let body = read_request(request.into_body()).await?;
+        let wanted = first_message(&body).and_then(|message| ImageSelector::decode(message).ok());
+        let wanted = wanted.ok_or_else(|| Status::invalid_argument("failed to read the request: it is malformed"))?;
+        registry.remove_with_builds(self.local.runtime.images(), wanted).await.map(|()| empty_reply())
     }
 
     /// Checks the token of a call, unless the leader does so, and passes the call to `serve`.

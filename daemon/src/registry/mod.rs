@@ -16,6 +16,7 @@ mod image_volumes;
 mod pull;
 mod push;
 mod referrers;
+mod removal;
 mod resolve;
 mod route;
 

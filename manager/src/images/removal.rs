@@ -51,13 +51,11 @@ pub(super) fn plan(user: ImageUser<'_>, wanted: &pb::ImageSelector) -> Result<Im
     if found.is_empty() {
         return Err(ClusterImageError::NotFound { name });
     }
-    let users = usage::users(state);
-    let user_of = |image: &pb::ImageContent| usage::keys_of(image).find_map(|key| users.get(&key));
     let is_untagged = |image: &pb::ImageContent| owners::names(state, image).iter().all(|name| name.tag.is_empty());
     for (object, image) in found {
         let rest = without_tag(user, image, tag);
-        match user_of(image) {
-            Some(user) if tag.is_empty() => return Err(ClusterImageError::InUse { name, user: user.clone() }),
+        match usage::dependent(state, image) {
+            Some(user) if tag.is_empty() => return Err(ClusterImageError::InUse { name, user }),
             None if is_untagged(&rest) && (tag.is_empty() || *prunes) => removal.add(object, image),
             _ if tag.is_empty() => {}
             _ => removal.changes.extend(records::edit((object, image), |image| *image = rest)),
@@ -70,7 +68,7 @@ pub(super) fn plan(user: ImageUser<'_>, wanted: &pb::ImageSelector) -> Result<Im
     let gone = removal.blobs.clone();
     for (object, image) in others.into_iter().filter(|_| *prunes) {
         let is_part = gone.contains(image.digest()) || gone.contains(&image.subject);
-        if is_part && is_untagged(image) && user_of(image).is_none() {
+        if is_part && is_untagged(image) && usage::dependent(state, image).is_none() {
             removal.add(object, image);
         }
     }

@@ -156,6 +156,29 @@ fn image_of_a_node_is_open_unless_it_is_named_after_a_stack() {
     }
 }
 
+#[test]
+fn copy_of_a_public_image_stays_only_for_services_that_need_the_copy() {
+    let id = digest(1);
+    for (stack, image, pin, is_needed) in [
+        ("shop", "redis".to_owned(), format!("redis@{id}"), false),
+        ("shop", format!("redis@{id}"), String::new(), false),
+        ("shop", format!("manager:2378/redis@{id}"), String::new(), true),
+        ("shop", "redis".to_owned(), id.clone(), true),
+        ("redis", format!("redis@{id}"), String::new(), true),
+    ] {
+        let mut world = World::new(1);
+        world.create_cluster(5);
+        publish(&mut world, "token redis", ImageOrigin::Push, "redis", 1);
+        let mut spec = replicated(0);
+        spec.labels.insert(NAMESPACE_LABEL.to_owned(), stack.to_owned());
+        spec.task.container.image.clone_from(&image);
+        spec.task.container.image_digest = pin;
+        world.create(spec);
+        let wanted = pb::ImageSelector { repository: "redis".into(), digest: id.clone(), ..Default::default() };
+        assert_eq!(records::remove(&world.state, &wanted).is_err(), is_needed, "{stack}: {image}");
+    }
+}
+
 proptest::proptest! {
     #[test]
     fn token_cannot_change_what_a_name_means_for_another_stack(

@@ -6,9 +6,11 @@ use std::time::Duration;
 use prost::Message;
 use skep_image_reference::ImageReference;
 use skep_proto::model::image::digest_in;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ContainerSpec, Moment, Object, ObjectKind};
 use skep_proto::pb::{self, ImageOrigin};
 
+use super::choice::is_in_repository;
 use super::owners::origin;
 use super::records::{all, removal};
 use crate::store::{Change, State};
@@ -42,8 +44,38 @@ pub fn keys_of(image: &pb::ImageContent) -> impl Iterator<Item = ImageKey> {
 /// Returns each key in a stored revision, with one service or stack that has such a revision.
 #[must_use]
 pub fn users(state: &State) -> BTreeMap<ImageKey, String> {
+    selected_users(state, |_, _| true)
+}
+
+/// Returns a service or a stack with a revision that cannot do without the cluster's copy of an image.
+pub(super) fn dependent(state: &State, image: &pb::ImageContent) -> Option<String> {
+    let mut users = selected_users(state, |container, stack| !uses_original(state, image, container, stack));
+    keys_of(image).find_map(|key| users.remove(&key))
+}
+
+/// Returns whether a container gets an image from another registry, and tokens of other stacks have only pushed a copy.
+fn uses_original(state: &State, image: &pb::ImageContent, container: &ContainerSpec, stack: &str) -> bool {
+    let is_foreign_push =
+        |it: &pb::ImageName| it.by_token && origin(it) == ImageOrigin::Push && !it.stack.eq_ignore_ascii_case(stack);
+    let has_pin = |digest: &str| image.pins().any(|pin| pin == digest);
+    let has_address = |it: ImageReference| it.repository() != image.repository && is_in_repository(state, &it, image);
+    let names_cluster = |text: &str| has_pin(text) || ImageReference::parse(text).is_ok_and(has_address);
+    // For other stacks, the bare name of a stack always means Docker Hub.
+    let has_original = !image.repository.contains(['/', '_'])
+        || container.image_digest.split_once('@').is_some_and(|(_, digest)| has_pin(digest));
+    has_original
+        && !image.names.is_empty()
+        && image.names.iter().all(is_foreign_push)
+        && !container.images().any(names_cluster)
+}
+
+/// Like [`users`], for the containers that `counts` accepts. It also gets the name of their stack.
+fn selected_users(state: &State, counts: impl Fn(&ContainerSpec, &str) -> bool) -> BTreeMap<ImageKey, String> {
     let mut users = BTreeMap::new();
-    let mut add = |container: &ContainerSpec, kind: &str, name: &str| {
+    let mut add = |container: &ContainerSpec, stack: &str, kind: &str, name: &str| {
+        if !counts(container, stack) {
+            return;
+        }
         for key in keys_in(container) {
             users.entry(key).or_insert_with(|| format!("{kind} {name}"));
         }
@@ -52,14 +84,14 @@ pub fn users(state: &State) -> BTreeMap<ImageKey, String> {
         let past = service.history.past.iter().map(|record| &record.spec).chain(service.previous_spec.as_deref());
         let specs = past.chain([&service.spec]).map(|spec| &spec.task.container);
         for container in specs.chain(service.revisions.values().map(|revision| &revision.task.container)) {
-            add(container, "service", service.spec.name.as_str());
+            add(container, stack_of(&service.spec.labels).unwrap_or_default(), "service", service.spec.name.as_str());
         }
     }
     for (object, stack) in state.objects(ObjectKind::Stack).filter_map(|object| state.stack(&object.spec.name)) {
         let snapshots = stack.revisions.iter().filter_map(|it| pb::StackSnapshot::decode(&it.snapshot[..]).ok());
         let specs = snapshots.flat_map(|snapshot| snapshot.services);
         for container in specs.filter_map(|spec| ContainerSpec::try_from(spec.task?.container?).ok()) {
-            add(&container, "stack", &object.spec.name);
+            add(&container, &object.spec.name, "stack", &object.spec.name);
         }
     }
     users

@@ -1,4 +1,4 @@
-"""Deploys for one team with Python's gRPC client: `compose STACK TEXT`, or `mount STACK IMAGE OTHER`."""
+"""Deploys for one team with Python's gRPC client: `compose STACK TEXT`, `specs STACK IMAGE`, or `mount STACK IMAGE OTHER`."""
 import os
 import sys
 
@@ -12,6 +12,14 @@ channel = connect(os.environ["SKEP_HOST"], os.environ["SKEP_TOKEN"])
 def compose(stack, text):
     request = automation_pb2.DeployComposeRequest(name=stack, compose=text, timeout_ms=120_000)
     return automation_pb2_grpc.AutomationStub(channel).DeployCompose(request).notices
+
+
+def specs(stack, image):
+    """Deploys a stack from a hand-written spec."""
+    container = {"image": image, "command": ["sleep", "1000"], "stop_grace_ms": 1}
+    spec = {"name": f"{stack}_db", "global": {}, "task": {"container": container}}
+    request = control_pb2.DeployStackRequest(spec={"name": stack, "services": [{"spec": spec}]})
+    return [step.notice for step in control_pb2_grpc.ControlStub(channel).DeployStack(request).steps]
 
 
 def mount(stack, image, other):
@@ -29,6 +37,6 @@ def mount(stack, image, other):
 
 
 try:
-    print(*{"compose": compose, "mount": mount}[sys.argv[1]](*sys.argv[2:]), sep="\n")
+    print(*{"compose": compose, "specs": specs, "mount": mount}[sys.argv[1]](*sys.argv[2:]), sep="\n")
 except grpc.RpcError as error:
     sys.exit(f"{error.code().name}: {error.details()}")

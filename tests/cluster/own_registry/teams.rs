@@ -188,6 +188,48 @@ fn copy_of_a_public_image_does_not_take_it_from_other_teams() {
 }
 
 #[test]
+fn teams_do_not_block_each_other_with_a_public_digest() {
+    if !can_run_registry() {
+        return;
+    }
+    let company = Company::new(0);
+    let [redis, shop] = ["redis", "shop"].map(|stack| company.deployer(stack));
+    skep(&company.pipeline, &format!("tag {REGISTRY}/library/redis:alpine {}/redis:7", company.host())).ok();
+    redis.docker(&company.pipeline, &format!("push {}/redis:7", company.host())).ok();
+    let pinned = redis.skep("registry ls -q").ok().trim().to_owned();
+    shop.deploy("shop", &[("db", &format!("image: '{pinned}'"))]).ok();
+    redis.skep(&format!("registry rm {pinned}")).ok();
+}
+
+#[test]
+fn hand_written_stack_gets_the_build_of_its_team() {
+    if !can_run_registry() {
+        return;
+    }
+    let company = Company::new(0);
+    let redis = company.deployer("redis");
+    redis.skep("build -t redis:alpine .").ok();
+    says(&redis.python(&["specs", "redis", "redis:alpine"]), 0, "the last build of stack redis");
+    company.expect("redis_db", "public+built");
+}
+
+#[test]
+fn removed_build_is_not_deployed_again() {
+    if !can_run_registry() {
+        return;
+    }
+    let company = Company::new(0);
+    let [redis, shop] = ["redis", "shop"].map(|stack| company.deployer(stack));
+    redis.skep("build -t redis:alpine .").ok();
+    says(&shop.skep("registry rm redis:alpine"), 1, "--stack redis");
+    redis.deploy("redis", &[("db", "image: 'redis:alpine'")]).ok();
+    company.expect("redis_db", "public+built");
+    redis.skep("registry rm redis:alpine").ok();
+    redis.skep("stack deploy redis").ok();
+    company.expect("redis_db", "public");
+}
+
+#[test]
 fn push_does_not_replace_the_base_of_its_own_build_or_a_full_name() {
     if !can_run_registry() {
         return;

@@ -29,6 +29,11 @@ impl CallerChannel {
         Self { inner, metadata }
     }
 
+    /// Returns whether the client has sent a token.
+    pub(super) fn has_token(&self) -> bool {
+        self.metadata.contains_key(http::header::AUTHORIZATION)
+    }
+
     /// Returns a client that accepts large replies. A plan has two specs of each service.
     pub(super) fn control(&self) -> ControlClient<Self> {
         ControlClient::new(self.clone()).max_decoding_message_size(usize::MAX)

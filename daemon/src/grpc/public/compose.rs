@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use super::caller::CallerChannel;
 use super::images::{container, credentials, resolve};
 use super::project::{self, with_client_paths};
+use super::stack_images::confirm_digests;
 use super::{short, wait};
 
 /// Maximum number of notices, and of problems, in a reply. Further ones are left out.
@@ -37,7 +38,8 @@ pub(super) async fn deploy(
     deploy.open_orders = std::mem::take(&mut stack.open_orders);
     deploy.note.clone_from(&request.note);
     deploy.commit.clone_from(&request.commit);
-    // The managers must accept the stack before any registry is contacted.
+    confirm_digests(channel, &deploy).await;
+    // The managers must accept the stack before any tag is looked up.
     let mut plan = channel.control().get_stack_plan(deploy.clone()).await?.into_inner();
     let problems = problems(&stack, &plan);
     if !request.dry_run && !problems.is_empty() {

@@ -2,10 +2,9 @@
 //! digest, all tasks run the same content, and the nodes can copy a local image from each other.
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use prost::Message;
 use skep_image::parse_reference;
-use skep_manager::limits::REQUEST_BYTES_MAX;
 use skep_proto::client::{PinnedImages, pin_images};
 use skep_proto::derived::{DERIVED_OFFSET, field_content};
 use skep_proto::pb;
@@ -14,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::caller::{CallerChannel, InnerServices};
-use super::replies::{first_message, map_messages, put_message};
+use super::replies::{first_message, map_messages, put_message, read_request};
 use crate::gate::ResponseFuture;
 
 pub(super) const CREATE_SERVICE: &str = "/skep.v1.Control/CreateService";
@@ -40,10 +39,9 @@ const WARNINGS_OF_REPLY: u32 = 2;
 pub(super) fn call_with_digest(inner: InnerServices, request: http::Request<Body>) -> ResponseFuture {
     Box::pin(async move {
         let (mut head, body) = request.into_parts();
-        let Ok(body) = Limited::new(body, REQUEST_BYTES_MAX).collect().await.map(|body| body.to_bytes()) else {
-            let text =
-                format!("failed to read the request: it is incomplete, or has more than {REQUEST_BYTES_MAX} bytes");
-            return Ok(Status::out_of_range(text).into_http());
+        let body = match read_request(body).await {
+            Ok(body) => body,
+            Err(status) => return Ok(status.into_http()),
         };
         let (message, is_new) = (first_message(&body).unwrap_or_default(), head.uri.path() == CREATE_SERVICE);
         let images = match needs_digest(message, is_new) {

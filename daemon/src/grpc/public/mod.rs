@@ -6,14 +6,15 @@
 //!   the caller's node, and parsing a Compose file must not delay the leader.
 //!
 //! Files: [`compose`] deploys the files that [`project`] reads, [`wait`] waits for convergence, and
-//! [`images`] resolves image names. [`replies`] adds the ids as text. [`standard`] has reflection and
-//! health.
+//! [`images`] and [`stack_images`] resolve image names. [`replies`] adds the ids as text. [`standard`]
+//! has reflection and health.
 
 mod caller;
 mod compose;
 mod images;
 mod project;
 mod replies;
+mod stack_images;
 mod standard;
 mod wait;
 
@@ -30,6 +31,7 @@ use tower::Service;
 use crate::gate::{ResponseFuture, is_call_of};
 use caller::{CallerChannel, InnerServices};
 use replies::with_derived_fields;
+pub(crate) use replies::{empty_reply, first_message, read_request};
 pub(crate) use standard::StandardServices;
 
 /// Answers the calls of this module, and passes all others on.
@@ -44,6 +46,9 @@ impl PublicApi {
         with_derived_fields(request, |request| match request.uri().path() {
             images::CREATE_SERVICE | images::UPDATE_SERVICE => {
                 images::call_with_digest(Arc::clone(&self.inner), request)
+            }
+            stack_images::DEPLOY_STACK | stack_images::GET_STACK_PLAN => {
+                stack_images::call_with_digests(Arc::clone(&self.inner), request)
             }
             path if path.starts_with("/grpc.") => self.standard.call(request),
             path if is_call_of(automation_server::SERVICE_NAME, path) => {

@@ -2,8 +2,11 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::TryFutureExt;
-use http_body_util::BodyExt;
+use http::{HeaderMap, HeaderValue};
+use http_body_util::{BodyExt, Full, Limited};
+use skep_manager::limits::REQUEST_BYTES_MAX;
 use skep_proto::derived::DerivedFields;
+use tonic::Status;
 use tonic::body::Body;
 
 use crate::gate::ResponseFuture;
@@ -39,8 +42,17 @@ pub(super) fn map_messages(
     Box::pin(response.map_ok(|response| response.map(converted)))
 }
 
+/// Reads the whole body of a request.
+pub(crate) async fn read_request(body: Body) -> Result<Bytes, Status> {
+    let Ok(body) = Limited::new(body, PREFIX_BYTES + REQUEST_BYTES_MAX).collect().await else {
+        let text = format!("failed to read the request: it is incomplete, or has more than {REQUEST_BYTES_MAX} bytes");
+        return Err(Status::out_of_range(text));
+    };
+    Ok(body.to_bytes())
+}
+
 /// Returns the first message of a body, if it is complete. The daemon uses no compression.
-pub(super) fn first_message(body: &[u8]) -> Option<&[u8]> {
+pub(crate) fn first_message(body: &[u8]) -> Option<&[u8]> {
     let ([0, length @ ..], rest) = body.split_first_chunk::<PREFIX_BYTES>()? else { return None };
     rest.get(..u32::from_be_bytes(*length) as usize)
 }
@@ -52,4 +64,14 @@ pub(super) fn put_message(body: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) 
     write(body);
     let length = u32::try_from(body.len() - start).unwrap_or(u32::MAX).to_be_bytes();
     body[start - length.len()..start].copy_from_slice(&length);
+}
+
+/// Returns a successful response whose message has no fields.
+pub(crate) fn empty_reply() -> http::Response<Body> {
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", HeaderValue::from_static("0"));
+    let body = Full::new(Bytes::from_static(&[0; PREFIX_BYTES])).with_trailers(std::future::ready(Some(Ok(trailers))));
+    let mut response = http::Response::new(Body::new(body));
+    response.headers_mut().insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
 }

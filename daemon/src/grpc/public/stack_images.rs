@@ -1,0 +1,139 @@
+//! Pins the images of hand-written specs in a stack. The specs of the command line pass unchanged.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http_body_util::Full;
+use prost::Message;
+use skep_image::parse_reference;
+use skep_proto::client::{LOOKUPS_MAX, PinnedImages, pin_images};
+use skep_proto::pb;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::caller::{CallerChannel, InnerServices};
+use super::images::{container, credentials, resolve};
+use super::replies::{first_message, map_messages, put_message, read_request};
+use crate::gate::ResponseFuture;
+
+pub(super) const DEPLOY_STACK: &str = "/skep.v1.Control/DeployStack";
+pub(super) const GET_STACK_PLAN: &str = "/skep.v1.Control/GetStackPlan";
+
+/// A remark about an image, for the step of a service.
+struct ImageNotice {
+    service: String,
+    text: String,
+}
+
+/// Passes a call of DeployStack or GetStackPlan on. Pins the images first, if a spec needs that.
+pub(super) fn call_with_digests(inner: InnerServices, request: http::Request<Body>) -> ResponseFuture {
+    Box::pin(async move {
+        let (mut head, body) = request.into_parts();
+        head.headers.remove(http::header::CONTENT_LENGTH);
+        let channel = CallerChannel::new(inner.clone(), head.headers.clone());
+        let is_plan = head.uri.path() == GET_STACK_PLAN;
+        let (body, notices) = match Box::pin(pinned(&channel, body, is_plan)).await {
+            Ok(pinned) => pinned,
+            Err(status) => return Ok(status.into_http()),
+        };
+        let mut response = inner(http::Request::from_parts(head, Body::new(Full::new(body))));
+        if !notices.is_empty() {
+            response = map_messages(response, move |reply, out| add_notices(reply, &notices, out));
+        }
+        response.await
+    })
+}
+
+fn specs(request: &pb::DeployStackRequest) -> Vec<&pb::ServiceSpec> {
+    request.spec.iter().flat_map(|stack| &stack.services).flat_map(|service| &service.spec).collect()
+}
+
+/// Returns whether the client has changed the image in a spec from a reply, or wants the defaults.
+fn needs_digest(spec: &pb::ServiceSpec, zeros: pb::Zeros) -> bool {
+    let Some(container) = container(spec) else { return false };
+    let wants_defaults = zeros == pb::Zeros::Default || (zeros == pb::Zeros::Unspecified && !spec.is_complete());
+    let has_other_image = !container.resolved_image.is_empty() && container.resolved_image != container.image;
+    has_other_image || (container.image_digest.is_empty() && wants_defaults)
+}
+
+/// Returns the body for the leader, which also answers a malformed request.
+async fn pinned(channel: &CallerChannel, body: Body, is_plan: bool) -> Result<(Bytes, Vec<ImageNotice>), Status> {
+    let body = read_request(body).await?;
+    let mut request = pb::DeployStackRequest::decode(first_message(&body).unwrap_or_default()).unwrap_or_default();
+    let is_hand_written = specs(&request).iter().any(|spec| needs_digest(spec, request.zeros()));
+    if is_plan || is_hand_written {
+        confirm_digests(channel, &request).await;
+    }
+    if !is_hand_written {
+        return Ok((body, Vec::new()));
+    }
+    let notices = pin(channel, &mut request, is_plan).await?;
+    let mut body = Vec::new();
+    put_message(&mut body, |body| body.extend(request.encode_to_vec()));
+    Ok((body.into(), notices))
+}
+
+/// Lets a token name the digests of public images that other stacks have copied. A registry is asked
+/// only about a digest that the leader would refuse. If that fails, the refusal follows.
+pub(super) async fn confirm_digests(channel: &CallerChannel, request: &pb::DeployStackRequest) {
+    let Some(stack) = request.spec.as_ref().filter(|_| channel.has_token()) else { return };
+    let own = format!("{}/", stack.name);
+    let mut names = BTreeSet::new();
+    for container in specs(request).into_iter().filter_map(container) {
+        let images = container.other_images().chain([container.image.as_str()]);
+        names.extend(images.filter(|name| name.contains('@') && !name.starts_with(&own)).map(str::to_owned));
+    }
+    let lookups = stream::iter(names).map(|reference: String| {
+        let scope = pb::ImageScope::Published.into();
+        let asked = pb::ResolveImageRequest { reference, scope, local_only: true, dry_run: true, ..Default::default() };
+        resolve(channel.clone(), asked)
+    });
+    lookups.buffer_unordered(LOOKUPS_MAX).count().await;
+}
+
+async fn pin(
+    channel: &CallerChannel,
+    request: &mut pb::DeployStackRequest,
+    dry_run: bool,
+) -> Result<Vec<ImageNotice>, Status> {
+    let zeros = request.zeros();
+    let pb::StackSpec { name, services, .. } = request.spec.get_or_insert_default();
+    let stack = name.clone();
+    let mut images = Vec::new();
+    let mut logins = BTreeMap::new();
+    let mut open = Vec::new();
+    for spec in services.iter_mut().flat_map(|it| &mut it.spec).filter(|spec| needs_digest(spec, zeros)) {
+        let image = container(spec).map(|it| it.image.clone()).unwrap_or_default();
+        logins.extend(registry(&image).zip(request.registry_logins.get(&spec.name).map(credentials)));
+        images.push((spec.name.clone(), image));
+        open.push((spec, PinnedImages::All));
+    }
+    let pinning = pin_images(open, |mut asked| {
+        asked.credentials = registry(&asked.reference).and_then(|registry| logins.get(&registry).cloned());
+        asked.stack.clone_from(&stack);
+        asked.dry_run = dry_run;
+        resolve(channel.clone(), asked)
+    });
+    let mut notices = Vec::new();
+    for text in pinning.await? {
+        let named = images.iter().find(|(_, image)| text.contains(image.as_str())).or(images.first());
+        notices.extend(named.map(|(service, _)| ImageNotice { service: service.clone(), text }));
+    }
+    Ok(notices)
+}
+
+fn registry(image: &str) -> Option<String> {
+    Some(parse_reference(image).ok()?.registry().to_owned())
+}
+
+fn add_notices(reply: &[u8], notices: &[ImageNotice], out: &mut Vec<u8>) {
+    let Ok(mut plan) = pb::StackPlan::decode(reply) else { return out.extend(reply) };
+    for ImageNotice { service, text } in notices {
+        if let Some(step) = plan.steps.iter_mut().find(|step| step.kind == "service" && step.name == *service) {
+            let separator = if step.notice.is_empty() { "" } else { "; " };
+            step.notice += &format!("{separator}{text}");
+        }
+    }
+    out.extend(plan.encode_to_vec());
+}
