@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 use skep_manager::store::{Change, ChangedObjects, State, Transaction};
 use skep_proto::model::stack::{StackContent, stack_of};
-use skep_proto::model::{Mode, Moment, ObjectId, ObjectKind, Service, ServiceId, Task, TaskState};
+use skep_proto::model::{Mode, Moment, ObjectId, ObjectKind, Service, ServiceId, ServiceSpec, Task, TaskState};
 use skep_proto::pb::{self, DependencyCondition, StackOrigin, StackState};
 
 use super::super::scenarios::Scenarios;
@@ -125,11 +125,25 @@ fn invariant_stack_changes_as_a_whole(state: &State, stack: &StackContent) -> Ve
     violated("stack_changes_as_a_whole", format!("the services are {live:?} instead of {specs:?}"))
 }
 
+/// Returns whether a rollback has the specs of its target. A service may keep the order `start-first`.
+fn restores_specs(rollback: &pb::StackRevision, target: &pb::StackRevision) -> bool {
+    let read = |revision| specs_in(revision).into_iter().map(|it| ServiceSpec::try_from(it).expect("it is stored"));
+    let restored: Vec<ServiceSpec> = read(rollback).collect();
+    let mut wanted: Vec<ServiceSpec> = read(target).collect();
+    for (wanted, restored) in wanted.iter_mut().zip(&restored) {
+        if restored.update.start_first && restored.rollback.start_first {
+            wanted.update.start_first = true;
+            wanted.rollback.start_first = true;
+        }
+    }
+    restored == wanted
+}
+
 /// A rollback must restore a revision that was deployed successfully.
 pub(super) fn invariant_stack_rollback_restores_a_completed_revision(stack: &StackContent) -> Verdict {
     let Some(newest) = stack.revisions.last().filter(|it| it.origin() == StackOrigin::Rollback) else { return Ok(()) };
     match stack.revisions.iter().find(|revision| revision.number == newest.restores) {
-        Some(target) if target.state() != StackState::Completed || specs_in(target) != specs_in(newest) => {
+        Some(target) if target.state() != StackState::Completed || !restores_specs(newest, target) => {
             let details =
                 format!("revision {} restores {}, which is {:?}", newest.number, target.number, target.state());
             violated("stack_rollback_restores_a_completed_revision", details)
