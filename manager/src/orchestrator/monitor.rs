@@ -23,9 +23,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    Availability, DesiredState, Mode, Moment, Node, NodeId, NodeState, RestartCondition, Slot, Task, TaskFailure,
-    TaskState, UpdateState,
+    Availability, DesiredState, Mode, Moment, Node, NodeId, NodeState, Protocol, RestartCondition, Slot, Task,
+    TaskFailure, TaskState, UpdateState,
 };
 
 use super::restart;
@@ -74,7 +75,7 @@ pub(super) fn old_beside<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>, new:
 /// returns the failure record.
 pub(super) fn failure_in(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Option<TaskFailure> {
     let head = tasks.head().filter(|head| head.status.state.is_terminal())?;
-    fails_the_update(view, tasks, head).then(|| failure_of(head, reason(head)))
+    fails_the_update(view, tasks, head).then(|| failure_of(head, reason(view, head)))
 }
 
 /// Returns whether the end of this task shows that the newest spec does not work.
@@ -136,7 +137,9 @@ pub(super) fn is_overdue(view: &PlannerView<'_>, task: &Task) -> bool {
 /// Creates the failure record for a task that has missed its deadline.
 pub(super) fn missed_deadline(view: &PlannerView<'_>, task: &Task) -> TaskFailure {
     let what = if task.status.state == TaskState::Pending { "found no suitable node" } else { "did not start" };
-    failure_of(task, format!("it {what} within {}", seconds(view.service.rollout().deadline)))
+    let port = view.service.spec.ports.iter().find(|port| port.protocol == Protocol::Tcp && task.node.is_some());
+    let advice = port.map(|port| format!(" (check that it listens on 0.0.0.0:{})", port.target)).unwrap_or_default();
+    failure_of(task, format!("it {what} within {}{advice}", seconds(view.service.rollout().deadline)))
 }
 
 /// Returns the failure record for a slot that has failed in this update.
@@ -146,7 +149,7 @@ pub(super) fn last_failure(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Opt
     }
     let ended = tasks.all.iter().rfind(|task| task.status.state.is_terminal() && has_failed(view, task));
     let deleted = || tasks.newest().map(|task| failure_of(task, "an earlier task of its slot has failed".to_owned()));
-    ended.map(|task| failure_of(task, reason(task))).or_else(deleted)
+    ended.map(|task| failure_of(task, reason(view, task))).or_else(deleted)
 }
 
 /// Returns whether this task has the newest spec and has failed.
@@ -160,9 +163,21 @@ pub(super) fn has_failed(view: &PlannerView<'_>, task: &Task) -> bool {
     let is_early =
         task.status.running_since.is_none() || task.status.run_time() < watched_for || keeps_ending(view, task);
     match task.status.state {
-        TaskState::Complete => is_early && view.service.current().task.restart.condition == RestartCondition::Any,
+        TaskState::Complete => is_early && (always_restarts(view) || is_server(view, task)),
         state => state.is_failure() && (is_early || restart::is_finished(view, task)),
     }
+}
+
+fn always_restarts(view: &PlannerView<'_>) -> bool {
+    view.service.current().task.restart.condition == RestartCondition::Any
+}
+
+/// Returns whether a task of a stack has clients: it publishes a port, or starts beside a task that serves.
+fn is_server(view: &PlannerView<'_>, task: &Task) -> bool {
+    let service = view.service;
+    let serves = |old: &Task| old.is_live() && old.status.state == TaskState::Running && view.is_outdated(old);
+    stack_of(&service.spec.labels).is_some()
+        && (!service.spec.ports.is_empty() || view.state.slot(service.id, task.slot).any(serves))
 }
 
 /// Returns whether a restarted task has ended too, although the rollout is still unfinished. Tasks
@@ -203,13 +218,16 @@ fn another_node_may_accept(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: 
     attempts < REFUSALS_MAX && is_in_time && others.any(|node| placement.allows(node))
 }
 
-fn reason(task: &Task) -> String {
+fn reason(view: &PlannerView<'_>, task: &Task) -> String {
     let status = &task.status;
     let ended = match status.running_since {
         None if status.exit_code.is_some() => "it ended during its start".to_owned(),
         None => "it did not start".to_owned(),
         Some(_) => format!("it ended after {}", seconds(status.run_time())),
     };
+    if status.state == TaskState::Complete && !always_restarts(view) {
+        return format!("{ended} with exit code 0, but the service has clients (a server must stay in the foreground)");
+    }
     if status.state == TaskState::Complete {
         let advice = "if it should run only once, use restart: \"no\" or --restart-condition none";
         return format!("{ended} with exit code 0, but its restart condition is \"any\" ({advice})");

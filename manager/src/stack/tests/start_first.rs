@@ -87,3 +87,22 @@ fn rollback_to_a_revision_without_the_default_starts_first() {
         assert_eq!(orders(&world), [true; 2]);
     }
 }
+
+#[test]
+fn server_that_exits_with_zero_fails_its_release() {
+    let files = |image| {
+        let web = edited(service("web", image), |spec| {
+            spec.task.as_mut().unwrap().restart.as_mut().unwrap().set_condition(pb::RestartCondition::OnFailure);
+        });
+        open(web, CHECKED)
+    };
+    let mut world = world();
+    world.deploy(&files("v1"));
+    let old = world.running(world.named("web").id)[0].id;
+    world.deploy(&files("slow"));
+    let new = world.state.tasks().find(|task| task.id != old).unwrap().id;
+    world.report(new, TaskState::Complete);
+    world.run_stack(40);
+    assert_eq!(world.stack_states()[1], StackState::RolledBack);
+    assert_eq!(world.running(world.named("web").id)[0].id, old);
+}
