@@ -49,3 +49,13 @@ fn health_check_and_volume_of_the_image_decide_the_order() {
         assert_eq!(machine.column(&["service", "inspect", "s_web"], "{{.Spec.UpdateConfig.Order}}"), [order]);
     }
 }
+
+#[test]
+fn program_that_stops_first_must_listen_like_its_predecessor() {
+    let Some(swarm) = swarm() else { return };
+    let keys = "image: box, ports: ['8080:80'], volumes: [/data]";
+    deploy(&swarm.machines[0], keys, "httpd -f").ok();
+    let error =
+        deploy(&swarm.machines[0], &format!("{keys}, x-skep: {{update_deadline: 10s}}"), "sleep 1000").refused(3);
+    assert!(error.contains("listens on 0.0.0.0:80"), "{error}");
+}

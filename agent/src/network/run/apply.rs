@@ -1,6 +1,7 @@
 //! Applies the changes of the network view to the runtime, and stores the view.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the stored view, and applies it outside the agent's loop")]
 
+use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::net::Ipv6Addr;
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 use skep_network::NetworkSpec;
 use skep_proto::chain::chain;
 use skep_proto::model::network::USED_RANGES_MAX;
-use skep_proto::model::{ObjectId, TaskId};
+use skep_proto::model::{ObjectId, ServiceId, TaskId};
 use skep_proto::pb;
 use skep_runtime::Runtime;
 
@@ -50,6 +51,8 @@ pub(super) struct SharedNetworks {
 pub(super) struct WantedTraffic {
     pub(super) view: NetworkView,
     pub(super) local: LocalTasks,
+    /// The services whose last stopped task has listened on an ingress port. The next task must do so too.
+    pub(super) stopped_servers: BTreeSet<ServiceId>,
     journal: ViewJournal,
     /// Whether this daemon or an earlier one has received the networks from the managers. While
     /// this is `false`, the kernel configuration is left unchanged.

@@ -124,17 +124,18 @@ impl NodeNetworks {
     }
 
     /// Waits until a started task listens on one of its published TCP ports, or for a limited time.
-    /// While another task serves the port, the only limit is the deadline of the update, because a
-    /// task that never listens must not replace it. Returns `false` if the program has ended instead.
+    /// If another task serves the port or has just done so, the only limit is the deadline of the update,
+    /// because a task that never listens must not replace it. Returns `false` if the program has ended instead.
     pub(crate) async fn until_listening(&self, task: TaskId) -> bool {
         let id = container_id(&self.0.runtime, task);
         let Ok(info) = self.0.runtime.inspect(&id) else { return true };
         let tcp = targets(&info).into_iter().filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
         let ports: Vec<u16> = tcp.map(|(_, target)| target).collect();
         let Some(pid) = info.pid.filter(|_| !ports.is_empty()) else { return ports.is_empty() || info.exit.is_none() };
+        let follows_server = service_id(&info).is_some_and(|id| self.0.wanted.lock().stopped_servers.remove(&id));
         let patience = async {
             sleep(LISTEN_TIME_MAX).await;
-            while self.is_served_by_others(&info).await {
+            while follows_server || self.is_served_by_others(&info).await {
                 sleep(LISTEN_TIME_MAX).await;
             }
         };
@@ -233,6 +234,16 @@ impl NodeNetworks {
         rest_of_grace(grace, begun.elapsed())
     }
 
+    /// Records that a stopping task listens on an ingress port.
+    async fn remember_server(&self, service: ServiceId, pid: u32, info: &ContainerInfo) {
+        let ports: Vec<u16> = targets(info).into_values().collect();
+        if !ports.is_empty() && listening_ports(pid).await.iter().any(|port| ports.contains(port)) {
+            let wanted = &mut *self.0.wanted.lock();
+            wanted.stopped_servers.insert(service);
+            wanted.stopped_servers.retain(|service| wanted.view.ports.contains_key(service));
+        }
+    }
+
     async fn finish_requests(&self, task: TaskId, grace: Duration) {
         let Ok(info) = self.0.runtime.inspect(&container_id(&self.0.runtime, task)) else { return };
         let Some((service, pid)) = service_id(&info).zip(info.pid).filter(|_| info.exit.is_none()) else { return };
@@ -244,6 +255,7 @@ impl NodeNetworks {
         let begun = Instant::now();
         self.edit_local(service, |tasks| tasks.get_mut(&task).into_iter().for_each(|local| local.is_leaving = true));
         self.apply().await;
+        self.remember_server(service, pid, &info).await;
         let with_udp = targets(&info).keys().any(|(protocol, _)| *protocol == Protocol::Udp);
         let _ = timeout(grace.min(QUIET_WAIT_MAX), becomes_quiet(pid, with_udp)).await;
         if self.edit_local(service, |tasks| drop(tasks.remove(&task))) {
@@ -322,16 +334,16 @@ async fn listens(pid: u32, ports: &[u16]) -> bool {
     runs()
 }
 
-/// Returns whether other containers can connect to the process.
-async fn is_server(pid: u32) -> bool {
-    let Some(probe) = SocketProbe::open(pid).await else { return false };
-    probe.sockets().await.is_some_and(|sockets| sockets.iter().any(TcpSocket::accepts_clients))
+/// Returns the TCP ports of the process to which other containers can connect.
+async fn listening_ports(pid: u32) -> Vec<u16> {
+    let Some(probe) = SocketProbe::open(pid).await else { return Vec::new() };
+    probe.sockets().await.into_iter().flatten().filter(TcpSocket::accepts_clients).map(|socket| socket.port).collect()
 }
 
 /// Waits until new connections stop arriving. Returns immediately if the process is no server and
 /// never had a connection.
 async fn becomes_quiet(pid: u32, with_udp: bool) {
-    let is_server = is_server(pid).await;
+    let is_server = !listening_ports(pid).await.is_empty();
     let (mut seen, mut since) = (0, Instant::now());
     while let Some(arrivals) = SocketProbe::arrivals(pid, with_udp).filter(|arrivals| is_server || *arrivals > 0) {
         if arrivals != seen {
