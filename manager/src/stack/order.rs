@@ -68,6 +68,10 @@ impl StackDraft<'_> {
             let live = self.live.get(&key).copied().filter(|live| !self.state.is_held_by_stack(live));
             let mut awaited = changing_dependencies(&edges, &name, &changing);
             let waits = match (action, live, self.wanted.get(&key)) {
+                (StackAction::Remove, Some(live), _) if self.gives_up_port(live) => {
+                    self.announce_closed_port(&name);
+                    false
+                }
                 (StackAction::Remove, Some(live), _) => {
                     awaited = self.awaited_by_removal(live, &changing, &steps);
                     self.defer(live, &awaited)
@@ -115,7 +119,7 @@ impl StackDraft<'_> {
         steps: &BTreeSet<&str>,
     ) -> Vec<pb::Dependency> {
         let can_wait = self.state.feature_level() >= feature::ORDERED_RELEASES && !live.spec.mode.is_job();
-        if !can_wait || live.spec.ports.iter().any(|port| self.is_taken_over(live, port)) {
+        if !can_wait {
             return Vec::new();
         }
         let earlier = self.history().into_iter().flat_map(|stack| &stack.revisions).flat_map(|it| &it.dependencies);
@@ -162,10 +166,7 @@ impl StackDraft<'_> {
         spec.ports.retain(|port| !self.is_taken_over(live, port));
         if spec.ports != live.spec.ports {
             self.add(Stage::Updates, Change::UpdateService { service: live.id, if_version: live.meta.version, spec });
-            self.notice_for(
-                name,
-                &format!("service {name} gives up a port at once, which is closed until its new service runs"),
-            );
+            self.announce_closed_port(name);
         }
         true
     }
@@ -177,6 +178,15 @@ impl StackDraft<'_> {
                 self.rollout.watched.push(id.to_bytes());
             }
         }
+    }
+
+    fn gives_up_port(&self, live: &Service) -> bool {
+        live.spec.ports.iter().any(|port| self.is_taken_over(live, port))
+    }
+
+    fn announce_closed_port(&mut self, name: &str) {
+        let text = format!("service {name} gives up a port at once, which is closed until its new service runs");
+        self.notice_for(name, &text);
     }
 
     /// Returns whether only other services publish this port after the change.

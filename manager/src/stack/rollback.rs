@@ -110,6 +110,7 @@ pub(super) fn restore(
         }
     }
     draft.handle_other_services(true);
+    draft.announce_rollback_outages();
     let (origin, dependencies) = (pb::StackOrigin::Rollback.into(), target.dependencies.clone());
     let revision =
         pb::StackRevision { created_at: now.0, origin, restores: target.number, dependencies, ..Default::default() };

@@ -155,6 +155,21 @@ impl StackDraft<'_> {
         }
     }
 
+    /// Adds a notice for each single replica that a rollback stops first.
+    pub(super) fn announce_rollback_outages(&mut self) {
+        let mut names = Vec::new();
+        for (id, spec) in self.wanted.values() {
+            let stops_first = spec.mode == Mode::Replicated { replicas: 1 } && !spec.update.start_first;
+            if stops_first && self.state.service(*id).is_some_and(|live| replaces_running_task(self.state, live, spec))
+            {
+                names.push(spec.name.to_string());
+            }
+        }
+        for name in names {
+            self.notice_for(&name, &format!("service {name} will be away during its rollback, because it stops first"));
+        }
+    }
+
     fn outage(&self, step: &pb::StackStep, request: &pb::DeployStackRequest) -> Option<String> {
         if step.kind != "service" || step.action() != pb::StackAction::Update {
             return None;

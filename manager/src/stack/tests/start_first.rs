@@ -106,3 +106,24 @@ fn server_that_exits_with_zero_fails_its_release() {
     assert_eq!(world.stack_states()[1], StackState::RolledBack);
     assert_eq!(world.running(world.named("web").id)[0].id, old);
 }
+
+#[test]
+fn rollback_announces_an_outage_only_if_it_stops_first() {
+    for image in [PLAIN, CHECKED] {
+        let mut world = world();
+        world.deploy(&open(service("web", "v1"), image));
+        world.deploy(&open(service("web", "v2"), image));
+        let undo = pb::RollbackStackRequest { name: "shop".to_owned(), revision: 0 };
+        let seed = world.seed();
+        let notice = rollback(&world.state, &undo, world.now, seed).unwrap().plan.steps.remove(0).notice;
+        assert_eq!(notice.contains("web will be away"), image == PLAIN, "{notice}");
+    }
+}
+
+#[test]
+fn rename_announces_that_its_port_closes() {
+    let mut world = world();
+    world.deploy(&request(vec![with_port(service("web", "v1"), 80)]));
+    let steps = world.stack_plan(&request(vec![with_port(service("app", "v1"), 80)])).plan.steps;
+    assert!(steps.iter().any(|step| step.notice.contains("web gives up a port")), "{steps:?}");
+}
