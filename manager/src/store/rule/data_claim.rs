@@ -129,6 +129,13 @@ impl State {
         find().map(|it| it.claims(self)).unwrap_or_default()
     }
 
+    /// Returns whether a slot was placed on another node while its copy was empty. Files that appear in
+    /// the copy afterwards must not call the slot back from the data that it writes there.
+    fn has_left_empty_copy(&self, claim: &DataClaim) -> bool {
+        let is_elsewhere = |task: &Task| task.is_live() && task.holds_resources() && task.node != Some(claim.node);
+        !self.is_binding(claim) && self.claimant(claim).is_some_and(|it| self.slot(it.id, claim.slot).any(is_elsewhere))
+    }
+
     /// Returns the claims for the slots that an earlier level has bound to a node, and that have no task.
     fn claims_of_idle_slots(&self, node: &Node) -> Vec<DataClaim> {
         let mut all = Vec::new();
@@ -223,7 +230,9 @@ impl ApplyContext<'_> {
             let mark = marks.sources.get(&claim.source).filter(|mark| mark.id.is_some() && mark.id == claim.mark.id);
             if claim.mark.id.is_some_and(|id| deleted.contains(&id)) {
                 self.write_claim(claim.key(), None);
-            } else if let Some(content) = mark.map(|mark| mark.content).filter(|it| *it > claim.mark.content) {
+            } else if let Some(content) = mark.map(|mark| mark.content).filter(|it| *it > claim.mark.content)
+                && !self.state.has_left_empty_copy(&claim)
+            {
                 self.put_claim(DataClaim { mark: DataMark { content, ..claim.mark }, ..claim });
             }
         }
