@@ -61,6 +61,8 @@ pub(crate) struct DataChecker {
     is_single: BTreeMap<String, bool>,
     /// The sources whose original rows were written under a former name of their service.
     renamed: BTreeSet<String>,
+    /// The rows of the slots that have not started since another replica began under a new name.
+    waiting: BTreeMap<(String, Slot), SlotRows>,
 }
 
 fn key_of(agent: &SimAgent, data: &TaskData) -> SlotKey {
@@ -166,7 +168,23 @@ impl DataChecker {
             && self.slots.keys().all(|other| (&other.0, &other.1) != (&key.0, &key.1));
         let counts = |other: &SlotKey| other == key || (is_heir && other.0 == key.0);
         let all: Vec<&SlotRows> = self.slots.iter().filter(|(other, _)| counts(other)).map(|(_, it)| it).collect();
-        if self.shared.contains(&key.0) || all.iter().any(|it| it.required().is_none()) { Vec::new() } else { all }
+        if self.shared.contains(&key.0) || all.iter().any(|it| it.required().is_none()) {
+            return Vec::new();
+        }
+        let waiting = self.waiting.iter().filter(|(other, _)| is_heir && other.0 == key.0);
+        all.into_iter().chain(waiting.map(|(_, rows)| rows)).collect()
+    }
+
+    /// Ends the former names of a service whose slot starts. Its other replicas still own their rows.
+    fn take_over(&mut self, key: &SlotKey) {
+        for (other, rows) in &self.slots {
+            if other.0 == key.0 && other.1 != key.1 && rows.last.is_some() {
+                self.waiting.insert((other.0.clone(), other.2), rows.clone());
+            }
+        }
+        self.slots.retain(|other, _| other.0 != key.0 || other.1 == key.1);
+        let has_replicas = self.is_single.get(&key.1) == Some(&false);
+        self.waiting.retain(|other, _| other.0 != key.0 || (has_replicas && other.1 != key.2));
     }
 
     /// Checks the start of a program.
@@ -184,7 +202,7 @@ impl DataChecker {
         if self.slots.iter().any(|(other, rows)| other.0 == key.0 && other.1 != key.1 && rows.copy != copy.id) {
             self.renamed.insert(key.0.clone());
         }
-        self.slots.retain(|other, _| other.0 != key.0 || other.1 == key.1);
+        self.take_over(&key);
         let (node, id) = (agent.node, copy.id);
         // A report that arrives after a slot has left its first copy can bind the slot to that copy.
         let may_leave = self.slots.get(&key).is_some_and(|own| !own.is_reported);
