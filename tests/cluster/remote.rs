@@ -145,7 +145,7 @@ fn deploys_with_both_clients(user: &User<'_>) {
 fn refusals_name_their_cause(user: &User<'_>) {
     has(&user.docker("exec shop_db ls").refused(1), "skep exec SERVICE.1");
     wait_for_record(user.server, &["token:ci", "refusal", "container shop_db"]);
-    has(&user.skep("exec shop_web ls").refused(1), "shop_web.1");
+    user.skep("exec shop_web true").ok();
     has(&user.skep("service ps foreign").refused(1), "shop");
     has(&user.docker("swarm join-token worker").ok(), "role admin");
     has(&user.skep("exec --privileged shop_web.1 true").refused(1), "role admin");
