@@ -214,6 +214,21 @@ fn hand_written_stack_gets_the_build_of_its_team() {
 }
 
 #[test]
+fn buildx_on_the_address_of_the_api_is_told_what_works() {
+    if !can_run_registry() {
+        return;
+    }
+    let company = Company::new(0);
+    let shop = company.deployer("shop");
+    let mut command = shop.command();
+    command.env("DOCKER_HOST", format!("tcp://{}", company.host()));
+    command.env("DOCKER_TLS_VERIFY", "1").env("DOCKER_CERT_PATH", &shop.folder);
+    command.env("DOCKER_CUSTOM_HEADERS", format!("Authorization=Bearer {}", shop.token));
+    let output = command.arg(docker_program()).args(["buildx", "build", "-t", "shop/web", "."]).output().unwrap();
+    says(&CommandResult::of(output), 1, "use `skep build`");
+}
+
+#[test]
 fn removed_build_is_not_deployed_again() {
     if !can_run_registry() {
         return;
