@@ -49,12 +49,11 @@ fn specs(request: &pb::DeployStackRequest) -> Vec<&pb::ServiceSpec> {
     request.spec.iter().flat_map(|stack| &stack.services).flat_map(|service| &service.spec).collect()
 }
 
-/// Returns whether the client has changed the image in a spec from a reply, or wants the defaults.
+/// Returns whether a spec has no digest, and the client wants the defaults.
 fn needs_digest(spec: &pb::ServiceSpec, zeros: pb::Zeros) -> bool {
     let Some(container) = container(spec) else { return false };
     let wants_defaults = zeros == pb::Zeros::Default || (zeros == pb::Zeros::Unspecified && !spec.is_complete());
-    let has_other_image = !container.resolved_image.is_empty() && container.resolved_image != container.image;
-    has_other_image || (container.image_digest.is_empty() && wants_defaults)
+    container.image_digest.is_empty() && wants_defaults
 }
 
 /// Returns the body for the leader, which also answers a malformed request.
