@@ -111,6 +111,10 @@ pub(super) fn restore(
     }
     draft.handle_other_services(true);
     draft.announce_rollback_outages();
+    let notices = draft.announce_anonymous_data();
+    if let Some(ended) = &mut ended {
+        ended.message.extend(notices.iter().flat_map(|notice| ["; ", notice.as_str()]));
+    }
     let (origin, dependencies) = (pb::StackOrigin::Rollback.into(), target.dependencies.clone());
     let revision =
         pb::StackRevision { created_at: now.0, origin, restores: target.number, dependencies, ..Default::default() };

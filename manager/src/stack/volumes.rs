@@ -14,6 +14,7 @@ use skep_proto::model::{MountKind, Service, ServiceSpec, Slot};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, Stage};
+use crate::api::data::anonymous::{former_data, whereabouts};
 use crate::api::data::conflicts::NewData;
 use crate::api::data::explain::DataStory;
 use crate::api::service_progress::data_warnings;
@@ -77,6 +78,67 @@ impl StackDraft<'_> {
                 self.add(Stage::Creations, Change::SetDataClaims(claims));
             }
         }
+        if !request.allow_new_data {
+            self.check_anonymous_data(specs);
+        }
+        if self.plan.problems.is_empty() {
+            self.announce_anonymous_data();
+        }
+    }
+
+    /// If this draft creates the service, returns the data in a `VOLUME` of its image that it would lack.
+    fn lacked_data(&self, spec: &ServiceSpec) -> Option<&DataClaim> {
+        self.wanted.get(&spec.name.folded()).filter(|(id, _)| self.state.service(*id).is_none())?;
+        let ends = [pb::StackAction::Remove, pb::StackAction::Replace, pb::StackAction::Orphan];
+        let steps = || self.plan.steps.iter().filter(|step| step.kind == "service" && ends.contains(&step.action()));
+        former_data(self.state, spec, &|name| steps().any(|step| step.name.eq_ignore_ascii_case(name)))
+    }
+
+    /// Refuses the new services that would start without the anonymous volume of a former one.
+    fn check_anonymous_data(&mut self, specs: &[ServiceSpec]) {
+        for spec in specs.iter().filter(|spec| spec.task.placement.volume_move_after.is_none()) {
+            let Some(old) = self.lacked_data(spec) else { continue };
+            let message = format!(
+                "start service {}: as a new service, it would not get the data of {} in {}; mount a named volume \
+                 at that path, and `skep stack plan` shows how to copy the data; or start empty with --allow-new-data",
+                spec.name,
+                old.service,
+                whereabouts(self.state, old)
+            );
+            self.problem(spec.name.as_str(), message, false);
+        }
+    }
+
+    /// Adds and returns the notices about the anonymous volumes that new services lack, or removed ones leave.
+    pub(super) fn announce_anonymous_data(&mut self) -> Vec<String> {
+        let state = self.state;
+        let mut notices = Vec::new();
+        let mut named = BTreeSet::new();
+        for (_, spec) in self.wanted.values() {
+            let Some(old) = self.lacked_data(spec) else { continue };
+            named.insert(old.source.clone());
+            let place = whereabouts(state, old);
+            let text = format!(
+                "service {} starts without the earlier data of {}, which stays in {place}",
+                spec.name, old.service
+            );
+            notices.push((spec.name.to_string(), text));
+        }
+        for (key, live) in &self.live {
+            if self.wanted.get(key).is_some_and(|(id, _)| *id == live.id) {
+                continue;
+            }
+            let claims = state.claims().of_service(key).filter(|it| !named.contains(&it.source));
+            for old in claims.filter(|it| state.has_image_volume(it) && state.claimant(it).is_some()) {
+                let text =
+                    format!("the data of service {} stays behind in {}", live.spec.name, whereabouts(state, old));
+                notices.push((live.spec.name.to_string(), text));
+            }
+        }
+        for (service, text) in &notices {
+            self.notice_for(service, text);
+        }
+        notices.into_iter().map(|(_, text)| text).collect()
     }
 
     /// Returns the claims with which a service starts on new data, or records why it must not.
@@ -86,7 +148,9 @@ impl StackDraft<'_> {
         let cure =
             "mount that data again (a volume with \"name:\", a path in its absolute form), or copy it, or use --allow-new-data"
                 .to_owned();
-        let permits = all.into_iter().map(|new| if is_allowed { new.permit } else { Err(cure.clone()) });
+        let permits = all
+            .into_iter()
+            .map(|new| if is_allowed { new.permit } else { Err(new.cure.unwrap_or_else(|| cure.clone())) });
         match permits.collect::<Result<Vec<_>, _>>() {
             Ok(claims) => {
                 self.notice_for(name, &format!("service {name} starts with {message}"));

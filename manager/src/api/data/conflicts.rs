@@ -7,6 +7,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb::{self, DataChoice};
 
+use super::anonymous::copy_steps;
 use super::explain::{DataStory, name_of, place_of};
 use super::overlap::new_overlap;
 use crate::api::ApiError;
@@ -17,6 +18,8 @@ use crate::store::{Change, DataClaim, DataView, State, TieCause, mark_on, reposi
 pub(crate) struct NewData {
     /// The words after "starts with".
     pub(crate) message: String,
+    /// The ways out, if the old data cannot be mounted again.
+    pub(crate) cure: Option<String>,
     /// The claims that let it start, or the reason why it cannot.
     pub(crate) permit: Result<Vec<DataClaim>, String>,
 }
@@ -76,7 +79,11 @@ impl<'a> DataStory<'a> {
                     target.escape_debug(),
                     self.visible_place(old, hides_others)
                 );
-                all.push(NewData { message, permit: Ok(vec![self.view.new_claim(&source, target, slot, node)]) });
+                let is_visible = !hides_others || stack_of(&self.spec.labels) == Some(&old.stack);
+                let end = if is_unknown { " with --allow-new-data" } else { "; or start empty with --allow-new-data" };
+                let steps = copy_steps(self.state, old, &source).filter(|_| is_visible);
+                let cure = steps.map(|steps| format!("{steps}, and deploy again{end}"));
+                all.push(NewData { message, cure, permit: Ok(vec![self.view.new_claim(&source, target, slot, node)]) });
             }
         }
         all
@@ -138,7 +145,11 @@ impl<'a> DataStory<'a> {
             }
         })?;
         let claims = |choice| self.new_claims(slot, choice, None);
-        Some(NewData { message, permit: claims(DataChoice::StartEmpty).or_else(|_| claims(DataChoice::UseCopy)) })
+        Some(NewData {
+            message,
+            cure: None,
+            permit: claims(DataChoice::StartEmpty).or_else(|_| claims(DataChoice::UseCopy)),
+        })
     }
 
     /// Returns a claim for each writer of a source that has none, because its node has not reported yet,

@@ -4,6 +4,7 @@ use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::{Availability, DataKind, Mode, NodeId, NodeState, ServiceSpec, Slot, TaskId, TaskSpec};
 
+use super::anonymous::copy_steps;
 use crate::feature;
 use crate::store::{DataClaim, DataNeed, DataTie, DataView, State, TieCause, mark_on};
 
@@ -169,7 +170,9 @@ impl DataStory<'_> {
                     "a decision, because {text} is new and empty, and its data is in {}",
                     place_of(self.state, old)
                 ),
-                "mount that data again".to_owned(),
+                copy_steps(self.state, old, &tie.source)
+                    .filter(|_| old.service == self.spec.name.folded())
+                    .map_or_else(|| "mount that data again".to_owned(), |steps| format!("{steps}, and deploy again")),
             ),
             (TieCause::Rival(claim), _) => (
                 format!("service {}, which still writes {}", claim.rival, place_of(self.state, claim)),

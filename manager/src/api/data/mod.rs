@@ -8,6 +8,7 @@
 //!
 //! Read next: [`explain`], then [`rebind`](mod@rebind).
 
+pub(crate) mod anonymous;
 pub(crate) mod conflicts;
 pub(crate) mod explain;
 pub(crate) mod overlap;

@@ -755,6 +755,42 @@ fn deploy_refuses_an_empty_volume_in_place_of_the_volume_of_the_image() {
     let (mut swarm, ..) = Swarm::with(unmounted(replicas(1)));
     let problem = swarm.deploy(&[in_stack("a", "db", "data")], pb::DeployStackRequest::default()).unwrap_err();
     assert!(problem.contains("the data is in anonymous volume /d"), "{problem}");
+    assert!(problem.contains("-v VOLUME:/from -v data:/to"), "{problem}");
+}
+
+#[test]
+fn new_service_needs_permission_to_start_without_the_volume_of_the_image() {
+    let renamed = ServiceSpec { name: ServiceName::new("a_pg").unwrap(), ..unmounted(replicas(1)) };
+    let table = [
+        (renamed.clone(), false, true),
+        (renamed.clone(), false, false),
+        (renamed, true, false),
+        (unmounted(Mode::Global), false, false),
+        (unmounted(replicas(1)), true, false),
+    ];
+    for (spec, is_removed, prune) in table {
+        let (mut swarm, service, _) = Swarm::with(unmounted(replicas(1)));
+        if is_removed {
+            swarm.remove(service);
+        }
+        let specs = [spec];
+        let flags = |allow_new_data| pb::DeployStackRequest { prune, allow_new_data, ..Default::default() };
+        for text in [swarm.deploy(&specs, flags(false)).unwrap_err(), swarm.deploy(&specs, flags(true)).unwrap()] {
+            assert!(text.contains(&format!("label=skep.kept.service-id={service}")), "{text}");
+        }
+        swarm.deploy(&specs, flags(false)).unwrap();
+    }
+}
+
+#[test]
+fn deleted_volume_of_an_image_stops_no_deploy() {
+    for spec in [unmounted(replicas(1)), in_stack("a", "db", "data")] {
+        let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(1)));
+        swarm.remove(service);
+        swarm.disk(home).clear();
+        swarm.report();
+        swarm.deploy(&[spec], pb::DeployStackRequest::default()).unwrap();
+    }
 }
 
 #[test]

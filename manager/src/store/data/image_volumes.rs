@@ -9,7 +9,16 @@ use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::mount::clean_path;
 use skep_proto::model::{DataMount, Mount, MountKind};
 
-use super::DataView;
+use super::{DataClaim, DataView};
+use crate::store::State;
+
+impl State {
+    /// Returns whether a claim is on the volume of an image, and the last report of its node shows that volume.
+    pub(crate) fn has_image_volume(&self, claim: &DataClaim) -> bool {
+        image_volume_path(&claim.source).is_some()
+            && self.node(claim.node).is_some_and(|node| node.description.data.marks.sources.contains_key(&claim.source))
+    }
+}
 
 impl<'a> DataView<'a> {
     /// Returns whether a slot gets a claim on the volumes of its image.

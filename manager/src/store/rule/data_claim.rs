@@ -228,7 +228,12 @@ impl ApplyContext<'_> {
         let deleted: BTreeSet<_> = marks.deleted.iter().collect();
         for claim in self.state.claims.on_node(node.id).cloned().collect::<Vec<_>>() {
             let mark = marks.sources.get(&claim.source).filter(|mark| mark.id.is_some() && mark.id == claim.mark.id);
-            if claim.mark.id.is_some_and(|id| deleted.contains(&id)) {
+            // The list of deleted copies has no anonymous volumes.
+            let is_gone = claim.left > 0
+                && image_volume_path(&claim.source).is_some()
+                && mark.is_none()
+                && node.description.data.is_complete;
+            if is_gone || claim.mark.id.is_some_and(|id| deleted.contains(&id)) {
                 self.write_claim(claim.key(), None);
             } else if let Some(content) = mark.map(|mark| mark.content).filter(|it| *it > claim.mark.content)
                 && !self.state.has_left_empty_copy(&claim)
@@ -292,10 +297,13 @@ impl ApplyContext<'_> {
         self.end_waits_for(removed);
         let claims: Vec<DataClaim> = self.state.claims.of_service(&removed.spec.name.folded()).cloned().collect();
         for claim in claims {
-            // A service that has waited for a rival has never used the data. No other service can
-            // mount an anonymous volume.
-            let is_kept =
-                claim.mark.id.is_some() && claim.rival.is_empty() && image_volume_path(&claim.source).is_none();
+            // No other service can mount an anonymous volume, but the next deploy of its stack must know of it.
+            let is_last_used =
+                || claim.left > 0 || DataView::of(self.state, removed, removed.current()).writes_data_of(&claim);
+            let matters = image_volume_path(&claim.source).is_none()
+                || (!claim.stack.is_empty() && self.state.has_image_volume(&claim) && is_last_used());
+            // A service that has waited for a rival has never used the data.
+            let is_kept = claim.mark.id.is_some() && claim.rival.is_empty() && matters;
             self.write_claim(claim.key(), is_kept.then_some(DataClaim { left: self.state.index, ..claim }));
         }
         if self.state.claims.iter().len() > LEFT_CLAIMS_MAX {
