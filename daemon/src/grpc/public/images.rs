@@ -19,7 +19,7 @@ use crate::gate::ResponseFuture;
 pub(super) const CREATE_SERVICE: &str = "/skep.v1.Control/CreateService";
 pub(super) const UPDATE_SERVICE: &str = "/skep.v1.Control/UpdateService";
 
-/// The field that both requests have in common.
+/// The field that all requests with specs have in common.
 #[derive(Message)]
 struct ZerosField {
     #[prost(enumeration = "pb::Zeros", tag = "540")]
@@ -72,9 +72,13 @@ fn has_unpinned_images(request: &[u8], is_new: bool) -> Option<bool> {
     Some(!pb::ContainerSpec::decode(container).ok()?.unpinned_images_mut().is_empty())
 }
 
-/// Returns whether the client has changed the image in a spec from a reply, or wants the defaults.
 fn needs_digest(request: &[u8], is_new: bool) -> Option<bool> {
     let spec = field_content(request, &[if is_new { SPEC_OF_CREATE } else { SPEC_OF_UPDATE }])?;
+    spec_needs_digest(spec, request)
+}
+
+/// Returns whether the client has changed the image in a spec from a reply, or wants the defaults.
+pub(super) fn spec_needs_digest(spec: &[u8], request: &[u8]) -> Option<bool> {
     let container = field_content(spec, &CONTAINER_OF_SPEC)?;
     let text = |number| field_content(container, &[number]).filter(|text| !text.is_empty());
     let wants_defaults = || match ZerosField::decode(request).map(|field| field.zeros()) {

@@ -8,17 +8,28 @@ use http_body_util::Full;
 use prost::Message;
 use skep_image::parse_reference;
 use skep_proto::client::{LOOKUPS_MAX, PinnedImages, pin_images};
+use skep_proto::derived::field_content;
 use skep_proto::pb;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::caller::{CallerChannel, InnerServices};
-use super::images::{container, credentials, resolve};
+use super::images::{container, credentials, resolve, spec_needs_digest};
 use super::replies::{first_message, map_messages, put_message, read_request};
 use crate::gate::ResponseFuture;
 
 pub(super) const DEPLOY_STACK: &str = "/skep.v1.Control/DeployStack";
 pub(super) const GET_STACK_PLAN: &str = "/skep.v1.Control/GetStackPlan";
+
+/// The number of the field `spec`, in a request and in a service.
+const SPEC: u32 = 1;
+
+/// The services of a stack. Decoding them would drop their derived fields.
+#[derive(Message)]
+struct EncodedStack {
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    services: Vec<Vec<u8>>,
+}
 
 /// A remark about an image, for the step of a service.
 struct ImageNotice {
@@ -49,25 +60,27 @@ fn specs(request: &pb::DeployStackRequest) -> Vec<&pb::ServiceSpec> {
     request.spec.iter().flat_map(|stack| &stack.services).flat_map(|service| &service.spec).collect()
 }
 
-/// Returns whether a spec has no digest, and the client wants the defaults.
-fn needs_digest(spec: &pb::ServiceSpec, zeros: pb::Zeros) -> bool {
-    let Some(container) = container(spec) else { return false };
-    let wants_defaults = zeros == pb::Zeros::Default || (zeros == pb::Zeros::Unspecified && !spec.is_complete());
-    container.image_digest.is_empty() && wants_defaults
+/// Returns for each service of a request whether it needs a digest.
+fn open_services(request: &[u8]) -> Vec<bool> {
+    let stack = EncodedStack::decode(field_content(request, &[SPEC]).unwrap_or_default()).unwrap_or_default();
+    let is_open = |service: &Vec<u8>| spec_needs_digest(field_content(service, &[SPEC])?, request);
+    stack.services.iter().map(|service| is_open(service) == Some(true)).collect()
 }
 
 /// Returns the body for the leader, which also answers a malformed request.
 async fn pinned(channel: &CallerChannel, body: Body, is_plan: bool) -> Result<(Bytes, Vec<ImageNotice>), Status> {
     let body = read_request(body).await?;
-    let mut request = pb::DeployStackRequest::decode(first_message(&body).unwrap_or_default()).unwrap_or_default();
-    let is_hand_written = specs(&request).iter().any(|spec| needs_digest(spec, request.zeros()));
+    let message = first_message(&body).unwrap_or_default();
+    let Ok(mut request) = pb::DeployStackRequest::decode(message) else { return Ok((body, Vec::new())) };
+    let is_open = open_services(message);
+    let is_hand_written = is_open.contains(&true);
     if is_plan || is_hand_written {
         confirm_digests(channel, &request).await;
     }
     if !is_hand_written {
         return Ok((body, Vec::new()));
     }
-    let notices = pin(channel, &mut request, is_plan).await?;
+    let notices = pin(channel, &mut request, is_open, is_plan).await?;
     let mut body = Vec::new();
     put_message(&mut body, |body| body.extend(request.encode_to_vec()));
     Ok((body.into(), notices))
@@ -94,15 +107,16 @@ pub(super) async fn confirm_digests(channel: &CallerChannel, request: &pb::Deplo
 async fn pin(
     channel: &CallerChannel,
     request: &mut pb::DeployStackRequest,
+    is_open: Vec<bool>,
     dry_run: bool,
 ) -> Result<Vec<ImageNotice>, Status> {
-    let zeros = request.zeros();
     let pb::StackSpec { name, services, .. } = request.spec.get_or_insert_default();
     let stack = name.clone();
     let mut images = Vec::new();
     let mut logins = BTreeMap::new();
     let mut open = Vec::new();
-    for spec in services.iter_mut().flat_map(|it| &mut it.spec).filter(|spec| needs_digest(spec, zeros)) {
+    for (service, is_open) in services.iter_mut().zip(is_open) {
+        let Some(spec) = service.spec.as_mut().filter(|_| is_open) else { continue };
         let image = container(spec).map(|it| it.image.clone()).unwrap_or_default();
         logins.extend(registry(&image).zip(request.registry_logins.get(&spec.name).map(credentials)));
         images.push((spec.name.clone(), image));
