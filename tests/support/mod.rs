@@ -522,6 +522,11 @@ impl Drop for Machine {
             let _ = child.kill();
             let _ = child.wait();
         }
+        if std::thread::panicking() {
+            let log = self.log();
+            let last: Vec<&str> = log.lines().skip(log.lines().count().saturating_sub(20)).collect();
+            println!("The end of the log of {}:\n{}", self.hostname, last.join("\n"));
+        }
         let mut down = in_namespace(&self.name, &[SKEP, "down", "--force", "--volumes"]);
         down.arg("--data-dir").arg(self.data_dir()).arg("--run-dir").arg(self.run_dir());
         let _ = down.arg("--cgroup-parent").arg(&self.name).output();
