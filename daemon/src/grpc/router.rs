@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use http::Request;
 use http::header::AUTHORIZATION;
+use http_body_util::Full;
 use prost::Message;
 use skep_manager::guard::named_object;
 use skep_proto::model::{ApiRole, ApiToken};
@@ -104,14 +105,13 @@ impl Router {
     }
 
     async fn remove_image(&self, request: Request<Body>) -> Result<http::Response<Body>, Status> {
-        let headers = request.headers().clone();
-        let Some(registry) = ClusterRegistry::open(&self.local, &headers).await else {
-            let Ok(response) = self.gate.call(request).await;
+        let (head, body) = request.into_parts();
+        let body = read_request(body).await?;
+        let wanted = first_message(&body).and_then(|message| ImageSelector::decode(message).ok());
+        let Some((registry, wanted)) = ClusterRegistry::open(&self.local, &head.headers).await.zip(wanted) else {
+            let Ok(response) = self.gate.call(Request::from_parts(head, Body::new(Full::new(body)))).await;
             return Ok(response);
         };
-        let body = read_request(request.into_body()).await?;
-        let wanted = first_message(&body).and_then(|message| ImageSelector::decode(message).ok());
-        let wanted = wanted.ok_or_else(|| Status::invalid_argument("failed to read the request: it is malformed"))?;
         registry.remove_with_builds(self.local.runtime.images(), wanted).await.map(|()| empty_reply())
     }
 
