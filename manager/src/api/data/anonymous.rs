@@ -4,7 +4,7 @@
 
 use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::mount::clean_path;
-use skep_proto::model::stack::stack_of;
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::model::{Mount, MountKind, ServiceSpec};
 
 use super::explain::place_of;
@@ -42,16 +42,18 @@ pub(crate) fn whereabouts(state: &State, claim: &DataClaim) -> String {
 }
 
 /// Returns the steps that bring the data of a claim into `source`, if it is in an anonymous volume.
-pub(super) fn copy_steps(state: &State, old: &DataClaim, source: &str) -> Option<String> {
+pub(super) fn copy_steps(state: &State, old: &DataClaim, source: &str, spec: &ServiceSpec) -> Option<String> {
     image_volume_path(&old.source)?;
     let writer = state.service_by_name(&old.service).filter(|_| old.left == 0);
     let stop = writer.map(|it| format!("stop its writer with `skep service scale {}=0`, ", it.spec.name));
+    let label =
+        stack_of(&spec.labels).map(|stack| format!(",volume-label={NAMESPACE_LABEL}={stack}")).unwrap_or_default();
+    let to = if is_path(source) { "-v PATH:/to".to_owned() } else { format!("--mount src={source},dst=/to{label}") };
     Some(format!(
-        "{}find the volume on that node with {}, copy it there with `skep run --rm -v VOLUME:/from -v {}:/to busybox \
+        "{}find the volume on that node with {}, copy it there with `skep run --rm -v VOLUME:/from {to} busybox \
          cp -a /from/. /to`",
         stop.unwrap_or_default(),
         list_command(old),
-        if is_path(source) { "PATH" } else { source },
     ))
 }
 

@@ -81,8 +81,8 @@ impl<'a> DataStory<'a> {
                 );
                 let is_visible = !hides_others || stack_of(&self.spec.labels) == Some(&old.stack);
                 let end = if is_unknown { " with --allow-new-data" } else { "; or start empty with --allow-new-data" };
-                let steps = copy_steps(self.state, old, &source).filter(|_| is_visible);
-                let cure = steps.map(|steps| format!("{steps}, and deploy again{end}"));
+                let steps = copy_steps(self.state, old, &source, self.spec).filter(|_| is_visible);
+                let cure = steps.map(|steps| format!("{steps}, wait ten seconds, and deploy again{end}"));
                 all.push(NewData { message, cure, permit: Ok(vec![self.view.new_claim(&source, target, slot, node)]) });
             }
         }

@@ -170,7 +170,7 @@ impl DataStory<'_> {
                     "a decision, because {text} is new and empty, and its data is in {}",
                     place_of(self.state, old)
                 ),
-                copy_steps(self.state, old, &tie.source)
+                copy_steps(self.state, old, &tie.source, self.spec)
                     .filter(|_| old.service == self.spec.name.folded())
                     .map_or_else(|| "mount that data again".to_owned(), |steps| format!("{steps}, and deploy again")),
             ),

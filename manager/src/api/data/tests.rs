@@ -755,7 +755,7 @@ fn deploy_refuses_an_empty_volume_in_place_of_the_volume_of_the_image() {
     let (mut swarm, ..) = Swarm::with(unmounted(replicas(1)));
     let problem = swarm.deploy(&[in_stack("a", "db", "data")], pb::DeployStackRequest::default()).unwrap_err();
     assert!(problem.contains("the data is in anonymous volume /d"), "{problem}");
-    assert!(problem.contains("-v VOLUME:/from -v data:/to"), "{problem}");
+    assert!(problem.contains("-v VOLUME:/from --mount src=data,dst=/to"), "{problem}");
 }
 
 #[test]
