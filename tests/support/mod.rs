@@ -522,7 +522,7 @@ impl Drop for Machine {
             let _ = child.kill();
             let _ = child.wait();
         }
-        if std::thread::panicking() {
+        if thread::panicking() {
             let log = self.log();
             let last: Vec<&str> = log.lines().skip(log.lines().count().saturating_sub(20)).collect();
             println!("The end of the log of {}:\n{}", self.hostname, last.join("\n"));
