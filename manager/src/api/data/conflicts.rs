@@ -7,7 +7,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb::{self, DataChoice};
 
-use super::anonymous::copy_steps;
+use super::anonymous::{copy_steps, former_data, whereabouts};
 use super::explain::{DataStory, name_of, place_of};
 use super::overlap::new_overlap;
 use crate::api::ApiError;
@@ -274,6 +274,14 @@ pub fn admit(
     let name = &spec.name;
     let action = if story.live().is_some() { "update" } else { "create" };
     if let Some(reason) = story.split().or_else(|| story.overlap()) {
+        return Err(ApiError::NotPossible { action, name: name.to_string(), reason });
+    }
+    // No task can wait for an anonymous volume of another service.
+    let is_careful = deployed.is_some() && story.live().is_none() && spec.task.placement.volume_move_after.is_none();
+    if is_careful && let Some(old) = former_data(state, spec, &|_| false) {
+        let cure =
+            "mount a named volume there and copy the data, or start empty with `skep stack deploy --allow-new-data`";
+        let reason = format!("it would not get the data of {} in {}; {cure}", old.service, whereabouts(state, old));
         return Err(ApiError::NotPossible { action, name: name.to_string(), reason });
     }
     let is_declared = |other: &str| deployed.is_some_and(|it| it.names.iter().any(|it| it.eq_ignore_ascii_case(other)));

@@ -783,6 +783,16 @@ fn new_service_needs_permission_to_start_without_the_volume_of_the_image() {
 }
 
 #[test]
+fn docker_cannot_deploy_a_successor_without_the_volume_of_the_image() {
+    let (mut swarm, service, _) = Swarm::with(unmounted(replicas(1)));
+    swarm.remove(service);
+    let renamed = ServiceSpec { name: ServiceName::new("a_pg").unwrap(), ..unmounted(replicas(1)) };
+    let deployed = pb::DeployedServices::default();
+    let error = admit(&swarm.world.state, (ServiceId::new(0), &renamed), Some(&deployed)).unwrap_err().to_string();
+    assert!(error.contains("it would not get the data of a_db"), "{error}");
+}
+
+#[test]
 fn deleted_volume_of_an_image_stops_no_deploy() {
     for spec in [unmounted(replicas(1)), in_stack("a", "db", "data")] {
         let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(1)));

@@ -93,16 +93,16 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
     Ok(pb::ServiceReply { warnings: [idle, warnings].concat(), ..reply })
 }
 
-/// Checks what a spec does to data. Most specs mount none, and need no lock on the state.
+/// Checks what a spec does to data. Outside a deploy, a spec that mounts none needs no lock on the state.
 fn admit(
     store: &Store,
     (id, spec): (ServiceId, &ServiceSpec),
     deployed: Option<&pb::DeployedServices>,
 ) -> Result<(Option<Change>, Vec<String>), ApiError> {
-    match spec.task.data_mounts().next() {
-        Some(_) => conflicts::admit(&store.read(), (id, spec), deployed),
-        None => Ok((None, Vec::new())),
+    if deployed.is_none() && spec.task.data_mounts().next().is_none() {
+        return Ok((None, Vec::new()));
     }
+    conflicts::admit(&store.read(), (id, spec), deployed)
 }
 
 pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {
