@@ -332,7 +332,10 @@ fn invariant_waiting_database_names_the_way_out(state: &State, task: &Task) -> V
         _ if has_other_reason => Ok(()),
         reason => {
             let name = state.service(task.service).map(|service| &service.spec.name);
-            violated("waiting_database_names_the_way_out", format!("{:?} of {name:?} waits: {reason:?}", task.slot))
+            let needs =
+                state.service(task.service).map(|service| state.data_needs(service, task, task.meta.updated_at));
+            let details = format!("{name:?} waits with the reason {reason:?}: {task:?} needs {needs:?}");
+            violated("waiting_database_names_the_way_out", details)
         }
     }
 }
