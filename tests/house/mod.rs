@@ -9,12 +9,14 @@ use std::path::{Path, PathBuf};
 
 /// The folder of each crate, with the folders of the crates that it may use besides `common` and
 /// `image/reference`.
-const CRATES: [(&str, &[&str]); 15] = [
+const CRATES: [(&str, &[&str]); 17] = [
     ("common", &[]),
     ("image/reference", &[]),
     ("proto", &[]),
     ("image", &[]),
     ("network", &[]),
+    ("backup", &[]),
+    ("edge", &[]),
     ("runtime", &["image", "network"]),
     ("engine", &["image", "network", "runtime"]),
     ("builder", &["image", "network", "runtime", "engine"]),
@@ -32,6 +34,8 @@ const CRATES: [(&str, &[&str]); 15] = [
             "runtime",
             "engine",
             "builder",
+            "backup",
+            "edge",
             "compose",
             "manager",
             "agent",
@@ -48,6 +52,8 @@ const CRATES: [(&str, &[&str]); 15] = [
             "runtime",
             "engine",
             "builder",
+            "backup",
+            "edge",
             "compose",
             "manager",
             "agent",

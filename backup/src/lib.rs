@@ -1,0 +1,1 @@
+//! Snapshots of directories in restic's repository format.
