@@ -16,5 +16,7 @@ pub mod project_volume;
 pub mod size;
 pub mod sys;
 pub mod terminal;
+#[doc(hidden)]
+pub mod web;
 
 pub use container_id::ContainerId;

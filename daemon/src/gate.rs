@@ -6,6 +6,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use skep_image::registry::PooledWebClient;
 use skep_manager::store::Store;
 use skep_manager::{ApiTokens, LocalApi, Manager};
 use skep_proto::model::{ApiToken, BearerToken, Cluster};
@@ -62,6 +63,7 @@ impl Gate {
 
     /// Forwards all further calls to the manager.
     pub(crate) fn open(&self, manager: &Manager) {
+        manager.store().set_web(Arc::new(PooledWebClient::default()));
         let api = manager.control();
         let tracker = tokio::spawn(leader_contact::track(api.leader(), self.contact.clone()));
         self.set(GateState::Open { api, store: manager.store().clone(), _tracker: AbortOnDropHandle::new(tracker) });

@@ -74,6 +74,7 @@ mod tests;
 mod token;
 mod url;
 mod web;
+mod web_client;
 
 pub use client::FoundRepository;
 pub use connection::use_builtin_name_lookup;
@@ -87,3 +88,5 @@ pub use push::PushedImage;
 pub use registries::{PullListener, PullRequest, PulledImage, Registries, RunningPull};
 pub use settings::{RegistrySettings, SettingsError};
 pub use web::WebFile;
+#[doc(hidden)]
+pub use web_client::PooledWebClient;

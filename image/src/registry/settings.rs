@@ -8,6 +8,7 @@ use std::time::Duration;
 use http::uri::Authority;
 use hyper_util::client::proxy::matcher::Matcher;
 use ipnet::IpNet;
+use rustls_pki_types::CertificateDer;
 
 use super::url::is_server;
 
@@ -49,6 +50,8 @@ pub struct RegistrySettings {
     pub(super) proxies: Arc<Matcher>,
     /// Whether the scheme of a URL alone decides about encryption, as in a browser.
     pub(super) follows_scheme: bool,
+    /// Root certificates that count for every server.
+    pub(super) extra_roots: Vec<CertificateDer<'static>>,
 }
 
 /// A setting that is invalid.
@@ -85,6 +88,7 @@ impl Default for RegistrySettings {
             part_bytes: PART_BYTES,
             proxies: Arc::new(Matcher::from_env()),
             follows_scheme: false,
+            extra_roots: Vec::new(),
         }
     }
 }

@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use skep_common::web::WebClient;
 use skep_proto::model::{ClusterEpoch, FeatureLevel, NodeId, ServiceId, TaskId, TaskStatus};
 
 use super::apply::Effects;
@@ -103,6 +104,7 @@ struct Inner {
     unproven_epoch: watch::Sender<Option<(ClusterEpoch, Vec<String>)>>,
     /// The reason why this manager has retired (stopped permanently), or `None` if it is active.
     retired: watch::Sender<Option<RetiredReason>>,
+    web: watch::Sender<Option<Arc<dyn WebClient>>>,
 }
 
 impl Store {
@@ -133,6 +135,7 @@ impl Store {
             rotation: watch::Sender::default(),
             unproven_epoch: watch::Sender::default(),
             retired: watch::Sender::default(),
+            web: watch::Sender::default(),
         };
         (Self { inner: Arc::new(inner), term: None }, receiver)
     }
@@ -143,6 +146,26 @@ impl Store {
     #[must_use]
     pub fn in_term(&self, term: u64) -> Self {
         Self { inner: Arc::clone(&self.inner), term: Some(term) }
+    }
+
+    /// Gives the components of this manager their way to other servers.
+    #[doc(hidden)]
+    pub fn set_web(&self, web: Arc<dyn WebClient>) {
+        self.inner.web.send_replace(Some(web));
+    }
+
+    /// Waits until the daemon has called [`Store::set_web`], and returns that client.
+    #[doc(hidden)]
+    pub async fn web(&self) -> Arc<dyn WebClient> {
+        let mut changes = self.inner.web.subscribe();
+        loop {
+            let web = changes.borrow_and_update().clone();
+            match web {
+                Some(web) => return web,
+                // The store holds the sender, so the wait cannot fail.
+                None => changes.changed().await.unwrap_or_default(),
+            }
+        }
     }
 
     /// Locks the state for reading. Hold the guard only for a short time, never across an await

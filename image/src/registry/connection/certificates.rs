@@ -25,6 +25,7 @@ pub(super) struct TlsSettings {
     registry: String,
     /// The root certificates of this machine.
     machine_roots: OnceLock<Vec<CertificateDer<'static>>>,
+    pub(super) extra_roots: Vec<CertificateDer<'static>>,
     configs: Mutex<BTreeMap<(String, bool), Arc<ClientConfig>>>,
 }
 
@@ -56,6 +57,7 @@ impl TlsSettings {
     /// certificates that the operator has stored.
     fn roots(&self, server: &str) -> Result<Vec<CertificateDer<'static>>, RegistryConnectError> {
         let mut roots = self.machine_roots.get_or_init(machine_roots).clone();
+        roots.extend_from_slice(&self.extra_roots);
         for path in self.files(server, "crt") {
             add_file(&mut roots, &path).map_err(|source| RegistryConnectError::Certificate { path, source })?;
         }

@@ -123,7 +123,8 @@ impl Connection for Box<dyn Duplex> {
 impl Connector {
     /// Creates a connector for a registry (HOST or HOST:PORT) and the servers to which it refers.
     pub(in crate::registry) fn new(settings: Arc<RegistrySettings>, registry: &str) -> Self {
-        let tls = TlsSettings::new(settings.certificate_dirs.clone(), registry);
+        let mut tls = TlsSettings::new(settings.certificate_dirs.clone(), registry);
+        tls.extra_roots.clone_from(&settings.extra_roots);
         Self { inner: Arc::new(ConnectorInner { settings, tls, addresses: KnownAddresses::default() }) }
     }
 

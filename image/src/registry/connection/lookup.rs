@@ -20,7 +20,7 @@ const REUSE_TIME: Duration = Duration::from_secs(60);
 
 /// The addresses that one pull or push has looked up, by host name.
 #[derive(Debug, Default)]
-pub(super) struct KnownAddresses(Mutex<BTreeMap<String, (Instant, Vec<SocketAddr>)>>);
+pub(in crate::registry) struct KnownAddresses(Mutex<BTreeMap<String, (Instant, Vec<SocketAddr>)>>);
 
 impl KnownAddresses {
     /// Returns the result of the last successful lookup. Empty if there was none.
@@ -29,7 +29,11 @@ impl KnownAddresses {
     }
 
     /// Returns all addresses of `host`, each with `port`.
-    pub(super) async fn look_up(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, RegistryConnectError> {
+    pub(in crate::registry) async fn look_up(
+        &self,
+        host: &str,
+        port: u16,
+    ) -> Result<Vec<SocketAddr>, RegistryConnectError> {
         let ask = async { Ok(tokio::net::lookup_host((host, port)).await?.collect()) };
         let mut addresses = self.reuse_or(host, ask).await?;
         addresses.iter_mut().for_each(|address| address.set_port(port));

@@ -16,4 +16,5 @@ mod verifier;
 
 pub(super) use client_certificates::refuses_client_certificate;
 pub(super) use connector::{Connector, RegistryConnectError};
+pub(super) use lookup::KnownAddresses;
 pub use sys::use_builtin_name_lookup;
