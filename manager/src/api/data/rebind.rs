@@ -1,10 +1,11 @@
 //! Binds waiting slots to the copy that a user has chosen, or to a new, empty one.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use skep_proto::convert::ConvertError;
 use skep_proto::model::data::source_text;
-use skep_proto::model::{DataKind, DataMount, Node, Service, Slot};
+use skep_proto::model::{DataKind, DataMount, DesiredState, Node, Service, Slot, Task};
 use skep_proto::pb::{self, DataChoice};
 
 use super::explain::{DataStory, name_of};
@@ -44,13 +45,27 @@ pub fn rebind(state: &State, request: &pb::RebindDataRequest) -> Result<(Vec<Cha
     }
     let claims: Vec<DataClaim> = found.into_iter().flatten().flatten().collect();
     let sentences = claims.iter().map(|claim| sentence(state, claim)).collect();
+    let stops = stop_former_tasks(state, &claims);
     let mut changes = vec![Change::SetDataClaims(claims)];
+    changes.extend(stops);
     if !is_waiting && state.tasks_of(service.id).any(|task| task.is_live()) {
         let mut spec = Box::new(service.spec.clone());
         spec.task.force_update = spec.task.force_update.wrapping_add(1);
         changes.push(Change::UpdateService { service: service.id, if_version: service.meta.version, spec });
     }
     Ok((changes, sentences))
+}
+
+/// Stops the tasks that the waiting slots of these claims still have on lost nodes. If its node returned,
+/// such a task would keep its slot, and write to data that the slot's next task does not get.
+fn stop_former_tasks(state: &State, claims: &[DataClaim]) -> Vec<Change> {
+    let slots = claims.iter().filter_map(|claim| Some((state.claimant(claim)?, claim.slot)));
+    let waiting = slots.filter(|(service, slot)| !has_placed_task(state, service, *slot));
+    let tasks = waiting.flat_map(|(service, slot)| state.slot(service.id, slot));
+    let is_placed = |task: &&Task| task.is_live() && task.holds_resources();
+    let versions: BTreeMap<_, _> = tasks.filter(is_placed).map(|task| (task.id, task.meta.version)).collect();
+    let stop = |(task, if_version)| Change::SetDesired { task, if_version, desired: DesiredState::Shutdown };
+    versions.into_iter().map(stop).collect()
 }
 
 /// Returns the slots that a request means, and whether they wait. A slot that runs can only change to

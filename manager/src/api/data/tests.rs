@@ -905,3 +905,16 @@ fn slot_finds_a_machine_that_has_joined_again_after_the_clock_went_back() {
     swarm.settle();
     assert_eq!(swarm.copies(service), [(1, id)]);
 }
+
+#[test]
+fn choice_holds_if_the_lost_node_returns_before_the_new_task_runs() {
+    let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
+    swarm.lose(home);
+    let choice = DataChoice::StartEmpty.into();
+    let request = pb::RebindDataRequest { r#ref: "db".into(), choice, ..Default::default() };
+    let (changes, _) = rebind(&swarm.world.state, &request).unwrap();
+    swarm.world.apply(changes);
+    swarm.world.set_node_state(home, NodeState::Ready);
+    swarm.settle();
+    assert!(matches!(swarm.copies(service)[..], [(node, _)] if node != home));
+}
