@@ -918,3 +918,16 @@ fn choice_holds_if_the_lost_node_returns_before_the_new_task_runs() {
     swarm.settle();
     assert!(matches!(swarm.copies(service)[..], [(node, _)] if node != home));
 }
+
+#[test]
+fn cache_does_not_wait_after_the_clock_went_back() {
+    let mut cache = db("data");
+    cache.task.placement.volume_move_after = Some(Duration::ZERO);
+    let (mut swarm, service, (home, _)) = Swarm::with(cache);
+    let earlier = swarm.world.now;
+    swarm.world.wait(Duration::from_secs(3_600));
+    swarm.world.set_node_state(home, NodeState::Down);
+    let state = &swarm.world.state;
+    let task = state.tasks_of(service).next().unwrap();
+    assert!(!state.volume_binding(state.service(service).unwrap(), task).unwrap().holds(earlier));
+}

@@ -4,6 +4,8 @@
 //! run. That covers the moment before the node's first report, nodes of older versions, and the logs of
 //! earlier feature levels, whose rules must never change.
 
+use std::time::Duration;
+
 use skep_proto::model::{
     Availability, DataKind, DesiredState, Mode, Moment, NodeId, NodeState, Revision, Service, Slot, Task, TaskId,
     TaskState, VolumeNode,
@@ -41,6 +43,11 @@ pub fn prefers_last_node(service: &Service, revision: &Revision) -> bool {
 #[must_use]
 pub fn is_tied_to_data(service: &Service, revision: &Revision) -> bool {
     revision.task.owned_mounts(service.spec.mode).next().is_some()
+}
+
+/// Returns the end of a wait for data. A wait of no length is over even if the clock has gone back.
+pub(super) fn end_of_wait(since: Moment, length: Duration) -> Moment {
+    if length.is_zero() { Moment(0) } else { since + length }
 }
 
 /// Returns whether a node has rejected a task before its start, so that the task wrote nothing.
@@ -238,7 +245,7 @@ impl DataView<'_> {
     /// node is not away, or if the spec never lets a task start without its data.
     pub(super) fn gives_up_at(&self, node: NodeId, waits_since: Moment) -> Option<Moment> {
         let after = self.task.placement.volume_move_after?;
-        let Some(node) = self.state.node(node) else { return Some(waits_since + after) };
+        let Some(node) = self.state.node(node) else { return Some(end_of_wait(waits_since, after)) };
         let down_since = (node.status.state == NodeState::Down).then_some(node.status.since);
         let is_closed = match node.spec.availability {
             Availability::Active => false,
@@ -249,6 +256,6 @@ impl DataView<'_> {
         // task never gives up its data too soon.
         let changed_at = (is_closed || !self.task.placement.allows(node)).then_some(node.meta.updated_at);
         let away_since = down_since.into_iter().chain(node.status.drained_since).min().or(changed_at)?;
-        Some(away_since.max(waits_since) + after)
+        Some(end_of_wait(away_since.max(waits_since), after))
     }
 }

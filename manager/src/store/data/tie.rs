@@ -10,6 +10,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::template::TaskValues;
 use skep_proto::model::{DataKind, DataMount, Moment, NodeId, Service, ServiceSpec, Slot, TaskId};
 
+use super::binding::end_of_wait;
 use super::identity::mark_on;
 use super::{DataClaim, DataView};
 
@@ -257,7 +258,7 @@ impl<'a> DataView<'a> {
     pub(super) fn end_of(&self, tie: &DataTie<'_>, waits_since: Moment) -> Option<Moment> {
         let after = self.task.placement.volume_move_after.filter(|_| !matches!(tie.cause, TieCause::Rival(_)))?;
         let ends: Option<Vec<Moment>> = tie.nodes.iter().map(|node| self.gives_up_at(*node, waits_since)).collect();
-        Some(ends?.into_iter().max().unwrap_or(waits_since + after))
+        Some(ends?.into_iter().max().unwrap_or(end_of_wait(waits_since, after)))
     }
 
     /// Returns a claim of a slot on whatever a node has under the name of a source.
