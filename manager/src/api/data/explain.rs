@@ -84,7 +84,8 @@ impl DataStory<'_> {
     pub(crate) fn reason(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
         let ties = self.view.ties(slot);
         let wait = ties.iter().find_map(|tie| self.wait_for_tie(tie));
-        let wait = wait.or_else(|| self.wait_by_name(slot, replaced, &ties))?;
+        let wait = wait.or_else(|| self.wait_by_name(slot, replaced, &ties));
+        let wait = wait.or_else(|| self.wait_for_vanished())?;
         let is_rival = ties.iter().any(|tie| matches!(tie.cause, TieCause::Rival(_)));
         let name = &self.spec.name;
         let mut ways = wait.cures;
@@ -216,6 +217,18 @@ impl DataStory<'_> {
             cures: vec!["start or join that node".into(), restore],
             may_end: true,
         }
+    }
+
+    /// Describes a path that has vanished before it got an identity.
+    fn wait_for_vanished(&self) -> Option<Wait> {
+        let need = self.view.needs(None).needs.into_iter().find(|need| need.nodes.is_empty() && need.may_end)?;
+        let subject = format!("its data: {} is missing on all nodes", source_text(&need.source));
+        Some(Wait {
+            subject,
+            source: need.source,
+            cures: vec!["mount its disk if it has one".to_owned()],
+            may_end: true,
+        })
     }
 
     /// Describes the wait for a source that the slot finds by its name.

@@ -153,19 +153,24 @@ impl Swarm {
         tasks.map(|task| (number(task), source(task))).collect()
     }
 
+    /// Lets the nodes report, and the orchestrator and the scheduler decide. Returns all services.
+    fn plan(&mut self) -> Vec<ServiceId> {
+        self.report();
+        let services: Vec<ServiceId> = self.world.state.services().map(|service| service.id).collect();
+        for service in &services {
+            let seed = self.world.seed();
+            let plan = orchestrator::plan(&self.world.state, *service, (self.world.now, self.world.led_since), seed);
+            self.world.commit(&plan.transactions);
+        }
+        let seed = self.world.seed();
+        let pass = scheduler::Scheduler::default().run_pass(&self.world.state, self.world.now, seed);
+        self.world.commit(pass.transaction.as_slice());
+        services
+    }
+
     fn settle(&mut self) {
         for _ in 0..12 {
-            self.report();
-            let services: Vec<ServiceId> = self.world.state.services().map(|service| service.id).collect();
-            for service in &services {
-                let seed = self.world.seed();
-                let plan =
-                    orchestrator::plan(&self.world.state, *service, (self.world.now, self.world.led_since), seed);
-                self.world.commit(&plan.transactions);
-            }
-            let seed = self.world.seed();
-            let pass = scheduler::Scheduler::default().run_pass(&self.world.state, self.world.now, seed);
-            self.world.commit(pass.transaction.as_slice());
+            let services = self.plan();
             for (node, source) in services.iter().flat_map(|service| self.uses(*service)).collect::<Vec<_>>() {
                 let new = self.new_mark(DataContent::Filled);
                 self.disk(node).entry(source).or_insert((DataKind::Created, new)).1.content = DataContent::Filled;
@@ -930,4 +935,17 @@ fn cache_does_not_wait_after_the_clock_went_back() {
     let state = &swarm.world.state;
     let task = state.tasks_of(service).next().unwrap();
     assert!(!state.volume_binding(state.service(service).unwrap(), task).unwrap().holds(earlier));
+}
+
+#[test]
+fn path_that_vanishes_before_its_first_report_has_a_way_out() {
+    let mut swarm = Swarm::new();
+    let service = swarm.world.create(db("/srv/db"));
+    swarm.plan();
+    swarm.world.run_agents();
+    let home = swarm.uses(service)[0].0;
+    swarm.reboot(home, Disk::new());
+    assert!(swarm.reason(service).contains("skep service start-empty db"), "{}", swarm.reason(service));
+    swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
+    assert_eq!(swarm.copies(service).len(), 1);
 }
