@@ -45,7 +45,7 @@ impl pb::ServiceSpec {
             let parent = parent.map(|it| format!(", which the mount at {} does not cover", it.escape_debug()));
             format!(
                 "the image of service {} has the VOLUME {}{}; the data there goes into an anonymous volume, which cannot \
-                 move, and which a start-first update or a removal leaves behind; to keep it, {}",
+                 move, makes a single replica stop first in updates, and stays behind after a removal; to keep it, {}",
                 self.name,
                 path.escape_debug(),
                 parent.unwrap_or_default(),

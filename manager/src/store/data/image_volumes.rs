@@ -7,12 +7,20 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::mount::clean_path;
-use skep_proto::model::{DataMount, Mount, MountKind};
+use skep_proto::model::{DataMount, Mount, MountKind, Service, Slot};
 
 use super::{DataClaim, DataView};
 use crate::store::State;
 
 impl State {
+    /// Returns whether a slot must pass a volume of its image on to its next task. Two running tasks never
+    /// share one, so the old task must stop first.
+    pub(crate) fn owns_image_volume(&self, service: &Service, slot: Slot) -> bool {
+        let mut claims = self.claims.of_slot(&service.spec.name.folded(), slot);
+        service.spec.task.placement.volume_move_after.is_none()
+            && claims.any(|claim| self.has_image_volume(claim) && self.claimant(claim).is_some())
+    }
+
     /// Returns whether a claim is on the volume of an image, and the last report of its node shows that volume.
     pub(crate) fn has_image_volume(&self, claim: &DataClaim) -> bool {
         image_volume_path(&claim.source).is_some()
