@@ -28,7 +28,7 @@ const ROWS: &str = "/rows";
 const DOCKER_STACK: &str = "app";
 
 /// The label with the services that existed when a request of that client was checked. Two requests at
-/// the same moment do not see each other, so the managers cannot keep their services apart.
+/// the same moment do not see each other, because the simulator lacks the queue of the real API.
 pub(crate) const SEEN_LABEL: &str = "seen";
 
 /// The name and the source of each database outside a stack.

@@ -52,6 +52,8 @@ pub struct ControlService {
     own: NodeId,
     peers: PeerStatus,
     backups: Arc<Semaphore>,
+    /// Has one permit. See [`service::turn_of_writer`].
+    writers: Arc<Semaphore>,
 }
 
 /// The state of the Raft group, as this manager knows it.
@@ -82,7 +84,14 @@ impl ControlService {
     /// request.
     #[must_use]
     pub fn new(store: Store, logs: ReadLogs, own: NodeId, peers: PeerStatus) -> Self {
-        Self { store, logs, own, peers, backups: Arc::new(Semaphore::new(BACKUPS_MAX)) }
+        Self {
+            store,
+            logs,
+            own,
+            peers,
+            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            writers: Arc::new(Semaphore::new(1)),
+        }
     }
 
     /// Returns the request message if the caller may manage the cluster. Before this runs, the
@@ -163,11 +172,17 @@ impl Control for ControlService {
     type GetBackupStream = ReplyStream<pb::BackupPart>;
 
     async fn create_service(&self, request: Request<pb::CreateServiceRequest>) -> RpcResult<pb::CreateServiceReply> {
-        Ok(Response::new(service::create(&self.store, self.authorize(request)?).await?))
+        let request = self.authorize(request)?;
+        let deployed = request.deployed_with.as_ref().and(request.spec.as_deref());
+        let _turn = service::turn_of_writer(&self.writers, deployed).await;
+        Ok(Response::new(service::create(&self.store, request).await?))
     }
 
     async fn update_service(&self, request: Request<pb::UpdateServiceRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(service::update(&self.store, self.authorize(request)?).await?))
+        let request = self.authorize(request)?;
+        let deployed = request.deployed_with.as_ref().and(request.spec.as_ref());
+        let _turn = service::turn_of_writer(&self.writers, deployed).await;
+        Ok(Response::new(service::update(&self.store, request).await?))
     }
 
     async fn scale_service(&self, request: Request<pb::ScaleServiceRequest>) -> RpcResult<pb::ServiceReply> {

@@ -7,7 +7,7 @@ use skep_common::name::has_prefix;
 use skep_proto::convert::{ConvertError, required};
 use skep_proto::model::{Moment, NodeId, RunCause, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -37,6 +37,16 @@ const PAUSE_FACTOR: u32 = 10;
 /// A user may choose a copy right after filling it. So a refusal waits this long for the node's next
 /// report.
 const REPORT_WAIT: Duration = Duration::from_secs(3);
+
+/// Waits until no other deploy stores a service with mounts. Two deploys at the same moment would not see
+/// each other's writers.
+pub(super) async fn turn_of_writer<'a>(
+    writers: &'a Semaphore,
+    deployed: Option<&pb::ServiceSpec>,
+) -> Option<SemaphorePermit<'a>> {
+    deployed?.task.as_ref()?.container.as_ref()?.mounts.first()?;
+    writers.acquire().await.ok()
+}
 
 pub(super) async fn create(
     store: &Store,
