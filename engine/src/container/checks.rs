@@ -86,7 +86,13 @@ impl Engine {
             }
         }
         tokio::time::sleep(rest()).await;
-        if is_paused() { None } else { Some(self.check_once(container, command, check.time_limit()).await) }
+        if is_paused() {
+            return None;
+        }
+        let started = tokio::time::Instant::now();
+        let result = self.check_once(container, command, check.time_limit()).await;
+        // A hold also suspends the check, so a failure says nothing about the program.
+        (result.exit_code == 0 || !self.machine.was_held_within(&container.id, started.elapsed())).then_some(result)
     }
 
     /// Returns the time until the next early check, if the container is a starting task.

@@ -10,6 +10,7 @@ use skep_runtime::Runtime;
 use skep_runtime::container::{
     ExecSpec, LogTarget, ProcessInfo, ProgramStreams, ResourceUsage, StreamSelection, TerminalSize, read_logs,
 };
+use skep_runtime::lifecycle::Hold;
 use skep_runtime::logs::{LogItem, LogQuery};
 use tokio::sync::mpsc;
 
@@ -192,6 +193,17 @@ impl Containers {
     pub async fn unpause(&self, reference: &str) -> Result<(), ContainerError> {
         let container = self.engine.find(reference)?;
         self.engine.complete(self.engine().unpause(container)).await
+    }
+
+    /// Suspends the running containers among `references` for at most `limit`. Their state and their
+    /// health do not change.
+    ///
+    /// # Errors
+    /// If a container cannot be suspended.
+    #[doc(hidden)]
+    pub async fn hold(&self, references: &[String], limit: Duration) -> Result<Hold, ContainerError> {
+        let ids = references.iter().filter_map(|it| Some(self.engine.find(it).ok()?.id.clone())).collect();
+        Ok(self.engine.machine.runtime().hold(ids, limit).await?)
     }
 
     /// Gives a container another name.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use skep_image::{Image, ImageError};
@@ -42,6 +42,7 @@ pub(super) trait MachineAccess: Debug + Send + Sync {
     async fn discard(&self, dir: PathBuf) -> Result<(), RuntimeError>;
     async fn pause(&self, id: &ContainerId) -> Result<(), RuntimeError>;
     async fn unpause(&self, id: &ContainerId) -> Result<(), RuntimeError>;
+    fn was_held_within(&self, id: &ContainerId, time: Duration) -> bool;
     async fn update(&self, id: &ContainerId, resources: Resources) -> Result<(), RuntimeError>;
     async fn attach(&self, id: &ContainerId, streams: StreamSelection) -> Result<ProgramStreams, RuntimeError>;
     async fn resize(&self, id: &ContainerId, size: TerminalSize) -> Result<(), RuntimeError>;
@@ -158,6 +159,10 @@ impl MachineAccess for LocalMachine {
 
     async fn unpause(&self, id: &ContainerId) -> Result<(), RuntimeError> {
         self.runtime.unpause(id).await
+    }
+
+    fn was_held_within(&self, id: &ContainerId, time: Duration) -> bool {
+        self.runtime.was_held_within(id, time)
     }
 
     async fn update(&self, id: &ContainerId, resources: Resources) -> Result<(), RuntimeError> {

@@ -117,7 +117,7 @@ fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
         started_ms: state.started_ms,
         ports,
         connections,
-        is_paused: cgroup::is_freeze_requested(&groups),
+        is_paused: !super::hold::resume_if_held(&dirs.run, &groups) && cgroup::is_freeze_requested(&groups),
         ..LiveState::default()
     };
     Some(Arc::new(Container {

@@ -13,7 +13,7 @@ use tokio::sync::watch::error::RecvError;
 use super::create::file_error;
 use super::registry::{Container, ContainerDirs};
 use super::runtime::Runtime;
-use super::{RuntimeError, endpoints, json_log_dir, limits, watch};
+use super::{RuntimeError, endpoints, hold, json_log_dir, limits, watch};
 use crate::cgroup::{self, ControlGroup};
 use crate::container::{ContainerExit, ContainerId, ContainerStatus};
 use crate::shim::protocol::{ShimReply, ShimRequest};
@@ -34,6 +34,7 @@ pub(crate) fn signal(container: &Container, number: i32) -> Result<(), RuntimeEr
     if kills {
         container.live_state.lock().is_killed = true;
     }
+    hold::interrupt(container);
     let sent = send_signal(container, number);
     if kills {
         match &sent {

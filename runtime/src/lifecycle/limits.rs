@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::RuntimeError;
 use super::create::file_error;
 use super::registry::{Container, ContainerRecord};
 use super::runtime::Runtime;
+use super::{RuntimeError, hold};
 use crate::cgroup::{self, CgroupError, ControlGroup, Limits};
 use crate::container::{ContainerId, ContainerStatus, Resources};
 use crate::disk;
@@ -112,6 +112,7 @@ pub(crate) fn pause(container: &Container) -> Result<(), RuntimeError> {
             return Err(RuntimeError::Paused { id: container.id.clone(), action: "pause" });
         }
     }
+    hold::interrupt(container);
     let frozen = cgroup::freeze(&container.groups).map_err(failed(&container.id, "pause"));
     if frozen.is_err() {
         container.live_state.lock().is_paused = false;
@@ -139,6 +140,7 @@ pub(crate) fn unpause(container: &Container) -> Result<(), RuntimeError> {
 }
 
 fn continue_all(container: &Container) -> Result<(), RuntimeError> {
+    hold::interrupt(container);
     cgroup::thaw(&container.groups).map_err(failed(&container.id, "unpause"))?;
     container.live_state.lock().is_paused = false;
     Ok(())

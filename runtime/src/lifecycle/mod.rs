@@ -18,7 +18,7 @@
 //! - `live.rs` contains the public functions that act on a running container. `streams.rs` connects
 //!   clients to the streams of a container, and starts exec programs.
 //! - `limits.rs` limits, pauses and resumes containers. `usage.rs` reads their resource usage and
-//!   their processes.
+//!   their processes. `hold.rs` suspends them for a limited time.
 //! - `confinement.rs` chooses the AppArmor profile and the SELinux labels.
 //! - `steps.rs` contains functions for callers that stop and remove a container step by step.
 //!   `halt.rs` stops all containers without a daemon.
@@ -37,6 +37,7 @@ pub(crate) mod environment;
 pub mod error;
 pub(crate) mod fork_server;
 mod halt;
+mod hold;
 pub(crate) mod host_setup;
 pub(crate) mod json_log_dir;
 mod kept_logs;
@@ -59,6 +60,8 @@ pub(crate) mod watch;
 
 pub use error::RuntimeError;
 pub use halt::halt;
+#[doc(hidden)]
+pub use hold::{Hold, HoldError};
 pub use live::read_logs;
 pub use runtime::Runtime;
 pub use throttle::Throttle;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,7 @@ use tokio::task::JoinHandle;
 
 use super::RuntimeError;
 use super::endpoints::Connections;
+use super::hold::HoldState;
 use super::shim_connection::ShimConnection;
 use crate::cgroup::ControlGroup;
 use crate::container::{
@@ -107,6 +109,10 @@ pub(crate) struct LiveState {
     /// Whether SIGKILL was sent. The container can then no longer be paused, because suspended
     /// processes would not end.
     pub(crate) is_killed: bool,
+    /// The last hold of the container.
+    pub(crate) hold: Weak<HoldState>,
+    /// The time at which that hold has ended, or will end at the latest.
+    pub(crate) held_until: Option<Instant>,
 }
 
 /// A container of this daemon.

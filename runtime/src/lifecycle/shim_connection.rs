@@ -92,6 +92,12 @@ impl ShimConnection {
         while self.receive().is_ok() {}
     }
 
+    /// Closes this side of the connection, and returns the answer to that.
+    pub(crate) fn last_reply(self) -> io::Result<ShimReply> {
+        rustix::net::shutdown(&self.0, Shutdown::Write)?;
+        self.receive()
+    }
+
     /// Sends a request and file descriptors to the shim. Returns the shim's reply and the
     /// descriptors that came with the reply.
     pub(crate) fn request(

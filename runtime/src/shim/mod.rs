@@ -75,6 +75,7 @@
 pub mod datagram;
 mod exec;
 mod fork_server;
+pub(crate) mod hold_guard;
 mod init;
 mod log;
 pub mod options;

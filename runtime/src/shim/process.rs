@@ -10,13 +10,14 @@ use std::process::ExitCode;
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 use rustix::pipe::{PipeFlags, pipe_with};
+use serde::de::DeserializeOwned;
 
 use super::fork_server::{self, ShimDefaults, SpawnRequest};
 use super::init::Init;
 use super::output::{READ_MAX, output_pipe};
 use super::state::process_id;
 use super::supervise::{InitProcess, Shim};
-use super::{datagram, special_options};
+use super::{datagram, hold_guard, special_options};
 use crate::cgroup::{self, ControlGroup, Version};
 use crate::container::StdinMode;
 use crate::shim::protocol::{self, Failure, PIECE_MAX, ShimConfig, ShimReply, file};
@@ -44,6 +45,9 @@ pub fn main(args: &[OsString]) -> ExitCode {
 
 fn run_shim(request: SpawnRequest, mut defaults: ShimDefaults) -> ExitCode {
     let SpawnRequest { dir, control } = request;
+    if dir == Path::new(hold_guard::GUARD_WORD) {
+        return hold_guard::run(&control, &mut defaults.buffer);
+    }
     sys::restore_child_exits();
     let _ = rustix::process::setsid();
     let _ = rustix::thread::set_name(c"skep:shim");
@@ -73,7 +77,7 @@ pub(super) fn failed(what: &str) -> impl Fn(io::Error) -> Failure {
 }
 
 /// Receives the configuration, which is the first message from the daemon.
-fn receive_config(control: &OwnedFd, datagram: &mut [u8]) -> io::Result<ShimConfig> {
+pub(super) fn receive_config<T: DeserializeOwned>(control: &OwnedFd, datagram: &mut [u8]) -> io::Result<T> {
     const { assert!(PIECE_MAX < READ_MAX, "the buffer must hold a piece and its tag") };
     let mut config = Vec::new();
     loop {

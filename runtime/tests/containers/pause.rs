@@ -1,8 +1,10 @@
 //! Tests that paused containers do not run, and can be resumed, stopped and removed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_runtime::cgroup::{self};
+use skep_runtime::lifecycle::{Hold, HoldError};
 use skep_runtime::{ContainerSpec, ContainerStatus, Runtime, RuntimeError};
 
 use crate::Test;
@@ -15,6 +17,11 @@ pub(crate) const TESTS: &[Test] = &[
     ("restarted_daemon_knows_that_a_container_is_paused", restarted_daemon_knows_that_a_container_is_paused),
     ("only_a_running_container_can_be_paused", only_a_running_container_can_be_paused),
     ("cgroup_v2_can_suspend_its_processes", cgroup_v2_can_suspend_its_processes),
+    ("held_container_runs_again_after_the_release", held_container_runs_again_after_the_release),
+    ("hold_ends_at_its_limit", hold_ends_at_its_limit),
+    ("stop_ends_a_hold", stop_ends_a_hold),
+    ("pause_of_a_user_outlasts_a_hold", pause_of_a_user_outlasts_a_hold),
+    ("restarted_daemon_takes_no_hold_for_a_pause", restarted_daemon_takes_no_hold_for_a_pause),
 ];
 
 async fn start_paused(runtime: &Arc<Runtime>, spec: ContainerSpec) {
@@ -121,4 +128,72 @@ fn cgroup_v2_can_suspend_its_processes() {
     program.kill().unwrap();
     program.wait().unwrap();
     cgroup::remove(&groups).unwrap();
+}
+
+async fn start_held(runtime: &Arc<Runtime>, limit: Duration) -> Hold {
+    start_paused(runtime, shell("trap 'exit 5' TERM; echo ready; while true; do :; done")).await;
+    runtime.unpause(&id("a")).await.unwrap();
+    runtime.hold([id("a")].into(), limit).await.unwrap()
+}
+
+/// Returns whether the program uses the processor within `time`.
+async fn runs_within(runtime: &Arc<Runtime>, time: Duration) -> bool {
+    let before = cpu_ns(runtime).await;
+    let runs = async {
+        while cpu_ns(runtime).await < before + 20_000_000 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(time, runs).await.is_ok()
+}
+
+fn held_container_runs_again_after_the_release() {
+    with_env(async |env| {
+        let runtime = env.open().await;
+        let hold = start_held(&runtime, 10 * TIMEOUT).await;
+        assert!(!runs_within(&runtime, Duration::from_millis(300)).await);
+        hold.release().unwrap();
+        assert!(runs_within(&runtime, TIMEOUT).await);
+    });
+}
+
+fn hold_ends_at_its_limit() {
+    with_env(async |env| {
+        let runtime = env.open().await;
+        let limit = Duration::from_secs(2);
+        let hold = start_held(&runtime, limit).await;
+        assert!(runs_within(&runtime, TIMEOUT).await);
+        assert_eq!(hold.release(), Err(HoldError::Expired(limit)));
+    });
+}
+
+fn stop_ends_a_hold() {
+    with_env(async |env| {
+        let runtime = env.open().await;
+        let hold = start_held(&runtime, 10 * TIMEOUT).await;
+        assert_eq!(runtime.stop(&id("a"), TIMEOUT).await.unwrap().code, 5);
+        assert_eq!(hold.release(), Err(HoldError::Interrupted));
+    });
+}
+
+fn pause_of_a_user_outlasts_a_hold() {
+    with_env(async |env| {
+        let runtime = env.open().await;
+        let hold = start_held(&runtime, 10 * TIMEOUT).await;
+        runtime.pause(&id("a")).await.unwrap();
+        assert_eq!(hold.release(), Err(HoldError::Interrupted));
+        runtime.hold([id("a")].into(), TIMEOUT).await.unwrap().release().unwrap();
+        assert!(!runs_within(&runtime, Duration::from_millis(300)).await);
+    });
+}
+
+fn restarted_daemon_takes_no_hold_for_a_pause() {
+    with_env(async |env| {
+        let first = env.open().await;
+        let _hold = start_held(&first, 10 * TIMEOUT).await;
+        drop(first);
+        let second = env.open().await;
+        assert!(!second.inspect(&id("a")).unwrap().paused);
+        assert!(runs_within(&second, TIMEOUT).await);
+    });
 }

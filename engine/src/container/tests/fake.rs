@@ -342,6 +342,10 @@ impl MachineAccess for FakeMachine {
         .await
     }
 
+    fn was_held_within(&self, _: &ContainerId, _: Duration) -> bool {
+        false
+    }
+
     async fn unpause(&self, id: &ContainerId) -> Result<(), RuntimeError> {
         self.change_run("unpause", id, |run| {
             run.info.paused = false;
