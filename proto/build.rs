@@ -22,6 +22,7 @@ const FILES: &[&str] = &[
     "dispatcher",
     "logs",
     "ca",
+    "certificates",
     "changes",
     "control",
     "automation",
@@ -64,6 +65,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         // entry would need as much memory as the largest variant.
         .boxed(".skep.v1.Change.change.put_cluster")
         .boxed(".skep.v1.Change.change.put_node")
+        .boxed(".skep.v1.Change.change.set_certificates")
+        .boxed(".skep.v1.SnapshotChunk.certificate_issuers")
         .boxed(".skep.v1.Change.change.create_service")
         .boxed(".skep.v1.Change.change.update_service")
         .boxed(".skep.v1.Change.change.change_stack")

@@ -44,6 +44,9 @@ pub(crate) const ONE_OFFS: FeatureLevel = FeatureLevel(5);
 /// The first level at which a cluster does not deny options that only repeat the default.
 pub(crate) const HARDENING: FeatureLevel = FeatureLevel(5);
 
+/// The level that adds the certificates of routes.
+pub(crate) const CERTIFICATES: FeatureLevel = FeatureLevel(5);
+
 /// The level that adds API tokens and the audit log.
 pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);
 

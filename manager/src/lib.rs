@@ -36,6 +36,7 @@
 //! - [`limits`]: limits on input from outside.
 //! - [`rate_limit`]: limits on how often each caller may cause work.
 //! - [`proof`]: lets a manager prove that it holds the cluster state.
+//! - [`edge_identity`]: the keys for traffic between the edges.
 //! - [`sys`]: the clock and random numbers, for the files that do I/O.
 //!
 //! The daemon uses [`Manager`].
@@ -48,6 +49,8 @@ pub mod balance;
 pub mod ca;
 pub mod caller;
 pub mod dispatcher;
+#[doc(hidden)]
+pub mod edge_identity;
 pub mod feature;
 #[cfg(test)]
 mod fixture;

@@ -13,6 +13,7 @@ use skep_proto::model::{
     ApiToken, ApiTokenId, Cluster, Moment, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task, TaskId,
 };
 
+use super::certificates::CertificateTable;
 use super::change::{Change, Transaction};
 use super::change_log::describe;
 use super::changed_objects::{ChangedObjects, unite};
@@ -27,6 +28,7 @@ use super::task_table::Handle;
 enum UndoEntry {
     ApiToken(ApiTokenId, Option<Arc<ApiToken>>),
     Claim(ClaimKey, Option<Arc<DataClaim>>),
+    Certificates(Arc<CertificateTable>),
     Cluster(Option<Arc<Cluster>>),
     Node(NodeId, Option<Arc<Node>>),
     Service(ServiceId, Option<Arc<Service>>),
@@ -164,6 +166,7 @@ impl<'a> ApplyContext<'a> {
                 self.audit(&batch);
                 Ok(())
             }
+            Change::SetCertificates(change) => self.set_certificates(*change.0),
             Change::PutNode(node) => self.put_node(*node),
             Change::SetNodeSpec { node, if_version, spec } => self.set_node_spec(node, if_version, spec),
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),
@@ -213,6 +216,7 @@ impl<'a> ApplyContext<'a> {
                 UndoEntry::ApiToken(id, Some(token)) => drop(self.state.api_tokens.insert(id, token)),
                 UndoEntry::ApiToken(id, None) => drop(self.state.api_tokens.remove(&id)),
                 UndoEntry::Claim(key, claim) => drop(self.state.claims.set(key, claim)),
+                UndoEntry::Certificates(table) => self.state.certificates = table,
                 UndoEntry::Cluster(cluster) => drop(self.state.set_cluster(cluster)),
                 UndoEntry::Node(id, node) => drop(self.state.set_node(id, node)),
                 UndoEntry::Service(id, service) => drop(self.state.set_service(id, service)),
@@ -229,6 +233,13 @@ impl<'a> ApplyContext<'a> {
             (None, Some(before)) => drop(self.state.insert_task(*before)),
             (None, None) => {}
         }
+    }
+
+    /// Returns the certificates for a write. Subscribers see it as a change of the cluster.
+    pub(super) fn write_certificates(&mut self) -> &mut CertificateTable {
+        self.push_undo(UndoEntry::Certificates(Arc::clone(&self.state.certificates)));
+        self.effects.changed.cluster = true;
+        Arc::make_mut(&mut self.state.certificates)
     }
 
     /// Writes the cluster object.

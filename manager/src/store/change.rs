@@ -61,6 +61,8 @@ impl Change {
             Self::RollbackService { cause, .. } => cause.is_some(),
             Self::SetAttachment(_, container) => container.names.is_empty(),
             Self::RemoveApiToken(_) | Self::Audit(_) => true,
+            // A full disk must not let a certificate expire.
+            Self::SetCertificates(_) => true,
             Self::CreateTask(_) => !self.adds_task(),
             // A placement is always allowed, because a task that leaves its node needs a
             // replacement on another node.
@@ -109,6 +111,9 @@ fn is_demoted_or_drained(before: &NodeSpec, after: &NodeSpec) -> bool {
 pub enum Change {
     /// Creates the cluster if `meta.version` is 0. Replaces it otherwise.
     PutCluster(Box<Cluster>),
+    /// Writes certificates of routes, or their settings.
+    #[doc(hidden)]
+    SetCertificates(super::certificates::CertificateChange),
     /// Checks a join token, and counts this use if the token has a use limit. Refused if the token
     /// is not valid. Another change in the same transaction creates the new node.
     UseToken(TokenText),
@@ -338,6 +343,7 @@ impl Change {
             Self::SetDataClaims(_) => feature::DATA_IDENTITY,
             Self::SetVolumeMove(_) => feature::LOCAL_DATA,
             Self::CreateApiToken(_) | Self::RemoveApiToken(_) | Self::Audit(_) => feature::API_RIGHTS,
+            Self::SetCertificates(_) => feature::CERTIFICATES,
             Self::SetAttachment(..) => feature::WORKLOADS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.image().is_some() => feature::LOCAL_DATA,

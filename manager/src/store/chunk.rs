@@ -54,6 +54,8 @@ pub(super) struct HeadChunks {
     nodes: IntoIter<Arc<Node>>,
     services: IntoIter<Arc<Service>>,
     objects: IntoIter<Arc<Object>>,
+    issuers: Option<Box<pb::CertificateIssuers>>,
+    hosts: IntoIter<Arc<pb::HostRecord>>,
     api_tokens: IntoIter<Arc<ApiToken>>,
     audit: IntoIter<Bytes>,
     claims: IntoIter<Arc<DataClaim>>,
@@ -69,6 +71,8 @@ impl HeadChunks {
             nodes: nodes.into_iter(),
             services: services.into_iter(),
             objects: objects.into_iter(),
+            issuers: Some(Box::new(frozen.certificates.issuers.clone())).filter(|it| it.encoded_len() > 0),
+            hosts: Vec::from_iter(frozen.certificates.hosts.values().cloned()).into_iter(),
             api_tokens: api_tokens.into_iter(),
             audit: audit.into_iter(),
             claims: claims.into_iter(),
@@ -111,6 +115,13 @@ impl Iterator for HeadChunks {
             let object = pb::Object::from(&*object);
             bytes += object.encoded_len();
             chunk.objects.push(object);
+        }
+        chunk.certificate_issuers = self.issuers.take();
+        while bytes < CHUNK_BYTES
+            && let Some(record) = self.hosts.next()
+        {
+            bytes += record.encoded_len();
+            chunk.host_records.push(Arc::unwrap_or_clone(record));
         }
         while bytes < CHUNK_BYTES
             && let Some(token) = self.api_tokens.next()
@@ -176,6 +187,7 @@ impl StateBuilder {
             }
             self.object(object)?;
         }
+        Arc::make_mut(&mut self.state.certificates).add(chunk.certificate_issuers.map(|it| *it), chunk.host_records);
         for token in chunk.api_tokens {
             let token = ApiToken::try_from(token)?;
             self.state.api_tokens.insert(token.id, Arc::new(token));

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skep_proto::model::{ApiToken, Cluster, Node, Object, Service, Task};
 
+use super::certificates::CertificateTable;
 use super::data::DataClaim;
 use super::state::State;
 use super::task_table::Handle;
@@ -42,6 +43,7 @@ pub(super) struct FrozenState {
     pub(super) services: Vec<Arc<Service>>,
     /// All configs, secrets and other named objects.
     pub(super) objects: Vec<Arc<Object>>,
+    pub(super) certificates: Arc<CertificateTable>,
     pub(super) api_tokens: Vec<Arc<ApiToken>>,
     pub(super) audit: Vec<Bytes>,
     pub(super) claims: Vec<Arc<DataClaim>>,
@@ -64,6 +66,7 @@ impl State {
             nodes: self.nodes().cloned().collect(),
             services: self.services().cloned().collect(),
             objects: self.objects.iter().cloned().collect(),
+            certificates: Arc::clone(&self.certificates),
             api_tokens: self.api_tokens().cloned().collect(),
             audit: self.audit_records(),
             claims: self.claims.iter().cloned().collect(),
@@ -78,6 +81,7 @@ impl State {
             services: Vec::new(),
             claims: Vec::new(),
             objects: Vec::new(),
+            certificates: Arc::default(),
             api_tokens: Vec::new(),
             audit: Vec::new(),
             preserved: BTreeMap::new(),

@@ -58,6 +58,8 @@ mod apply;
 mod audit;
 mod away;
 pub mod backup;
+#[doc(hidden)]
+pub mod certificates;
 pub mod change;
 mod change_log;
 pub mod changed_objects;

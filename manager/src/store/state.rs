@@ -10,6 +10,7 @@ use skep_proto::model::{
 };
 
 use super::audit::AuditLog;
+use super::certificates::CertificateTable;
 use super::data::{ClaimTable, DataIndex};
 use super::freeze::FrozenState;
 use super::index::{self, IDLE, NodeCapacity, NodeEntry, NodeUsage, ServiceEntry};
@@ -34,6 +35,7 @@ pub struct State {
     pub(super) services: BTreeMap<ServiceId, ServiceEntry>,
     pub(super) tasks: TaskTable,
     pub(super) objects: ObjectTable,
+    pub(crate) certificates: Arc<CertificateTable>,
     pub(super) api_tokens: BTreeMap<ApiTokenId, Arc<ApiToken>>,
     pub(super) audit: AuditLog,
     pub(super) networks: NetworkIndex,

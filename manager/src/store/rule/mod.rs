@@ -3,6 +3,7 @@
 
 mod api_token;
 mod attachment;
+mod certificates;
 mod container;
 mod data_claim;
 mod network;

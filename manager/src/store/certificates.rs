@@ -1,0 +1,169 @@
+//! The stored certificates of routes, and what nodes and users see of them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use skep_proto::model::Moment;
+use skep_proto::pb::{
+    AcmeChallenge, CertificateIssuers, CertificateSource, CertificateState, CertificateStatus, CertificateUpdate,
+    CertificateWithKey, HostRecord, StoredCertificate,
+};
+
+use super::{Change, State};
+
+/// The value of the ACME directory with which the leader orders and renews nothing.
+pub const ACME_OFF: &str = "off";
+
+/// A change of the certificates. `Debug` omits the keys.
+#[derive(Clone, PartialEq)]
+pub struct CertificateChange(pub(crate) Box<CertificateUpdate>);
+
+impl fmt::Debug for CertificateChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.hosts.iter().map(|record| &record.host)).entries(&self.0.removed).finish()
+    }
+}
+
+impl Change {
+    pub(crate) fn certificates(update: CertificateUpdate) -> Self {
+        Self::SetCertificates(CertificateChange(Box::new(update)))
+    }
+}
+
+/// The accounts, the internal CA, and a record for each host. `Debug` omits the keys.
+#[derive(Clone, Default)]
+pub(crate) struct CertificateTable {
+    pub(crate) issuers: CertificateIssuers,
+    pub(crate) hosts: BTreeMap<String, Arc<HostRecord>>,
+}
+
+impl fmt::Debug for CertificateTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.hosts.keys()).finish()
+    }
+}
+
+impl CertificateTable {
+    pub(super) fn add(&mut self, issuers: Option<CertificateIssuers>, hosts: Vec<HostRecord>) {
+        if let Some(issuers) = issuers {
+            self.issuers = issuers;
+        }
+        self.hosts.extend(hosts.into_iter().map(|record| (record.host.clone(), Arc::new(record))));
+    }
+
+    /// Returns the certificate for clients. A host that waits for its own one gets the best other.
+    fn served<'a>(&'a self, record: &'a HostRecord) -> Option<&'a StoredCertificate> {
+        let wildcard = || self.hosts.get(&format!("*.{}", record.host.split_once('.')?.1))?.secret.as_ref();
+        let trusted = match record.source() {
+            CertificateSource::Unspecified => return None,
+            CertificateSource::Internal => None,
+            CertificateSource::Acme => record.acme.as_ref().or(record.secret.as_ref()).or_else(wildcard),
+            CertificateSource::Secret => record.secret.as_ref().or(record.acme.as_ref()),
+        };
+        trusted.or(record.internal.as_ref())
+    }
+
+    /// Returns a status with only the reason why ACME gives no certificate, and its times.
+    fn acme_failure(&self, record: &HostRecord, now: Moment) -> CertificateStatus {
+        let attempts = record.attempts.clone().unwrap_or_default();
+        let is_due = record.acme.as_ref().is_none_or(|certificate| certificate.renew_at <= now.0);
+        if self.issuers.acme.as_ref().is_some_and(|acme| acme.directory == ACME_OFF) {
+            let error = if is_due { "ACME is off; choose a CA with `skep swarm update --acme-directory`" } else { "" };
+            return CertificateStatus { error: error.to_owned(), ..Default::default() };
+        }
+        let is_blocked = is_due && now.0 < self.issuers.blocked_until;
+        let of_order = if is_blocked { &self.issuers.blocked_reason } else { &attempts.error };
+        let mut reasons = vec![attempts.check_error.as_str(), of_order];
+        reasons.retain(|reason| !reason.is_empty());
+        let next_try_at = attempts.next_try_at.max(attempts.blocked_until).max(self.issuers.blocked_until);
+        CertificateStatus {
+            error: reasons.join("; "),
+            failing_since: attempts.failing_since,
+            next_try_at: if reasons.is_empty() { 0 } else { next_try_at },
+            ..Default::default()
+        }
+    }
+
+    pub(crate) fn status(&self, record: &HostRecord, now: Moment) -> CertificateStatus {
+        let (certificate, mut status) = match record.source() {
+            CertificateSource::Unspecified => (None, CertificateStatus::default()),
+            CertificateSource::Internal => (record.internal.as_ref(), CertificateStatus::default()),
+            CertificateSource::Acme => (record.acme.as_ref(), self.acme_failure(record, now)),
+            CertificateSource::Secret => (record.secret.as_ref(), secret_failure(record, now)),
+        };
+        status.set_state(match (certificate, status.error.is_empty()) {
+            (Some(certificate), _) if certificate.not_after <= now.0 => CertificateState::Expired,
+            (Some(_), true) => CertificateState::Valid,
+            (Some(_), false) => CertificateState::Late,
+            (None, true) => CertificateState::Pending,
+            (None, false) => CertificateState::Missing,
+        });
+        if status.state() == CertificateState::Expired && status.error.is_empty() {
+            "its renewal is under way".clone_into(&mut status.error);
+        }
+        if let Some(certificate) = certificate {
+            status.issuer.clone_from(&certificate.issuer);
+            status.serial.clone_from(&certificate.serial);
+            status.not_before = certificate.not_before;
+            status.not_after = certificate.not_after;
+            status.renew_at = certificate.renew_at;
+        }
+        CertificateStatus { host: record.host.clone(), source: record.source, ..status }
+    }
+}
+
+fn secret_failure(record: &HostRecord, now: Moment) -> CertificateStatus {
+    match &record.secret {
+        Some(old) if record.secret_error.is_empty() && old.renew_at <= now.0 => CertificateStatus {
+            error: format!("Skep cannot renew it; put a new certificate into the secret {}", old.origin),
+            failing_since: old.renew_at,
+            ..Default::default()
+        },
+        _ => CertificateStatus { error: record.secret_error.clone(), ..Default::default() },
+    }
+}
+
+#[doc(hidden)]
+impl State {
+    /// Returns the certificate that the edges must use for each host and wildcard.
+    pub fn served_certificates(&self) -> impl Iterator<Item = (&str, &CertificateWithKey)> {
+        let table = &*self.certificates;
+        table.hosts.values().filter_map(|record| Some((record.host.as_str(), table.served(record)?.pem.as_ref()?)))
+    }
+
+    /// Returns the challenge by which the leader recognizes the edges of its swarm.
+    #[must_use]
+    pub fn own_challenge(&self) -> AcmeChallenge {
+        let id = self.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default();
+        AcmeChallenge { token: "skep-self-check".to_owned(), key_authorization: id, ..Default::default() }
+    }
+
+    /// Returns all challenges that the edges must answer.
+    #[must_use]
+    pub fn acme_challenges(&self) -> Vec<AcmeChallenge> {
+        let open = self.certificates.hosts.values().filter_map(|record| record.order.as_ref()?.challenge.clone());
+        open.chain([self.own_challenge()]).collect()
+    }
+
+    /// Returns the status of the certificate for the host of a route with TLS.
+    #[must_use]
+    pub fn certificate_status(&self, host: &str, now: Moment) -> CertificateStatus {
+        match self.certificates.hosts.get(host) {
+            Some(record) => self.certificates.status(record, now),
+            None => CertificateStatus { host: host.to_owned(), ..Default::default() },
+        }
+    }
+
+    /// Returns the status of each certificate that a route needs.
+    pub fn certificate_statuses(&self, now: Moment) -> impl Iterator<Item = CertificateStatus> {
+        let used = self.certificates.hosts.values().filter(|it| it.source() != CertificateSource::Unspecified);
+        used.map(move |record| self.certificates.status(record, now))
+    }
+
+    /// Switches ACME off in a restored state, before a manager starts with it.
+    pub fn switch_acme_off(&mut self) {
+        let issuers = &mut Arc::make_mut(&mut self.certificates).issuers;
+        ACME_OFF.clone_into(&mut issuers.acme.get_or_insert_default().directory);
+    }
+}
