@@ -30,6 +30,7 @@ const FILES: &[&str] = &[
     "raft",
     "access",
     "volumes",
+    "backups",
 ];
 
 #[expect(clippy::disallowed_methods, reason = "a build script: writes the descriptors")]
@@ -71,9 +72,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".skep.v1.Change.change.update_service")
         .boxed(".skep.v1.Change.change.change_stack")
         .boxed(".skep.v1.Change.change.set_volume_move")
+        .boxed(".skep.v1.Change.change.set_backup_record")
         // Box the spec, which has about two kilobytes. Otherwise, each layer of the gRPC server
         // would copy it.
         .boxed(".skep.v1.CreateServiceRequest.spec")
+        .skip_debug([".skep.v1.BackupSecrets"])
         .btree_map(".")
         .compile_fds(descriptors)?;
     Ok(())

@@ -47,6 +47,9 @@ pub(crate) const HARDENING: FeatureLevel = FeatureLevel(5);
 /// The level that adds the certificates of routes.
 pub(crate) const CERTIFICATES: FeatureLevel = FeatureLevel(5);
 
+/// The level that adds backup targets and the snapshots of volumes.
+pub(crate) const BACKUPS: FeatureLevel = FeatureLevel(5);
+
 /// The level that adds API tokens and the audit log.
 pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);
 

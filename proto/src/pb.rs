@@ -18,6 +18,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub const PUBLIC_SERVICES: &[&str] = &[
     authority_server::SERVICE_NAME,
     automation_server::SERVICE_NAME,
+    backups_server::SERVICE_NAME,
     certificates_server::SERVICE_NAME,
     cluster_images_server::SERVICE_NAME,
     control_server::SERVICE_NAME,

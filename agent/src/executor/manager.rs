@@ -130,6 +130,10 @@ impl ManagerLink {
         channel.expect("the link owns the sender")
     }
 
+    pub(super) fn sessions(&self) -> watch::Receiver<(u64, Option<Channel>)> {
+        self.session.subscribe()
+    }
+
     pub(super) fn current_channel(&self) -> Option<Channel> {
         self.session.borrow().1.clone()
     }

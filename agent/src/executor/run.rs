@@ -98,6 +98,14 @@ impl RuntimeExecutor {
         self
     }
 
+    /// Returns the number of the newest session, and its connection to the leader while it lasts. The
+    /// channel closes when the executor is dropped.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sessions(&self) -> tokio::sync::watch::Receiver<(u64, Option<Channel>)> {
+        self.supervisor.manager.sessions()
+    }
+
     fn hostname(&self) -> String {
         self.hostname.clone().unwrap_or_else(machine_hostname)
     }

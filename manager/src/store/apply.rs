@@ -27,6 +27,7 @@ use super::task_table::Handle;
 #[derive(Debug)]
 enum UndoEntry {
     ApiToken(ApiTokenId, Option<Arc<ApiToken>>),
+    Backup(Box<skep_proto::pb::BackupRecord>),
     Claim(ClaimKey, Option<Arc<DataClaim>>),
     Certificates(Arc<CertificateTable>),
     Cluster(Option<Arc<Cluster>>),
@@ -152,6 +153,7 @@ impl<'a> ApplyContext<'a> {
             Change::SetRegistryLogin { service, login } => self.set_registry_login(service, *login),
             Change::AddObjectVersion { id, if_version, content } => self.add_object_version(id, if_version, content),
             Change::SetAttachment(node, container) => self.set_attachment(node, *container),
+            Change::SetBackupRecord(record) => self.set_backup_record(*record),
             Change::SetVolumeMove(next) => self.set_volume_move(*next),
             Change::SetDataClaims(claims) => {
                 self.set_data_claims(claims);
@@ -215,6 +217,7 @@ impl<'a> ApplyContext<'a> {
             match before {
                 UndoEntry::ApiToken(id, Some(token)) => drop(self.state.api_tokens.insert(id, token)),
                 UndoEntry::ApiToken(id, None) => drop(self.state.api_tokens.remove(&id)),
+                UndoEntry::Backup(record) => drop(self.state.backups.set(*record)),
                 UndoEntry::Claim(key, claim) => drop(self.state.claims.set(key, claim)),
                 UndoEntry::Certificates(table) => self.state.certificates = table,
                 UndoEntry::Cluster(cluster) => drop(self.state.set_cluster(cluster)),
@@ -254,6 +257,11 @@ impl<'a> ApplyContext<'a> {
         let before = self.state.api_tokens.remove(&id);
         self.state.api_tokens.extend(token.map(|token| (id, Arc::new(token))));
         self.push_undo(UndoEntry::ApiToken(id, before));
+    }
+
+    pub(super) fn write_backup_record(&mut self, record: skep_proto::pb::BackupRecord) {
+        let before = self.state.backups.set(record);
+        self.push_undo(UndoEntry::Backup(Box::new(before)));
     }
 
     /// Writes a claim, or removes it if `claim` is `None`. Wakes its service, and the nodes that must

@@ -67,6 +67,7 @@ impl Change {
             // A placement is always allowed, because a task that leaves its node needs a
             // replacement on another node.
             Self::Assign(_) => true,
+            Self::SetBackupRecord(_) => true,
             // A move can free the disk, and stops tasks until it ends.
             Self::SetVolumeMove(_) | Self::SetDataClaims(_) => true,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => true,
@@ -322,6 +323,9 @@ pub enum Change {
     /// Creates a move of volumes if its version is 0. Replaces it otherwise. The step to the phase
     /// `Committed` also binds the users of the volumes to the target.
     SetVolumeMove(Box<VolumeMove>),
+    /// Stores or removes a backup target, the status of a volume, or a backup job.
+    #[doc(hidden)]
+    SetBackupRecord(Box<skep_proto::pb::BackupRecord>),
     /// Binds slots to data that a user has chosen. Replaces their claims on these sources.
     #[doc(hidden)]
     SetDataClaims(Vec<super::DataClaim>),
@@ -342,6 +346,7 @@ impl Change {
         match self {
             Self::SetDataClaims(_) => feature::DATA_IDENTITY,
             Self::SetVolumeMove(_) => feature::LOCAL_DATA,
+            Self::SetBackupRecord(_) => feature::BACKUPS,
             Self::CreateApiToken(_) | Self::RemoveApiToken(_) | Self::Audit(_) => feature::API_RIGHTS,
             Self::SetCertificates(_) => feature::CERTIFICATES,
             Self::SetAttachment(..) => feature::WORKLOADS,

@@ -57,6 +57,7 @@ pub(super) struct HeadChunks {
     issuers: Option<Box<pb::CertificateIssuers>>,
     hosts: IntoIter<Arc<pb::HostRecord>>,
     api_tokens: IntoIter<Arc<ApiToken>>,
+    backups: IntoIter<pb::BackupRecord>,
     audit: IntoIter<Bytes>,
     claims: IntoIter<Arc<DataClaim>>,
 }
@@ -74,6 +75,7 @@ impl HeadChunks {
             issuers: Some(Box::new(frozen.certificates.issuers.clone())).filter(|it| it.encoded_len() > 0),
             hosts: Vec::from_iter(frozen.certificates.hosts.values().cloned()).into_iter(),
             api_tokens: api_tokens.into_iter(),
+            backups: frozen.backups.into_iter(),
             audit: audit.into_iter(),
             claims: claims.into_iter(),
         }
@@ -137,6 +139,12 @@ impl Iterator for HeadChunks {
             chunk.audit.push(record);
         }
         while bytes < CHUNK_BYTES
+            && let Some(record) = self.backups.next()
+        {
+            bytes += record.encoded_len();
+            chunk.backups.push(record);
+        }
+        while bytes < CHUNK_BYTES
             && let Some(claim) = self.claims.next()
         {
             let claim = pb::DataClaim::from(&*claim);
@@ -191,6 +199,9 @@ impl StateBuilder {
         for token in chunk.api_tokens {
             let token = ApiToken::try_from(token)?;
             self.state.api_tokens.insert(token.id, Arc::new(token));
+        }
+        for record in chunk.backups {
+            self.state.backups.set(record);
         }
         for record in chunk.audit {
             self.state.audit.add(&pb::AuditRecord::decode(record)?);

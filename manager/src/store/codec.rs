@@ -137,6 +137,7 @@ impl From<&Change> for Wire {
                 status: Some(status.into()),
             }),
             Change::PreemptTask { task, if_version } => Self::PreemptTask(new_ref(task.to_bytes(), *if_version)),
+            Change::SetBackupRecord(record) => Self::SetBackupRecord(record.clone()),
             Change::SetVolumeMove(next) => Self::SetVolumeMove(Box::new((&**next).into())),
             Change::SetDataClaims(claims) => {
                 Self::SetDataClaims(pb::DataClaims { claims: claims.iter().map(Into::into).collect() })
@@ -184,6 +185,7 @@ impl TryFrom<Wire> for Change {
         Ok(match wire {
             Wire::PutCluster(cluster) => Self::PutCluster(Box::new((*cluster).try_into()?)),
             Wire::UseToken(wire) => Self::UseToken(TokenText(wire.token)),
+            Wire::SetBackupRecord(record) => Self::SetBackupRecord(record),
             Wire::SetVolumeMove(next) => Self::SetVolumeMove(Box::new((*next).try_into()?)),
             Wire::SetDataClaims(wire) => {
                 Self::SetDataClaims(wire.claims.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)

@@ -45,6 +45,7 @@ pub(super) struct FrozenState {
     pub(super) objects: Vec<Arc<Object>>,
     pub(super) certificates: Arc<CertificateTable>,
     pub(super) api_tokens: Vec<Arc<ApiToken>>,
+    pub(super) backups: Vec<skep_proto::pb::BackupRecord>,
     pub(super) audit: Vec<Bytes>,
     pub(super) claims: Vec<Arc<DataClaim>>,
     /// Length of the task table when the state was frozen. Records at later positions were added
@@ -68,6 +69,7 @@ impl State {
             objects: self.objects.iter().cloned().collect(),
             certificates: Arc::clone(&self.certificates),
             api_tokens: self.api_tokens().cloned().collect(),
+            backups: self.backups.records(),
             audit: self.audit_records(),
             claims: self.claims.iter().cloned().collect(),
             positions: self.tasks.positions(),
@@ -83,6 +85,7 @@ impl State {
             objects: Vec::new(),
             certificates: Arc::default(),
             api_tokens: Vec::new(),
+            backups: Vec::new(),
             audit: Vec::new(),
             preserved: BTreeMap::new(),
             ..frozen

@@ -58,6 +58,7 @@ mod apply;
 mod audit;
 mod away;
 pub mod backup;
+mod backup_table;
 #[doc(hidden)]
 pub mod certificates;
 pub mod change;

@@ -39,6 +39,7 @@ pub struct State {
     pub(super) api_tokens: BTreeMap<ApiTokenId, Arc<ApiToken>>,
     pub(super) audit: AuditLog,
     pub(super) networks: NetworkIndex,
+    pub(super) backups: super::backup_table::BackupTable,
     pub(super) data: DataIndex,
     pub(super) claims: ClaimTable,
     /// Lower-case names of services that are not being removed.

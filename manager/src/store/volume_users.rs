@@ -118,10 +118,13 @@ impl State {
         self.tasks_on(it.source).filter(|task| task.holds_resources() && uses(task)).collect()
     }
 
-    /// Returns whether a task must wait for the end of a move. `node` is the node of the task, if it
+    /// Returns whether a task must wait for the end of a move or a restore. `node` is the node of the task, if it
     /// is known. Other nodes than those of the move have their own volumes of the same name.
     #[must_use]
     pub fn waits_for_move(&self, task: &Task, node: Option<NodeId>) -> bool {
+        if self.waits_for_restore(task, node) {
+            return true;
+        }
         // A source that is down cannot confirm a failure. The usual rules for its data then apply.
         let is_down = |id| self.node(id).is_none_or(|node| node.status.state == NodeState::Down);
         let holds = |it: &&VolumeMove| it.holds_users() && !(it.phase == MovePhase::Failed && is_down(it.source));

@@ -29,6 +29,10 @@
 pub mod api_token;
 pub mod attempt;
 pub mod autoscale;
+#[doc(hidden)]
+pub mod backup;
+#[doc(hidden)]
+pub mod backup_policy;
 pub mod cluster;
 pub mod constraint;
 pub mod container;

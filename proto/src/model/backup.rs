@@ -1,0 +1,115 @@
+//! The places of backups in a target, and the phases of backup jobs.
+
+use std::fmt;
+
+use super::NodeId;
+use crate::pb::{self, BackupJobPhase};
+
+/// The location of the target that consists of the other nodes.
+pub const NODES: &str = "nodes";
+
+impl fmt::Debug for pb::BackupSecrets {
+    /// Omits all fields, because logs must not contain them.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupSecrets").finish_non_exhaustive()
+    }
+}
+
+#[doc(hidden)]
+impl pb::BackupTarget {
+    /// Returns whether the target consists of the other nodes.
+    #[must_use]
+    pub fn is_nodes(&self) -> bool {
+        self.location == NODES
+    }
+
+    /// Returns whether the target is a folder that all nodes have mounted.
+    #[must_use]
+    pub fn is_folder(&self) -> bool {
+        self.location.starts_with('/')
+    }
+
+    /// Returns whether the swarm may write to the target.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.mode == i32::from(pb::BackupTargetMode::Active)
+    }
+
+    /// Returns the folder of a volume's repository.
+    #[must_use]
+    pub fn repository_path(&self, backup: &str) -> String {
+        format!("{}/volumes/{backup}", self.prefix)
+    }
+
+    /// Returns the name of the object that says which swarm may write.
+    #[must_use]
+    pub fn writer_path(&self) -> String {
+        format!("{}/writer", self.prefix)
+    }
+
+    /// Returns the form that may leave the managers.
+    #[must_use]
+    pub fn without_secrets(&self) -> Self {
+        Self { secrets: None, ..self.clone() }
+    }
+}
+
+#[doc(hidden)]
+impl pb::VolumeBackup {
+    /// Returns the time of the newest snapshot in any target.
+    #[must_use]
+    pub fn saved_at(&self) -> Option<u64> {
+        self.repositories.iter().map(|status| status.saved_at).filter(|at| *at > 0).max()
+    }
+
+    /// Returns the status in one target.
+    #[must_use]
+    pub fn status(&self, target: &str) -> Option<&pb::RepositoryStatus> {
+        self.repositories.iter().find(|status| status.target == target)
+    }
+}
+
+#[doc(hidden)]
+impl pb::BackupJob {
+    /// Returns the node that does the work.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        NodeId::from_bytes(&self.node).unwrap_or(NodeId::new(0))
+    }
+
+    /// Returns whether the job is done or has failed.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.phase() >= BackupJobPhase::Done
+    }
+
+    /// Returns whether the job has begun and not ended.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.phase() > BackupJobPhase::Queued && !self.has_ended()
+    }
+
+    /// Returns the job in another phase.
+    #[must_use]
+    pub fn in_phase(&self, phase: BackupJobPhase) -> Self {
+        Self { phase: phase.into(), ..self.clone() }
+    }
+}
+
+#[doc(hidden)]
+impl pb::JobRepository {
+    /// Returns the name of the target.
+    #[must_use]
+    pub fn target_name(&self) -> &str {
+        self.target.as_ref().map_or("", |target| &target.name)
+    }
+}
+
+#[doc(hidden)]
+impl pb::VolumeSnapshot {
+    /// Returns the position among the snapshots of a volume. It does not depend on a clock.
+    #[must_use]
+    pub fn order(&self) -> (u64, u64) {
+        (self.epoch, self.counter)
+    }
+}
