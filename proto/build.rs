@@ -17,6 +17,7 @@ const FILES: &[&str] = &[
     "images",
     "objects",
     "network",
+    "problems",
     "rights",
     "store",
     "dispatcher",
@@ -66,6 +67,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // entry would need as much memory as the largest variant.
         .boxed(".skep.v1.Change.change.put_cluster")
         .boxed(".skep.v1.Change.change.put_node")
+        .boxed(".skep.v1.Change.change.set_notify")
         .boxed(".skep.v1.Change.change.set_certificates")
         .boxed(".skep.v1.SnapshotChunk.certificate_issuers")
         .boxed(".skep.v1.Change.change.create_service")

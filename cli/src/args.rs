@@ -184,6 +184,8 @@ enum ClientCommand {
     Token(Deferred<crate::token::TokenCommand>),
     /// Show who changed what, refusals and execs
     Audit(crate::audit::AuditFlags),
+    /// Show what is wrong in the swarm, and why
+    Problems(crate::problems::ProblemsFlags),
     /// Show the swarm in a web browser
     Dashboard(DashboardFlags),
     /// Save the state of the swarm in an encrypted file
@@ -317,6 +319,7 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
         ClientCommand::Secret(command) => object::run(daemon, ObjectKind::Secret, command).await,
         ClientCommand::Token(command) => crate::token::run(daemon, command.into_inner()).await,
         ClientCommand::Audit(flags) => crate::audit::run(daemon, &flags).await,
+        ClientCommand::Problems(flags) => crate::problems::run(daemon, &flags).await,
         ClientCommand::Dashboard(flags) => dashboard::run(daemon, &flags).await,
         ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
         ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await,

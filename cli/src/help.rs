@@ -6,7 +6,10 @@ use clap::Command;
 /// The headings, each with its commands in the order of the page. `tests/upgrade/list-commands`
 /// finds a heading by its last word.
 const GROUPS: [(&str, &str); 4] = [
-    ("Swarm Commands", "swarm service stack node network config secret token audit dashboard backup restore migrate"),
+    (
+        "Swarm Commands",
+        "swarm service stack node network config secret token audit problems dashboard backup restore migrate",
+    ),
     (
         "Container Commands",
         "container run ps logs exec attach commit cp create diff export kill pause port rename restart rm start \

@@ -55,6 +55,7 @@ pub(crate) mod node;
 pub(crate) mod object;
 mod outcome;
 pub(crate) mod output;
+mod problems;
 pub(crate) mod prune;
 mod registry;
 mod remote;

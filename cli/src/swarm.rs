@@ -5,6 +5,7 @@
 
 mod ca;
 mod lock;
+mod notify;
 mod token;
 mod update;
 

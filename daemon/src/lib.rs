@@ -39,6 +39,7 @@ pub mod lifecycle;
 mod machine_network;
 pub(crate) mod membership;
 pub(crate) mod metrics;
+mod notify;
 pub mod options;
 mod origin;
 mod registry;

@@ -28,5 +28,9 @@ mod summary;
 mod terminal;
 mod view;
 
+#[doc(hidden)]
+pub use client::ApiLink;
 pub use diff::SpecFormat;
+#[doc(hidden)]
+pub use problems::{UNDELIVERED_ID, find_problems};
 pub use server::{Dashboard, TokenCheck};

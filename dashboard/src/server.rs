@@ -23,7 +23,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::client::{UserClient, explain, http_status, is_outage};
+use crate::client::{ApiLink, UserClient, explain, http_status, is_outage};
 use crate::session::{BrowserSession, BrowserSessions, header, is_same, is_same_origin, new_secret};
 use crate::view::{ClusterView, PageQuery, ReplyCache};
 use crate::{SpecFormat, actions, assets, layout, logs, pages, terminal};
@@ -221,7 +221,8 @@ async fn require_login(State(site): State<Arc<Site>>, mut request: Request, next
         Err(status) => return (http_status(&status), explain(&status)).into_response(),
     };
     let peer = request.headers().get(PEER_HEADER).and_then(|peer| peer.as_bytes().try_into().ok());
-    let client = UserClient { daemon: site.daemon.clone(), authorization: session.authorization.clone(), peer };
+    let client =
+        UserClient { daemon: ApiLink::Remote(site.daemon.clone()), authorization: session.authorization.clone(), peer };
     request.extensions_mut().insert(Visitor { session, client });
     next.run(request).await
 }
@@ -276,7 +277,7 @@ async fn page(
     headers: HeaderMap,
 ) -> Response {
     let is_refresh = headers.contains_key("dashboard-refresh");
-    let view = match ClusterView::open(&site, visitor.client, query, is_refresh).await {
+    let view = match ClusterView::open(&site.cache, site.spec_format, visitor.client, query, is_refresh).await {
         Ok(view) => view,
         Err(status) => {
             visitor.session.ended.cancel();

@@ -20,9 +20,9 @@ use skep_proto::pb::volumes_client::VolumesClient;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Response, Status, Streaming};
 
+use crate::SpecFormat;
 use crate::client::{READ_TIME_MAX, UserClient, is_outage, reference, within};
 use crate::html::now_ms;
-use crate::server::Site;
 use crate::summary::{NodeSummary, ServiceSummary, TaskSummary};
 
 /// Limits of the cache. Above them, the oldest replies are dropped.
@@ -76,7 +76,8 @@ impl ReplyCache {
 
 /// The cluster as one request sees it.
 pub(crate) struct ClusterView<'a> {
-    pub site: &'a Site,
+    cache: &'a ReplyCache,
+    pub spec_format: SpecFormat,
     pub query: PageQuery,
     pub caller: pb::CallerReply,
     /// The first failure to reach the managers. Later reads do not try again.
@@ -102,18 +103,20 @@ fn first<'a, T>(call: impl Future<Output = Result<Response<Streaming<T>>, Status
 impl<'a> ClusterView<'a> {
     /// Asks for the user's rights. Fails only if the user's token is not valid.
     pub(crate) async fn open(
-        site: &'a Site,
+        cache: &'a ReplyCache,
+        spec_format: SpecFormat,
         client: UserClient,
         query: PageQuery,
         is_refresh: bool,
     ) -> Result<Self, Status> {
-        let known = site.cache.outage.lock().clone().filter(|_| !is_refresh);
+        let known = cache.outage.lock().clone().filter(|_| !is_refresh);
         let caller = match known {
             Some(status) => tokio::time::timeout(RETRY_TIME_MAX, client.caller()).await.unwrap_or(Err(status)),
             None => client.caller().await,
         };
         let mut view = Self {
-            site,
+            cache,
+            spec_format,
             query,
             caller: pb::CallerReply::default(),
             outage: OnceLock::new(),
@@ -124,7 +127,7 @@ impl<'a> ClusterView<'a> {
             Err(status) if status.code() == Code::Unauthenticated => return Err(status),
             caller => view.caller = caller.unwrap_or_default(),
         }
-        *site.cache.outage.lock() = view.outage.get().cloned();
+        *cache.outage.lock() = view.outage.get().cloned();
         Ok(view)
     }
 
@@ -148,20 +151,24 @@ impl<'a> ClusterView<'a> {
             None => match within(READ_TIME_MAX, call).await {
                 Ok(messages) => {
                     let encoded: Vec<_> = messages.iter().map(T::encode_length_delimited_to_vec).collect();
-                    self.site.cache.store(key, encoded.concat().into());
+                    self.cache.store(key, encoded.concat().into());
                     return Ok(messages);
                 }
                 Err(status) if is_outage(&status) => self.outage.get_or_init(|| status),
                 Err(status) => return Err(status),
             },
         };
-        let (at, mut bytes) = self.site.cache.replies.lock().get(&key).cloned().ok_or_else(|| outage.clone())?;
+        let (at, mut bytes) = self.cache.replies.lock().get(&key).cloned().ok_or_else(|| outage.clone())?;
         self.oldest_reply_ms.fetch_min(at, Ordering::Relaxed);
         Ok(std::iter::from_fn(|| T::decode_length_delimited(&mut bytes).ok()).collect())
     }
 
     async fn read_one<T: Message + Default>(&self, request: &str, call: Read<'_, T>) -> Result<T, Status> {
         self.read(request, call).await?.pop().ok_or_else(|| Status::not_found(format!("there is no {request}")))
+    }
+
+    pub(crate) async fn cluster(&self) -> Result<pb::ClusterReply, Status> {
+        self.read_one("cluster", unary(self.client.control().get_cluster(pb::Empty {}))).await
     }
 
     /// Returns all services, those with problems first.

@@ -65,6 +65,9 @@ pub(crate) const ORDERED_RELEASES: FeatureLevel = FeatureLevel(5);
 #[doc(hidden)]
 pub const IMAGE_OWNERS: FeatureLevel = FeatureLevel(5);
 
+/// The level that adds the webhook for problems.
+pub(crate) const NOTIFICATIONS: FeatureLevel = FeatureLevel(5);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

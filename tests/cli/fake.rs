@@ -305,6 +305,10 @@ impl Control for FakeService {
         Err(Status::unimplemented("the fake daemon has no jobs"))
     }
 
+    async fn set_notify_url(&self, _: Request<pb::SetNotifyUrlRequest>) -> Result<Response<pb::Empty>, Status> {
+        Err(Status::unimplemented("the fake daemon posts nothing"))
+    }
+
     async fn rebind_data(
         &self,
         request: Request<pb::RebindDataRequest>,

@@ -36,6 +36,10 @@ pub(crate) struct SwarmUpdateFlags {
     /// Whether autolock is enabled; if so, a restarted manager needs an unlock key
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
+    /// Post each new problem and its end to this webhook of Slack, Mattermost or another program;
+    /// - reads the URL from standard input
+    #[arg(long, value_name = "URL|off")]
+    notify: Option<String>,
     /// Refuse services that newly use these options: privileged, capabilities, devices,
     /// host-namespaces, bind-mounts
     #[arg(long, value_name = "GROUP", value_delimiter = ',')]
@@ -52,6 +56,9 @@ pub(crate) struct SwarmUpdateFlags {
 pub(super) async fn run(daemon: &Daemon, flags: &SwarmUpdateFlags) -> anyhow::Result<()> {
     if !flags.changes_anything() {
         return Err(usage("failed to update the swarm: no change was given; see `skep swarm update --help`"));
+    }
+    if let Some(value) = &flags.notify {
+        super::notify::set(daemon, value).await?;
     }
     change(daemon, flags).await?;
     print("Swarm updated.\n")?;
@@ -82,6 +89,7 @@ impl SwarmUpdateFlags {
         self.dispatcher_heartbeat.is_some()
             || self.daemon_grace_period.is_some()
             || self.task_history_limit.is_some()
+            || self.notify.is_some()
             || self.cert_expiry.is_some()
             || self.autolock.is_some()
             || !self.deny_option.is_empty()

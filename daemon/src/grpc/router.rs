@@ -52,7 +52,7 @@ fn token_rule(service: &str, method: &str) -> Option<ApiRole> {
         (local_server::SERVICE_NAME, "ResolveImage" | "ListImageVolumes" | "CheckRegistryLogin") => {
             Some(ApiRole::Deployer)
         }
-        ("skep.v1.Automation", "WaitForService" | "WaitForStack") => Some(ApiRole::Viewer),
+        ("skep.v1.Automation", "WaitForService" | "WaitForStack" | "ListProblems") => Some(ApiRole::Viewer),
         ("skep.v1.Automation", "DeployCompose") => Some(ApiRole::Deployer),
         ("grpc.health.v1.Health", _) => Some(ApiRole::Viewer),
         ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => {

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use skep_proto::pb;
 use tonic::Status;
 
-use crate::html::{Tone, url};
+use crate::html::{Tone, missing, url};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::summary::{NodeSummary, ServiceSummary};
@@ -16,28 +16,23 @@ const NODES_MAX: usize = 24;
 const TASKS_MAX: usize = 480;
 
 pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
-    let (services, nodes, stacks) = tokio::try_join!(view.services(), view.nodes(), view.revisions())?;
+    let (services, nodes) = tokio::try_join!(view.services(), view.nodes())?;
     let shown = &nodes[..nodes.len().min(NODES_MAX)];
     let limit = u32::try_from(TASKS_MAX / shown.len().max(8)).unwrap_or(1);
-    let (of_services, of_stacks, cards) = tokio::join!(
-        problems::of_services(view, &services, pb::ListTasksRequest::default()),
-        join_all(stacks.iter().map(|(name, revisions)| problems::of_stack(view, name, revisions))),
+    let (found, cards) = tokio::join!(
+        problems::of_swarm(view, &services, &nodes, problems::SHOWN_MAX),
         join_all(shown.iter().map(|node| card(view, node, limit))),
     );
-    let quorum = problems::of_quorum(&nodes).filter(|_| view.outage.get().is_none());
-    let mut found: Vec<_> = quorum.into_iter().chain(nodes.iter().filter_map(problems::of_node)).collect();
-    found.extend(of_services);
-    found.extend(of_stacks.into_iter().flatten());
     let body = html! {
-        @if found.is_empty() && view.outage.get().is_none() {
+        @if found.as_ref().is_ok_and(Vec::is_empty) && view.outage.get().is_none() {
             .card.problem.good {
                 (Tone::Good.icon())
                 div { h3 { "No problems" } p.muted {
                     @if services.is_empty() { "Start services with " code { "skep stack deploy" } "." }
-                    @else { "No service, job or node needs attention." }
+                    @else { "Nothing in the swarm needs attention." }
                 } }
             }
-        } @else { (problems::list(found)) }
+        } @else { (found.map_or_else(|status| missing(&status), problems::list)) }
         (totals(&services, &nodes))
         h2 { "Nodes and their tasks" }
         .grid.map { @for card in cards { (card) } }

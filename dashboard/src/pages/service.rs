@@ -93,7 +93,7 @@ fn rollback_target(history: &[pb::SpecRecord]) -> Option<u64> {
 async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
     let selection = pb::ListTasksRequest { services: vec![service.spec.name.clone()], ..Default::default() };
     let (found, update, usage, tasks, volumes) = tokio::join!(
-        problems::of_services(view, slice::from_ref(service), selection.clone()),
+        problems::of_services(view, slice::from_ref(service), selection.clone(), problems::SHOWN_MAX),
         update(view, service),
         view.usage(&service.spec.name),
         task::section(view, selection),
@@ -181,7 +181,7 @@ async fn history(view: &ClusterView<'_>, service: &ServiceSummary) -> Result<Mar
                         @else if record.outcome() != SpecOutcome::Failed { (PageAction::Rollback.button_to(view, &service.spec.name, record.spec_version)) }
                     }
                 }
-                @if let Some(before) = records[..place].last() { (diff::between(view.site.spec_format, before, record)) }
+                @if let Some(before) = records[..place].last() { (diff::between(view.spec_format, before, record)) }
             }
         }
     })

@@ -133,7 +133,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
         pb::ListTasksRequest { service_labels: vec![format!("{NAMESPACE_LABEL}={name}")], ..Default::default() };
     let updating: Vec<_> = stack.services.iter().filter(|service| service.is_updating()).take(DETAILS_MAX).collect();
     let (mut found, updates, usage, tasks, volumes) = tokio::join!(
-        problems::of_services(view, &stack.services, selection.clone()),
+        problems::of_services(view, &stack.services, selection.clone(), problems::SHOWN_MAX),
         join_all(updating.into_iter().map(|service| service::update(view, service))),
         stack.read_each(|service| view.usage(service).boxed()),
         task::section(view, selection),
@@ -213,7 +213,7 @@ fn changes(view: &ClusterView<'_>, histories: &[Vec<pb::SpecRecord>], period: Ra
                 a href={ (url("services", name)) "/history" } { (name) } ", version " (pair[1].spec_version)
                 @if delay >= 1_000 { ", changed " (duration(delay)) " after this revision" }
             }
-            (diff::between(view.site.spec_format, &pair[0], &pair[1]))
+            (diff::between(view.spec_format, &pair[0], &pair[1]))
         }
         @if pairs.len() > DETAILS_MAX { small { "The pages of the services have " (pairs.len() - DETAILS_MAX) " more changes." } }
     }

@@ -103,6 +103,11 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
             let detail = state.cluster().map(|old| swarm_settings(&old.spec, &new.spec));
             Some(about("swarm".to_owned(), None, detail.unwrap_or_default()))
         }
+        Change::SetNotify(it) => Some(about(
+            "swarm".to_owned(),
+            None,
+            if it.0.url.is_empty() { "notifications off" } else { "URL for notifications" },
+        )),
         Change::SetVolumeMove(it) => {
             let way = format!("from {} to {}", hostname(state, it.source), hostname(state, it.target));
             Some(about(format!("volume {}", it.volumes.join(",")), None, way))

@@ -35,5 +35,6 @@ mod tests;
 
 pub(crate) use describe::leader_record;
 pub(crate) use error::GuardError;
+pub use reports::hide_values;
 pub use service::{ApiTokens, named_object};
 pub(crate) use service::{Guard, UserCall};

@@ -57,7 +57,7 @@ impl Scope<'_> {
 }
 
 /// Hides each value up to the next cause in the error.
-fn hide_values(text: &mut String) {
+pub fn hide_values(text: &mut String) {
     if !text.contains("volume ") && !text.contains("log ") {
         return;
     }

@@ -89,6 +89,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "ClusterImages/ShareImage" => Deploy, shared_image, _;
         "ClusterImages/GetBlobCopy" => Deploy, _, _;
         "Control/UpdateNode" | "Control/RemoveNode" | "Control/UpdateCluster" => Admin, _, _;
+        "Control/SetNotifyUrl" => Admin, _, _;
         "Control/RotateToken" | "Control/CreateToken" | "Control/RotateUnlockKey" => Admin, _, _;
         "Authority/RotateRoot" | "Authority/WatchRotation" | "Authority/Abandon" => Admin, _, _;
         "Volumes/MoveVolumes" | "Volumes/CancelVolumeMoves" | "Tunnels/GetNetworkReport" => Admin, _, _;

@@ -20,6 +20,7 @@ use super::changed_objects::{ChangedObjects, unite};
 use super::data::{ClaimKey, DataClaim};
 use super::error::Refusal;
 use super::index::Footprint;
+use super::rule::notify::NotifyRecord;
 use super::state::State;
 use super::task_table::Handle;
 
@@ -32,6 +33,7 @@ enum UndoEntry {
     Certificates(Arc<CertificateTable>),
     Cluster(Option<Arc<Cluster>>),
     Node(NodeId, Option<Arc<Node>>),
+    Notify(NotifyRecord),
     Service(ServiceId, Option<Arc<Service>>),
     Task(TaskId, Option<Box<Task>>),
     Object((ObjectKind, ObjectId), Option<Arc<Object>>),
@@ -171,6 +173,7 @@ impl<'a> ApplyContext<'a> {
             Change::SetCertificates(change) => self.set_certificates(*change.0),
             Change::PutNode(node) => self.put_node(*node),
             Change::SetNodeSpec { node, if_version, spec } => self.set_node_spec(node, if_version, spec),
+            Change::SetNotify(record) => self.set_notify(record),
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),
             Change::RemoveNode { node, if_version } => self.remove_node(node, if_version),
             Change::CreateService { service, spec } => self.create_service(service, *spec),
@@ -222,6 +225,7 @@ impl<'a> ApplyContext<'a> {
                 UndoEntry::Certificates(table) => self.state.certificates = table,
                 UndoEntry::Cluster(cluster) => drop(self.state.set_cluster(cluster)),
                 UndoEntry::Node(id, node) => drop(self.state.set_node(id, node)),
+                UndoEntry::Notify(record) => self.state.notify = record,
                 UndoEntry::Service(id, service) => drop(self.state.set_service(id, service)),
                 UndoEntry::Task(id, task) => self.undo_task(id, task),
                 UndoEntry::Object(key, object) => drop(self.state.objects.set(key, object)),
@@ -257,6 +261,11 @@ impl<'a> ApplyContext<'a> {
         let before = self.state.api_tokens.remove(&id);
         self.state.api_tokens.extend(token.map(|token| (id, Arc::new(token))));
         self.push_undo(UndoEntry::ApiToken(id, before));
+    }
+
+    pub(super) fn write_notify(&mut self, record: NotifyRecord) {
+        let before = std::mem::replace(&mut self.state.notify, record);
+        self.push_undo(UndoEntry::Notify(before));
     }
 
     pub(super) fn write_backup_record(&mut self, record: skep_proto::pb::BackupRecord) {

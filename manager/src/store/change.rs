@@ -67,6 +67,8 @@ impl Change {
             // A placement is always allowed, because a task that leaves its node needs a
             // replacement on another node.
             Self::Assign(_) => true,
+            // The operator must hear of the full disk.
+            Self::SetNotify(_) => true,
             Self::SetBackupRecord(_) => true,
             // A move can free the disk, and stops tasks until it ends.
             Self::SetVolumeMove(_) | Self::SetDataClaims(_) => true,
@@ -122,6 +124,9 @@ pub enum Change {
     CreateApiToken(Box<ApiToken>),
     /// Removes an API token, if it exists.
     RemoveApiToken(ApiTokenId),
+    /// Replaces the state of the notifications.
+    #[doc(hidden)]
+    SetNotify(super::rule::notify::NotifyRecord),
     /// Adds records to the audit log. It must be the last change of its transaction.
     Audit(Box<skep_proto::pb::AuditBatch>),
     /// Creates a node if `meta.version` is 0. Replaces it otherwise.
@@ -350,6 +355,7 @@ impl Change {
             Self::CreateApiToken(_) | Self::RemoveApiToken(_) | Self::Audit(_) => feature::API_RIGHTS,
             Self::SetCertificates(_) => feature::CERTIFICATES,
             Self::SetAttachment(..) => feature::WORKLOADS,
+            Self::SetNotify(_) => feature::NOTIFICATIONS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.image().is_some() => feature::LOCAL_DATA,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,

@@ -59,6 +59,7 @@ pub(super) struct HeadChunks {
     api_tokens: IntoIter<Arc<ApiToken>>,
     backups: IntoIter<pb::BackupRecord>,
     audit: IntoIter<Bytes>,
+    notify: Option<pb::NotifyState>,
     claims: IntoIter<Arc<DataClaim>>,
 }
 
@@ -77,6 +78,7 @@ impl HeadChunks {
             api_tokens: api_tokens.into_iter(),
             backups: frozen.backups.into_iter(),
             audit: audit.into_iter(),
+            notify: Some(Arc::unwrap_or_clone(frozen.notify.0)).filter(|it| it.version > 0),
             claims: claims.into_iter(),
         }
     }
@@ -132,6 +134,7 @@ impl Iterator for HeadChunks {
             bytes += token.encoded_len();
             chunk.api_tokens.push(token);
         }
+        chunk.notify = self.notify.take();
         while bytes < CHUNK_BYTES
             && let Some(record) = self.audit.next()
         {
@@ -199,6 +202,9 @@ impl StateBuilder {
         for token in chunk.api_tokens {
             let token = ApiToken::try_from(token)?;
             self.state.api_tokens.insert(token.id, Arc::new(token));
+        }
+        if let Some(notify) = chunk.notify {
+            self.state.notify.0 = Arc::new(notify);
         }
         for record in chunk.backups {
             self.state.backups.set(record);

@@ -91,6 +91,7 @@ impl From<&Change> for Wire {
             Change::SetCertificates(change) => Self::SetCertificates(change.0.clone()),
             Change::RemoveApiToken(id) => Self::RemoveApiToken(id.to_bytes()),
             Change::Audit(batch) => Self::Audit(pb::AuditBatch::clone(batch)),
+            Change::SetNotify(record) => Self::SetNotify(Box::new(pb::NotifyState::clone(&record.0))),
             Change::PutNode(node) => Self::PutNode(Box::new((&**node).into())),
             Change::SetNodeSpec { node, if_version, spec } => Self::SetNodeSpec(pb::NodeSpecChange {
                 r#ref: some_ref(node.to_bytes(), *if_version),
@@ -200,6 +201,7 @@ impl TryFrom<Wire> for Change {
             Wire::SetCertificates(update) => Self::certificates(*update),
             Wire::RemoveApiToken(id) => Self::RemoveApiToken(ApiTokenId::from_bytes(&id)?),
             Wire::Audit(batch) => Self::Audit(Box::new(batch)),
+            Wire::SetNotify(state) => Self::notify(*state),
             Wire::PutNode(node) => Self::PutNode(Box::new((*node).try_into()?)),
             Wire::SetNodeSpec(change) => set_node_spec(change)?,
             Wire::SetNodeStatus(change) => set_node_status(change)?,

@@ -14,6 +14,7 @@ use skep_proto::model::{ApiToken, Cluster, Node, Object, Service, Task};
 
 use super::certificates::CertificateTable;
 use super::data::DataClaim;
+use super::rule::notify::NotifyRecord;
 use super::state::State;
 use super::task_table::Handle;
 
@@ -47,6 +48,7 @@ pub(super) struct FrozenState {
     pub(super) api_tokens: Vec<Arc<ApiToken>>,
     pub(super) backups: Vec<skep_proto::pb::BackupRecord>,
     pub(super) audit: Vec<Bytes>,
+    pub(super) notify: NotifyRecord,
     pub(super) claims: Vec<Arc<DataClaim>>,
     /// Length of the task table when the state was frozen. Records at later positions were added
     /// afterwards.
@@ -71,6 +73,7 @@ impl State {
             api_tokens: self.api_tokens().cloned().collect(),
             backups: self.backups.records(),
             audit: self.audit_records(),
+            notify: self.notify.clone(),
             claims: self.claims.iter().cloned().collect(),
             positions: self.tasks.positions(),
             preserved: BTreeMap::new(),
@@ -87,6 +90,7 @@ impl State {
             api_tokens: Vec::new(),
             backups: Vec::new(),
             audit: Vec::new(),
+            notify: NotifyRecord::default(),
             preserved: BTreeMap::new(),
             ..frozen
         };

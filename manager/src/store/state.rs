@@ -17,6 +17,7 @@ use super::index::{self, IDLE, NodeCapacity, NodeEntry, NodeUsage, ServiceEntry}
 use super::job_index::JobIndex;
 use super::network_index::NetworkIndex;
 use super::object_table::ObjectTable;
+use super::rule::notify::NotifyRecord;
 use super::task_table::{Handle, TaskTable};
 
 /// Maps lower-case service names to ids. A hash map does not break determinism here, because no
@@ -38,6 +39,7 @@ pub struct State {
     pub(crate) certificates: Arc<CertificateTable>,
     pub(super) api_tokens: BTreeMap<ApiTokenId, Arc<ApiToken>>,
     pub(super) audit: AuditLog,
+    pub(super) notify: NotifyRecord,
     pub(super) networks: NetworkIndex,
     pub(super) backups: super::backup_table::BackupTable,
     pub(super) data: DataIndex,

@@ -16,7 +16,7 @@ use crate::support::{SOON, TestNetwork, can_run};
 const CALLS: [(&str, &str); 5] = [
     (
         "viewer",
-        "GetCaller GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
+        "GetCaller ListProblems GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
          GetTask ListTasks GetObject ListObjects WatchObjects WatchStack ListClusterVolumes ListVolumeMoves \
          GetServiceUsage WatchChanges WaitForService WaitForStack ServiceLogs Local/Info",
     ),
@@ -34,7 +34,7 @@ const CALLS: [(&str, &str); 5] = [
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel CreateOneOff"),
     (
         "admin",
-        "UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup \
+        "SetNotifyUrl UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup \
          RotateRoot WatchRotation Abandon MoveVolumes CancelVolumeMoves GetNetworkReport CreateApiToken \
          ListApiTokens RemoveApiToken ListAudit",
     ),

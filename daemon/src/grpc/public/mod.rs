@@ -20,6 +20,7 @@ mod wait;
 
 use std::sync::Arc;
 
+use skep_dashboard::{ApiLink, find_problems};
 use skep_proto::model::rights::PLAN_FOR_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::automation_server::{self, Automation, AutomationServer};
@@ -75,6 +76,12 @@ impl Automation for PublicApi {
             request.metadata_mut().insert(PLAN_FOR_HEADER, MetadataValue::from_static("DeployCompose"));
         }
         compose::deploy(&self.channel(&request), request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_problems(&self, request: Request<pb::ListProblemsRequest>) -> RpcResult<pb::ProblemList> {
+        let channel = self.channel(&request);
+        let problems = find_problems(ApiLink::Inside(Arc::new(move |request| channel.clone().call(request)))).await?;
+        Ok(Response::new(pb::ProblemList { problems }))
     }
 
     async fn wait_for_service(&self, request: Request<pb::WaitForServiceRequest>) -> RpcResult<pb::ServiceProgress> {

@@ -42,6 +42,7 @@ pub(super) fn get(store: &Store) -> Result<pb::ClusterReply, ApiError> {
         nodes: to_u32(state.nodes().count()),
         managers: to_u32(manager_addresses.len()),
         manager_addresses,
+        notify: super::notify::status(&state),
         pending_locks: pending_locks(&state, &store.leader_state()),
     })
 }

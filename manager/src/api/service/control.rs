@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
 use super::heartbeat::with_heartbeat;
-use super::{changes, cluster, node, object, scale, service, specs, stack, task};
+use super::{changes, cluster, node, notify, object, scale, service, specs, stack, task};
 use crate::api::{ApiError, defaults};
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};
@@ -294,6 +294,11 @@ impl Control for ControlService {
 
     async fn update_cluster(&self, request: Request<pb::UpdateClusterRequest>) -> RpcResult<pb::ClusterReply> {
         Ok(Response::new(cluster::update(&self.store, self.authorize(request)?).await?))
+    }
+
+    async fn set_notify_url(&self, request: Request<pb::SetNotifyUrlRequest>) -> RpcResult<pb::Empty> {
+        notify::set_url(&self.store, &self.authorize(request)?.url).await?;
+        Ok(Response::new(pb::Empty {}))
     }
 
     async fn rotate_token(&self, request: Request<pb::TokenRequest>) -> RpcResult<pb::TokenReply> {

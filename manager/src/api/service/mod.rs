@@ -10,6 +10,7 @@ mod cluster;
 pub mod control;
 mod heartbeat;
 mod node;
+mod notify;
 mod object;
 mod scale;
 #[expect(clippy::module_inception, reason = "the folder of the RPCs and the object have the same name")]
@@ -19,3 +20,5 @@ mod stack;
 mod task;
 
 pub use control::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
+#[doc(hidden)]
+pub use notify::post_to_webhook;

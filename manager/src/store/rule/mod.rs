@@ -8,6 +8,7 @@ mod container;
 mod data_claim;
 mod network;
 mod node;
+pub(super) mod notify;
 mod object;
 mod placement;
 mod rollback;

@@ -1,20 +1,18 @@
-//! Says what is wrong, why, and what to do. The reasons come from the managers.
+//! The problems of services, jobs and deploys.
 
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use maud::{Markup, Render, html};
+use maud::{Markup, html};
 use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::model::stack::NAMESPACE_LABEL;
-use skep_proto::pb::{self, NodeState, RunState, StackState, TaskState};
+use skep_proto::pb::{self, RunState, StackState, TaskState};
 
+use super::Finding;
 use crate::actions::PageAction;
-use crate::html::{Tone, duration, now_ms, prose, quote, size, url};
-use crate::summary::{NodeSummary, ServiceSummary, TaskSummary, id_text};
+use crate::html::{Tone, now_ms, quote, url};
+use crate::summary::{ServiceSummary, TaskSummary, id_text};
 use crate::view::ClusterView;
-
-/// Maximum number of services whose reasons a page reads, and of problems that it shows.
-const SHOWN_MAX: usize = 20;
 
 /// A running service has a problem if this many of its tasks have failed within `RECENT_MS`.
 const FAILURES_MIN: usize = 2;
@@ -26,84 +24,6 @@ const FAILURES_MAX: u32 = 200;
 /// A deploy that was rolled back stays a problem for this time, or until the next deploy.
 const ROLLBACK_SHOWN_MS: u64 = 3_600_000;
 
-pub(crate) struct Finding {
-    pub tone: Tone,
-    title: String,
-    url: String,
-    reason: String,
-    advice: String,
-    buttons: Markup,
-}
-
-impl Finding {
-    fn new(tone: Tone, title: String, url: String) -> Self {
-        Self { tone, title, url, reason: String::new(), advice: String::new(), buttons: Markup::default() }
-    }
-
-    fn because(self, reason: &str, advice: &str) -> Self {
-        Self { reason: reason.to_owned(), advice: advice.to_owned(), ..self }
-    }
-}
-
-impl Render for Finding {
-    fn render(&self) -> Markup {
-        html! {
-            li.problem.(self.tone.class()) {
-                (self.tone.icon())
-                div { h3 { a href=(self.url) { (self.title) } } (prose(&self.reason)) .muted.advice { (prose(&self.advice)) } }
-                .row { (self.buttons) }
-            }
-        }
-    }
-}
-
-/// Shows problems, worst first.
-pub(crate) fn list(mut problems: Vec<Finding>) -> Markup {
-    problems.sort_by_key(|problem| problem.tone);
-    html! {
-        ul #problems .card hidden[problems.is_empty()] {
-            @for problem in problems.iter().take(SHOWN_MAX) { (problem) }
-            @if problems.len() > SHOWN_MAX {
-                li.empty { (problems.len() - SHOWN_MAX) " more. The lists of services and nodes begin with them." }
-            }
-        }
-    }
-}
-
-pub(crate) fn of_quorum(nodes: &[NodeSummary]) -> Option<Finding> {
-    let managers = nodes.iter().filter(|node| node.is_manager).count();
-    let lost: Vec<&str> = nodes.iter().filter(|node| node.is_lost_manager()).map(NodeSummary::name).collect();
-    let (reachable, needed) = (managers - lost.len(), managers / 2 + 1);
-    let advice = match lost.as_slice() {
-        [] if managers == 2 => "add a third manager with `skep node promote`".to_owned(),
-        [] => return None,
-        lost => format!("bring {} back, or use `skep node demote` and promote another node", lost.join(", ")),
-    };
-    let title = if reachable <= needed { "The quorum is at risk" } else { "A manager is unreachable" };
-    let reason = format!("{reachable} of {managers} managers are reachable, and every change needs {needed}");
-    Some(Finding::new(Tone::Warning, title.to_owned(), "/ui/nodes".to_owned()).because(&reason, &advice))
-}
-
-pub(crate) fn of_node(node: &NodeSummary) -> Option<Finding> {
-    let state = node.state();
-    let problem = |tone, what: &str| Finding::new(tone, format!("Node {} {what}", node.name()), url("nodes", &node.id));
-    let prune = "free space on the node; `skep system df` there shows what uses it";
-    if node.status.state() != NodeState::Ready {
-        let age = duration(now_ms().saturating_sub(node.status.since));
-        let reason = format!("{}; the managers reported this {age} ago", node.status.message);
-        let advice = format!("check the machine at {}, its network and its daemon", node.status.address);
-        let what = format!("is {}", state.1.to_lowercase());
-        return state.0.is_problem().then(|| problem(state.0, &what).because(reason.trim_start_matches("; "), &advice));
-    }
-    if !node.description.trouble.is_empty() {
-        let advice = if node.is_disk_full() { prune } else { "read the log of its daemon" };
-        return Some(problem(Tone::Bad, "takes no new tasks").because(&node.description.trouble, advice));
-    }
-    let disk = node.entry.disk.filter(|_| node.is_disk_full())?;
-    let reason = format!("only {} of {} are free", size(disk.available_bytes), size(disk.total_bytes));
-    Some(problem(Tone::Warning, "has an almost full disk").because(&reason, prune))
-}
-
 pub(crate) async fn of_stack(view: &ClusterView<'_>, name: &str, revisions: &[pb::StackRevision]) -> Option<Finding> {
     let (revision, what) = match revisions {
         [.., last] if last.state() == StackState::Failed => (last, "failed"),
@@ -114,7 +34,9 @@ pub(crate) async fn of_stack(view: &ClusterView<'_>, name: &str, revisions: &[pb
         }
         _ => return None,
     };
-    let problem = Finding::new(Tone::Warning, format!("The deploy of {name} {what}"), url("stacks", name) + "/history");
+    let id = format!("deploy/{name}/{}", revision.number);
+    let problem =
+        Finding::new(id, Tone::Warning, format!("The deploy of {name} {what}"), url("stacks", name) + "/history");
     let service_labels = vec![format!("{NAMESPACE_LABEL}={name}")];
     let request = pb::ListTasksRequest { service_labels, only_failed: true, limit: FAILURES_MAX, ..Default::default() };
     let failed = view.tasks(request).await.unwrap_or_default();
@@ -136,6 +58,7 @@ pub(crate) async fn of_services(
     view: &ClusterView<'_>,
     services: &[ServiceSummary],
     tasks: pb::ListTasksRequest,
+    explained_max: usize,
 ) -> Vec<Finding> {
     let failed =
         view.tasks(pb::ListTasksRequest { only_failed: true, limit: FAILURES_MAX, ..tasks }).await.unwrap_or_default();
@@ -147,9 +70,10 @@ pub(crate) async fn of_services(
     for service in services {
         let is_unstable = failures.get(&(&service.spec.name, service.version)) >= Some(&FAILURES_MIN);
         match symptom(service, is_unstable) {
-            Some(problem) if explained.len() < SHOWN_MAX => explained.push(explain(view, service, problem)),
+            Some(problem) if explained.len() < explained_max => explained.push(explain(view, service, problem)),
             Some(problem) if problem.tone.is_problem() => {
-                others.push(problem.because("", "open the service for the reason"))
+                let advice = format!("see `skep service ps {}`", quote(&service.spec.name));
+                others.push(problem.because("", &advice).passing(true));
             }
             _ => {}
         }
@@ -162,6 +86,9 @@ fn symptom(service: &ServiceSummary, is_unstable: bool) -> Option<Finding> {
     let is_global = matches!(service.spec.mode, Some(pb::service_spec::Mode::Global(_)));
     let (tone, title) = match service.last_run().map(pb::JobRun::state) {
         Some(RunState::Failed) => (tone, format!("Job {name} failed")),
+        Some(RunState::Running) if has_failed_before(service) => {
+            (Tone::Warning, format!("Job {name} failed, and runs again"))
+        }
         Some(RunState::Running) => (tone, format!("Job {name} has completed {ready} of {desired} tasks")),
         Some(_) => return None,
         None if service.is_done => return None,
@@ -174,7 +101,13 @@ fn symptom(service: &ServiceSummary, is_unstable: bool) -> Option<Finding> {
         None if service.is_updating() => (tone, format!("The update of {name} is not finished")),
         None => return None,
     };
-    Some(Finding::new(tone, title, url("services", name)))
+    Some(Finding::new(format!("service/{name}"), tone, title, url("services", name)))
+}
+
+/// The failure of a job ends with a success, and not with the start of the next run.
+fn has_failed_before(service: &ServiceSummary) -> bool {
+    let mut states = service.job.iter().flat_map(|job| &job.runs).map(pb::JobRun::state);
+    states.rfind(|state| matches!(state, RunState::Complete | RunState::Failed)) == Some(RunState::Failed)
 }
 
 /// Adds the reason and the advice. Returns `None` if the tasks show that nothing is wrong.
@@ -186,7 +119,7 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
         view.tasks(pb::ListTasksRequest { only_failed: true, only_current: true, ..request }),
         view.progress(name),
     );
-    let Ok((live, failed, progress)) = reads else { return Some(problem) };
+    let Ok((live, failed, progress)) = reads else { return problem.tone.is_problem().then_some(problem) };
 
     let (lost, live): (Vec<_>, Vec<_>) = live.into_iter().partition(|task| task.entry.node_down);
     let waiting = live.iter().find(|task| !task.runs() && !task.status.error.is_empty());
@@ -215,12 +148,19 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
             problem.because(reason.map_or("", String::as_str), &format!("see `skep service ps {}`", quote(name)))
         }
     };
+    let waits_for_data = progress.slots.iter().any(|slot| is_wait_for_data(&slot.error));
+    problem.may_pass = match cause {
+        _ if service.is_paused() || waits_for_data || has_failed_before(service) => false,
+        // In an update, a new task may wait for the place of an old one.
+        Some(task) => service.is_updating() && task.status.state() < TaskState::Running,
+        None => true,
+    };
     if service.is_paused() {
         problem.advice = "roll back, or remove the cause and resume the update".to_owned();
     }
     problem.buttons = html! {
         (last_logs(cause))
-        @if progress.slots.iter().any(|slot| is_wait_for_data(&slot.error)) {
+        @if waits_for_data {
             (PageAction::UseCopy.button(view, name)) (PageAction::StartEmpty.button(view, name))
         }
         @if service.is_paused() { (PageAction::Resume.button(view, name)) (PageAction::Abort.button(view, name)) }
@@ -258,33 +198,4 @@ fn of_task(task: &TaskSummary, problem: Finding) -> Finding {
         _ => (format!(" waits on {node}"), "check this node"),
     };
     problem.because(&format!("task {name}{what}: {reason}"), advice)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quorum_is_at_risk_if_no_further_manager_may_fail() {
-        let (risk, lost) = (Some("The quorum is at risk"), Some("A manager is unreachable"));
-        for (reachable, all, expected) in
-            [(1, 1, None), (2, 2, risk), (3, 3, None), (2, 3, risk), (4, 5, lost), (3, 5, risk)]
-        {
-            let entry = |number| pb::NodeEntry { reachable: number < reachable, ..Default::default() };
-            let node = |number| NodeSummary { is_manager: number < all, entry: entry(number), ..Default::default() };
-            let nodes: Vec<_> = (0..7).map(node).collect();
-            assert_eq!(of_quorum(&nodes).map(|problem| problem.title).as_deref(), expected, "{reachable} of {all}");
-        }
-    }
-
-    #[test]
-    fn almost_full_disk_is_a_problem() {
-        let reason = |free: u64| {
-            let mut node = NodeSummary::default();
-            node.status.set_state(NodeState::Ready);
-            node.entry.disk = Some(pb::DiskSpace { total_bytes: 100 << 30, available_bytes: free << 30 });
-            of_node(&node).map(|problem| problem.reason)
-        };
-        assert_eq!([11, 10].map(reason), [None, Some("only 10 GiB of 100 GiB are free".to_owned())]);
-    }
 }

@@ -1,0 +1,68 @@
+//! Says what is wrong, why, and what to do. The reasons come from the managers.
+//!
+//! The pages, `skep problems` and the notifications all use these rules. The rules read only the
+//! public API with the rights of their caller, so they can reveal nothing else.
+//!
+//! [`finding`] has the result of a rule. Each other file has the rules for one subject.
+
+mod finding;
+mod nodes;
+mod services;
+
+use futures_util::future::{BoxFuture, join_all};
+use skep_proto::pb;
+use tonic::Status;
+
+use crate::client::{ApiLink, UserClient};
+use crate::html::Tone;
+use crate::summary::{NodeSummary, ServiceSummary};
+use crate::view::{ClusterView, PageQuery, ReplyCache};
+pub(crate) use finding::{Finding, SHOWN_MAX, list};
+pub(crate) use nodes::of_node;
+pub(crate) use services::{of_services, of_stack};
+
+/// The id of the problem that the webhook accepts no messages.
+pub const UNDELIVERED_ID: &str = "swarm/notifications";
+
+/// Number of services whose reasons [`find_problems`] reads. Further ones have only a title.
+const EXPLAINED_MAX: usize = 200;
+
+/// Returns the current problems, worst first. Fails if the managers do not answer every question.
+#[must_use]
+pub fn find_problems(daemon: ApiLink) -> BoxFuture<'static, Result<Vec<pb::SwarmProblem>, Status>> {
+    Box::pin(async move {
+        let cache = ReplyCache::default();
+        let client = UserClient { daemon, authorization: None, peer: None };
+        let view = ClusterView::open(&cache, |_| serde_json::Value::Null, client, PageQuery::default(), true).await?;
+        let (services, nodes) = tokio::try_join!(view.services(), view.nodes())?;
+        let mut found = of_swarm(&view, &services, &nodes, EXPLAINED_MAX).await?;
+        found.sort_by_key(|problem| problem.tone);
+        view.outage.get().cloned().map_or_else(|| Ok(found.into_iter().map(Finding::into_message).collect()), Err)
+    })
+}
+
+/// Applies all rules.
+pub(crate) async fn of_swarm(
+    view: &ClusterView<'_>,
+    services: &[ServiceSummary],
+    nodes: &[NodeSummary],
+    explained_max: usize,
+) -> Result<Vec<Finding>, Status> {
+    let (stacks, cluster) = tokio::try_join!(view.revisions(), view.cluster())?;
+    let (in_services, in_stacks) = tokio::join!(
+        of_services(view, services, pb::ListTasksRequest::default(), explained_max),
+        join_all(stacks.iter().map(|(name, revisions)| of_stack(view, name, revisions))),
+    );
+    let mut found = Vec::from_iter(nodes::of_quorum(nodes).filter(|_| view.outage.get().is_none()));
+    found.extend(nodes.iter().filter_map(of_node));
+    found.extend(in_services);
+    found.extend(in_stacks.into_iter().flatten());
+    found.extend(cluster.notify.as_ref().and_then(of_webhook));
+    Ok(found)
+}
+
+fn of_webhook(status: &pb::NotifyStatus) -> Option<Finding> {
+    let problem = Finding::new(UNDELIVERED_ID, Tone::Warning, "Notifications are not delivered", "/");
+    let advice = "mend the receiver, which then gets the missed messages, or run `skep swarm update --notify URL`";
+    (!status.error.is_empty()).then(|| problem.because(&status.error, advice))
+}

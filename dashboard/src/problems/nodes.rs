@@ -1,0 +1,85 @@
+//! The problems of nodes and of the quorum.
+
+use skep_proto::pb::NodeState;
+
+use super::Finding;
+use crate::html::{Tone, duration, now_ms, size, url};
+use crate::summary::NodeSummary;
+
+pub(super) fn of_quorum(nodes: &[NodeSummary]) -> Option<Finding> {
+    let managers = nodes.iter().filter(|node| node.is_manager).count();
+    let lost: Vec<&str> = nodes.iter().filter(|node| node.is_lost_manager()).map(NodeSummary::name).collect();
+    let (reachable, needed) = (managers - lost.len(), managers / 2 + 1);
+    let advice = match lost.as_slice() {
+        [] if managers == 2 => "add a third manager with `skep node promote`".to_owned(),
+        [] => return None,
+        lost => format!("bring {} back, or use `skep node demote` and promote another node", lost.join(", ")),
+    };
+    let title = if reachable <= needed { "The quorum is at risk" } else { "A manager is unreachable" };
+    let reason = format!("{reachable} of {managers} managers are reachable, and every change needs {needed}");
+    // A swarm has two managers for a moment while it gets its third.
+    Some(
+        Finding::new("swarm/quorum", Tone::Warning, title, "/ui/nodes")
+            .because(&reason, &advice)
+            .passing(lost.is_empty()),
+    )
+}
+
+pub(crate) fn of_node(node: &NodeSummary) -> Option<Finding> {
+    let state = node.state();
+    let problem = |part: &str, tone, what: &str| {
+        Finding::new(
+            format!("node/{}{part}", node.id),
+            tone,
+            format!("Node {} {what}", node.name()),
+            url("nodes", &node.id),
+        )
+    };
+    let prune = "free space on the node; `skep system df` there shows what uses it";
+    if node.status.state() != NodeState::Ready {
+        let age = duration(now_ms().saturating_sub(node.status.since));
+        let reason = format!("{}; the managers reported this {age} ago", node.status.message);
+        let advice = format!("check the machine at {}, its network and its daemon", node.status.address);
+        let what = format!("is {}", state.1.to_lowercase());
+        let lost = problem("", state.0, &what).passing(node.status.state() != NodeState::Down);
+        return state.0.is_problem().then(|| lost.because(reason.trim_start_matches("; "), &advice));
+    }
+    if !node.description.trouble.is_empty() {
+        let advice = if node.is_disk_full() { prune } else { "read the log of its daemon" };
+        return Some(problem("/health", Tone::Bad, "takes no new tasks").because(&node.description.trouble, advice));
+    }
+    let disk = node.entry.disk.filter(|_| node.is_disk_full())?;
+    let reason = format!("only {} of {} are free", size(disk.available_bytes), size(disk.total_bytes));
+    Some(problem("/health", Tone::Warning, "has an almost full disk").because(&reason, prune))
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::pb;
+
+    use super::*;
+
+    #[test]
+    fn quorum_is_at_risk_if_no_further_manager_may_fail() {
+        let (risk, lost) = (Some("The quorum is at risk"), Some("A manager is unreachable"));
+        for (reachable, all, expected) in
+            [(1, 1, None), (2, 2, risk), (3, 3, None), (2, 3, risk), (4, 5, lost), (3, 5, risk)]
+        {
+            let entry = |number| pb::NodeEntry { reachable: number < reachable, ..Default::default() };
+            let node = |number| NodeSummary { is_manager: number < all, entry: entry(number), ..Default::default() };
+            let nodes: Vec<_> = (0..7).map(node).collect();
+            assert_eq!(of_quorum(&nodes).map(|problem| problem.title).as_deref(), expected, "{reachable} of {all}");
+        }
+    }
+
+    #[test]
+    fn almost_full_disk_is_a_problem() {
+        let reason = |free: u64| {
+            let mut node = NodeSummary::default();
+            node.status.set_state(NodeState::Ready);
+            node.entry.disk = Some(pb::DiskSpace { total_bytes: 100 << 30, available_bytes: free << 30 });
+            of_node(&node).map(|problem| problem.reason)
+        };
+        assert_eq!([11, 10].map(reason), [None, Some("only 10 GiB of 100 GiB are free".to_owned())]);
+    }
+}
