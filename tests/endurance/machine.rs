@@ -76,6 +76,7 @@ impl Namespaces {
     fn command(&self) -> Command {
         let mut nsenter = Command::new("nsenter");
         nsenter.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "SKEP_LOG"));
+        nsenter.env("SKEP_ACME_DIRECTORY", "off");
         nsenter.env("HOME", "/run").args(["--net", "--mount", "--target", &self.pid().to_string(), "--"]);
         nsenter
     }

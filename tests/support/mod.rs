@@ -570,6 +570,8 @@ fn remove_cgroup(dir: &Path) -> bool {
 fn in_namespace(name: &str, command: &[&str]) -> Command {
     let mut nsenter = Command::new("nsenter");
     nsenter.arg(format!("--net=/run/netns/{name}")).arg("--").args(command);
+    // No daemon of a test may turn to a public CA.
+    nsenter.env("SKEP_ACME_DIRECTORY", "off");
     nsenter
 }
 
