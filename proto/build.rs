@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "network",
     "problems",
     "rights",
+    "routes",
     "store",
     "dispatcher",
     "logs",
@@ -58,6 +59,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // other chunks small.
         .boxed(".skep.v1.SnapshotChunk.cluster")
         .boxed(".skep.v1.TunnelPart.copy")
+        .boxed(".skep.v1.EdgeItem.item.route")
         .boxed(".skep.v1.TunnelOffer.one_off")
         .boxed(".skep.v1.AgentMessage.message.hello")
         .boxed(".skep.v1.AgentMessage.message.description")

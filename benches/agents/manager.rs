@@ -198,6 +198,7 @@ impl Bench {
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
+            routes: Vec::new(),
             min_available: MinAvailable::default(),
         };
         let request = pb::CreateServiceRequest { spec: Some(Box::new((&spec).into())), ..Default::default() };

@@ -11,7 +11,8 @@ use skep_manager::store::Store;
 use skep_manager::{ApiTokens, LocalApi, Manager};
 use skep_proto::model::{ApiToken, BearerToken, Cluster};
 use skep_proto::pb::{
-    authority_server, cluster_images_server, control_server, rights_server, tunnels_server, volumes_server,
+    authority_server, cluster_images_server, control_server, rights_server, routes_server, tunnels_server,
+    volumes_server,
 };
 use skep_proto::reason::Reason;
 use tokio::sync::watch;
@@ -23,8 +24,9 @@ use tonic::codegen::{Service, http};
 use crate::leader_contact::{self, LeaderContact};
 
 /// The gRPC services of a manager that are available on the local socket.
-const SERVICES: [&str; 6] = [
+const SERVICES: [&str; 7] = [
     rights_server::SERVICE_NAME,
+    routes_server::SERVICE_NAME,
     control_server::SERVICE_NAME,
     cluster_images_server::SERVICE_NAME,
     authority_server::SERVICE_NAME,

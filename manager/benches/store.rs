@@ -103,6 +103,7 @@ fn service(id: ServiceId) -> Change {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         autoscale: None,
+        routes: Vec::new(),
         min_available: MinAvailable::default(),
     };
     Change::CreateService { service: id, spec: Box::new(spec) }

@@ -193,6 +193,7 @@ fn cluster() -> Change {
         lock: Autolock::default(),
         epoch: ClusterEpoch::default(),
         former_managers: Vec::new(),
+        edge: Default::default(),
         past_roots: Vec::new(),
         feature_level: feature::NEWEST,
     }))
@@ -263,6 +264,7 @@ fn service(id: ServiceId, scenario: &Scenario, number: u32) -> Change {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         autoscale: None,
+        routes: Vec::new(),
         min_available: MinAvailable::default(),
     };
     Change::CreateService { service: id, spec: Box::new(spec) }

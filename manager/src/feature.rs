@@ -50,6 +50,9 @@ pub(crate) const CERTIFICATES: FeatureLevel = FeatureLevel(5);
 /// The level that adds backup targets and the snapshots of volumes.
 pub(crate) const BACKUPS: FeatureLevel = FeatureLevel(5);
 
+/// The first level at which services can have routes.
+pub(crate) const ROUTES: FeatureLevel = FeatureLevel(5);
+
 /// The level that adds API tokens and the audit log.
 pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);
 

@@ -14,6 +14,7 @@
 //! - [`allocator`] assigns published ports.
 //! - [`scheduler`] assigns tasks to nodes.
 //! - [`dispatcher`] sends each agent its tasks and receives its reports.
+//! - `routes` tells the edges which tasks answer for which host.
 //! - [`stack`] finishes deploys, which change groups of services together.
 //! - [`volumes`] moves volumes between nodes.
 //!
@@ -69,6 +70,7 @@ pub mod orchestrator;
 pub mod proof;
 pub mod raft;
 pub mod rate_limit;
+mod routes;
 pub mod run;
 pub mod scheduler;
 #[doc(hidden)]

@@ -326,6 +326,16 @@ pub const OBJECTS_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of published ports of one service. Each port adds a firewall rule on every node.
 pub const SERVICE_PORTS_MAX: usize = 1_024;
 
+/// Maximum size of the routes of one service, and of the settings of the edges. It is enough for 10,000
+/// hosts. A larger spec is refused.
+pub(crate) const ROUTES_BYTES_MAX: usize = 400 << 10;
+
+/// Maximum number of faults that are kept for the edge of one node. Further ones are dropped.
+pub(crate) const EDGE_FAULTS_MAX: usize = 1_000;
+
+/// Maximum length of a text in such a fault. A longer one is shortened.
+pub(crate) const EDGE_FAULT_BYTES_MAX: usize = 512;
+
 /// Maximum total size in bytes of all strings in a service spec. A spec must be small, because it
 /// is written in one Raft log entry and sent to every node that runs the service. Also, a service
 /// listing contains two specs per service: the current one and the previous one.

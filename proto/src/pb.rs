@@ -24,6 +24,7 @@ pub const PUBLIC_SERVICES: &[&str] = &[
     control_server::SERVICE_NAME,
     local_server::SERVICE_NAME,
     rights_server::SERVICE_NAME,
+    routes_server::SERVICE_NAME,
     tunnels_server::SERVICE_NAME,
     volumes_server::SERVICE_NAME,
 ];

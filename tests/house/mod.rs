@@ -170,6 +170,7 @@ fn manager_components_do_not_depend_on_each_other() {
     let components = [
         "access",
         "orchestrator",
+        "routes",
         "scheduler",
         "allocator",
         "autoscaler",
@@ -186,7 +187,7 @@ fn manager_components_do_not_depend_on_each_other() {
         "raft",
     ];
     // These components answer users, and share the checks of their requests.
-    let answers_users = |name: &str| ["api", "guard", "images", "stack", "volumes"].contains(&name);
+    let answers_users = |name: &str| ["api", "guard", "images", "routes", "stack", "volumes"].contains(&name);
     let may_use = |user: &str, used: &str| user == used || answers_users(user) && answers_users(used);
     let mut problems = Vec::new();
     for component in components {

@@ -366,6 +366,7 @@ pub(crate) fn new_cluster(task_history_limit: i32, feature_level: FeatureLevel) 
         lock: skep_proto::model::Autolock::default(),
         epoch: ClusterEpoch::default(),
         former_managers: Vec::new(),
+        edge: Default::default(),
         past_roots: Vec::new(),
         feature_level,
     }
@@ -384,6 +385,7 @@ pub(crate) fn plain_spec(name: &str, replicas: u32) -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         autoscale: None,
+        routes: Vec::new(),
         min_available: MinAvailable::default(),
     }
 }

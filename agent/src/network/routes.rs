@@ -257,7 +257,11 @@ pub(super) mod tests {
         );
         let mut changes = vec![Change::DataPath(pb::DataPath { number: 1, ..Default::default() })];
         changes.extend([network, service(&["10.0.0.9"]), task(1, true), task(2, true), task(3, false)]);
-        changes.push(Change::Ingress(pb::IngressService { service_id: WEB.to_bytes(), ports: vec![(&PORT).into()] }));
+        changes.push(Change::Ingress(pb::IngressService {
+            service_id: WEB.to_bytes(),
+            ports: vec![(&PORT).into()],
+            ..Default::default()
+        }));
         for number in 1..=3 {
             let target = pb::IngressTarget { service_id: WEB.to_bytes(), peer: number, tasks: number };
             changes.extend([peer(number, false), Change::Target(target)]);
@@ -365,7 +369,11 @@ pub(super) mod tests {
     fn all_bindings_are_merged_into_one_ingress_port() {
         let ports = ["127.0.0.1", "::2", "127.0.0.2", "::1"]
             .map(|address| PortConfig { bind_address: address.parse().ok(), ..PORT });
-        let service = pb::IngressService { service_id: WEB.to_bytes(), ports: ports.iter().map(Into::into).collect() };
+        let service = pb::IngressService {
+            service_id: WEB.to_bytes(),
+            ports: ports.iter().map(Into::into).collect(),
+            ..Default::default()
+        };
         let mut view = view();
         view.receive(page(vec![Change::Ingress(service)]));
         for port in &ports {

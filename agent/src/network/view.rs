@@ -76,7 +76,11 @@ impl NetworkView {
         changes.extend(self.peers.values().cloned().map(Change::Peer));
         for (id, ports) in &self.ports {
             let ports = ports.iter().map(Into::into).collect();
-            changes.push(Change::Ingress(pb::IngressService { service_id: id.to_bytes(), ports }));
+            changes.push(Change::Ingress(pb::IngressService {
+                service_id: id.to_bytes(),
+                ports,
+                ..Default::default()
+            }));
             let target = |(&peer, &tasks)| Change::Target(pb::IngressTarget { service_id: id.to_bytes(), peer, tasks });
             changes.extend(self.targets.get(id).into_iter().flatten().map(target));
         }

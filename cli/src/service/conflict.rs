@@ -154,6 +154,7 @@ mod tests {
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
+            routes: Vec::new(),
             min_available: MinAvailable::default(),
         };
         spec.task.container.env = vec!["A=1".into()];

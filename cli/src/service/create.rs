@@ -133,6 +133,7 @@ impl ServiceCreateFlags {
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
+            routes: Vec::new(),
             min_available: MinAvailable::default(),
         };
         let mut words = self.words.iter().cloned();

@@ -218,6 +218,7 @@ mod tests {
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
+            routes: Vec::new(),
             min_available: MinAvailable::default(),
         }
     }

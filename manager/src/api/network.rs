@@ -73,6 +73,9 @@ pub(crate) fn resolve_with(
         }
         attachment.network = id.to_string();
     }
+    if needs_new_interface(state, spec) {
+        spec.task.force_update = spec.task.force_update.wrapping_add(1);
+    }
     spec.ports.iter().try_for_each(|port| match broken_port_rule(state, spec, port) {
         None => Ok(()),
         Some(rule) => {
@@ -80,6 +83,17 @@ pub(crate) fn resolve_with(
             Err(ConnectionProblem::Port { port: number, protocol: port.protocol, rule }.into())
         }
     })
+}
+
+/// Returns whether a service gets its first route while its tasks are only on internal networks. The edge
+/// cannot reach such tasks, so they must be replaced.
+fn needs_new_interface(state: &State, spec: &ServiceSpec) -> bool {
+    let is_internal =
+        |it: &NetworkAttachment| it.overlay().and_then(|id| state.network(id)).is_some_and(|it| it.1.is_internal);
+    let is_closed =
+        spec.ports.is_empty() && !spec.task.networks.is_empty() && spec.task.networks.iter().all(is_internal);
+    let live = state.service_by_name(spec.name.as_str());
+    is_closed && !spec.routes.is_empty() && live.is_some_and(|live| live.spec.routes.is_empty())
 }
 
 /// Validates one network attachment without using the cluster state. `count` is the service's

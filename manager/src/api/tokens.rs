@@ -135,6 +135,7 @@ mod tests {
             lock: skep_proto::model::Autolock::default(),
             epoch: ClusterEpoch::default(),
             former_managers: Vec::new(),
+            edge: Default::default(),
             past_roots: Vec::new(),
             feature_level: crate::feature::NEWEST,
         }

@@ -9,6 +9,7 @@ mod options;
 mod placement;
 mod resources;
 mod rollout;
+pub(crate) mod routes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,6 +38,7 @@ pub fn service(spec: &ServiceSpec) -> Result<(), Invalid> {
     task(&spec.task)?;
     placement::check(spec)?;
     ports(&spec.ports)?;
+    routes::check(spec)?;
     if spec.mode == Mode::Global && spec.min_available != MinAvailable::default() {
         return Err(Invalid::GlobalMinimum);
     }

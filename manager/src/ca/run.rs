@@ -143,6 +143,7 @@ fn generate_cluster(spec: ClusterSpec, now: Moment) -> Result<Cluster, CaError> 
         lock: Autolock::default(),
         epoch: ClusterEpoch::default(),
         former_managers: Vec::new(),
+        edge: Default::default(),
         past_roots: Vec::new(),
         feature_level: FeatureLevel::default(),
     })

@@ -203,7 +203,8 @@ fn fact(state: &State, key: SharedSetting) -> Change {
         SharedSetting::Ports(id) => {
             let ports = state.service(id).map(|service| service.ingress_ports()).unwrap_or_default();
             let ports = ports.iter().map(Into::into).collect();
-            Change::Ingress(pb::IngressService { service_id: id.to_bytes(), ports })
+            let http_ports = state.service(id).map(|service| service.http_ports()).unwrap_or_default();
+            Change::Ingress(pb::IngressService { service_id: id.to_bytes(), ports, http_ports })
         }
         SharedSetting::Target(id, number) => {
             let tasks = state.networks().ready_tasks(id, number);

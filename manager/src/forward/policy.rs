@@ -4,7 +4,7 @@
 use skep_proto::model::{NodeId, NodeRole};
 use skep_proto::pb::{
     audit_intake_server, authority_server, ca_server, cluster_images_server, control_server, membership_server,
-    rights_server, tunnels_server, volumes_server,
+    rights_server, routes_server, tunnels_server, volumes_server,
 };
 
 use crate::caller::{Caller, CallerError, CertifiedNode};
@@ -49,6 +49,7 @@ pub fn needs_leader(path: &str) -> bool {
     let leaders = [
         audit_intake_server::SERVICE_NAME,
         rights_server::SERVICE_NAME,
+        routes_server::SERVICE_NAME,
         authority_server::SERVICE_NAME,
         ca_server::SERVICE_NAME,
         cluster_images_server::SERVICE_NAME,
@@ -86,6 +87,7 @@ pub fn needs_linearizable_read(path: &str) -> bool {
         cluster_images_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
         rights_server::SERVICE_NAME,
+        routes_server::SERVICE_NAME,
         tunnels_server::SERVICE_NAME,
         volumes_server::SERVICE_NAME,
     ]
@@ -113,6 +115,7 @@ pub fn check_caller(caller: Caller, path: &str) -> Result<(), CallerError> {
     let renews = (service, method) == (ca_server::SERVICE_NAME, "Renew");
     let is_managers = [
         rights_server::SERVICE_NAME,
+        routes_server::SERVICE_NAME,
         cluster_images_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
         authority_server::SERVICE_NAME,

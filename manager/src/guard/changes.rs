@@ -196,7 +196,11 @@ impl ChangeCheck<'_> {
         let stack = owner_of(&object.spec.labels).and_then(|name| Some(state.stack(name)?.1));
         let target = stack.filter(|it| it.state() != Some(pb::StackState::Completed)).and_then(|it| it.last_wanted());
         let stored = target.map(specs_of).transpose()?.unwrap_or_default();
-        let uses = |spec: &&ServiceSpec| spec.task.container.files().any(|(_, file)| file.id == Some(object.id));
+        let uses = |spec: &&ServiceSpec| {
+            let mut names = spec.routes.iter().flat_map(|route| route.secrets());
+            spec.task.container.files().any(|(_, file)| file.id == Some(object.id))
+                || (object.kind() == ObjectKind::Secret && names.any(|it| it.eq_ignore_ascii_case(&object.spec.name)))
+        };
         specs.into_iter().chain(&stored).filter(uses).try_for_each(|spec| {
             self.scope.require_service(spec).and_then(|()| self.scope.require_needs(spec, None, self.changes))
         })

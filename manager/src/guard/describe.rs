@@ -99,6 +99,9 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
         Change::PutNode(it) => node(it.id, &node_settings(&it.spec)),
         Change::SetNodeSpec { node: id, spec, .. } => node(*id, &node_settings(spec)),
         Change::RemoveNode { node: id, .. } => node(*id, "removed"),
+        Change::PutCluster(new) if new.edge != state.edge_settings() => {
+            Some(about("swarm".to_owned(), None, "settings of the edge".to_owned()))
+        }
         Change::PutCluster(new) => {
             let detail = state.cluster().map(|old| swarm_settings(&old.spec, &new.spec));
             Some(about("swarm".to_owned(), None, detail.unwrap_or_default()))
@@ -198,6 +201,7 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
         task.networks => "networks";
         task.placement => "placement";
         ports => "ports";
+        routes => "routes";
         labels => "labels";
     }
     if rest != *new {

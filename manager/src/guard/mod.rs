@@ -26,6 +26,7 @@ mod images;
 mod needs;
 mod neighbors;
 mod reports;
+mod routes;
 mod rules;
 mod scope;
 mod service;

@@ -70,6 +70,7 @@ impl Scope<'_> {
         let networks = overlays(&task.networks).map(|id| (ObjectKind::Network, Some(id), ""));
         let objects = networks.chain(container.files().map(|(kind, file)| (kind, file.id, file.name.as_str())));
         needs.extend(objects.filter_map(|object| self.object_need(object, changes)));
+        needs.extend(self.route_needs(spec, changes));
         // A published port takes the traffic of a program on the nodes, such as their SSH server.
         let ports = spec.ports.iter().map(|port| port.published);
         needs.extend(ports.filter(|port| *port < 1024 && !matches!(port, 0 | 80 | 443)).map(Allowance::Port));

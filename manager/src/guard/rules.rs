@@ -68,6 +68,10 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Volumes/ListClusterVolumes" => View, _, volumes;
         "Volumes/ListVolumeMoves" => View, _, volume_moves;
         "Control/ServiceLogs" => Logs, logs, _;
+        "Routes/ListRoutes" => View, _, listed_routes;
+        "Routes/GetEdgeSettings" => View, _, _;
+        "Routes/RouteLogs" => Logs, route_logs, request_records;
+        "Routes/SetEdgeSettings" => Admin, _, _;
         "Tunnels/GetTunnelTarget" => Exec, _, tunnel_target;
         "Tunnels/OpenTunnel" => Exec, tunnel, _;
         "Tunnels/CreateOneOff" => Exec, one_off, _;

@@ -19,6 +19,7 @@ use super::hide::{HIDDEN, hide_service, hide_task};
 pub(super) use super::images::{listed_image, repository, shared_image};
 pub(super) use super::reports::{created, plan, progress, rebound, stack_progress};
 use super::reports::{of_service, of_stack};
+pub(super) use super::routes::{listed_routes, request_records, route_logs};
 use crate::api::lookup;
 use crate::stack::objects::owner_of;
 use crate::store::State;
@@ -102,7 +103,7 @@ impl Scope<'_> {
 
     fn require_entry(&self, service: &ServiceSpec, task: &SharedTaskSpec) -> Decision {
         self.require_service(service)?;
-        let mut spec = ServiceSpec { task: task.clone(), ports: Vec::new(), ..service.clone() };
+        let mut spec = ServiceSpec { task: task.clone(), ports: Vec::new(), routes: Vec::new(), ..service.clone() };
         // Most tasks share a network with a proxy, which reveals no data by itself.
         spec.task.networks.retain(|network| network.is_local());
         spec.task.placement.affinities.clear();

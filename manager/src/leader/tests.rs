@@ -81,6 +81,16 @@ fn move_of_a_volume_advances_despite_any_interruption() {
 }
 
 #[test]
+fn route_table_is_published_despite_any_interruption() {
+    Trial::new("routes", |bed| crate::routes::run(bed.store(), bed.stop()))
+        .given(|world| {
+            world.create_cluster(5);
+            world.create(ServiceSpec { routes: vec!["a.test".parse().unwrap()], ..replicated(1) });
+        })
+        .run(|bed| bed.store.edges().table.borrow().as_ref().is_some_and(|it| it.items.contains_key("route a.test")));
+}
+
+#[test]
 fn orchestrator_finishes_its_work_despite_any_interruption() {
     Trial::new("orchestrator", |bed| orchestrator::run(bed.store(), bed.stop()))
         .given(|world| {

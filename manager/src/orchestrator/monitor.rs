@@ -177,7 +177,9 @@ fn is_server(view: &PlannerView<'_>, task: &Task) -> bool {
     let service = view.service;
     let serves = |old: &Task| old.is_live() && old.status.state == TaskState::Running && view.is_outdated(old);
     stack_of(&service.spec.labels).is_some()
-        && (!service.spec.ports.is_empty() || view.state.slot(service.id, task.slot).any(serves))
+        && (!service.spec.ports.is_empty()
+            || !service.spec.routes.is_empty()
+            || view.state.slot(service.id, task.slot).any(serves))
 }
 
 /// Returns whether a restarted task has ended too, although the rollout is still unfinished. Tasks

@@ -10,11 +10,13 @@ use skep_proto::pb::ca_server::CaServer;
 use skep_proto::pb::cluster_images_server::ClusterImagesServer;
 use skep_proto::pb::control_server::ControlServer;
 use skep_proto::pb::dispatcher_server::DispatcherServer;
+use skep_proto::pb::edge_agent_server::EdgeAgentServer;
 use skep_proto::pb::image_agent_server::ImageAgentServer;
 use skep_proto::pb::keeper_server::KeeperServer;
 use skep_proto::pb::log_broker_server::LogBrokerServer;
 use skep_proto::pb::membership_server::MembershipServer;
 use skep_proto::pb::rights_server::RightsServer;
+use skep_proto::pb::routes_server::RoutesServer;
 use skep_proto::pb::secret_import_server::SecretImportServer;
 use skep_proto::pb::task_access_server::TaskAccessServer;
 use skep_proto::pb::tunnels_server::TunnelsServer;
@@ -88,6 +90,7 @@ impl ManagerServer {
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
         let guard = Guard::new(store.clone(), *node);
         let images = crate::images::ImageService::new(store.clone(), stop.clone());
+        let routes = crate::routes::RouteService::new(store.clone());
         let ca = CaService::new(store.clone());
         let access = AccessService::new(store.clone(), *node, stop.clone());
         let volumes = crate::volumes::VolumeService::new(store.clone(), stop.clone());
@@ -99,6 +102,8 @@ impl ManagerServer {
             tunnels: TunnelsServer::new(access).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             authority: AuthorityServer::new(ca.clone()),
             guard: guard.clone(),
+            routes: RoutesServer::new(routes.clone()),
+            edge_agent: EdgeAgentServer::new(routes),
             rights: RightsServer::new(guard.clone()),
             audit: AuditIntakeServer::new(guard.clone()),
             ca: CaServer::new(ca),

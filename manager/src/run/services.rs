@@ -16,12 +16,14 @@ use skep_proto::pb::ca_server::{self, CaServer};
 use skep_proto::pb::cluster_images_server::{self, ClusterImagesServer};
 use skep_proto::pb::control_server::{self, ControlServer};
 use skep_proto::pb::dispatcher_server::{self, DispatcherServer};
+use skep_proto::pb::edge_agent_server::{self, EdgeAgentServer};
 use skep_proto::pb::image_agent_server::{self, ImageAgentServer};
 use skep_proto::pb::keeper_server::{self, KeeperServer};
 use skep_proto::pb::log_broker_server::{self, LogBrokerServer};
 use skep_proto::pb::membership_server::{self, MembershipServer};
 use skep_proto::pb::raft_server::{self, RaftServer};
 use skep_proto::pb::rights_server::{self, RightsServer};
+use skep_proto::pb::routes_server::{self, RoutesServer};
 use skep_proto::pb::secret_import_server::{self, SecretImportServer};
 use skep_proto::pb::task_access_server::{self, TaskAccessServer};
 use skep_proto::pb::tunnels_server::{self, TunnelsServer};
@@ -41,6 +43,7 @@ use crate::images::ImageService;
 use crate::logs::LogBroker;
 use crate::membership::MembershipService;
 use crate::raft::RaftService;
+use crate::routes::RouteService;
 use crate::volumes::VolumeService;
 
 /// All gRPC services of a manager. Cheap to clone.
@@ -62,6 +65,8 @@ impl LocalApi {
 #[derive(Debug)]
 pub(super) struct ServiceSet {
     pub(super) guard: Guard,
+    pub(super) routes: RoutesServer<RouteService>,
+    pub(super) edge_agent: EdgeAgentServer<RouteService>,
     pub(super) rights: RightsServer<Guard>,
     pub(super) audit: AuditIntakeServer<Guard>,
     pub(super) access: TaskAccessServer<AccessService>,
@@ -113,6 +118,8 @@ impl Services {
             (cluster_images_server::SERVICE_NAME, _) => self.0.images.clone().call(request),
             (image_agent_server::SERVICE_NAME, _) => self.0.image_agent.clone().call(request),
             (membership_server::SERVICE_NAME, _) => membership.clone().call(request),
+            (routes_server::SERVICE_NAME, _) => self.0.routes.clone().call(request),
+            (edge_agent_server::SERVICE_NAME, _) => self.0.edge_agent.clone().call(request),
             (rights_server::SERVICE_NAME, _) => self.0.rights.clone().call(request),
             (audit_intake_server::SERVICE_NAME, _) => self.0.audit.clone().call(request),
             (ca_server::SERVICE_NAME, _) => ca.clone().call(request),

@@ -69,6 +69,7 @@ pub fn deploy(
         }
     }
     draft.handle_other_services(request.prune);
+    draft.check_routes();
     draft.check_data(&specs, request);
     draft.announce_outages(request);
     revision.dependencies.extend(draft.kept_dependencies(spec));

@@ -352,11 +352,12 @@ impl<'a> StackDraft<'a> {
         let kept: BTreeSet<Vec<u8>> = self.wanted.values().map(|(id, _)| id.to_bytes()).collect();
         self.rollout.watched = kept.into_iter().filter(|id| self.rollout.watched.contains(id)).collect();
         let (removed_volumes, restored_volumes) = self.volume_nodes();
-        let own = pb::StackRevision {
+        let mut own = pb::StackRevision {
             summary: self.summary(),
             removed_volumes,
             ..with_specs(revision, self.wanted.values().map(|(_, spec)| spec))
         };
+        own.objects.extend(self.route_secrets().into_iter().map(|id| id.to_bytes()));
         let mut added: Vec<pb::StackRevision> = self.found(Moment(own.created_at)).into_iter().chain([own]).collect();
         for revision in &mut added {
             self.plan.revision += 1;

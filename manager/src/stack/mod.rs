@@ -39,6 +39,7 @@ pub mod progress;
 mod race;
 mod revision;
 pub mod rollback;
+mod routes;
 pub mod run;
 mod stall;
 mod start_first;

@@ -173,6 +173,9 @@ impl StackDraft<'_> {
                 file.version.get_or_insert(self.state.object(kind, id).map_or(1, |object| object.versions.newest()));
             }
         }
+        for name in spec.routes.iter_mut().flat_map(|route| route.secrets_mut()) {
+            *name = self.resolve(ObjectKind::Secret, name, (&service, names)).1;
+        }
         network::resolve_with(self.state, spec, |name| Ok(self.resolve(ObjectKind::Network, name, (&service, names)).0))
     }
 

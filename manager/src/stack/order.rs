@@ -111,7 +111,8 @@ impl StackDraft<'_> {
         candidates.filter(is_changing).map(|(_, spec)| spec.name.to_string()).collect()
     }
 
-    /// A service goes after the steps have succeeded, and after its users have their new tasks.
+    /// A service goes after the steps have succeeded, and after its users and the new owners of its routes
+    /// have their new tasks.
     fn awaited_by_removal(
         &self,
         live: &Service,
@@ -126,6 +127,7 @@ impl StackDraft<'_> {
         let users = earlier.filter(|own| own.dependencies.iter().any(|it| it.service == live.spec.name.as_str()));
         let mut conditions: BTreeMap<&str, _> =
             users.map(|user| (user.service.as_str(), DependencyCondition::Healthy)).collect();
+        conditions.extend(self.takers_of_routes(live).into_iter().map(|name| (name, DependencyCondition::Healthy)));
         conditions.extend(steps.iter().map(|step| (*step, DependencyCondition::Completed)));
         let awaited = conditions.into_iter().filter(|(name, _)| changing.contains(*name));
         awaited

@@ -97,7 +97,7 @@ fn reason_to_stop_first<'a>(
     };
     match image {
         Some(image) if image.has_unmounted_volume => Some(StopFirstReason::ImageVolume),
-        _ if !has_check && spec.ports.is_empty() => Some(StopFirstReason::NoReadiness),
+        _ if !has_check && spec.ports.is_empty() && spec.routes.is_empty() => Some(StopFirstReason::NoReadiness),
         None if !starts_first => Some(StopFirstReason::UnknownImage),
         _ => None,
     }

@@ -41,6 +41,8 @@ impl State {
                 _ => {}
             }
         }
+        services.extend(&self.routed);
+        services.extend(self.edge_rivals(&self.edge_settings()).iter().map(|(service, _)| service.id));
         let nodes =
             self.nodes().map(|node| (node.id, NodeEntry { node: Some(Arc::clone(node)), ..NodeEntry::default() }));
         let mut copy = Self {

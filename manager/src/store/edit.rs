@@ -82,6 +82,7 @@ impl State {
             self.files.remove(&(file, service.id));
         }
         self.globals.remove(&service.id);
+        self.routed.remove(&service.id);
         self.removing.remove(&service.id);
         if let Some(stack) = stack_of(&service.spec.labels) {
             self.stack_services.remove(&(stack.to_ascii_lowercase(), service.id));
@@ -101,6 +102,9 @@ impl State {
         self.avoided.extend(service.spec.task.placement.avoided_services().map(|name| (name.to_ascii_lowercase(), id)));
         self.files.extend(referenced_files(&service).map(|file| (file, id)));
         self.stack_services.extend(stack_of(&service.spec.labels).map(|stack| (stack.to_ascii_lowercase(), id)));
+        if !service.removing && !service.spec.routes.is_empty() {
+            self.routed.insert(id);
+        }
         if service.spec.mode.is_global() {
             self.globals.insert(id);
         }

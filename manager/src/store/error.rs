@@ -41,6 +41,9 @@ pub enum Refusal {
         /// The spec version.
         version: u64,
     },
+    /// A route conflicts with another route or a port, or its secret is unusable.
+    #[error("{0}")]
+    Route(String),
     /// The task does not exist.
     #[error("find task {0}")]
     NoTask(TaskId),

@@ -64,6 +64,7 @@ pub(crate) fn spec(name: &str, mode: Mode) -> ServiceSpec {
         update,
         rollback: UpdateConfig::default(),
         autoscale: None,
+        routes: Vec::new(),
         min_available: MinAvailable::default(),
     }
 }

@@ -4,7 +4,7 @@
 //! managers. The functions in this file list the fields that existed before the feature level
 //! [`feature::WORKLOADS`]. A change that sets any unlisted field needs that level.
 
-use skep_proto::model::{FeatureLevel, ObjectKind};
+use skep_proto::model::{Allowance, FeatureLevel, ObjectKind};
 use skep_proto::pb;
 
 use super::Change;
@@ -17,6 +17,9 @@ impl Change {
     pub fn missing_level(&self, level: FeatureLevel) -> Option<FeatureLevel> {
         if level < feature::WORKLOADS && self.has_workload_fields() {
             return Some(feature::WORKLOADS);
+        }
+        if level < feature::ROUTES && self.has_route_fields() {
+            return Some(feature::ROUTES);
         }
         if let Self::CreateObject { spec, .. } = self
             && let Some(image) = spec.content.image().filter(|_| level < feature::IMAGE_OWNERS)
@@ -37,6 +40,19 @@ impl Change {
             return Some(feature::ORDERED_RELEASES);
         }
         Some(self.first_level()).filter(|needed| *needed > level)
+    }
+
+    fn has_route_fields(&self) -> bool {
+        match self {
+            Self::CreateService { spec, .. } | Self::UpdateService { spec, .. } => !spec.routes.is_empty(),
+            Self::PutCluster(cluster) => {
+                cluster.feature_level < feature::ROUTES && cluster.edge != pb::EdgeSettings::default()
+            }
+            Self::CreateApiToken(token) => {
+                token.rights.allowed.iter().any(|it| matches!(it, Allowance::Domain(_) | Allowance::Service(_)))
+            }
+            _ => false,
+        }
     }
 
     fn has_workload_fields(&self) -> bool {

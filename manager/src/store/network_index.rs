@@ -14,7 +14,8 @@ use std::net::IpAddr;
 use skep_proto::model::network::overlays;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    DesiredState, NetworkAddress, Node, NodeId, NodeState, ObjectId, Service, ServiceId, Task, TaskId, TaskState,
+    DesiredState, NetworkAddress, Node, NodeId, NodeState, ObjectId, PortConfig, Service, ServiceId, Task, TaskId,
+    TaskState,
 };
 
 use super::index::{count_down, set};
@@ -84,7 +85,7 @@ pub struct NetworkIndex {
     on_nodes: BTreeMap<NodeId, BTreeSet<ObjectId>>,
     peers: BTreeMap<u16, NodeId>,
     numbers: BTreeMap<NodeId, u16>,
-    /// The services that have ingress ports. For each service, the map has the number of ready
+    /// The services that have ingress ports or routes. For each service, the map has the number of ready
     /// tasks on each node.
     ingress: BTreeMap<ServiceId, BTreeMap<NodeId, u32>>,
     shared: Journal<SharedSetting>,
@@ -283,16 +284,16 @@ impl NetworkIndex {
             after.into_iter().for_each(|service| self.set_service(service, true));
             before.into_iter().flat_map(|service| overlays(&service.spec.task.networks)).for_each(|id| self.tidy(id));
         }
-        let [had, has] = [before, after].map(|service| service.map(Service::ingress_ports).unwrap_or_default());
+        let [had, has] = [before, after].map(|service| service.and_then(entrances));
         if had == has {
             return;
         }
         self.audience.is_everybody = true;
         self.record_fact(SharedSetting::Ports(id));
-        if has.is_empty() {
+        if has.is_none() {
             let nodes = self.ingress.remove(&id).unwrap_or_default();
             nodes.into_keys().for_each(|node| self.record_target(id, node));
-        } else if had.is_empty() {
+        } else if had.is_none() {
             self.ingress.insert(id, BTreeMap::new());
             tasks().iter().for_each(|task| self.set_target(task, true));
         }
@@ -396,4 +397,9 @@ impl NetworkIndex {
 /// Returns the service's networks, virtual addresses and stack, which the nodes on those networks need.
 fn connections(service: &Service) -> impl PartialEq + '_ {
     (&service.spec.task.networks, &service.virtual_addresses, stack_of(&service.spec.labels))
+}
+
+/// Returns the ingress ports of a service and the ports of its routes, or `None` if it has neither.
+fn entrances(service: &Service) -> Option<(Vec<PortConfig>, Vec<u32>)> {
+    Some((service.ingress_ports(), service.http_ports())).filter(|(ports, http)| !ports.is_empty() || !http.is_empty())
 }

@@ -1,6 +1,7 @@
 //! Defines [`Store`]. All other components use it to read the state, propose changes and watch
 //! objects.
 
+pub(super) mod edges;
 mod epochs;
 pub(super) mod one_offs;
 mod publish;
@@ -93,6 +94,7 @@ struct Inner {
     /// root certificate. The key is the Raft id.
     trust_mismatch: Mutex<BTreeMap<u64, OutdatedRoot>>,
     subscribers: Arc<Subscribers>,
+    edges: edges::EdgeBoard,
     change_log: watch::Sender<ChangeLog>,
     services: Arc<WatchRegistry<ServiceId>>,
     nodes: Arc<WatchRegistry<NodeId>>,
@@ -128,6 +130,7 @@ impl Store {
             is_sole: AtomicBool::default(),
             trust_mismatch: Mutex::default(),
             subscribers: Arc::default(),
+            edges: edges::EdgeBoard::default(),
             change_log: watch::Sender::default(),
             services: Arc::default(),
             nodes: Arc::default(),

@@ -147,6 +147,7 @@ fn cluster(version: u64) -> Cluster {
         lock: skep_proto::model::Autolock::default(),
         epoch: ClusterEpoch::default(),
         former_managers: Vec::new(),
+        edge: Default::default(),
         past_roots: Vec::new(),
         feature_level: crate::feature::NEWEST,
     }

@@ -136,6 +136,12 @@ impl Mesh {
         self.change().ingress.ports.set((protocol, published), port);
     }
 
+    /// Sets the TCP port of this machine that the peers may call at its ingress address.
+    #[doc(hidden)]
+    pub fn set_peer_port(&self, port: Option<u16>) {
+        self.change().ingress.peer_port = port;
+    }
+
     /// Sets or removes the IPv6 backends of a port that containers publish on this machine. They
     /// are ignored while an ingress port has the same protocol and number.
     pub fn set_host_port(&self, protocol: Protocol, published: u16, port: Option<HostPort>) {

@@ -40,12 +40,14 @@ pub(super) struct Ingress {
     /// Whether any port was ever published. The tables stay after the last port is removed, because
     /// open connections to that port still need the tables.
     pub(super) is_used: bool,
+    /// A TCP port of this machine that the peers may call at its ingress address.
+    pub(super) peer_port: Option<u16>,
     /// The ingress network from which the peer addresses in the device and the tables were
     /// computed.
     addresses: IngressNetwork,
     main: (KernelTable, TableContent),
-    /// The cached table layouts for IPv4 and IPv6, keyed by this machine's address and the MTU.
-    layouts: [LayoutCache<(IpAddr, u32)>; 2],
+    /// The cached table layouts for IPv4 and IPv6, keyed by this machine's address, MTU and peer port.
+    layouts: [LayoutCache<(IpAddr, u32, Option<u16>)>; 2],
     answers: (KernelTable, TableContent),
     answers_layout: LayoutCache<()>,
     answer_filter: AnswerFilter,
@@ -72,6 +74,7 @@ impl Ingress {
             device,
             vni: INGRESS_VNI,
             is_used: false,
+            peer_port: None,
             addresses: IngressNetwork::RESERVED,
             main,
             layouts: [LayoutCache::new(), LayoutCache::new()],
@@ -120,6 +123,11 @@ impl Ingress {
         if self.ipv6.set_peer(number, addresses, &mut self.device.entries) {
             self.ports.touch_all();
         }
+    }
+
+    /// Returns whether all peers exchange packets over the ingress device.
+    pub(super) fn has_ports(&self) -> bool {
+        !self.ports.is_empty() || self.peer_port.is_some()
     }
 
     pub(super) fn is_suspect(&mut self) -> bool {
@@ -212,7 +220,15 @@ impl Ingress {
             let changes = content.take_changes();
             let (contents, changes) = (&[&*content], &[&changes]);
             let own = routing::ingress_address(version, local).0;
-            let layout = is_needed.then(|| cache.get((own, mtu), || ingress::layout(name, own, mtu)));
+            let peer_port = self.peer_port.filter(|_| own.is_ipv4());
+            let build = || {
+                let mut layout = ingress::layout(name, own, mtu);
+                if let Some(port) = peer_port {
+                    ingress::open_peer_port(&mut layout, name, own, port);
+                }
+                layout
+            };
+            let layout = is_needed.then(|| cache.get((own, mtu, peer_port), build));
             table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
         }
         udp

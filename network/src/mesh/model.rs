@@ -78,7 +78,9 @@ impl IngressNetwork {
 
     /// Returns the address of a peer on the ingress device. Peer N has the Nth address of the
     /// subnet, not counting the gateway.
-    pub(super) fn address(self, peer: u16) -> Ipv4Addr {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn address(self, peer: u16) -> Ipv4Addr {
         let first = self.subnet.network().to_bits();
         let plain = first.saturating_add(peer.into());
         let is_after_gateway = first < self.gateway.to_bits() && self.gateway.to_bits() <= plain;

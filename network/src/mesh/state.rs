@@ -209,8 +209,7 @@ impl MeshState {
         self.update_mtus(&underlay);
         self.touch_changed_peers();
         pass.fail_if(self.overlays.sweep(&self.names, access.socket));
-        let has_users =
-            self.ingress.is_used || !self.ingress.ports.is_empty() || self.overlays.specs().next().is_some();
+        let has_users = self.ingress.is_used || self.ingress.has_ports() || self.overlays.specs().next().is_some();
         let is_connected = has_users && self.peers.keys().any(|peer| locate(&self.peers, self.local, *peer).is_some());
         if is_connected {
             self.update_guard(Some(&underlay), pass);
@@ -342,7 +341,7 @@ impl MeshState {
             let overlays = self.overlays.by_id.values().filter(|overlay| overlay.spec.as_ref().is_some_and(is_chosen));
             overlays.flat_map(|overlay| overlay.device.entries.iter().filter_map(|(_, remote)| remote.peer)).collect()
         };
-        let (any, encrypted, has_ports) = (sharing(false), sharing(true), !self.ingress.ports.is_empty());
+        let (any, encrypted, has_ports) = (sharing(false), sharing(true), self.ingress.has_ports());
         let (local, underlay, mut paths) = (self.local, self.underlay(), Vec::new());
         let peers = self.peers.range(local.number..).chain(self.peers.range(..local.number));
         for (&peer, &Peer { address, .. }) in peers.filter(|(_, peer)| peer.address != local.address) {

@@ -113,6 +113,7 @@ impl TryFrom<pb::Cluster> for Cluster {
             id: ClusterId::from_bytes(&id)?,
             meta,
             spec: required(cluster.spec, "cluster", "spec")?.try_into()?,
+            edge: cluster.edge.unwrap_or_default(),
             root_certificate: cluster.root_certificate,
             root_key: cluster.root_key,
             worker_token: cluster.worker_token,
@@ -133,6 +134,7 @@ impl From<&Cluster> for pb::Cluster {
         Self {
             meta: meta_out(cluster.id.to_bytes(), &cluster.meta),
             spec: Some((&cluster.spec).into()),
+            edge: (cluster.edge != pb::EdgeSettings::default()).then(|| cluster.edge.clone()),
             root_certificate: cluster.root_certificate.clone(),
             root_key: cluster.root_key.clone(),
             worker_token: cluster.worker_token.clone(),

@@ -187,6 +187,7 @@ mod tests {
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
+            routes: Vec::new(),
             min_available: MinAvailable::Percent(50),
         };
         Service {

@@ -31,6 +31,8 @@ pub struct Cluster {
     pub meta: Meta,
     /// The settings that the user has chosen.
     pub spec: ClusterSpec,
+    /// The settings of the proxies that serve routes.
+    pub edge: crate::pb::EdgeSettings,
     /// PEM of the root certificate.
     pub root_certificate: String,
     /// PEM of the root key. It never leaves the managers.

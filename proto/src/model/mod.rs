@@ -62,6 +62,8 @@ pub mod one_off;
 pub mod placement;
 pub mod rights;
 pub mod rollout;
+#[doc(hidden)]
+pub mod route;
 pub mod schedule;
 pub mod service;
 pub mod spec;

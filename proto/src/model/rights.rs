@@ -8,6 +8,7 @@ use super::danger::DangerousOption;
 use super::mount::clean_path;
 use super::name::ServiceName;
 use super::object::ObjectKind;
+use super::route::{check_host, plain_host};
 use crate::pb;
 
 /// Metadata with the name of a user of a local socket. The daemon sets it.
@@ -82,6 +83,10 @@ pub enum Allowance {
     LogAddress,
     /// A priority or an anti-affinity that can keep the tasks of others from running.
     Priority,
+    /// A host of a route. `*.example.com` also allows all names below `example.com`.
+    Domain(String),
+    /// A service of others that a route asks for forward auth. Its name is in lower case.
+    Service(String),
 }
 
 impl fmt::Display for Allowance {
@@ -92,6 +97,8 @@ impl fmt::Display for Allowance {
             Self::Object(kind, name) => write!(f, "{kind}={name}"),
             Self::Volume(name) => write!(f, "volume={name}"),
             Self::Port(port) => write!(f, "port={port}"),
+            Self::Domain(host) => write!(f, "domain={host}"),
+            Self::Service(name) => write!(f, "service={name}"),
             Self::ApiSocket => f.write_str("api-socket"),
             Self::LogAddress => f.write_str("log-address"),
             Self::Priority => f.write_str("priority"),
@@ -110,6 +117,8 @@ impl FromStr for Allowance {
             Some(("secret", name)) => object(ObjectKind::Secret, name),
             Some(("config", name)) => object(ObjectKind::Config, name),
             Some(("volume", name)) => Some(Self::Volume(name.to_owned())),
+            Some(("domain", host)) => Some(plain_host(host)).filter(|it| check_host(it).is_ok()).map(Self::Domain),
+            Some(("service", name)) => Some(Self::Service(name.to_ascii_lowercase())),
             Some(("port", port)) => port.parse().ok().map(Self::Port),
             _ => {
                 let groups = DangerousOption::ALL.into_iter().map(Self::Group);
@@ -117,8 +126,9 @@ impl FromStr for Allowance {
             }
         };
         found.ok_or(
-            "write network=NAME, secret=NAME, config=NAME, volume=NAME, bind=/PATH, port=NUMBER, api-socket, \
-             log-address, priority, privileged, capabilities, devices, host-namespaces or bind-mounts",
+            "write network=NAME, secret=NAME, config=NAME, volume=NAME, bind=/PATH, port=NUMBER, domain=HOST, \
+             service=NAME, api-socket, log-address, priority, privileged, capabilities, devices, host-namespaces or \
+             bind-mounts",
         )
     }
 }

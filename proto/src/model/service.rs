@@ -193,6 +193,17 @@ impl Service {
         ports.filter(|port| port.mode == PublishMode::Ingress).copied().collect()
     }
 
+    /// Returns the ports to which the routes of the service lead. 0 means that the image decides.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn http_ports(&self) -> Vec<u32> {
+        let routes = self.spec.routes.iter().filter(|_| !self.removing);
+        let mut ports: Vec<u32> = routes.map(|route| self.spec.port_of(route)).collect();
+        ports.sort_unstable();
+        ports.dedup();
+        ports
+    }
+
     /// Returns whether the allocator has chosen all ports.
     #[must_use]
     pub fn ports_allocated(&self) -> bool {
@@ -255,6 +266,7 @@ mod tests {
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
+            routes: Vec::new(),
             min_available: MinAvailable::default(),
         };
         let service = Service {

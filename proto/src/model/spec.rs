@@ -32,6 +32,8 @@ pub struct ServiceSpec {
     pub job: JobSettings,
     /// Published ports.
     pub ports: Vec<PortConfig>,
+    /// The hosts and paths whose HTTP requests lead to the service.
+    pub routes: Vec<crate::pb::HttpRoute>,
     /// Decides which addresses DNS returns for the service's name on overlay networks.
     pub endpoint_mode: EndpointMode,
     /// How tasks are replaced after a spec change.

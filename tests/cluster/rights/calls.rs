@@ -17,6 +17,7 @@ const CALLS: [(&str, &str); 5] = [
     (
         "viewer",
         "GetCaller ListProblems GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
+         ListRoutes RouteLogs GetEdgeSettings \
          GetTask ListTasks GetObject ListObjects WatchObjects WatchStack ListClusterVolumes ListVolumeMoves \
          GetServiceUsage WatchChanges WaitForService WaitForStack ServiceLogs Local/Info",
     ),
@@ -34,14 +35,14 @@ const CALLS: [(&str, &str); 5] = [
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel CreateOneOff"),
     (
         "admin",
-        "SetNotifyUrl UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup \
+        "SetNotifyUrl UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup SetEdgeSettings \
          RotateRoot WatchRotation Abandon MoveVolumes CancelVolumeMoves GetNetworkReport CreateApiToken \
          ListApiTokens RemoveApiToken ListAudit",
     ),
 ];
 
 /// The services for nodes and for the machine. No token may call them, except as listed above.
-const CLOSED: &str = "AuditIntake Ca ClusterImages Dispatcher ImageAgent Keeper Local LogBroker Membership \
+const CLOSED: &str = "AuditIntake Ca ClusterImages Dispatcher EdgeAgent ImageAgent Keeper Local LogBroker Membership \
     Raft SecretImport TaskAccess VolumeAgent";
 
 /// Returns `SERVICE/METHOD` for each RPC.

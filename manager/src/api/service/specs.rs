@@ -50,6 +50,7 @@ pub(super) fn complete(
     stored: Option<pb::ServiceSpec>,
     zeros: Zeros,
 ) -> Result<Vec<String>, ApiError> {
+    spec.complete_routes()?;
     if let Some(schedule) = spec.job.as_mut().and_then(|job| job.schedule.as_mut()) {
         let old = stored.as_ref().and_then(|it| it.job.as_ref()?.schedule.as_ref());
         set_zone_rule(schedule, old, zeros == Zeros::Literal)?;

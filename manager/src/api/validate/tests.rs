@@ -20,6 +20,7 @@ fn spec() -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         autoscale: None,
+        routes: Vec::new(),
         min_available: MinAvailable::default(),
     }
 }

@@ -63,6 +63,8 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         // These calls concern only the calling node. They accept the worker role, so that a manager
         // that was just demoted can still ask about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership" | "GetSeat") => Some(CallerKind::Worker),
+        ("EdgeAgent", _) => Some(CallerKind::Worker),
+        ("Routes", _) => Some(CallerKind::Manager),
         ("Keeper", "ReportAbsence") | ("AuditIntake", "ReportAudit") => Some(CallerKind::Worker),
         ("TaskAccess" | "SecretImport" | "VolumeAgent" | "ImageAgent", _) => Some(CallerKind::Worker),
         ("Tunnels" | "Volumes" | "ClusterImages", _) => Some(CallerKind::Manager),

@@ -61,7 +61,8 @@ impl ApplyContext<'_> {
     /// Refuses to remove a secret or config that is used by a service.
     pub(super) fn check_file_is_unused(&self, object: &Object) -> Result<(), Refusal> {
         let users = self.state.file_users(object.id);
-        let names: BTreeSet<&str> = users.iter().map(|(service, _)| service.spec.name.as_str()).collect();
+        let mut names: BTreeSet<&str> = users.iter().map(|(service, _)| service.spec.name.as_str()).collect();
+        names.extend(self.state.routes_with(object).map(|(service, _)| service.spec.name.as_str()));
         if names.is_empty() {
             return Ok(());
         }
@@ -105,6 +106,7 @@ impl ApplyContext<'_> {
         if self.state.objects.bytes() - before.bytes() + after.bytes() > OBJECTS_BYTES_MAX {
             return Err(Refusal::ObjectsFull { kind, name, max: OBJECTS_BYTES_MAX });
         }
+        self.state.check_route_secret(&after)?;
         let changed = Arc::new(after.clone());
         users.iter().try_for_each(|(service, _)| self.state.check_templates_with(&service.spec, &changed))?;
         self.write_object((kind, id), Some(after));

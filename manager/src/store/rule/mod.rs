@@ -12,6 +12,7 @@ pub(super) mod notify;
 mod object;
 mod placement;
 mod rollback;
+pub(super) mod route;
 mod service;
 mod stack;
 mod task;

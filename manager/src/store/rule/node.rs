@@ -30,6 +30,9 @@ impl ApplyContext<'_> {
             (Some(_), 0) => return Err(Refusal::Cluster("it already exists")),
             (Some(there), was) => check_version("cluster", &cluster.id, there.version, was)?,
         }
+        if !self.state.routed.is_empty() && cluster.edge != self.state.edge_settings() {
+            self.check_edge_ports(&cluster.edge, None)?;
+        }
         let meta = self.new_meta(before.as_ref());
         let old_level = self.state.cluster().map(|there| there.feature_level);
         self.write_cluster(Cluster { meta, ..cluster });

@@ -55,8 +55,8 @@ impl ApplyContext<'_> {
             // instead, the orchestrator would propose the same rollback forever.
             (Err(_), failure @ Some(_)) => {
                 let message = format!(
-                    "update paused, because version {to} cannot be restored: its ports, networks, secrets or configs \
-                     are no longer available"
+                    "update paused, because version {to} cannot be restored: its ports, hosts, networks, secrets or \
+                     configs are no longer available"
                 );
                 let begun = before.update_status.clone().unwrap_or_else(|| UpdateStatus::begun(true, 0, self.at));
                 self.set_update_status(

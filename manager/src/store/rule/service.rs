@@ -42,6 +42,7 @@ impl ApplyContext<'_> {
         };
         self.check_name_is_free(&service)?;
         self.check_ports_are_free(&service)?;
+        self.check_routes(&service, None)?;
         self.connect_service(&mut service)?;
         self.write_service(id, Some(service));
         Ok(())
@@ -107,6 +108,7 @@ impl ApplyContext<'_> {
         let revision = if **same == revision { Arc::clone(same) } else { Arc::new(revision) };
         after.revisions.insert(spec_version, revision);
         self.check_ports_are_free(&after)?;
+        self.check_routes(&after, Some(&before))?;
         self.connect_service(&mut after)?;
         self.write_without_unused(after);
         Ok(())

@@ -58,6 +58,7 @@ impl ApplyContext<'_> {
         stack.revisions.extend(change.added);
         stack.rollout = change.rollout.unwrap_or_default();
         stack.trim();
+        self.state.check_hosts(&super::route::planned_routes(&stack), Some(&change.name), "")?;
         let spec = ObjectSpec { name: change.name, labels, content: ObjectContent::Stack(stack) };
         self.write_object((ObjectKind::Stack, id), Some(Object { id, meta, spec, versions: Default::default() }));
         change.restored_volumes.into_iter().for_each(|volumes| self.restore_volume_nodes(volumes));

@@ -154,6 +154,20 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
     }
 }
 
+/// Lets the peers connect to a TCP port of this machine itself. Like test packets, these connections
+/// get no conntrack zone.
+pub(crate) fn open_peer_port(layout: &mut TableLayout, device: &str, own: IpAddr, port: u16) {
+    let to_port = || {
+        let to_own = rule().interface(INPUT_NAME, device).sent_to(Compare::Equal, own);
+        to_own.equal(PROTOCOL, &[protocol_number(Protocol::Tcp)]).equal(DESTINATION_PORT, &port.to_be_bytes())
+    };
+    for (name, chain) in &mut layout.chains {
+        if ["set_zone", "input"].contains(name) {
+            chain.rules.insert(1, to_port().accept());
+        }
+    }
+}
+
 /// Returns the layout of the table that sends each reply back to the peer that forwarded the
 /// connection. The table also clears the packet mark. Otherwise, the mark would affect the routing
 /// of the outer VXLAN packet.

@@ -1,0 +1,69 @@
+//! The rights that routes need, and the filters of the calls that show them.
+
+use skep_proto::model::route::wildcard_of;
+use skep_proto::model::{Allowance, ObjectKind, ServiceSpec};
+use skep_proto::pb;
+
+use super::scope::{Decision, Passage, Scope};
+use crate::store::Change;
+
+impl Scope<'_> {
+    /// Returns the exceptions that the routes of a spec need. `changes` may create their secrets.
+    pub(super) fn route_needs(&self, spec: &ServiceSpec, changes: &[Change]) -> Vec<Allowance> {
+        let mut needs = Vec::new();
+        for route in spec.routes.iter().filter(|_| !self.rights.covers(None)) {
+            let secrets = route.secrets().filter(|name| !self.owns_secret(name, changes));
+            needs.extend(secrets.map(|name| Allowance::Object(ObjectKind::Secret, name.to_ascii_lowercase())));
+            let auth = route.auth_service().filter(|auth| !self.owns_service_name(auth.service));
+            needs.extend(auth.map(|auth| Allowance::Service(auth.service.to_ascii_lowercase())));
+        }
+        let names_domains = self.rights.allowed.iter().any(|it| matches!(it, Allowance::Domain(_)));
+        if names_domains || !self.rights.covers(None) {
+            let hosts = spec.routes.iter().flat_map(|route| route.hosts());
+            needs.extend(hosts.filter(|host| !self.has_wildcard_for(host)).map(|it| Allowance::Domain(it.to_owned())));
+        }
+        needs
+    }
+
+    /// Returns whether a wildcard of the token includes a host. It does not if the host would take the
+    /// requests of another stack's wildcard.
+    fn has_wildcard_for(&self, host: &str) -> bool {
+        let mut parents = host.match_indices('.').map(|(start, _)| Allowance::Domain(format!("*{}", &host[start..])));
+        let wildcard = wildcard_of(host).unwrap_or_default();
+        let mut others = self.state.routes().filter(|(service, _)| !self.owns_service(&service.spec));
+        parents.any(|parent| self.rights.allows(&parent)) && !others.any(|(_, it)| it.hosts().any(|it| it == wildcard))
+    }
+
+    fn owns_secret(&self, name: &str, changes: &[Change]) -> bool {
+        let creates = |change: &Change| match change {
+            Change::CreateObject { spec, .. } => spec.content.kind() == ObjectKind::Secret && spec.name == name,
+            _ => false,
+        };
+        match self.state.object_by_name(ObjectKind::Secret, name) {
+            Some(secret) => self.require_object(&secret.spec).is_ok(),
+            None => changes.iter().any(creates),
+        }
+    }
+
+    fn owns_service_name(&self, name: &str) -> bool {
+        self.state.service_by_name(name).map_or_else(|| self.owns_name(name), |it| self.owns_service(&it.spec))
+    }
+}
+
+pub(super) fn listed_routes(scope: &Scope<'_>, list: &mut pb::RouteList) -> Decision {
+    list.routes.retain(|entry| scope.rights.covers(Some(&entry.stack)));
+    Ok(Passage::Edited)
+}
+
+/// Selects the caller's stacks for a log, which the requests of others would fill.
+pub(super) fn route_logs(scope: &Scope<'_>, request: &mut pb::RouteLogsRequest) -> Decision {
+    if request.refs.is_empty() {
+        request.refs.clone_from(&scope.rights.stacks);
+    }
+    Ok(Passage::Edited)
+}
+
+pub(super) fn request_records(scope: &Scope<'_>, batch: &mut pb::RequestRecords) -> Decision {
+    batch.records.retain(|record| scope.owns_service_name(&record.service));
+    Ok(Passage::Edited)
+}

@@ -1,0 +1,129 @@
+//! Describes the routes for users, and explains why a route does not work.
+
+use std::collections::BTreeMap;
+
+use skep_proto::model::route::plain_host;
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{Moment, Node, NodeState, Service};
+use skep_proto::pb::{self, RouteState, RouteTls};
+
+use super::table::{RouteOffer, chosen_routes, is_stopped, item_keys, serving_tasks};
+use crate::store::{EdgeReports, RouteTable, State};
+
+/// Returns whether one of the words names the service or its stack.
+pub(super) fn names_service(words: &[String], service: &Service) -> bool {
+    let names = [Some(service.spec.name.as_str()), stack_of(&service.spec.labels)];
+    names.into_iter().flatten().any(|name| words.iter().any(|word| word.eq_ignore_ascii_case(name)))
+}
+
+/// Returns the routes that one of the words names, or all routes if there is no word.
+pub(super) fn selected<'a>(state: &'a State, words: &[String]) -> Vec<(&'a Service, &'a pb::HttpRoute)> {
+    let names_route = |word: &str, route: &pb::HttpRoute| {
+        let (host, path) = word.split_at(word.find('/').unwrap_or(word.len()));
+        route.hosts().any(|own| own == plain_host(host))
+            && (path.is_empty() || path.trim_end_matches('/') == route.path)
+    };
+    let mut routes: Vec<_> = state.routes().collect();
+    routes.retain(|(service, route)| {
+        words.is_empty() || names_service(words, service) || words.iter().any(|word| names_route(word, route))
+    });
+    routes.sort_by_key(|&(_, route)| (&route.host, &route.path));
+    routes
+}
+
+/// The knowledge of the leader about the routes.
+pub(super) struct RouteListing<'a> {
+    state: &'a State,
+    table: &'a RouteTable,
+    reports: &'a EdgeReports,
+    chosen: BTreeMap<String, RouteOffer<'a>>,
+}
+
+impl<'a> RouteListing<'a> {
+    pub(super) fn new(state: &'a State, table: &'a RouteTable, reports: &'a EdgeReports) -> Self {
+        Self { state, table, reports, chosen: chosen_routes(state) }
+    }
+
+    /// Describes the routes that the words name.
+    pub(super) fn entries(&self, words: &[String], now: Moment) -> Vec<pb::RouteEntry> {
+        let settings = self.state.edge_settings();
+        let entry = |(service, route): (&Service, &pb::HttpRoute)| {
+            let (state, message) = self.obstacle(service, route).unwrap_or((RouteState::Ready, String::new()));
+            let hosts = route.hosts().filter(|_| route.tls() != RouteTls::Off);
+            pb::RouteEntry {
+                route: Some(route.clone()),
+                service: service.spec.name.to_string(),
+                stack: stack_of(&service.spec.labels).unwrap_or_default().to_owned(),
+                url: route.url(&settings),
+                state: state.into(),
+                message,
+                ready_tasks: u32::try_from(self.nodes_of(service).len()).unwrap_or(u32::MAX),
+                certificates: hosts.map(|host| self.state.certificate_status(host, now)).collect(),
+                traffic: None,
+            }
+        };
+        selected(self.state, words).into_iter().map(entry).collect()
+    }
+
+    /// Returns the node of each ready task, unless it is down.
+    fn nodes_of(&self, service: &Service) -> Vec<&'a Node> {
+        let nodes = serving_tasks(self.state, service).into_iter().map(|(_, node)| node);
+        nodes.filter(|node| node.status.state != NodeState::Down).collect()
+    }
+
+    fn obstacle(&self, service: &Service, route: &pb::HttpRoute) -> Option<(RouteState, String)> {
+        let name = &service.spec.name;
+        if let Some(other) = self.chosen.get(&route.key()).filter(|other| other.service.id != service.id) {
+            let other = &other.service.spec.name;
+            return Some((RouteState::Shadowed, format!("service {other} has the same route, and gets its requests")));
+        }
+        if is_stopped(service) {
+            return Some((RouteState::Stopped, format!("service {name} is scaled to zero")));
+        }
+        let mut needed = vec![service];
+        if let Some(auth) = route.auth_service() {
+            let Some(other) = self.state.service_by_name(auth.service) else {
+                let why = format!("service {} for forward auth does not exist; see `skep service ls`", auth.service);
+                return Some((RouteState::Failed, why));
+            };
+            needed.push(other);
+        }
+        self.obstacle_on_nodes(route, &needed).or_else(|| {
+            let name = &needed.iter().find(|service| self.nodes_of(service).is_empty())?.spec.name;
+            Some((RouteState::Pending, format!("service {name} has no running task; see `skep service ps {name}`")))
+        })
+    }
+
+    /// Returns the worst fault of the nodes that accept clients or run a task of these services.
+    fn obstacle_on_nodes(&self, route: &pb::HttpRoute, services: &[&Service]) -> Option<(RouteState, String)> {
+        let key = route.key();
+        let [Some(rules), Some(target)] = item_keys(&key).map(|key| self.table.items.get(&key).map(|it| it.0)) else {
+            return Some((RouteState::Pending, "the leader has not sent the route yet".to_owned()));
+        };
+        let mut nodes: Vec<&Node> = self.table.public.iter().filter_map(|id| Some(&**self.state.node(*id)?)).collect();
+        if nodes.iter().all(|node| node.status.state == NodeState::Down) {
+            let why = "no running node accepts clients; see `skep node ls` and `skep swarm update --edge-constraint`";
+            return Some((RouteState::Failed, why.to_owned()));
+        }
+        nodes.extend(services.iter().flat_map(|service| self.nodes_of(service)));
+        let subjects = ["", key.as_str(), route.auth_service().map_or("", |auth| auth.address)];
+        let mut pending = None;
+        for node in nodes.into_iter().filter(|node| node.status.state == NodeState::Ready) {
+            let name = &node.description.hostname;
+            let Some(report) = self.reports.get(&node.id).filter(|it| it.generation >= rules.max(target)) else {
+                pending.get_or_insert_with(|| {
+                    format!("node {name} does not have the route yet; it may run an older Skep")
+                });
+                continue;
+            };
+            for fault in report.faults.iter().filter(|fault| subjects.contains(&fault.subject.as_str())) {
+                let message = format!("on node {name}, {}", fault.message);
+                if !fault.is_temporary {
+                    return Some((RouteState::Failed, message));
+                }
+                pending = Some(message);
+            }
+        }
+        pending.map(|message| (RouteState::Pending, message))
+    }
+}

@@ -1,0 +1,21 @@
+//! Tells the edge of each node which tasks answer for which host, and reports on the routes.
+//!
+//! - **Owns** the route table, which exists only in the leader's memory. The routes themselves are in
+//!   the specs of services, and the store decides who may have a host (`store/rule/route.rs`).
+//! - **Input and output.** [`run`] computes one table from the state. The stream of each node sends the
+//!   difference to the table that it has sent last. Nodes report which table is in force, and their faults.
+//! - **Invariants.** An update is applied as a whole, so a route never lacks its secret. Only nodes that
+//!   accept clients get the keys and passwords of sites.
+//! - **Crash and leader change.** The edges keep serving their last table. A new leader sends a whole one.
+//! - **Why not the stream of assignments?** Thousands of certificates would delay its heartbeats, and
+//!   agents store its network updates in a file. It only says which services have routes.
+//!
+//! Read next: `table.rs`, `listing.rs`, then `service/feed.rs`.
+
+mod listing;
+mod run;
+mod service;
+pub(crate) mod table;
+
+pub(crate) use run::run;
+pub(crate) use service::RouteService;

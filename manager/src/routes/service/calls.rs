@@ -1,0 +1,107 @@
+//! The RPCs with which users see routes and change the settings of the edges.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use skep_proto::model::Cluster;
+use skep_proto::pb;
+use skep_proto::pb::routes_server::Routes;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
+
+use super::RouteService;
+use super::logs::AccessLogReader;
+use crate::api::{ApiError, validate};
+use crate::caller::Caller;
+use crate::routes::listing::RouteListing;
+use crate::store::{Change, Transaction};
+use crate::sys;
+
+/// A listing waits for slow nodes for at most this time, and then shows their routes as pending.
+const NODES_WAIT_MAX: Duration = Duration::from_secs(3);
+
+impl RouteService {
+    fn require_manager<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        Ok(Caller::of(request.extensions()).require_manager(&self.store.read())?)
+    }
+
+    fn list(&self, words: &[String]) -> Vec<pb::RouteEntry> {
+        let table = self.store.edges().table.borrow().clone().unwrap_or_default();
+        let reports = self.store.edges().reports.borrow().clone();
+        let state = self.store.read();
+        RouteListing::new(&state, &table, &reports).entries(words, sys::now())
+    }
+
+    async fn await_nodes(&self) {
+        let index = self.store.read().index();
+        drop(timeout(NODES_WAIT_MAX, self.store.until_edges_have(index)).await);
+    }
+
+    async fn add_traffic(&self, routes: &mut [pb::RouteEntry]) {
+        let answers = self.ask(|_| pb::EdgeQuestion::default()).await;
+        for route in routes {
+            let sum = route.traffic.insert(pb::ServiceTraffic::default());
+            for part in answers.iter().filter_map(|(_, answer)| answer.as_ref()?.traffic.get(&route.service)) {
+                sum.requests = sum.requests.saturating_add(part.requests);
+                sum.client_errors = sum.client_errors.saturating_add(part.client_errors);
+                sum.server_errors = sum.server_errors.saturating_add(part.server_errors);
+                sum.latency_sum_us = sum.latency_sum_us.saturating_add(part.latency_sum_us);
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Routes for RouteService {
+    type RouteLogsStream = BoxStream<'static, Result<pb::RequestRecords, Status>>;
+
+    async fn list_routes(&self, request: Request<pb::ListRoutesRequest>) -> Result<Response<pb::RouteList>, Status> {
+        self.require_manager(&request)?;
+        let request = request.into_inner();
+        if request.awaits_nodes {
+            self.await_nodes().await;
+        }
+        let mut routes = self.list(&request.refs);
+        if request.awaits_nodes {
+            // The list may show a certificate that has arrived during the first wait.
+            self.await_nodes().await;
+        }
+        if request.with_traffic {
+            self.add_traffic(&mut routes).await;
+        }
+        Ok(Response::new(pb::RouteList { routes }))
+    }
+
+    async fn route_logs(
+        &self,
+        request: Request<pb::RouteLogsRequest>,
+    ) -> Result<Response<Self::RouteLogsStream>, Status> {
+        self.require_manager(&request)?;
+        let reader = AccessLogReader::open(self.clone(), request.into_inner()).await?;
+        let batches = stream::unfold(reader, |mut reader| async move { Some((reader.next().await?, reader)) });
+        Ok(Response::new(batches.boxed()))
+    }
+
+    async fn get_edge_settings(
+        &self,
+        request: Request<pb::GetEdgeSettingsRequest>,
+    ) -> Result<Response<pb::EdgeSettings>, Status> {
+        self.require_manager(&request)?;
+        Ok(Response::new(self.store.read().edge_settings()))
+    }
+
+    async fn set_edge_settings(
+        &self,
+        request: Request<pb::EdgeSettings>,
+    ) -> Result<Response<pb::EdgeSettings>, Status> {
+        self.require_manager(&request)?;
+        let edge = request.into_inner();
+        validate::routes::settings(&self.store.read(), &edge)?;
+        let mut cluster = Cluster::clone(self.store.read().cluster().ok_or(ApiError::NoCluster)?);
+        cluster.edge.clone_from(&edge);
+        let changes = vec![Change::PutCluster(Box::new(cluster))];
+        self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(ApiError::Write)?;
+        Ok(Response::new(edge))
+    }
+}

@@ -1,0 +1,52 @@
+//! The routes in the plan of a stack: their conflicts, their secrets, and their moves between services.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::{ObjectId, ObjectKind, Service};
+use skep_proto::pb::{self, StackAction};
+
+use super::draft::StackDraft;
+use crate::store::{Change, check_route_overlap};
+
+impl StackDraft<'_> {
+    /// Refuses a route that two services would have after the deploy. The store permits this, because
+    /// it happens while a route moves.
+    pub(super) fn check_routes(&mut self) {
+        let orphans = self.plan.steps.iter().filter(|step| step.action() == StackAction::Orphan);
+        let orphans: BTreeSet<&str> = orphans.map(|step| step.name.as_str()).collect();
+        let routed = self.wanted.values().map(|(_, spec)| spec).filter(|spec| !spec.routes.is_empty());
+        let (left, requested): (Vec<_>, Vec<_>) = routed.partition(|spec| orphans.contains(spec.name.as_str()));
+        let mut problems = Vec::new();
+        for (position, spec) in requested.iter().enumerate() {
+            if let Err(refusal) = check_route_overlap(spec, requested[..position].iter().copied()) {
+                problems.push((spec.name.to_string(), refusal.to_string()));
+            } else if let Some(old) = left.iter().find(|old| check_route_overlap(spec, [**old].into_iter()).is_err()) {
+                let why = "it is no longer in the files, but still exists; deploy with --prune to remove it";
+                problems.push((spec.name.to_string(), format!("take over a route of service {}: {why}", old.name)));
+            }
+        }
+        for (service, message) in problems {
+            self.problem(&service, message, false);
+        }
+    }
+
+    /// Returns the names of the services that take over a route of `live`.
+    pub(super) fn takers_of_routes(&self, live: &Service) -> Vec<&str> {
+        let keys: BTreeSet<String> = live.spec.routes.iter().map(pb::HttpRoute::key).collect();
+        let specs = self.wanted.values().map(|(_, spec)| spec);
+        let takers = specs.filter(|spec| spec.routes.iter().any(|route| keys.contains(&route.key())));
+        takers.map(|spec| spec.name.as_str()).collect()
+    }
+
+    /// Returns the ids of the secrets that routes use before or after the change. A rollback needs them.
+    pub(super) fn route_secrets(&self) -> BTreeSet<ObjectId> {
+        let specs = self.wanted.values().map(|(_, spec)| spec).chain(self.live.values().map(|live| &live.spec));
+        let names: BTreeSet<&str> = specs.flat_map(|spec| &spec.routes).flat_map(|route| route.secrets()).collect();
+        let created = self.changes.iter().filter_map(|(_, change)| match change {
+            Change::CreateObject { id, spec } if names.contains(spec.name.as_str()) => Some(*id),
+            _ => None,
+        });
+        let stored = names.iter().filter_map(|name| self.state.object_by_name(ObjectKind::Secret, name));
+        stored.map(|secret| secret.id).chain(created).collect()
+    }
+}

@@ -1,0 +1,67 @@
+//! The leader's route table, and the reports of the edges that serve it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use skep_proto::model::{NodeId, NodeState};
+use skep_proto::pb;
+use tokio::sync::{Notify, watch};
+
+use super::Store;
+
+/// The newest report of each node that follows the table.
+pub(crate) type EdgeReports = BTreeMap<NodeId, pb::EdgeReport>;
+
+/// Everything that the edges must know.
+#[derive(Default)]
+pub(crate) struct RouteTable {
+    /// The Raft index at which the table has last changed.
+    pub(crate) generation: u64,
+    /// The items by their keys, each with the generation of its last change.
+    pub(crate) items: BTreeMap<String, (u64, pb::edge_item::Item)>,
+    /// The nodes that accept clients.
+    pub(crate) public: BTreeSet<NodeId>,
+}
+
+impl fmt::Debug for RouteTable {
+    /// Omits the items, because they contain keys.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RouteTable").field("generation", &self.generation).finish_non_exhaustive()
+    }
+}
+
+/// Connects the loop that computes the table with the streams of the nodes.
+#[derive(Debug, Default)]
+pub(crate) struct EdgeBoard {
+    /// `None` unless this manager leads.
+    pub(crate) table: watch::Sender<Option<Arc<RouteTable>>>,
+    /// The Raft index of the state with which the table was last compared.
+    pub(crate) checked: watch::Sender<u64>,
+    /// Asks for another comparison.
+    pub(crate) recheck: Notify,
+    pub(crate) reports: watch::Sender<EdgeReports>,
+}
+
+impl Store {
+    /// Returns the route table and the reports of the edges.
+    pub(crate) fn edges(&self) -> &EdgeBoard {
+        &self.inner.edges
+    }
+
+    /// Waits until each connected node that accepts clients serves what the state had at this Raft
+    /// index. The caller must limit the time.
+    pub(crate) async fn until_edges_have(&self, index: u64) {
+        let board = self.edges();
+        board.recheck.notify_one();
+        drop(board.checked.subscribe().wait_for(|checked| *checked >= index).await);
+        let Some(table) = board.table.borrow().clone() else { return };
+        let is_connected = |id: &NodeId| self.read().node(*id).is_some_and(|it| it.status.state == NodeState::Ready);
+        let mut late: Vec<NodeId> = table.public.iter().copied().filter(is_connected).collect();
+        let have_all = |reports: &EdgeReports| {
+            late.retain(|node| reports.get(node).is_none_or(|report| report.generation < table.generation));
+            late.is_empty()
+        };
+        drop(board.reports.subscribe().wait_for(have_all).await);
+    }
+}
