@@ -41,6 +41,7 @@ mod overlays;
 mod own_registry;
 mod readiness;
 mod recovery;
+mod reference;
 mod refusals;
 mod registry;
 mod releases;
