@@ -25,6 +25,7 @@ use super::image::{
 use super::info::{self, InfoFlags};
 use super::inspect::{self, InspectArguments};
 use super::login::{self, LoginFlags, LogoutFlags};
+use super::machines::add::{self, NodeAddFlags};
 use super::migrate::{self, MigrateCommand};
 use super::network::{self, DoctorFlags, NetworkCommand};
 use super::node::{self, NodeCommand};
@@ -89,6 +90,9 @@ enum Command {
     Logout(LogoutFlags),
     /// Show the versions of the client and the daemon
     Version(VersionFlags),
+    /// Manage swarm nodes
+    #[command(subcommand)]
+    Node(Deferred<NodeGroup>),
     /// Manage networks
     #[command(subcommand)]
     Network(Deferred<NetworkGroup>),
@@ -105,6 +109,15 @@ enum Command {
     Docker(DockerCommand),
     #[command(flatten)]
     Client(ClientCommand),
+}
+
+/// The subcommands of `node`. `add` also works without a daemon.
+#[derive(Debug, Subcommand)]
+enum NodeGroup {
+    /// Install Skep on machines through SSH, and add them to the swarm or found one
+    Add(NodeAddFlags),
+    #[command(flatten)]
+    Client(NodeCommand),
 }
 
 /// The subcommands of `network`. Only `doctor` needs the gRPC API.
@@ -164,9 +177,6 @@ enum ClientCommand {
     /// Manage services
     #[command(subcommand)]
     Service(Deferred<ServiceCommand>),
-    /// Manage swarm nodes
-    #[command(subcommand)]
-    Node(Deferred<NodeCommand>),
     /// Manage the swarm
     #[command(subcommand)]
     Swarm(Deferred<SwarmCommand>),
@@ -237,6 +247,10 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Context(command) => block_on(context::run(&choice, command.into_inner())),
         Command::Logout(flags) => login::logout(&flags),
         Command::Version(flags) => block_on(version::run(&host, &flags)),
+        Command::Node(group) => match group.into_inner() {
+            NodeGroup::Add(flags) => block_on(add::run(&host, &flags)),
+            NodeGroup::Client(command) => block_on(async { node::run(&Daemon::connect(&host).await?, command).await }),
+        },
         Command::Network(group) => match group.into_inner() {
             NetworkGroup::Docker(command) => block_on(network::run(&docker_client(&host)?, command)),
             NetworkGroup::Doctor(flags) => block_on(network::doctor(&host, &flags)),
@@ -275,7 +289,7 @@ fn choose_host(command: &Command, choice: &HostChoice) -> anyhow::Result<String>
     };
     let (host, _) = choice.resolve()?;
     match host.split_once("://") {
-        Some(("ssh", _)) => Err(usage(format!("failed to use an ssh:// host: {why}"))),
+        Some(("ssh" | "ssh+sudo", _)) => Err(usage(format!("failed to use an ssh:// host: {why}"))),
         Some(("tcp" | "https", _)) => Err(usage(format!("failed to use a tcp:// host: {why}, with --context default"))),
         _ => Ok(host),
     }
@@ -312,7 +326,6 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
     let daemon = &Daemon::connect(host).await?;
     match command {
         ClientCommand::Service(command) => service::run(daemon, command.into_inner()).await,
-        ClientCommand::Node(command) => node::run(daemon, command.into_inner()).await,
         ClientCommand::Swarm(command) => swarm::run(daemon, command.into_inner()).await,
         ClientCommand::Registry(command) => crate::registry::run(daemon, command).await,
         ClientCommand::Config(command) => object::run(daemon, ObjectKind::Config, command).await,

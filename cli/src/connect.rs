@@ -81,6 +81,11 @@ impl Daemon {
         Self { channel: metadata().with(name, value).on(self.plain.clone()), ..self.clone() }
     }
 
+    /// Returns the same connection with the rights of the socket, for a daemon that must not get the token.
+    pub(crate) fn without_token(self) -> Self {
+        Self { channel: CallMetadata::default().on(self.plain.clone()), ..self }
+    }
+
     /// Returns the same connection for a command that changes nothing, and so accepts any id prefix.
     pub(crate) fn for_reading(&self) -> Self {
         self.with_metadata(SHORT_IDS_HEADER, "true")
@@ -179,7 +184,9 @@ pub(crate) async fn connect_main(host: &DaemonHost) -> anyhow::Result<UnixStream
 pub(crate) async fn connect_unix(path: &Path, what: &str, question: &str) -> anyhow::Result<UnixStream> {
     UnixStream::connect(path).await.map_err(|error| {
         let advice = match error.kind() {
-            ErrorKind::PermissionDenied => "use sudo, or join the group of `skep daemon --group`".to_owned(),
+            ErrorKind::PermissionDenied => {
+                "use sudo or ssh+sudo://, or join the group of `skep daemon --group`".to_owned()
+            }
             _ => format!("{question} (skep daemon, or skep up)"),
         };
         anyhow!("{error}").context(format!("reach {what} at {}; {advice}", path.display()))

@@ -50,6 +50,10 @@ pub(crate) struct SshHost {
     name: String,
     port: Option<u16>,
     socket: Option<String>,
+    /// Whether the address begins with `ssh+sudo://`, so that root opens the socket.
+    pub uses_sudo: bool,
+    /// The control socket of an open connection to this machine.
+    pub shared: Option<PathBuf>,
 }
 
 impl DaemonHost {
@@ -57,14 +61,15 @@ impl DaemonHost {
     /// If the text is neither the path of a unix socket nor a valid `ssh://` or `tcp://` address.
     pub(crate) fn parse(host: &str) -> anyhow::Result<Self> {
         // Other connections can change one machine, so they must not reach another one by surprise.
-        let is_for_one_machine = |part: &str| ["ssh://", "unix://", "/"].iter().any(|start| part.starts_with(start));
+        let is_for_one_machine =
+            |part: &str| ["ssh://", "ssh+sudo://", "unix://", "/"].iter().any(|start| part.starts_with(start));
         if host.split(',').skip(1).any(|part| part.contains("://")) && host.split(',').any(is_for_one_machine) {
             bail!("use several addresses: all of them must be tcp://HOST:PORT; create a context for each other one");
         }
-        if let Some(rest) = host.strip_prefix("ssh://") {
+        if let Some((scheme @ ("ssh" | "ssh+sudo"), rest)) = host.split_once("://") {
             // The message omits the address, because it may contain a password.
             let invalid = |why| anyhow!("use the ssh address: {why}; write it as ssh://[USER@]HOST[:PORT][/SOCKET]");
-            return SshHost::parse(rest).map(Self::Ssh).map_err(invalid);
+            return Ok(Self::Ssh(SshHost { uses_sudo: scheme != "ssh", ..SshHost::parse(rest).map_err(invalid)? }));
         }
         if let Some(rest) = host.strip_prefix("tcp://").or_else(|| host.strip_prefix("https://")) {
             let invalid = || anyhow!("use the tcp address: write it as tcp://HOST:PORT, and the token in SKEP_TOKEN");
@@ -101,6 +106,8 @@ impl SshHost {
             name: decode(name),
             port: number,
             socket: (path.len() > 1).then(|| decode(path)),
+            uses_sudo: false,
+            shared: None,
         };
         match &host {
             _ if !port.is_empty() && number.is_none() => Err("the port is not a number from 1 to 65535"),
@@ -118,10 +125,29 @@ impl SshHost {
     /// Returns the arguments with which `ssh` runs `skep COMMAND` for this daemon. `command` is not
     /// quoted for the remote shell.
     pub(crate) fn arguments(&self, command: &str) -> Vec<String> {
+        // On some distributions, the PATH of sudo lacks /usr/local/bin.
+        let sudo = if self.uses_sudo { "sudo -n env PATH=/usr/local/bin:/usr/bin:/bin " } else { "" };
+        let socket = self.socket.as_ref().map(|path| format!(" -H 'unix://{path}'")).unwrap_or_default();
+        [self.login(), vec![format!("{sudo}skep{socket} {command}")]].concat()
+    }
+
+    /// Returns the arguments of `ssh` that come before the remote command.
+    pub(crate) fn login(&self) -> Vec<String> {
+        let shared =
+            self.shared.iter().flat_map(|path| ["-oControlMaster=no".to_owned(), format!("-S{}", path.display())]);
         let user = self.user.iter().flat_map(|user| ["-l".to_owned(), user.clone()]);
         let port = self.port.iter().flat_map(|port| ["-p".to_owned(), port.to_string()]);
-        let socket = self.socket.as_ref().map(|path| format!(" -H 'unix://{path}'")).unwrap_or_default();
-        user.chain(port).chain(["--".to_owned(), self.name.clone(), format!("skep{socket} {command}")]).collect()
+        shared.chain(user).chain(port).chain(["--".to_owned(), self.name.clone()]).collect()
+    }
+
+    /// Returns the name or the IP address of the machine.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns this address with the user of another one.
+    pub(crate) fn with_user_of(self, other: &DaemonHost) -> Self {
+        if let DaemonHost::Ssh(other) = other { Self { user: other.user.clone(), ..self } } else { self }
     }
 }
 
@@ -130,7 +156,8 @@ impl fmt::Display for SshHost {
         let user = self.user.as_ref().map(|user| format!("{user}@")).unwrap_or_default();
         let name = if self.name.contains(':') { format!("[{}]", self.name) } else { self.name.clone() };
         let port = self.port.map(|port| format!(":{port}")).unwrap_or_default();
-        write!(f, "ssh://{user}{name}{port}{}", self.socket.as_deref().unwrap_or_default())
+        let scheme = if self.uses_sudo { "ssh+sudo" } else { "ssh" };
+        write!(f, "{scheme}://{user}{name}{port}{}", self.socket.as_deref().unwrap_or_default())
     }
 }
 

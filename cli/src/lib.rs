@@ -48,6 +48,7 @@ mod last_lines;
 pub(crate) mod list;
 pub(crate) mod log;
 pub(crate) mod login;
+mod machines;
 mod migrate;
 pub(crate) mod names;
 pub(crate) mod network;

@@ -18,6 +18,7 @@ use skep_proto::pb;
 use super::connect::Daemon;
 use super::format::units::parse_duration;
 use super::json::id_text;
+use super::machines::upgrade;
 use super::node::{AvailabilityArg, warn_about_two_managers};
 use super::output::{print, print_to_stderr};
 use crate::exit::Exit;
@@ -45,6 +46,8 @@ pub(crate) enum SwarmCommand {
     UnlockKey(lock::UnlockKeyFlags),
     /// Update the swarm
     Update(update::SwarmUpdateFlags),
+    /// Replace Skep on one node after the other, through SSH
+    Upgrade(upgrade::SwarmUpgradeFlags),
 }
 
 /// Flags for the addresses and the availability of the local node.
@@ -167,6 +170,7 @@ pub(crate) async fn run(daemon: &Daemon, command: SwarmCommand) -> anyhow::Resul
         SwarmCommand::Unlock(_) => lock::unlock(daemon).await?,
         SwarmCommand::UnlockKey(flags) => lock::unlock_key(daemon, &flags).await?,
         SwarmCommand::Update(flags) => update::run(daemon, &flags).await?,
+        SwarmCommand::Upgrade(flags) => upgrade::run(daemon, &flags).await?,
     }
     Ok(Exit::Done)
 }

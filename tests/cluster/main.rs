@@ -50,6 +50,7 @@ mod returning_managers;
 mod rights;
 mod rollbacks;
 mod services;
+mod ssh;
 mod stack_sources;
 mod stacks;
 mod stalls;

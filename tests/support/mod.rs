@@ -155,6 +155,14 @@ impl TestNetwork {
 
     /// Adds a machine with a running daemon. Calls `prepare` before the daemon starts.
     pub(crate) fn machine_with(&self, prepare: impl FnOnce(&mut Machine)) -> Machine {
+        let mut machine = self.bare_machine();
+        prepare(&mut machine);
+        machine.start();
+        machine
+    }
+
+    /// Adds a machine without a daemon.
+    pub(crate) fn bare_machine(&self) -> Machine {
         let number = self.machines.fetch_add(1, Ordering::Relaxed) + 1;
         let name = format!("{}-{number}", self.name);
         let address = format!("10.99.0.{}", 10 + number);
@@ -178,11 +186,7 @@ impl TestNetwork {
         let dir = tempfile::tempdir().expect("make a directory for the machine");
         let memory = Some(disk::Disk::small(dir.path(), MEMORY_DISK_MEGABYTES));
         let (hostname, binary) = (format!("m{number}"), PathBuf::from(SKEP));
-        let mut machine =
-            Machine { name, address, hostname, binary, options: Vec::new(), disk: None, memory, dir, daemon: None };
-        prepare(&mut machine);
-        machine.start();
-        machine
+        Machine { name, address, hostname, binary, options: Vec::new(), disk: None, memory, dir, daemon: None }
     }
 
     /// Runs a command in the network that connects the machines, like an external client.

@@ -73,7 +73,8 @@ pub(crate) struct ContextFlags {
     name: String,
 }
 
-fn context_name(text: &str) -> Result<String, &'static str> {
+/// Checks the name of a new context.
+pub(crate) fn context_name(text: &str) -> Result<String, &'static str> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "_.+-".contains(c));
     let is_valid = is_plain && text.starts_with(|c: char| c.is_ascii_alphanumeric());
     is_valid.then(|| text.to_owned()).ok_or("write a letter or a digit, and then letters, digits, '_', '.', '+' or '-'")
@@ -118,12 +119,33 @@ pub(crate) async fn run(choice: &HostChoice, command: ContextCommand) -> anyhow:
         ContextCommand::Use { name } => {
             ContextFile::change(|file| file.get(&name).map(|_| file.current = Some(name.clone())))?;
             print(&format!("{name}\n"))?;
-            for set in ["SKEP_HOST", "SKEP_CONTEXT", "SKEP_TOKEN"].into_iter().filter(|it| variable(it).is_some()) {
-                print_to_stderr(&format!("WARNING: the variable {set} overrides the context; unset it"))?;
-            }
+            warn_about_variables()?;
         }
     }
     Ok(Exit::Done)
+}
+
+fn warn_about_variables() -> anyhow::Result<()> {
+    for set in ["SKEP_HOST", "SKEP_CONTEXT", "SKEP_TOKEN"].into_iter().filter(|it| variable(it).is_some()) {
+        print_to_stderr(&format!("WARNING: the variable {set} overrides the context; unset it"))?;
+    }
+    Ok(())
+}
+
+/// Returns whether no context has this name with another address.
+pub(crate) fn is_free_for(name: &str, host: &str) -> anyhow::Result<bool> {
+    Ok(ContextFile::read()?.get(name).ok().is_none_or(|stored| stored.host == host))
+}
+
+/// Creates a context unless it exists, and makes it the current one.
+pub(crate) fn store_and_use(name: &str, host: &str) -> anyhow::Result<()> {
+    ContextFile::change(|file| {
+        let new = StoredContext { host: host.to_owned(), description: String::new(), token: None };
+        file.contexts.entry(name.to_owned()).or_insert(new);
+        file.current = Some(name.to_owned());
+        Ok(())
+    })?;
+    warn_about_variables()
 }
 
 async fn create(choice: &HostChoice, flags: ContextFlags) -> anyhow::Result<()> {

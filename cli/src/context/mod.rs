@@ -8,4 +8,4 @@ mod command;
 mod store;
 
 pub(crate) use choice::{HostChoice, token};
-pub(crate) use command::{ContextCommand, run};
+pub(crate) use command::{ContextCommand, context_name, is_free_for, run, store_and_use};

@@ -78,7 +78,7 @@ impl DockerClient {
                 let socket = path.with_file_name(SOCKET);
                 socket.exists().then(|| format!("unix://{}", socket.display()))
             }
-            DaemonHost::Ssh(host) => Some(host.to_string()),
+            DaemonHost::Ssh(host) => (!host.uses_sudo).then(|| host.to_string()),
             DaemonHost::Tcp(_) => None,
         }
     }

@@ -97,7 +97,7 @@ fn summary(reports: &[NodeReport], now: Moment) -> (String, Vec<Value>, Vec<Stri
 }
 
 /// Returns one sentence for each fault.
-fn faults(report: &pb::NetworkReport) -> Vec<String> {
+pub(crate) fn faults(report: &pb::NetworkReport) -> Vec<String> {
     let parts = report.parts.iter().filter(|part| !part.problem.is_empty()).map(|part| part.problem.clone());
     parts.chain(report.paths.iter().filter_map(path_fault)).collect()
 }

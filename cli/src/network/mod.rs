@@ -10,4 +10,4 @@ mod create;
 mod doctor;
 
 pub(crate) use command::{NetworkCommand, names, run};
-pub(crate) use doctor::{DoctorFlags, doctor};
+pub(crate) use doctor::{DoctorFlags, doctor, faults};

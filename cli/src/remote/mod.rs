@@ -12,3 +12,5 @@ pub(crate) mod failover;
 pub(crate) mod ssh;
 mod sys;
 pub(crate) mod tcp;
+
+pub(crate) use sys::end_with_parent;

@@ -40,7 +40,7 @@ pub(crate) async fn connect(host: &SshHost, api: DaemonApi) -> anyhow::Result<Un
                 continue;
             }
             Ok(_) => "the login prints text without end".to_owned(),
-            Err(_) => failure(&ended.await??),
+            Err(_) => failure_with_advice(&ended.await??),
         };
         return Err(anyhow!(reason)).with_context(|| format!("reach the skep daemon at {host}"));
     }
@@ -62,11 +62,14 @@ fn spawn(host: &SshHost, api: DaemonApi, stream: UnixStream) -> io::Result<tokio
 }
 
 /// Returns the reason why `ssh` has ended, as one line without control characters.
-fn failure(output: &Output) -> String {
+pub(crate) fn failure(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let last = text.lines().map(str::trim).rfind(|line| !line.is_empty());
-    let reason = last
-        .map_or_else(|| format!("ssh has ended with {}", output.status), |line| line.replace(char::is_control, " "));
+    last.map_or_else(|| format!("ssh has ended with {}", output.status), |line| line.replace(char::is_control, " "))
+}
+
+fn failure_with_advice(output: &Output) -> String {
+    let reason = failure(output);
     match output.status.code() {
         Some(NOT_FOUND) => format!("{reason}; install skep on this node, in a directory of its PATH"),
         _ => reason,

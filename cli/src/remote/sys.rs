@@ -8,7 +8,7 @@ use tokio::process::Command;
 /// Makes the child ignore Ctrl-C, and end together with the calling thread. Commands such as `run`
 /// handle Ctrl-C themselves, and need their connections for that. A process group of its own would
 /// keep the child from asking for a password.
-pub(super) fn end_with_parent(command: &mut Command) {
+pub(crate) fn end_with_parent(command: &mut Command) {
     let prepare = || {
         // SAFETY: ignoring a signal installs no handler.
         unsafe { signal(Signal::SIGINT, SigHandler::SigIgn) }?;

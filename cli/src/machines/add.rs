@@ -1,0 +1,281 @@
+//! The command `node add`, which takes machines into the swarm.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use skep_proto::pb;
+
+use super::connections;
+use super::files::{ProgramFile, ProgramFlags, ProgramKind, choose};
+use super::login::{Login, on_machine, parse_machine, with_result};
+use super::nodes::{self, SSH_LABEL, despite_election, until};
+use crate::connect::{Daemon, HOST_DEFAULT};
+use crate::context::{self, context_name};
+use crate::error::{all, split_results};
+use crate::exit::Exit;
+use crate::format::units::parse_duration;
+use crate::host::{DaemonHost, SshHost};
+use crate::json::id_text;
+use crate::node::{AvailabilityArg, warn_about_two_managers};
+use crate::output::print;
+
+/// Lifetime of the token for one join.
+const TOKEN_LIFE_MS: u64 = 600_000;
+
+const UNCHANGED: &str = "no machine was changed";
+const REPEAT: &str = "correct this, and run the same command again to continue";
+
+/// Flags of `node add`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct NodeAddFlags {
+    /// Add the machines as managers; the first machine of a new swarm is always one
+    #[arg(long)]
+    manager: bool,
+    /// Found another swarm than the current one, and give its context this name
+    #[arg(long, value_name = "NAME", value_parser = context_name)]
+    new_swarm: Option<String>,
+    /// Only install and start the daemon, as a restore or your own `swarm init` needs it
+    #[arg(long, conflicts_with_all = ["manager", "new_swarm", "advertise_addr", "listen_addr", "availability"])]
+    install_only: bool,
+    /// Advertised address: an interface of all machines, or an IP of the first one
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDRESS")]
+    advertise_addr: String,
+    /// Listen address of managers, such as :2379 (default: all addresses, port 2377)
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDRESS")]
+    listen_addr: String,
+    /// Availability of the nodes
+    #[arg(long, value_enum, default_value = "active")]
+    availability: AvailabilityArg,
+    #[command(flatten)]
+    program: ProgramFlags,
+    /// Time for each node to become ready
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
+    timeout: Duration,
+    /// The machines, as ssh://[USER@]HOST[:PORT]; the user is root, or can run sudo without a password
+    #[arg(required = true, value_name = "MACHINE")]
+    machines: Vec<String>,
+}
+
+/// A machine that has passed the check.
+struct CheckedMachine {
+    login: Login,
+    /// The kind of the uploaded file, unless the machine has Skep.
+    missing: Option<ProgramKind>,
+    /// The answer of its daemon, if the machine is in a swarm.
+    member: Option<pb::InfoReply>,
+}
+
+/// Checks all machines, and then adds one after the other.
+///
+/// # Errors
+/// If a machine fails the check, does not become ready, or does not reach the other nodes.
+pub(crate) async fn run(host: &str, flags: &NodeAddFlags) -> anyhow::Result<Exit> {
+    let hosts: Vec<SshHost> = flags.machines.iter().map(|text| parse_machine(text)).collect::<anyhow::Result<_>>()?;
+    let files = flags.program.read()?;
+    let current = if flags.install_only || flags.new_swarm.is_some() { None } else { current_swarm(host).await? };
+    let mut results = Vec::new();
+    for host in hosts {
+        let name = host.name().to_owned();
+        results.push(check(&name, host, &files).await.map_err(|error| on_machine(&name, &error)));
+    }
+    let (mut machines, errors) = split_results(results);
+    all(errors).map_err(|error| with_result(&error, UNCHANGED))?;
+    if !flags.install_only {
+        let cluster = current.as_ref().map(|(_, id)| id.as_slice());
+        check_membership(&machines, cluster, flags).map_err(|error| with_result(&error, UNCHANGED))?;
+    }
+    for machine in &mut machines {
+        let installed = install(machine, flags).await;
+        installed.map_err(|error| with_result(&on_machine(&machine.login.name, &error), REPEAT))?;
+    }
+    if !flags.install_only {
+        let logins = machines.into_iter().map(|machine| machine.login).collect();
+        join_all(current.map(|(swarm, _)| swarm), logins, flags).await.map_err(|error| with_result(&error, REPEAT))?;
+    }
+    Ok(Exit::Done)
+}
+
+/// Returns a manager and the id of its swarm, or `None` if the user has no swarm. A swarm that does not
+/// answer is an error, because a second one must not replace it by surprise.
+async fn current_swarm(host: &str) -> anyhow::Result<Option<(Daemon, Vec<u8>)>> {
+    let is_absent = |path: &str| Path::new(path).try_exists().is_ok_and(|exists| !exists);
+    let is_default = host == HOST_DEFAULT;
+    if is_default && is_absent(host.trim_start_matches("unix://")) && is_absent("/var/lib/skep/swarm.json") {
+        return Ok(None);
+    }
+    let found = async {
+        let swarm = Daemon::connect(host).await?;
+        let info = swarm.local().info(pb::InfoRequest {}).await?.into_inner();
+        if is_default && info.swarm() == pb::SwarmState::Inactive {
+            return Ok(None);
+        }
+        let cluster = swarm.control().get_cluster(pb::Empty {}).await?.into_inner().cluster.unwrap_or_default();
+        ensure!(!cluster.worker_token.is_empty(), "add nodes: this needs the role admin; use another token");
+        join_address(&swarm).await?;
+        anyhow::Ok(Some((swarm, info.cluster_id)))
+    };
+    found.await.map_err(|error| with_result(&error, "to found another swarm instead, add --new-swarm NAME"))
+}
+
+async fn join_address(swarm: &Daemon) -> anyhow::Result<String> {
+    let address = nodes::list(swarm).await?.pop().and_then(|leader| leader.manager).context("find the leader")?;
+    let is_loopback = address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
+    ensure!(
+        !is_loopback,
+        "add nodes: no other machine reaches the leader at {address}; restart it with --advertise-addr"
+    );
+    Ok(address)
+}
+
+async fn check(name: &str, host: SshHost, files: &[ProgramFile]) -> anyhow::Result<CheckedMachine> {
+    print(&format!("{name}: checking the machine\n"))?;
+    let mut login = Login::open(name, DaemonHost::Ssh(host)).await?;
+    let info = login.info().await.ok();
+    match &info {
+        Some(info) => login.require_unit(info)?,
+        None => ensure!(
+            !login.facts.has("member"),
+            "use the machine: /var/lib/skep belongs to a node of a swarm, but no daemon answers; start its daemon first"
+        ),
+    }
+    let mut missing = None;
+    if !login.facts.has("unit") {
+        let file = choose(files, &login.facts)?;
+        login.upload(file).await?;
+        missing = Some(file.kind);
+    }
+    let member = info.filter(|info| !info.node_id.is_empty() || login.facts.has("member"));
+    if member.is_none() {
+        login.check().await?;
+    }
+    Ok(CheckedMachine { login, missing, member })
+}
+
+/// Refuses machines of another swarm. Without a current swarm, the first machine decides.
+fn check_membership(machines: &[CheckedMachine], current: Option<&[u8]>, flags: &NodeAddFlags) -> anyhow::Result<()> {
+    let first = &machines[0];
+    let cluster = current.or(first.member.as_ref().filter(|info| info.manager).map(|info| info.cluster_id.as_slice()));
+    for CheckedMachine { login, member, .. } in machines {
+        let Some(info) = member else { continue };
+        let why = if info.swarm() != pb::SwarmState::Active {
+            "it is in a swarm, but is locked or has an error; see `skep info` there"
+        } else if cluster.is_none() {
+            "it is in a swarm; name a manager of this swarm first, or run `skep swarm leave` there"
+        } else if cluster != Some(info.cluster_id.as_slice()) {
+            "it is in another swarm; run `skep swarm leave` there first"
+        } else if flags.manager && !info.manager {
+            "it is a worker of this swarm; use `skep node promote`"
+        } else {
+            continue;
+        };
+        bail!("add {}: {why}", login.name);
+    }
+    let name = flags.context_for(&first.login);
+    ensure!(
+        current.is_some() || context::is_free_for(&name, &first.login.address())?,
+        "create the context {name}: it exists with another address; choose a name with --new-swarm"
+    );
+    Ok(())
+}
+
+async fn install(machine: &mut CheckedMachine, flags: &NodeAddFlags) -> anyhow::Result<()> {
+    if let Some(kind) = machine.missing {
+        machine.login.run(&format!("install_{}", kind.word())).await.context("install Skep")?;
+    }
+    machine.login.run("start").await.context("start the daemon")?;
+    let login = &machine.login;
+    let version = until(flags.timeout, || login.info()).await?.version;
+    match machine.missing {
+        Some(_) => login.say(format!("installed Skep {version} at {}", login.address())),
+        None => login.say(format!("keeps its Skep {version}; `skep swarm upgrade` replaces it")),
+    }
+}
+
+async fn join_all(current: Option<Daemon>, logins: Vec<Login>, flags: &NodeAddFlags) -> anyhow::Result<()> {
+    let swarm = match current {
+        Some(swarm) => swarm,
+        None => found(&logins[0], flags).await.map_err(|error| on_machine(&logins[0].name, &error))?,
+    };
+    let mut added = Vec::new();
+    for login in logins {
+        let id =
+            join(&swarm, &login, added.is_empty(), flags).await.map_err(|error| on_machine(&login.name, &error))?;
+        added.push((login, id));
+    }
+    connections::test(&swarm, &mut added, flags.timeout).await?;
+    warn_about_two_managers(&swarm).await
+}
+
+async fn found(login: &Login, flags: &NodeAddFlags) -> anyhow::Result<Daemon> {
+    let swarm = login.daemon().await?;
+    if !login.info().await?.manager {
+        let request = pb::SwarmInitRequest {
+            listen_addr: flags.listen_addr.clone(),
+            advertise_addr: flags.advertise_addr.clone(),
+            availability: flags.availability.to_proto().into(),
+            ..Default::default()
+        };
+        let reply = swarm.local().swarm_init(request).await?.into_inner();
+        login.say(format!("founded a swarm at {}", reply.advertise_addr))?;
+    }
+    let name = flags.context_for(login);
+    context::store_and_use(&name, &login.address())?;
+    login.say(format!("commands use this swarm from now on, through the context {name}"))?;
+    Ok(swarm)
+}
+
+/// Makes the machine a ready node, and returns its id.
+async fn join(swarm: &Daemon, login: &Login, is_first: bool, flags: &NodeAddFlags) -> anyhow::Result<Vec<u8>> {
+    let mut id = login.info().await?.node_id;
+    if id.is_empty() {
+        let role = if flags.manager { pb::NodeRole::Manager } else { pb::NodeRole::Worker };
+        let remote = until(flags.timeout, || join_address(swarm)).await?;
+        login.say(format!("joining at {remote}"))?;
+        let token = pb::TokenRequest { role: role.into(), valid_for_ms: TOKEN_LIFE_MS, uses: 1 };
+        let created = despite_election(|| async { swarm.control().create_token(token).await }).await??;
+        let request = pb::SwarmJoinRequest {
+            remote,
+            token: created.into_inner().token,
+            listen_addr: flags.listen_addr.clone(),
+            advertise_addr: if is_first || !flags.advertises_ip() {
+                flags.advertise_addr.clone()
+            } else {
+                String::new()
+            },
+            availability: flags.availability.to_proto().into(),
+            ..Default::default()
+        };
+        id = login.daemon().await?.local().swarm_join(request).await?.into_inner().node_id;
+    }
+    until(flags.timeout, || store_address(swarm, &id, login.address())).await?;
+    until(flags.timeout, || nodes::examine(swarm, &id)).await?;
+    let info = login.info().await?;
+    login.say(format!("ready as the {} {}", if info.manager { "manager" } else { "worker" }, info.hostname))?;
+    Ok(id)
+}
+
+async fn store_address(swarm: &Daemon, id: &[u8], address: String) -> anyhow::Result<()> {
+    let entry = swarm.control().get_node(pb::RefRequest { r#ref: id_text(id) }).await?.into_inner();
+    let node = entry.node.unwrap_or_default();
+    let mut spec = node.spec.unwrap_or_default();
+    if spec.labels.insert(SSH_LABEL.to_owned(), address.clone()) != Some(address) {
+        let version = node.meta.unwrap_or_default().version;
+        swarm.control().update_node(pb::UpdateNodeRequest { r#ref: id_text(id), version, spec: Some(spec) }).await?;
+    }
+    Ok(())
+}
+
+impl NodeAddFlags {
+    fn context_for(&self, first: &Login) -> String {
+        let hostname = context_name(first.facts.get("hostname")).ok();
+        self.new_swarm.clone().or(hostname).unwrap_or_else(|| "swarm".to_owned())
+    }
+
+    fn advertises_ip(&self) -> bool {
+        let text = &self.advertise_addr;
+        text.parse::<SocketAddr>().is_ok() || text.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok()
+    }
+}

@@ -1,0 +1,155 @@
+//! Tests `node add` and `swarm upgrade` with a real sshd, sudo and dpkg.
+
+pub(crate) mod site;
+
+use site::{SshMachine, SshSite};
+
+use crate::support::{ELECTION, SOON, busybox_tar, can_run, wait_for, wait_for_value};
+
+/// Founds a swarm in which a pause of the test machine causes no election.
+const INIT: &str = "swarm init --raft-election 4s --dispatcher-heartbeat 2s";
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    assert!(parts.iter().all(|part| text.contains(part)), "{parts:?} is not in:\n{text}");
+}
+
+fn daemon_pids(site: &SshSite) -> Vec<String> {
+    site.servers.iter().map(|server| server.sh("cat /run/skep.pid").ok()).collect()
+}
+
+/// Installs a binary that differs from the tested one.
+fn install_by_hand(server: &SshMachine, binary: &str) {
+    server.sh(&format!("install -D {binary} /usr/local/bin/skep; echo >>/usr/local/bin/skep")).ok();
+    server.sh("cp /in/skep.service /etc/systemd/system; systemctl start skep.service").ok();
+}
+
+#[test]
+fn bare_machines_become_a_swarm_once_their_ports_are_open() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(2);
+    let rules = "type filter hook input priority 0; udp dport 4789 drop; tcp dport 7946 reject with icmp type admin-prohibited;";
+    site.servers[1].sh(&format!("nft 'table ip wall {{ chain input {{ {rules} }}; }}'")).ok();
+    let add = "skep node add ssh://ann@10.99.0.11 ssh://10.99.0.12";
+    assert_has(&site.operator.sh(add).refused(1), &["4789/udp", "10.99.0.12 on 7946/tcp"]);
+    assert_eq!(site.servers[0].sh("grep -c Accepted /run/sshd.log").ok(), "1\n");
+
+    let before = daemon_pids(&site);
+    site.servers[1].sh("nft delete table ip wall").ok();
+    assert_has(&site.operator.sh(add).ok(), &["10.99.0.12: reaches the other nodes"]);
+    assert_eq!(daemon_pids(&site), before);
+    let state = "skep context show; skep service ls -q; skep node ls --format '{{.Hostname}}:{{.ManagerStatus}}'";
+    assert_eq!(site.operator.sh(state).ok(), "m1\nm1:Leader\nm2:\n");
+    assert_has(&site.operator.sh("skep node inspect m1").ok(), &["ssh+sudo://ann@10.99.0.11"]);
+}
+
+#[test]
+fn failed_check_leaves_all_machines_untouched() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(3);
+    site.servers[1].sh("echo 'mtus: 1400' >>/etc/skep/daemon.yaml").ok();
+    site.servers[2].sh("printf '#!/bin/sh\necho riscv64\n' | install /dev/stdin /usr/local/sbin/uname").ok();
+    let files =
+        |server: &SshMachine| server.sh("find /usr/local /etc/skep /etc/systemd /var/lib/skep | sort | cksum").out;
+    let before: Vec<String> = site.servers.iter().map(files).collect();
+    let add = "skep node add 10.99.0.11 ann@10.99.0.12 10.99.0.13 bob@10.99.0.11 10.99.0.11:23";
+    let reasons =
+        ["\"mtus\" is unknown", "for riscv64", "sudo without a password", "refused", "no machine was changed"];
+    assert_has(&site.operator.sh(add).refused(1), &reasons);
+    wait_for_value("the files", before, || site.servers.iter().map(files).collect::<Vec<_>>());
+    assert_eq!(site.operator.sh("skep context show").ok(), "default\n");
+}
+
+#[test]
+fn machine_of_another_swarm_must_leave_it_first() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(2);
+    site.operator.sh("skep node add --install-only 10.99.0.11 10.99.0.12").ok();
+    site.servers.iter().for_each(|server| drop(server.sh(&format!("skep {INIT}")).ok()));
+    let add = "skep node add --manager 10.99.0.11 10.99.0.12";
+    assert_has(&site.operator.sh(add).refused(1), &["10.99.0.12: it is in another swarm"]);
+    site.servers[1].sh("skep swarm leave --force").ok();
+    assert_has(&site.operator.sh(add).ok(), &["ready as the manager m2"]);
+}
+
+/// `SKEP_TEST_OLD_BINARY` is the binary before the upgrade.
+#[test]
+fn upgrade_keeps_all_tasks_and_answers_all_requests() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(3);
+    let old = std::env::var_os("SKEP_TEST_OLD_BINARY");
+    let copied = old.map(|path| std::fs::copy(path, site.shared.path().join("old")).unwrap());
+    busybox_tar(&site.shared.path().join("box.tar"));
+    let first = &site.servers[0];
+    for server in &site.servers {
+        install_by_hand(server, if copied.is_some() { "/in/old" } else { "/in/skep" });
+        server.sh("skep import /in/box.tar box").ok();
+    }
+    first.sh(&format!("skep {INIT} --autolock; skep swarm join-token -q manager >/in/token")).ok();
+    for server in &site.servers[1..] {
+        server.sh("skep swarm join --token $(cat /in/token) 10.99.0.11:2377").ok();
+    }
+    first.sh("skep service create --no-resolve-image --update-monitor 1ms --name web --mode global -p 8080:80 box httpd -f -h /etc").ok();
+    let tasks = || {
+        wait_for("a leader", SOON, || {
+            first.sh("skep service ps web --format '{{.ID}} {{.DesiredState}}'").ok_unless(ELECTION)
+        })
+    };
+    wait_for_value("the tasks", 3, || tasks().lines().count());
+    let before = tasks();
+    let ask = "curl -fsS --fail-early -m 30 'http://10.99.0.[11-13]:8080/group' >/dev/null";
+    wait_for_value("the port", 0, || site.operator.sh(ask).code);
+
+    let upgrade = "skep -H ssh+sudo://ann@10.99.0.11 swarm upgrade --monitor 1s";
+    let clients = format!("for n in $(seq 3000); do {ask}; [ ! -e /tmp/end ] || exit 0; sleep 0.2; done");
+    let script = format!("({clients}) & code=0; {upgrade} || code=$?; touch /tmp/end; wait $!; exit $code");
+    assert_has(&site.operator.sh(&script).ok(), &["Upgraded 3 of 3 nodes."]);
+    assert_eq!(tasks(), before);
+    site.servers.iter().for_each(|server| drop(server.sh("cmp /in/skep /proc/$(cat /run/skep.pid)/exe").ok()));
+    assert_has(&site.operator.sh(upgrade).ok(), &["Upgraded 0 of 3 nodes."]);
+}
+
+#[test]
+fn upgrade_stops_at_a_daemon_that_does_not_start_and_restores_it() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(2);
+    site.servers.iter().for_each(|server| install_by_hand(server, "/in/skep"));
+    site.servers[0].sh(&format!("skep {INIT}")).ok();
+    site.operator.sh("skep node add 10.99.0.11 ann@10.99.0.12").ok();
+    let before = daemon_pids(&site);
+    site.servers[1].sh("touch /run/fail-once").ok();
+    assert_has(&site.operator.sh("skep swarm upgrade").refused(1), &["m2: ", "the previous one runs again"]);
+    assert_eq!(daemon_pids(&site)[0], before[0]);
+    site.servers[1].sh("{ cat /in/skep; echo; } | cmp - /proc/$(cat /run/skep.pid)/exe").ok();
+}
+
+#[test]
+fn only_a_package_upgrades_a_package() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(1);
+    let build = r"cd /tmp; install -D /in/skep p/usr/bin/skep; mkdir -p p/DEBIAN p/etc/systemd/system
+        sed s,/local,, /in/skep.service >p/etc/systemd/system/skep.service
+        for version in 1 2; do
+          printf 'Package: skep\nVersion: %s\nArchitecture: all\nMaintainer: none\nDescription: test\n' $version >p/DEBIAN/control
+          echo >>p/usr/bin/skep; dpkg-deb -Znone --build p /in/$version.deb
+        done";
+    site.operator.sh(build).ok();
+    site.operator.sh("skep node add --package /in/1.deb ann@10.99.0.11").ok();
+    assert_has(&site.operator.sh("skep swarm upgrade").refused(1), &["add --package", "no node was changed"]);
+    // On the node itself, the command needs no SSH.
+    let server = &site.servers[0];
+    server.sh("rm /root/.ssh/id_ed25519; skep swarm upgrade --monitor 0s --package /in/2.deb").ok();
+    assert_eq!(server.sh("cmp /usr/bin/skep /proc/$(cat /run/skep.pid)/exe; dpkg-query -W skep").ok(), "skep\t2\n");
+}

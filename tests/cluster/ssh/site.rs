@@ -1,0 +1,78 @@
+//! Bare machines with a real sshd, and the machine of their operator. `boot` describes them.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::{fs, thread};
+
+use crate::support::{CommandResult, Machine, SKEP, TestNetwork};
+
+const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
+
+/// A machine with its own root directory, processes and hostname.
+pub(crate) struct SshMachine {
+    process: Child,
+    first_pid: String,
+    machine: Machine,
+}
+
+impl SshMachine {
+    fn boot(network: &TestNetwork, shared: &Path) -> Self {
+        let machine = network.bare_machine();
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net=/run/netns/{}", machine.name));
+        command.args(["unshare", "--mount", "--uts", "--pid", "--kill-child"]);
+        command.arg(format!("{REPOSITORY}/tests/cluster/ssh/boot")).arg(machine.scratch("disk")).arg(shared);
+        command.args([&machine.hostname, &machine.name]);
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let line = BufReader::new(process.stdout.take().unwrap()).lines().next();
+        assert_eq!(line.expect("the machine boots").unwrap(), "up");
+        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", process.id())).unwrap();
+        Self { process, first_pid: children.trim().to_owned(), machine }
+    }
+
+    /// Runs a script as root.
+    pub(crate) fn sh(&self, script: &str) -> CommandResult {
+        let mut command = Command::new("nsenter");
+        command.env_clear().env("HOME", "/root");
+        command.env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        command.args(["--target", &self.first_pid, "--mount", "--net", "--uts", "--pid", "sh", "-ec", script]);
+        let result = CommandResult::of(command.output().unwrap());
+        println!("{}# {script}\n{}{}", self.machine.hostname, result.out, result.err);
+        result
+    }
+}
+
+impl Drop for SshMachine {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            self.sh("tail -n 20 /run/skep.log /run/sshd.log");
+        }
+        // This closes the input of the first process.
+        let _ = self.process.wait();
+    }
+}
+
+/// The servers m1, m2, … at 10.99.0.11, 10.99.0.12, …. Only the operator's machine has `skep`. All
+/// machines see this binary as /in/skep, and the unit as /in/skep.service.
+pub(crate) struct SshSite {
+    pub(crate) servers: Vec<SshMachine>,
+    pub(crate) operator: SshMachine,
+    pub(crate) shared: tempfile::TempDir,
+    _network: TestNetwork,
+}
+
+impl SshSite {
+    pub(crate) fn new(servers: usize) -> Self {
+        let network = TestNetwork::new();
+        let shared = tempfile::tempdir().unwrap();
+        let script = r#""$0/tests/cluster/ssh/prepare"; cp "$0/deploy/systemd/skep.service" .
+                        strip -o skep "$1"; ssh-keygen -q -t ed25519 -N '' -f key"#;
+        let prepared = Command::new("sh").args(["-ec", script, REPOSITORY, SKEP]).current_dir(&shared).output();
+        CommandResult::of(prepared.unwrap()).ok();
+        let servers = (0..servers).map(|_| SshMachine::boot(&network, shared.path())).collect();
+        let operator = SshMachine::boot(&network, shared.path());
+        operator.sh("ln -s /in/skep /usr/local/sbin/skep").ok();
+        Self { servers, operator, shared, _network: network }
+    }
+}
