@@ -13,6 +13,7 @@ use skep_proto::pb::authority_client::AuthorityClient;
 use skep_proto::pb::cluster_images_client::ClusterImagesClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
+use skep_proto::pb::certificates_client::CertificatesClient;
 use skep_proto::pb::rights_client::RightsClient;
 use skep_proto::pb::secret_import_client::SecretImportClient;
 use skep_proto::pb::tunnels_client::TunnelsClient;
@@ -119,6 +120,11 @@ impl Daemon {
     /// Returns a client for tokens and the audit log.
     pub(crate) fn rights(&self) -> RightsClient<DaemonChannel> {
         RightsClient::new(self.channel())
+    }
+
+    /// Returns a client for the certificates of routes.
+    pub(crate) fn certificates(&self) -> CertificatesClient<DaemonChannel> {
+        CertificatesClient::new(self.channel())
     }
 
     /// Returns a client that opens tunnels to tasks.

@@ -3,6 +3,7 @@
 //! [`token`] manages the join tokens. [`ca`] manages the root certificate. [`lock`] manages the
 //! unlock key. [`update`] changes the settings of the swarm.
 
+mod acme;
 mod ca;
 mod lock;
 mod notify;

@@ -11,7 +11,7 @@ use skep_manager::store::Store;
 use skep_manager::{ApiTokens, LocalApi, Manager};
 use skep_proto::model::{ApiToken, BearerToken, Cluster};
 use skep_proto::pb::{
-    authority_server, cluster_images_server, control_server, rights_server, routes_server, tunnels_server,
+    authority_server, certificates_server, cluster_images_server, control_server, rights_server, routes_server, tunnels_server,
     volumes_server,
 };
 use skep_proto::reason::Reason;
@@ -24,10 +24,11 @@ use tonic::codegen::{Service, http};
 use crate::leader_contact::{self, LeaderContact};
 
 /// The gRPC services of a manager that are available on the local socket.
-const SERVICES: [&str; 7] = [
+const SERVICES: [&str; 8] = [
     rights_server::SERVICE_NAME,
     routes_server::SERVICE_NAME,
     control_server::SERVICE_NAME,
+    certificates_server::SERVICE_NAME,
     cluster_images_server::SERVICE_NAME,
     authority_server::SERVICE_NAME,
     tunnels_server::SERVICE_NAME,

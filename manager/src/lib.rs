@@ -15,6 +15,7 @@
 //! - [`scheduler`] assigns tasks to nodes.
 //! - [`dispatcher`] sends each agent its tasks and receives its reports.
 //! - `routes` tells the edges which tasks answer for which host.
+//! - `certificates` orders and renews the certificates of routes.
 //! - [`stack`] finishes deploys, which change groups of services together.
 //! - [`volumes`] moves volumes between nodes.
 //!
@@ -38,6 +39,7 @@
 //! - [`rate_limit`]: limits on how often each caller may cause work.
 //! - [`proof`]: lets a manager prove that it holds the cluster state.
 //! - [`edge_identity`]: the keys for traffic between the edges.
+//! - `site_certificate`: reads and checks the certificate of a site.
 //! - [`sys`]: the clock and random numbers, for the files that do I/O.
 //!
 //! The daemon uses [`Manager`].
@@ -49,6 +51,7 @@ pub mod autoscaler;
 pub mod balance;
 pub mod ca;
 pub mod caller;
+mod certificates;
 pub mod dispatcher;
 #[doc(hidden)]
 pub mod edge_identity;
@@ -73,6 +76,7 @@ pub mod rate_limit;
 mod routes;
 pub mod run;
 pub mod scheduler;
+mod site_certificate;
 #[doc(hidden)]
 pub mod stack;
 pub mod status;

@@ -15,6 +15,7 @@ use crate::api::ApiError;
 use crate::api::lookup::LookupError;
 use crate::ca::CaError;
 use crate::caller::CallerError;
+use crate::certificates::CertificateCallError;
 use crate::dispatcher::DispatchError;
 use crate::forward::ForwardError;
 use crate::guard::GuardError;
@@ -96,6 +97,18 @@ impl From<CaError> for Status {
             CaError::Root(_) | CaError::Sign { .. } | CaError::Key(_) => Code::Internal,
             CaError::Caller(error) => return (*error).into(),
             CaError::Write(error) => propose_code(error),
+        };
+        status(code, &error)
+    }
+}
+
+impl From<CertificateCallError> for Status {
+    fn from(error: CertificateCallError) -> Self {
+        let code = match &error {
+            CertificateCallError::Setting { .. } => Code::InvalidArgument,
+            CertificateCallError::NoHost(_) => Code::NotFound,
+            CertificateCallError::NotNow { .. } => Code::FailedPrecondition,
+            CertificateCallError::Write(error) => propose_code(error),
         };
         status(code, &error)
     }

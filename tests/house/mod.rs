@@ -176,6 +176,7 @@ fn manager_components_do_not_depend_on_each_other() {
         "autoscaler",
         "dispatcher",
         "ca",
+        "certificates",
         "api",
         "guard",
         "images",

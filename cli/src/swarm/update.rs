@@ -33,6 +33,8 @@ pub(crate) struct SwarmUpdateFlags {
     /// certificate
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     cert_expiry: Option<Duration>,
+    #[command(flatten)]
+    acme: super::acme::AcmeFlags,
     /// Whether autolock is enabled; if so, a restarted manager needs an unlock key
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
@@ -56,6 +58,9 @@ pub(crate) struct SwarmUpdateFlags {
 pub(super) async fn run(daemon: &Daemon, flags: &SwarmUpdateFlags) -> anyhow::Result<()> {
     if !flags.changes_anything() {
         return Err(usage("failed to update the swarm: no change was given; see `skep swarm update --help`"));
+    }
+    if flags.acme.is_given() {
+        flags.acme.apply(daemon).await?;
     }
     if let Some(value) = &flags.notify {
         super::notify::set(daemon, value).await?;
@@ -87,6 +92,7 @@ async fn change(daemon: &Daemon, flags: &SwarmUpdateFlags) -> anyhow::Result<()>
 impl SwarmUpdateFlags {
     fn changes_anything(&self) -> bool {
         self.dispatcher_heartbeat.is_some()
+            || self.acme.is_given()
             || self.daemon_grace_period.is_some()
             || self.task_history_limit.is_some()
             || self.notify.is_some()

@@ -3,7 +3,7 @@
 
 use skep_proto::model::{NodeId, NodeRole};
 use skep_proto::pb::{
-    audit_intake_server, authority_server, ca_server, cluster_images_server, control_server, membership_server,
+    audit_intake_server, authority_server, ca_server, certificates_server, cluster_images_server, control_server, membership_server,
     rights_server, routes_server, tunnels_server, volumes_server,
 };
 
@@ -52,7 +52,8 @@ pub fn needs_leader(path: &str) -> bool {
         routes_server::SERVICE_NAME,
         authority_server::SERVICE_NAME,
         ca_server::SERVICE_NAME,
-        cluster_images_server::SERVICE_NAME,
+        certificates_server::SERVICE_NAME,
+    cluster_images_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
         membership_server::SERVICE_NAME,
         tunnels_server::SERVICE_NAME,
@@ -84,7 +85,8 @@ pub fn allows_stale_read(path: &str) -> bool {
 #[must_use]
 pub fn needs_linearizable_read(path: &str) -> bool {
     [
-        cluster_images_server::SERVICE_NAME,
+        certificates_server::SERVICE_NAME,
+    cluster_images_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
         rights_server::SERVICE_NAME,
         routes_server::SERVICE_NAME,
@@ -116,7 +118,8 @@ pub fn check_caller(caller: Caller, path: &str) -> Result<(), CallerError> {
     let is_managers = [
         rights_server::SERVICE_NAME,
         routes_server::SERVICE_NAME,
-        cluster_images_server::SERVICE_NAME,
+        certificates_server::SERVICE_NAME,
+    cluster_images_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
         authority_server::SERVICE_NAME,
         tunnels_server::SERVICE_NAME,

@@ -94,6 +94,8 @@ impl ChangeCheck<'_> {
             | Change::SetUpdateStatus { service, .. }
             | Change::SetJobStatus { service, .. }
             | Change::SetMoveStatus { service, .. } => own(*service),
+            // The filter of the call has checked the host.
+            Change::SetCertificates(change) if change.0.issuers.is_none() => Ok(()),
             Change::CreateTask(task) => own(task.service),
             Change::SetDesired { task, .. } => state.task(*task).map_or(Ok(()), |task| own(task.service)),
             Change::RemoveService { service, .. } => own(*service).and_then(|()| self.deployer("remove a service")),

@@ -111,6 +111,7 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
             None,
             if it.0.url.is_empty() { "notifications off" } else { "URL for notifications" },
         )),
+        Change::SetCertificates(change) => certificate_part(state, &change.0),
         Change::SetVolumeMove(it) => {
             let way = format!("from {} to {}", hostname(state, it.source), hostname(state, it.target));
             Some(about(format!("volume {}", it.volumes.join(",")), None, way))
@@ -125,6 +126,15 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
         Change::RemoveApiToken(id) => Some(about(format!("token {}", state.api_token(*id)?.name), None, "removed")),
         _ => None,
     }
+}
+
+fn certificate_part(state: &State, update: &skep_proto::pb::CertificateUpdate) -> Option<AuditRecord> {
+    if let Some(acme) = update.issuers.as_ref().and_then(|issuers| issuers.acme.as_ref()) {
+        return Some(about("swarm".to_owned(), None, format!("settings of ACME {}", acme.directory)));
+    }
+    let host = update.hosts.first()?.host.as_str();
+    let (service, _) = state.routes().find(|(_, route)| route.hosts().any(|it| it == host))?;
+    Some(about(format!("host {host}"), stack_of(&service.spec.labels), "new try"))
 }
 
 fn data_choice(claim: &crate::store::DataClaim) -> String {

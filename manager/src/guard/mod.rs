@@ -31,6 +31,7 @@ mod rules;
 mod scope;
 mod service;
 mod short_ids;
+mod site_secrets;
 #[cfg(test)]
 mod tests;
 

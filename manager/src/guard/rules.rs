@@ -67,6 +67,9 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/WatchStack" => View, stack_ref, stack_progress;
         "Volumes/ListClusterVolumes" => View, _, volumes;
         "Volumes/ListVolumeMoves" => View, _, volume_moves;
+        "Certificates/GetCertificateSettings" => View, _, _;
+        "Certificates/RetryCertificate" => Operate, certificate_host, _;
+        "Certificates/UpdateAcme" => Admin, _, _;
         "Control/ServiceLogs" => Logs, logs, _;
         "Routes/ListRoutes" => View, _, listed_routes;
         "Routes/GetEdgeSettings" => View, _, _;

@@ -145,6 +145,15 @@ pub(super) fn service_ref(scope: &Scope<'_>, request: &mut pb::RefRequest) -> De
     Ok(Passage::Unchanged)
 }
 
+pub(super) fn certificate_host(scope: &Scope<'_>, request: &mut pb::RetryCertificateRequest) -> Decision {
+    let host = skep_proto::model::route::plain_host(&request.host);
+    let mut own = scope.state.routes().filter(|(service, _)| scope.owns_service(&service.spec));
+    if !own.any(|(_, route)| route.hosts().any(|it| it == host)) {
+        scope.require_stack(None, "host", &host)?;
+    }
+    Ok(Passage::Unchanged)
+}
+
 /// Checks a request whose first field names a stack.
 pub(super) fn stack_ref(scope: &Scope<'_>, request: &mut pb::RefRequest) -> Decision {
     if request.r#ref.is_empty() && !scope.rights.covers(None) {

@@ -105,6 +105,7 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) ->
     loops.spawn(membership::run::remove_unconnected_nodes(store.clone(), token.clone()));
     loops.spawn(membership::run::feature_level::run(store.clone(), Arc::clone(&context.consensus), token.clone()));
     loops.spawn(ca::run::rotation::run(store.clone(), token.clone()));
+    loops.spawn(crate::certificates::run(store.clone(), token.clone()));
     loops.spawn(stack::run::run(store.clone(), token.clone()));
     loops.spawn(crate::routes::run(store.clone(), token.clone()));
     loops.spawn(allocator::run(store.clone(), token.clone()));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use skep_proto::pb::audit_intake_server::AuditIntakeServer;
 use skep_proto::pb::authority_server::AuthorityServer;
 use skep_proto::pb::ca_server::CaServer;
+use skep_proto::pb::certificates_server::CertificatesServer;
 use skep_proto::pb::cluster_images_server::ClusterImagesServer;
 use skep_proto::pb::control_server::ControlServer;
 use skep_proto::pb::dispatcher_server::DispatcherServer;
@@ -107,6 +108,7 @@ impl ManagerServer {
             rights: RightsServer::new(guard.clone()),
             audit: AuditIntakeServer::new(guard.clone()),
             ca: CaServer::new(ca),
+            certificates: CertificatesServer::new(crate::certificates::CertificateService(store.clone())),
             control: ControlServer::new(control),
             dispatcher: DispatcherServer::new(dispatcher.clone()),
             images: ClusterImagesServer::new(images.clone()),

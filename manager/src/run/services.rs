@@ -13,6 +13,7 @@ use http::{Request, Response};
 use skep_proto::pb::audit_intake_server::{self, AuditIntakeServer};
 use skep_proto::pb::authority_server::{self, AuthorityServer};
 use skep_proto::pb::ca_server::{self, CaServer};
+use skep_proto::pb::certificates_server::{self, CertificatesServer};
 use skep_proto::pb::cluster_images_server::{self, ClusterImagesServer};
 use skep_proto::pb::control_server::{self, ControlServer};
 use skep_proto::pb::dispatcher_server::{self, DispatcherServer};
@@ -36,6 +37,7 @@ use tower::Service;
 use crate::access::AccessService;
 use crate::api::ControlService;
 use crate::ca::CaService;
+use crate::certificates::CertificateService;
 use crate::dispatcher::Dispatcher;
 use crate::forward::LocalCalls;
 use crate::guard::{ApiTokens, Guard};
@@ -74,6 +76,7 @@ pub(super) struct ServiceSet {
     pub(super) tunnels: TunnelsServer<AccessService>,
     pub(super) authority: AuthorityServer<CaService>,
     pub(super) ca: CaServer<CaService>,
+    pub(super) certificates: CertificatesServer<CertificateService>,
     pub(super) control: ControlServer<ControlService>,
     pub(super) dispatcher: DispatcherServer<Dispatcher>,
     pub(super) images: ClusterImagesServer<ImageService>,
@@ -122,6 +125,7 @@ impl Services {
             (edge_agent_server::SERVICE_NAME, _) => self.0.edge_agent.clone().call(request),
             (rights_server::SERVICE_NAME, _) => self.0.rights.clone().call(request),
             (audit_intake_server::SERVICE_NAME, _) => self.0.audit.clone().call(request),
+            (certificates_server::SERVICE_NAME, _) => self.0.certificates.clone().call(request),
             (ca_server::SERVICE_NAME, _) => ca.clone().call(request),
             (authority_server::SERVICE_NAME, _) => authority.clone().call(request),
             (volumes_server::SERVICE_NAME, _) => self.0.volumes.clone().call(request),

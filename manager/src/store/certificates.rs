@@ -66,7 +66,8 @@ impl CertificateTable {
 
     /// Returns a status with only the reason why ACME gives no certificate, and its times.
     fn acme_failure(&self, record: &HostRecord, now: Moment) -> CertificateStatus {
-        let attempts = record.attempts.clone().unwrap_or_default();
+        // A failed order does not count while its fallback is under way.
+        let attempts = record.attempts.clone().filter(|attempts| attempts.failures > 0).unwrap_or_default();
         let is_due = record.acme.as_ref().is_none_or(|certificate| certificate.renew_at <= now.0);
         if self.issuers.acme.as_ref().is_some_and(|acme| acme.directory == ACME_OFF) {
             let error = if is_due { "ACME is off; choose a CA with `skep swarm update --acme-directory`" } else { "" };

@@ -16,14 +16,15 @@ use crate::support::{SOON, TestNetwork, can_run};
 const CALLS: [(&str, &str); 5] = [
     (
         "viewer",
-        "GetCaller ListProblems GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
+        "GetCaller GetCertificateSettings ListProblems GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
          ListRoutes RouteLogs GetEdgeSettings \
          GetTask ListTasks GetObject ListObjects WatchObjects WatchStack ListClusterVolumes ListVolumeMoves \
          GetServiceUsage WatchChanges WaitForService WaitForStack ServiceLogs Local/Info",
     ),
     (
         "operator",
-        "UpdateService ScaleService RestartService RunJob RebalanceService RollbackService ControlUpdate RollbackStack",
+        "UpdateService RetryCertificate \
+         ScaleService RestartService RunJob RebalanceService RollbackService ControlUpdate RollbackStack",
     ),
     (
         "deployer",
@@ -36,7 +37,7 @@ const CALLS: [(&str, &str); 5] = [
     (
         "admin",
         "SetNotifyUrl UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup SetEdgeSettings \
-         RotateRoot WatchRotation Abandon MoveVolumes CancelVolumeMoves GetNetworkReport CreateApiToken \
+         RotateRoot UpdateAcme WatchRotation Abandon MoveVolumes CancelVolumeMoves GetNetworkReport CreateApiToken \
          ListApiTokens RemoveApiToken ListAudit",
     ),
 ];

@@ -26,6 +26,7 @@ use crate::guard::rules::{self, Right};
 use crate::guard::scope::{Filter, Scope};
 use crate::guard::{GuardError, changes, short_ids};
 use crate::limits::TOKEN_STREAMS_MAX;
+use crate::guard::site_secrets;
 use crate::store::run::review::{Reviewer, reviewed};
 use crate::store::{Change, ProposeError, State, Store, Transaction};
 use crate::{feature, sys};
@@ -244,7 +245,9 @@ impl Reviewer for UserCall {
                 AuditRecord { detail: format!("failed to {error}"), ..describe(state, changes) },
             );
             ProposeError::Forbidden(error.to_string())
-        })
+        })?;
+        let problem = site_secrets::problem(state, changes, sys::now()).filter(|_| !restores);
+        problem.map_or(Ok(()), |problem| Err(crate::store::Refusal::Route(problem.message).into()))
     }
 
     fn author(&self) -> String {
@@ -253,10 +256,12 @@ impl Reviewer for UserCall {
 
     fn problems(&self, state: &State, changes: &[Change]) -> Vec<pb::StackProblem> {
         let problems = changes::problems(&self.scope(state), changes);
-        if let Some(first) = problems.first() {
-            let detail = format!("failed to {}", first.message);
-            self.note(AuditKind::Refusal, AuditRecord { detail, ..describe(state, changes) });
-        }
+        let Some(first) = problems.first() else {
+            // This problem tells something of a secret, so it needs all rights.
+            return site_secrets::problem(state, changes, sys::now()).into_iter().collect();
+        };
+        let detail = format!("failed to {}", first.message);
+        self.note(AuditKind::Refusal, AuditRecord { detail, ..describe(state, changes) });
         problems
     }
 

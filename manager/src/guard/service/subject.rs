@@ -36,6 +36,7 @@ fn name_field(method: &str) -> Option<(&'static str, &'static [u32])> {
         "CreateApiToken" | "RemoveApiToken" => ("token", &[1]),
         "MoveVolumes" | "RemoveClusterVolume" | "RestoreClusterVolume" => ("volume", &[1]),
         "RemoveClusterImage" => ("image", &[1]),
+        "RetryCertificate" => ("host", &[1]),
         "GetTunnelTarget" => ("task", &[1]),
         _ if method.ends_with("Service") => ("service", &[1]),
         _ => return None,

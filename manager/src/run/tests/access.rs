@@ -68,7 +68,7 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         ("Keeper", "ReportAbsence") | ("AuditIntake", "ReportAudit") => Some(CallerKind::Worker),
         ("TaskAccess" | "SecretImport" | "VolumeAgent" | "ImageAgent", _) => Some(CallerKind::Worker),
         ("Tunnels" | "Volumes" | "ClusterImages", _) => Some(CallerKind::Manager),
-        ("Control" | "Authority" | "Rights", _) | ("Membership", "Join") => Some(CallerKind::Manager),
+        ("Control" | "Authority" | "Certificates" | "Rights", _) | ("Membership", "Join") => Some(CallerKind::Manager),
         // The manager in this test has no Raft service. The access rights of that service are
         // checked in its own tests.
         ("Automation" | "Local" | "Raft", _) => None,

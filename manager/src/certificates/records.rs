@@ -1,0 +1,204 @@
+//! Keeps one record for each host of a route, with the certificates that need no ACME server.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rcgen::KeyPair;
+use skep_proto::model::route::is_private_name;
+use skep_proto::model::{Moment, Object, ObjectKind};
+use skep_proto::pb::{
+    AcmeAttempts, CertificateSource, CertificateUpdate, CertificateWithKey, HostRecord, RouteTls, StoredCertificate,
+};
+
+use super::internal;
+use super::settings::AcmeChoice;
+use crate::site_certificate;
+use crate::store::State;
+use crate::store::certificates::CertificateTable;
+
+/// Maximum number of records in one change. The others follow in the next round.
+const BATCH_MAX: usize = 32;
+
+/// A host without a route keeps its failures for this time, which is the longest period of a CA's limits.
+const UNUSED_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// A user's certificate counts as late for so long before its end, at most for a sixth of its life.
+const NOTICE_MS: u64 = 21 * 24 * 3600 * 1000;
+
+/// The source of a certificate that a route asks for.
+#[derive(Clone)]
+enum Wish {
+    Automatic,
+    Internal,
+    Secret(Arc<Object>),
+}
+
+/// A copy of the relevant state, so that no signature is computed under the store's lock.
+pub(super) struct RecordPlanner {
+    table: Arc<CertificateTable>,
+    wishes: BTreeMap<String, Wish>,
+    choice: AcmeChoice,
+    now: Moment,
+    new_key: fn() -> Result<KeyPair, rcgen::Error>,
+}
+
+impl RecordPlanner {
+    pub(super) fn new(state: &State, now: Moment, new_key: fn() -> Result<KeyPair, rcgen::Error>) -> Self {
+        let mut wishes = BTreeMap::new();
+        for (_, route) in state.routes() {
+            let wish = match route.tls() {
+                RouteTls::Auto => Some(Wish::Automatic),
+                RouteTls::Internal => Some(Wish::Internal),
+                RouteTls::Secret => state.object_by_name(ObjectKind::Secret, &route.tls_secret).cloned().map(Wish::Secret),
+                RouteTls::Off => None,
+            };
+            let Some(wish) = wish else { continue };
+            for host in route.hosts() {
+                // If the routes of a host disagree, a secret wins, and the internal CA loses.
+                let known = wishes.entry(host.to_owned()).or_insert(Wish::Internal);
+                if matches!((&*known, &wish), (Wish::Internal, _) | (_, Wish::Secret(_))) {
+                    *known = wish.clone();
+                }
+            }
+        }
+        let table = Arc::clone(&state.certificates);
+        Self { choice: AcmeChoice::of(&table.issuers), table, wishes, now, new_key }
+    }
+
+    /// Returns the next change. It is empty if the records fit the routes.
+    pub(super) fn plan(self, default_directory: &str) -> Result<CertificateUpdate, rcgen::Error> {
+        let mut update = CertificateUpdate::default();
+        let root = self.table.issuers.internal_root.as_ref().and_then(|root| root.pem.as_ref());
+        let Some(root) = root.filter(|_| !self.choice.settings.directory.is_empty()) else {
+            return if self.wishes.is_empty() { Ok(update) } else { self.complete_issuers(default_directory) };
+        };
+        for (host, wish) in &self.wishes {
+            let mut record = match self.table.hosts.get(host) {
+                Some(record) => Cow::Borrowed(&**record),
+                None => Cow::Owned(HostRecord { host: host.clone(), ..Default::default() }),
+            };
+            self.follow_route(&mut record, wish, root)?;
+            self.follow_settings(&mut record);
+            if let Cow::Owned(changed) = record {
+                update.hosts.push(changed);
+            }
+            if update.hosts.len() == BATCH_MAX {
+                return Ok(update);
+            }
+        }
+        for record in self.table.hosts.values().filter(|record| !self.wishes.contains_key(&record.host)) {
+            if update.hosts.len() + update.removed.len() < BATCH_MAX {
+                self.retire(record, &mut update);
+            }
+        }
+        Ok(update)
+    }
+
+    fn complete_issuers(&self, default_directory: &str) -> Result<CertificateUpdate, rcgen::Error> {
+        let mut issuers = self.table.issuers.clone();
+        if issuers.internal_root.is_none() {
+            issuers.internal_root = Some(internal::root(&(self.new_key)()?)?);
+        }
+        if self.choice.settings.directory.is_empty() {
+            default_directory.clone_into(&mut issuers.acme.get_or_insert_default().directory);
+        }
+        Ok(CertificateUpdate { issuers: Some(issuers), ..Default::default() })
+    }
+
+    fn is_valid(&self, certificate: Option<&StoredCertificate>) -> bool {
+        certificate.is_some_and(|certificate| self.now.0 < certificate.not_after)
+    }
+
+    fn uses_acme(&self, record: &HostRecord) -> bool {
+        if self.choice.is_off() {
+            return self.is_valid(record.acme.as_ref());
+        }
+        let is_provable = !record.host.starts_with('*') && record.host.rsplit('.').next() != Some("localhost");
+        // A CA with a root of its own is private, and exists to sign private names.
+        is_provable && !(is_private_name(&record.host) && self.choice.settings.root.is_empty())
+    }
+
+    fn follow_route(
+        &self,
+        record: &mut Cow<'_, HostRecord>,
+        wish: &Wish,
+        root: &CertificateWithKey,
+    ) -> Result<(), rcgen::Error> {
+        let source = match wish {
+            Wish::Secret(_) => CertificateSource::Secret,
+            Wish::Automatic if self.uses_acme(record) => CertificateSource::Acme,
+            Wish::Automatic | Wish::Internal => CertificateSource::Internal,
+        };
+        if record.source() != source {
+            record.to_mut().set_source(source);
+            if !self.is_valid(record.acme.as_ref()) {
+                record.to_mut().acme = None;
+            }
+        }
+        // Every host has this one, because a CDN may pass a challenge on only over TLS.
+        if !record.internal.as_ref().is_some_and(|it| (it.not_before..it.renew_at).contains(&self.now.0)) {
+            let signed = internal::sign(root, &record.host, &(self.new_key)()?, self.now)?;
+            record.to_mut().internal = Some(signed);
+        }
+        let awaits_acme = source == CertificateSource::Acme && record.acme.is_none();
+        match wish {
+            Wish::Secret(secret) => self.follow_secret(record, secret),
+            _ if awaits_acme || record.secret_version.is_empty() => {}
+            _ => forget_secret(record.to_mut()),
+        }
+        Ok(())
+    }
+
+    fn follow_secret(&self, record: &mut Cow<'_, HostRecord>, secret: &Object) {
+        let version = format!("{} {}", secret.id, secret.versions.newest());
+        if record.secret_version == version {
+            return;
+        }
+        let record = record.to_mut();
+        record.secret_version = version;
+        match site_certificate::read(secret.spec.content.data(), &record.host, self.now) {
+            Ok(read) => {
+                let renew_at = read.not_after - NOTICE_MS.min(read.not_after.saturating_sub(read.not_before) / 6);
+                record.secret = Some(StoredCertificate { renew_at, origin: secret.spec.name.clone(), ..read });
+                record.secret_error.clear();
+            }
+            Err(error) => record.secret_error = format!("the secret {} is not usable: {error}", secret.spec.name),
+        }
+    }
+
+    /// Forgets the order and the failures of other settings, but not the limits of the same CA.
+    fn follow_settings(&self, record: &mut Cow<'_, HostRecord>) {
+        if record.order.as_ref().is_some_and(|order| order.origin != self.choice.origin) {
+            record.to_mut().order = None;
+        }
+        if let Some(old) = record.attempts.as_ref().filter(|old| old.origin != self.choice.fingerprint) {
+            let origin = self.choice.fingerprint.clone();
+            let kept = if old.blocked_until > self.now.0 {
+                AcmeAttempts { origin, next_try_at: 0, ..old.clone() }
+            } else {
+                AcmeAttempts { origin, refused_at: old.refused_at.clone(), ..Default::default() }
+            };
+            record.to_mut().attempts = self.choice.has_directory_of(&old.origin).then_some(kept);
+        }
+    }
+
+    /// Keeps what the CA would not give again, because the route may return.
+    fn retire(&self, record: &HostRecord, update: &mut CertificateUpdate) {
+        if record.source() != CertificateSource::Unspecified {
+            let mut unused = HostRecord { unused_since: self.now.0, internal: None, ..record.clone() };
+            unused.set_source(CertificateSource::Unspecified);
+            forget_secret(&mut unused);
+            update.hosts.push(unused);
+        } else if !self.is_valid(record.acme.as_ref()) && self.now.since(Moment(record.unused_since)) > UNUSED_TIME {
+            update.removed.push(record.host.clone());
+        }
+    }
+}
+
+fn forget_secret(record: &mut HostRecord) {
+    record.secret = None;
+    record.secret_version.clear();
+    record.secret_error.clear();
+}
