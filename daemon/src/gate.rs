@@ -11,8 +11,8 @@ use skep_manager::store::Store;
 use skep_manager::{ApiTokens, LocalApi, Manager};
 use skep_proto::model::{ApiToken, BearerToken, Cluster};
 use skep_proto::pb::{
-    authority_server, certificates_server, cluster_images_server, control_server, rights_server, routes_server, tunnels_server,
-    volumes_server,
+    authority_server, certificates_server, cluster_images_server, control_server, rights_server, routes_server,
+    tunnels_server, volumes_server,
 };
 use skep_proto::reason::Reason;
 use tokio::sync::watch;

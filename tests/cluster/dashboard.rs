@@ -1,6 +1,6 @@
 //! Uses the dashboard in headless Chromium, on a swarm of three managers.
 
-mod browser;
+pub(crate) mod browser;
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;

@@ -5,7 +5,7 @@
 //! long test.
 
 mod clients;
-mod images;
+pub(crate) mod images;
 mod project;
 
 use std::sync::mpsc::channel;

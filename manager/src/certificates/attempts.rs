@@ -103,7 +103,12 @@ pub(super) fn after_failure(
 }
 
 /// Records the part of a failure that concerns all names.
-pub(super) fn share_failure(issuers: &mut CertificateIssuers, choice: &AcmeChoice, failure: &OrderFailure, now: Moment) {
+pub(super) fn share_failure(
+    issuers: &mut CertificateIssuers,
+    choice: &AcmeChoice,
+    failure: &OrderFailure,
+    now: Moment,
+) {
     match failure {
         OrderFailure::NoAccount => issuers.accounts.retain(|account| account.directory != choice.settings.directory),
         OrderFailure::Limited { reason, wait, is_for_all } if *is_for_all || choice.account(issuers).is_none() => {

@@ -51,7 +51,9 @@ impl RecordPlanner {
             let wish = match route.tls() {
                 RouteTls::Auto => Some(Wish::Automatic),
                 RouteTls::Internal => Some(Wish::Internal),
-                RouteTls::Secret => state.object_by_name(ObjectKind::Secret, &route.tls_secret).cloned().map(Wish::Secret),
+                RouteTls::Secret => {
+                    state.object_by_name(ObjectKind::Secret, &route.tls_secret).cloned().map(Wish::Secret)
+                }
                 RouteTls::Off => None,
             };
             let Some(wish) = wish else { continue };

@@ -76,7 +76,9 @@ async fn keep_certificates(store: &Store, clock: &Arc<Mutex<PlanningClock>>, tas
         }
         let (started, wake) = errands.start(&store.read().certificates, now());
         for (host, kind) in started {
-            tasks.spawn(HostErrand { store: store.clone(), clock: Arc::clone(clock), choice: choice.clone(), host }.run(kind));
+            tasks.spawn(
+                HostErrand { store: store.clone(), clock: Arc::clone(clock), choice: choice.clone(), host }.run(kind),
+            );
         }
         // With very many hosts, the rounds take at most a tenth of a processor.
         sleep((begun.elapsed() * 9).clamp(ROUND_DELAY, WRITE_DELAY)).await;
@@ -95,7 +97,8 @@ async fn keep_certificates(store: &Store, clock: &Arc<Mutex<PlanningClock>>, tas
 async fn update_records(store: &Store, default_directory: &str, now: Moment) -> bool {
     let planner = RecordPlanner::new(&store.read(), now, KeyPair::generate);
     let planned = planner.plan(default_directory);
-    let update = planned.inspect_err(|error| tracing::error!(%error, "the internal CA cannot sign")).unwrap_or_default();
+    let update =
+        planned.inspect_err(|error| tracing::error!(%error, "the internal CA cannot sign")).unwrap_or_default();
     if update == CertificateUpdate::default() {
         return false;
     }

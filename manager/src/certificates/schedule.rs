@@ -39,7 +39,11 @@ impl Errand {
 }
 
 /// Returns the next call to the CA for a host, and its time.
-pub(super) fn next_call(table: &CertificateTable, choice: &AcmeChoice, record: &HostRecord) -> Option<(Moment, Errand)> {
+pub(super) fn next_call(
+    table: &CertificateTable,
+    choice: &AcmeChoice,
+    record: &HostRecord,
+) -> Option<(Moment, Errand)> {
     if choice.is_off() || record.source() != CertificateSource::Acme {
         return None;
     }
@@ -71,7 +75,9 @@ impl Errands {
         let mut due = Vec::new();
         for record in table.hosts.values().filter(|record| !self.running.contains_key(&record.host)) {
             let Some(mut next) = next_call(table, &choice, record) else { continue };
-            if now < next.0 && record.attempts.as_ref().is_some_and(|it| it.failures > 0 && it.reach() < NameReach::Here) {
+            if now < next.0
+                && record.attempts.as_ref().is_some_and(|it| it.failures > 0 && it.reach() < NameReach::Here)
+            {
                 let last = self.ended_at.get(&record.host).copied().unwrap_or_default();
                 next = next.min((last + CHECK_PERIOD, Errand::SelfCheck));
             }

@@ -69,7 +69,10 @@ impl Certificates for CertificateService {
         Ok(Response::new(self.settings()))
     }
 
-    async fn retry_certificate(&self, request: Request<pb::RetryCertificateRequest>) -> RpcResult<pb::CertificateStatus> {
+    async fn retry_certificate(
+        &self,
+        request: Request<pb::RetryCertificateRequest>,
+    ) -> RpcResult<pb::CertificateStatus> {
         let host = plain_host(&self.on_manager(request)?.host);
         let mut subscription = self.0.subscribe_to(Topics { cluster: true, ..Topics::NONE });
         let writing = write::<CertificateCallError>(&self.0, |table| {

@@ -62,10 +62,14 @@ pub(super) fn directory(text: &str) -> Option<String> {
 }
 
 /// Applies the request of a user.
-pub(super) fn update(issuers: &mut CertificateIssuers, request: &UpdateAcmeRequest) -> Result<(), CertificateCallError> {
+pub(super) fn update(
+    issuers: &mut CertificateIssuers,
+    request: &UpdateAcmeRequest,
+) -> Result<(), CertificateCallError> {
     let acme = issuers.acme.get_or_insert_default();
     if let Some(text) = &request.directory {
-        let chosen = parse(text, "directory", "write an https URL, letsencrypt, letsencrypt-staging or off", directory)?;
+        let chosen =
+            parse(text, "directory", "write an https URL, letsencrypt, letsencrypt-staging or off", directory)?;
         if chosen != acme.directory {
             issuers.blocked_until = 0;
         }
@@ -95,7 +99,11 @@ fn parse<T: Default>(
     rule: &'static str,
     read: fn(&str) -> Option<T>,
 ) -> Result<T, CertificateCallError> {
-    if text.is_empty() { Ok(T::default()) } else { read(text.trim()).ok_or(CertificateCallError::Setting { flag, rule }) }
+    if text.is_empty() {
+        Ok(T::default())
+    } else {
+        read(text.trim()).ok_or(CertificateCallError::Setting { flag, rule })
+    }
 }
 
 fn is_word(text: &str) -> bool {

@@ -11,14 +11,14 @@ const IMAGES: [(&str, &str); 3] =
     [("postgres", "postgres:17-alpine"), ("nginx", "nginx:1.28-alpine"), ("python", "python:3.13-alpine")];
 
 /// Creates the root filesystems that are missing.
-pub(super) fn prepare() {
+pub(crate) fn prepare() {
     let mut command = Command::new(format!("{ROOT}/tests/endurance/prepare"));
     command.arg(format!("{ROOT}/target/releases")).args(IMAGES.map(|(name, _)| name));
     assert!(command.stdin(Stdio::null()).status().unwrap().success());
 }
 
 /// Gives all machines the same images, as a registry would.
-pub(super) fn load(machines: &[Machine]) {
+pub(crate) fn load(machines: &[Machine]) {
     let first = &machines[0];
     let archive = first.scratch("image.tar").display().to_string();
     for (name, image) in IMAGES {

@@ -49,7 +49,8 @@ impl HostErrand {
             Errand::SelfCheck => {
                 let check = self.check().await;
                 let now = self.now();
-                self.edit(|record, _| attempts::after_check(record.attempts.get_or_insert_default(), &check, now)).await;
+                self.edit(|record, _| attempts::after_check(record.attempts.get_or_insert_default(), &check, now))
+                    .await;
             }
         }
         self.host

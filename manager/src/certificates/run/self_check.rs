@@ -40,7 +40,12 @@ pub(super) async fn check_name(web: &Arc<dyn WebClient>, host: &str, challenge: 
 
 /// A deployer chooses the name. So the result tells nothing of the answer, and a cloud's link-local
 /// services are not asked.
-async fn ask(web: &Arc<dyn WebClient>, address: IpAddr, host: &str, challenge: &AcmeChallenge) -> Result<(), &'static str> {
+async fn ask(
+    web: &Arc<dyn WebClient>,
+    address: IpAddr,
+    host: &str,
+    challenge: &AcmeChallenge,
+) -> Result<(), &'static str> {
     const SILENT: &str = "where the leader gets no answer on port 80";
     if matches!(address.to_canonical(), IpAddr::V4(address) if address.is_link_local()) {
         return Err("which no CA can reach");

@@ -41,7 +41,8 @@ impl HttpClient for AcmeTransport {
             let server = head.uri.authority().map(ToString::to_string).unwrap_or_default();
             let Ok(body) = body.collect().await;
             let sent = web.send(Request::from_parts(head, body.to_bytes()), &options).await;
-            let sent = sent.map_err(|error| OrderFailure::Temporary(format!("cannot reach the CA at {server}: {error}")));
+            let sent =
+                sent.map_err(|error| OrderFailure::Temporary(format!("cannot reach the CA at {server}: {error}")));
             let (parts, body) = sent.and_then(check).map_err(|failure| Error::Other(Box::new(failure)))?.into_parts();
             Ok(BytesResponse { parts, body: Box::new(body) })
         })

@@ -138,9 +138,7 @@ impl FakeCa {
         let name = order.request["identifiers"][0].clone();
         let token = format!("token{number}");
         let error = (order.status == "invalid").then(|| problem("connection"));
-        let challenge = |kind: &str| {
-            json!({ "type": kind, "url": url(kind, number), "token": token, "status": "pending", "error": error })
-        };
+        let challenge = |kind: &str| json!({ "type": kind, "url": url(kind, number), "token": token, "status": "pending", "error": error });
         match step {
             "authorization" => {
                 let challenges = [challenge("http-01"), challenge("tls-alpn-01")];
