@@ -189,6 +189,9 @@ enum ClientCommand {
     /// Manage secrets
     #[command(subcommand, mut_subcommands(object::help_for(ObjectKind::Secret)))]
     Secret(ObjectCommand),
+    /// Show the routes from host names to services, and their requests
+    #[command(subcommand)]
+    Route(Deferred<crate::route::RouteCommand>),
     /// Manage tokens for remote access
     #[command(subcommand)]
     Token(Deferred<crate::token::TokenCommand>),
@@ -330,6 +333,7 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
         ClientCommand::Registry(command) => crate::registry::run(daemon, command).await,
         ClientCommand::Config(command) => object::run(daemon, ObjectKind::Config, command).await,
         ClientCommand::Secret(command) => object::run(daemon, ObjectKind::Secret, command).await,
+        ClientCommand::Route(command) => crate::route::run(daemon, command.into_inner()).await,
         ClientCommand::Token(command) => crate::token::run(daemon, command.into_inner()).await,
         ClientCommand::Audit(flags) => crate::audit::run(daemon, &flags).await,
         ClientCommand::Problems(flags) => crate::problems::run(daemon, &flags).await,

@@ -15,6 +15,7 @@ use skep_proto::pb::cluster_images_client::ClusterImagesClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
 use skep_proto::pb::rights_client::RightsClient;
+use skep_proto::pb::routes_client::RoutesClient;
 use skep_proto::pb::secret_import_client::SecretImportClient;
 use skep_proto::pb::tunnels_client::TunnelsClient;
 use skep_proto::pb::volumes_client::VolumesClient;
@@ -125,6 +126,11 @@ impl Daemon {
     /// Returns a client for the certificates of routes.
     pub(crate) fn certificates(&self) -> CertificatesClient<DaemonChannel> {
         CertificatesClient::new(self.channel())
+    }
+
+    /// Returns a client for routes and the settings of the edge.
+    pub(crate) fn routes(&self) -> RoutesClient<DaemonChannel> {
+        RoutesClient::new(self.channel()).max_decoding_message_size(usize::MAX)
     }
 
     /// Returns a client that opens tunnels to tasks.

@@ -60,6 +60,7 @@ mod problems;
 pub(crate) mod prune;
 mod registry;
 mod remote;
+mod route;
 pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod stack;

@@ -49,7 +49,7 @@ pub(crate) struct NewTokenFlags {
     #[arg(long)]
     allow_exec: bool,
     /// Let services use something outside of their stack, such as network=NAME, secret=NAME,
-    /// volume=NAME, bind=/PATH or capabilities; can be repeated
+    /// domain=HOST, volume=NAME, bind=/PATH or capabilities; can be repeated
     #[arg(long, value_name = "EXCEPTION", value_delimiter = ',')]
     allow: Vec<Allowance>,
     /// Let the token expire after this time, such as 90d [default: never]

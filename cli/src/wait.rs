@@ -26,6 +26,7 @@ use super::last_lines::LastLines;
 use super::output::{draw_progress, print, print_to_stderr, progress_output};
 use super::{outcome, service};
 use crate::exit::Exit;
+use crate::route::wait::{RouteOwner, announce, has_routes};
 
 /// Maximum number of consecutive retries after the connection to the leader was lost. With
 /// [`RETRY_DELAY`] between them, the retries take 15 seconds, much longer than a leader election.
@@ -68,7 +69,13 @@ pub(crate) async fn converge(daemon: &Daemon, service: &pb::Service, flags: &Wai
     if flags.detach {
         return Ok(Exit::Done);
     }
-    converge_until(daemon, service, flags, flags.deadline()).await
+    let deadline = flags.deadline();
+    match converge_until(daemon, service, flags, deadline).await? {
+        Exit::Done if has_routes(service) => {
+            announce(daemon, RouteOwner::Service(service::name(service)), flags, deadline).await
+        }
+        other => Ok(other),
+    }
 }
 
 /// Same as [`converge`], but with a given deadline, so that several services can share it. Waits

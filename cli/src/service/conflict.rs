@@ -19,6 +19,7 @@ const SETS: &[&str] = &[
     "Platforms",
     "GenericResources",
     "Ports",
+    "Routes",
     "CapabilityAdd",
     "CapabilityDrop",
     "Hosts",

@@ -52,6 +52,9 @@ pub(crate) struct ServiceCreateFlags {
     /// Publish a port, such as 8080:80
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<String>,
+    /// Serve a host name with HTTPS, such as shop.example.com: HOST[:PORT][/PATH][,OPTION=VALUE...]
+    #[arg(long, value_name = "ROUTE")]
+    http: Vec<String>,
     #[command(flatten)]
     networks: ServiceNetworkFlags,
     #[command(flatten)]
@@ -133,7 +136,7 @@ impl ServiceCreateFlags {
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             autoscale: None,
-            routes: Vec::new(),
+            routes: crate::route::read_routes(&self.http)?,
             min_available: MinAvailable::default(),
         };
         let mut words = self.words.iter().cloned();

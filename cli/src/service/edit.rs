@@ -32,7 +32,8 @@ impl ServiceUpdateFlags {
             spec.task.force_update = spec.task.force_update.saturating_add(1);
         }
         self.settings.apply(spec)?;
-        self.lists.apply(spec, lookup)
+        self.lists.apply(spec, lookup)?;
+        self.routes.apply(spec)
     }
 }
 

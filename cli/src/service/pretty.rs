@@ -30,6 +30,7 @@ pub(super) fn pretty(service: &Value) -> String {
     resources(&mut lines, &task["Resources"]);
     lines.push(format!("Endpoint Mode:\t{}", word(&spec["EndpointSpec"]["Mode"])));
     ports(&mut lines, &service["Endpoint"]["Ports"]);
+    lines.extend(spec["Routes"].as_array().into_iter().flatten().map(|route| format!("Route:\t\t{}", word(route))));
     lines.join("\n") + "\n"
 }
 

@@ -40,6 +40,8 @@ pub(crate) struct ServiceUpdateFlags {
     #[command(flatten)]
     pub(super) lists: ListEdits,
     #[command(flatten)]
+    pub(super) routes: crate::route::RouteEdits,
+    #[command(flatten)]
     networks: ServiceNetworkEdits,
     #[command(flatten)]
     wait: WaitFlags,

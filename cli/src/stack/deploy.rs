@@ -25,6 +25,7 @@ use crate::error;
 use crate::exit::Exit;
 use crate::format::units::binary_size;
 use crate::output::{print, print_to_stderr};
+use crate::route::wait::{RouteOwner, announce};
 use crate::service::history::network_names;
 use crate::service::registry::{RegistryFlags, warn_of_image_volumes};
 use crate::wait::WaitFlags;
@@ -282,7 +283,14 @@ async fn follow(
     for step in applied.steps.iter().filter(|step| !step.notice.is_empty()) {
         print_to_stderr(&format!("NOTICE: {}", step.notice))?;
     }
-    if flags.detach { Ok(Exit::Done) } else { wait::converge(daemon, (verb, name), applied, flags).await }
+    if flags.detach {
+        return Ok(Exit::Done);
+    }
+    let deadline = flags.deadline();
+    match wait::converge(daemon, (verb, name), applied, flags).await? {
+        Exit::Done => announce(daemon, RouteOwner::Stack(name), flags, deadline).await,
+        other => Ok(other),
+    }
 }
 
 /// Resolves each image name to its current digest or id, and stores the result in the specs. If the

@@ -124,6 +124,7 @@ fn details(step: &pb::StackStep) -> Vec<String> {
             };
             let mut facts = vec![format!("image {}", without_digest(&new.task.container.image)), count];
             facts.extend(new.ports.iter().map(port_text));
+            facts.extend(new.routes.iter().map(|route| format!("route {route}")));
             vec![facts.join(", ")]
         }
         (_, None) => Vec::new(),

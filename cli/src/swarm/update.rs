@@ -42,6 +42,8 @@ pub(crate) struct SwarmUpdateFlags {
     /// - reads the URL from standard input
     #[arg(long, value_name = "URL|off")]
     notify: Option<String>,
+    #[command(flatten)]
+    edge: crate::route::EdgeFlags,
     /// Refuse services that newly use these options: privileged, capabilities, devices,
     /// host-namespaces, bind-mounts
     #[arg(long, value_name = "GROUP", value_delimiter = ',')]
@@ -62,6 +64,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &SwarmUpdateFlags) -> anyhow::Re
     if flags.acme.is_given() {
         flags.acme.apply(daemon).await?;
     }
+    flags.edge.send(daemon).await?;
     if let Some(value) = &flags.notify {
         super::notify::set(daemon, value).await?;
     }
@@ -93,6 +96,7 @@ impl SwarmUpdateFlags {
     fn changes_anything(&self) -> bool {
         self.dispatcher_heartbeat.is_some()
             || self.acme.is_given()
+            || self.edge.is_given()
             || self.daemon_grace_period.is_some()
             || self.task_history_limit.is_some()
             || self.notify.is_some()

@@ -21,6 +21,8 @@ pub(super) fn apply(
     let fields = field.fields()?;
     // The name is already in the spec. Only check its form.
     fields.get("name").text()?;
+    // `routes.rs` converts this key.
+    fields.get("http");
     spec.min_available = fields.get("min_available").parsed("a number of tasks, or a percentage", |text| {
         Some(match text.strip_suffix('%') {
             Some(percent) => pb::MinAvailable { tasks: 0, percent: percent.parse().ok()? },

@@ -23,6 +23,7 @@ mod ports;
 mod pre_start;
 mod privileges;
 mod resources;
+mod routes;
 mod stack;
 mod volumes_from;
 

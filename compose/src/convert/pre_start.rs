@@ -80,6 +80,7 @@ impl Converter<'_> {
         let mut container = container.map_err(|error| item.place.error(format!("failed to {error}")))?.of_step(step);
         container.labels.insert(NAMESPACE_LABEL.to_owned(), self.project.name.clone());
         let mut labels = container.labels.clone();
+        labels.remove(skep_proto::model::route::ROUTES_LABEL);
         labels.insert(IMAGE_LABEL.to_owned(), container.image.clone());
         labels.insert(PRE_START_LABEL.to_owned(), owner.name.clone());
         let mut restart = pb::RestartPolicy::from(&RestartPolicy::default());

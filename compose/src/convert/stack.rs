@@ -242,6 +242,7 @@ impl<'a> Converter<'a> {
         let mut spec = pb::ServiceSpec { name, labels, ports, ..Default::default() };
         self.deploy(service, &deploy, (&mut spec, &mut task))?;
         extension::apply(self, service.get("x-skep"), (&mut spec, &mut task))?;
+        spec.routes = self.routes(service.get("x-skep").fields()?.get("http"), service.get("expose"))?;
         spec.task = Some(task);
         let dependencies = self.dependencies(service)?;
         // Only mark the key as read. It is converted later, after all services.

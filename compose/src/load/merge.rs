@@ -24,7 +24,7 @@ pub(super) fn merge(earlier: &mut YamlNode, later: YamlNode, key: &str) {
                 }
             }
         }
-        (Value::List(items), Value::List(more)) if !matches!(key, "command" | "entrypoint" | "test") => {
+        (Value::List(items), Value::List(more)) if !matches!(key, "command" | "entrypoint" | "test" | "http") => {
             append(items, more, key);
         }
         (Value::Map(_) | Value::List(_), Value::Null) if !matches!(key, "command" | "entrypoint") => {}

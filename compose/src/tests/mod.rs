@@ -5,6 +5,7 @@ mod keys;
 mod loading;
 mod paths;
 mod refusals;
+mod routes;
 
 use std::io;
 

@@ -29,6 +29,7 @@ pub fn spec_or_null(spec: Option<&pb::ServiceSpec>) -> Value {
             "Mode": if spec.endpoint_mode() == pb::EndpointMode::Dnsrr { "dnsrr" } else { "vip" },
             "Ports": port_list(&spec.ports),
         },
+        "Routes": each_or_null(&spec.routes, |route| json!(route.to_string())),
         "MinAvailable": min_available(spec.min_available.unwrap_or_default()),
         "JobConfig": spec.job.as_ref().map_or(Value::Null, job),
     })

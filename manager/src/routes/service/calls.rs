@@ -33,9 +33,10 @@ impl RouteService {
         RouteListing::new(&state, &table, &reports).entries(words, sys::now())
     }
 
-    async fn await_nodes(&self) {
+    /// Waits until the nodes have the current state. Returns `false` if one is too slow.
+    async fn await_nodes(&self) -> bool {
         let index = self.store.read().index();
-        drop(timeout(NODES_WAIT_MAX, self.store.until_edges_have(index)).await);
+        timeout(NODES_WAIT_MAX, self.store.until_edges_have(index)).await.is_ok()
     }
 
     async fn add_traffic(&self, routes: &mut [pb::RouteEntry]) {
@@ -59,11 +60,9 @@ impl Routes for RouteService {
     async fn list_routes(&self, request: Request<pb::ListRoutesRequest>) -> Result<Response<pb::RouteList>, Status> {
         self.require_manager(&request)?;
         let request = request.into_inner();
-        if request.awaits_nodes {
-            self.await_nodes().await;
-        }
+        let have_followed = request.awaits_nodes && self.await_nodes().await;
         let mut routes = self.list(&request.refs);
-        if request.awaits_nodes {
+        if have_followed && !routes.is_empty() {
             // The list may show a certificate that has arrived during the first wait.
             self.await_nodes().await;
         }

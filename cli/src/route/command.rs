@@ -1,0 +1,36 @@
+//! The subcommands of `route`.
+
+use clap::Subcommand;
+
+use super::{list, logs};
+use crate::connect::Daemon;
+use crate::exit::Exit;
+use crate::list::{InspectFlags, ListFlags};
+
+/// The subcommands of `route`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum RouteCommand {
+    /// List routes, with their state and their certificates
+    #[command(visible_alias = "list", after_help = "Filters: host, service, stack and state")]
+    Ls(ListFlags),
+    /// Display detailed information on routes
+    Inspect {
+        #[command(flatten)]
+        flags: InspectFlags,
+        /// HOST, HOST/PATH, or the name of a service or stack
+        #[arg(required = true, value_name = "ROUTE")]
+        routes: Vec<String>,
+    },
+    /// Show the recent requests of all nodes
+    Logs(logs::RouteLogsFlags),
+}
+
+/// Runs a `route` command.
+pub(crate) async fn run(daemon: &Daemon, command: RouteCommand) -> anyhow::Result<Exit> {
+    match command {
+        RouteCommand::Ls(flags) => list::list(daemon, &flags).await?,
+        RouteCommand::Inspect { flags, routes } => list::inspect(daemon, &flags, &routes).await?,
+        RouteCommand::Logs(flags) => logs::run(daemon, &flags).await?,
+    }
+    Ok(Exit::Done)
+}

@@ -1,0 +1,152 @@
+//! The `route ls` and `route inspect` commands.
+
+use anyhow::anyhow;
+use serde_json::{Value, json};
+use skep_proto::model::Moment;
+use skep_proto::pb::{self, CertificateState};
+
+use crate::connect::Daemon;
+use crate::format::table::{Column, Listing};
+use crate::format::template::Row;
+use crate::format::units::human_duration;
+use crate::json::time;
+use crate::list::{InspectFlags, ListFlags, NullFields};
+use crate::output::{now, print_to_stderr};
+
+const COLUMNS: [Column; 5] = [
+    Column { header: "URL", field: "URL" },
+    Column { header: "SERVICE", field: "Service" },
+    Column { header: "TASKS", field: "Tasks" },
+    Column { header: "STATE", field: "State" },
+    Column { header: "CERTIFICATE", field: "Certificate" },
+];
+
+/// Returns the last word of an enum's name, such as `ready` for `ROUTE_STATE_READY`.
+fn word(name: &str) -> String {
+    name.rsplit('_').next().unwrap_or_default().to_ascii_lowercase()
+}
+
+fn time_until(ms: u64) -> String {
+    human_duration(Moment(ms).since(now())).to_lowercase()
+}
+
+/// Returns why a certificate is not as it should be, and when the next try is.
+pub(super) fn certificate_problem(status: &pb::CertificateStatus) -> Option<String> {
+    let pb::CertificateStatus { host, error, next_try_at, .. } = status;
+    let next =
+        if *next_try_at > now().0 { format!("; next try in {}", time_until(*next_try_at)) } else { String::new() };
+    match status.state() {
+        CertificateState::Valid => None,
+        CertificateState::Pending => Some(format!("the certificate for {host} has not arrived yet")),
+        state => Some(format!("the certificate for {host} is {}: {error}{next}", word(state.as_str_name()))),
+    }
+}
+
+fn problems(entry: &pb::RouteEntry) -> Vec<String> {
+    let own = Some(entry.message.clone()).filter(|message| !message.is_empty());
+    own.into_iter().chain(entry.certificates.iter().filter_map(certificate_problem)).collect()
+}
+
+/// Lists the routes. Their problems follow the table, because a column would cut them off.
+pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
+    let mut filters = flags.filters(&["host", "service", "stack", "state"])?;
+    filters.expect_words("state", &["ready", "pending", "failed", "stopped", "shadowed"])?;
+    let mut entries = daemon.routes().list_routes(pb::ListRoutesRequest::default()).await?.into_inner().routes;
+    entries.retain(|entry| {
+        filters.is_prefix("host", entry.route.as_ref().map_or("", |route| &route.host))
+            && filters.is_exact("service", &entry.service)
+            && filters.is_exact("stack", &entry.stack)
+            && filters.is_exact("state", &word(entry.state().as_str_name()))
+    });
+    flags.show_whole(&Listing { columns: &COLUMNS, rows: entries.iter().map(row).collect(), id_field: "Route" })?;
+    for entry in entries.iter().filter(|_| flags.is_table()) {
+        problems(entry).iter().try_for_each(|problem| print_to_stderr(&format!("{}: {problem}", entry.url)))?;
+    }
+    Ok(())
+}
+
+fn row(entry: &pb::RouteEntry) -> Row {
+    let certificate = entry.certificates.first().map(|status| match status.state() {
+        CertificateState::Valid | CertificateState::Late => {
+            format!("{}, expires in {}", word(status.source().as_str_name()), time_until(status.not_after))
+        }
+        state => word(state.as_str_name()),
+    });
+    Row::new(json!({
+        "Route": entry.route.as_ref().map(pb::HttpRoute::key),
+        "URL": entry.url,
+        "Service": entry.service,
+        "Stack": entry.stack,
+        "Tasks": entry.ready_tasks,
+        "State": word(entry.state().as_str_name()),
+        "Certificate": certificate.as_deref().unwrap_or("none"),
+        "Error": problems(entry).join("; "),
+    }))
+}
+
+/// Returns a URL without its scheme and port, so that users can paste one. Other words stay as they are.
+pub(super) fn route_ref(word: &str) -> String {
+    let Some((_, address)) = word.split_once("://") else { return word.to_owned() };
+    let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
+    format!("{}{path}", host.split(':').next().unwrap_or_default())
+}
+
+pub(super) async fn inspect(daemon: &Daemon, flags: &InspectFlags, words: &[String]) -> anyhow::Result<()> {
+    let settings = daemon.routes().get_edge_settings(pb::GetEdgeSettingsRequest {}).await?.into_inner();
+    let mut found = Vec::new();
+    for word in words {
+        let request = pb::ListRoutesRequest { refs: vec![route_ref(word)], with_traffic: true, ..Default::default() };
+        let entries = daemon.routes().list_routes(request).await?.into_inner().routes;
+        if entries.is_empty() {
+            found.push(Err(anyhow!("find the route {word}; see `skep route ls`")));
+        }
+        found.extend(entries.iter().map(|entry| Ok(details(entry, &settings))));
+    }
+    flags.show(found, NullFields::Drop)
+}
+
+fn details(entry: &pb::RouteEntry, settings: &pb::EdgeSettings) -> Value {
+    let route = entry.route.clone().unwrap_or_default();
+    let traffic = entry.traffic.unwrap_or_default();
+    json!({
+        "URL": entry.url,
+        "Host": route.host,
+        "Path": route.path,
+        "Port": (route.port != 0).then_some(route.port),
+        "Options": route.options().iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>(),
+        "Service": entry.service,
+        "Stack": entry.stack,
+        "Tasks": entry.ready_tasks,
+        "State": word(entry.state().as_str_name()),
+        "Error": entry.message,
+        "Certificates": entry.certificates.iter().map(certificate).collect::<Vec<_>>(),
+        "ServiceTraffic": {
+            "Requests": traffic.requests,
+            "ClientErrors": traffic.client_errors,
+            "ServerErrors": traffic.server_errors,
+            "MeanLatencyMicroseconds": traffic.latency_sum_us.checked_div(traffic.requests),
+        },
+        "Edge": {
+            "Ports": settings.ports(),
+            "Constraints": settings.constraints,
+            "TrustedProxies": settings.trusted_proxies,
+            "ProxyProtocol": settings.proxy_protocol,
+        },
+    })
+}
+
+fn certificate(status: &pb::CertificateStatus) -> Value {
+    let moment = |ms: u64| (ms != 0).then(|| time(ms));
+    json!({
+        "Host": status.host,
+        "Source": word(status.source().as_str_name()),
+        "State": word(status.state().as_str_name()),
+        "Issuer": status.issuer,
+        "Serial": status.serial,
+        "NotBefore": moment(status.not_before),
+        "NotAfter": moment(status.not_after),
+        "RenewAt": moment(status.renew_at),
+        "Error": status.error,
+        "NextTryAt": moment(status.next_try_at),
+    })
+}

@@ -1,0 +1,74 @@
+//! Converts the key `x-skep.http`: one route or a list of routes, each a text or a mapping.
+
+use skep_proto::pb;
+
+use super::stack::{Converter, memory_of};
+use crate::field::Field;
+use crate::remark::Result;
+
+/// The keys of the long form that have one value, as in the flag `--http`.
+const OPTIONS: [&str; 7] = ["port", "path", "protocol", "basic_auth", "forward_auth", "timeout", "max_body"];
+
+impl Converter<'_> {
+    /// Returns the routes of a service. Its only port in `expose` is their default port.
+    pub(super) fn routes(&mut self, field: Field<'_>, expose: Field<'_>) -> Result<Vec<pb::HttpRoute>> {
+        let exposed = match expose.texts()?.as_slice() {
+            [only] => only.trim_end_matches("/tcp").parse::<u16>().unwrap_or(0),
+            _ => 0,
+        };
+        // An unset variable must not take a site offline.
+        let items = if field.is_text() { vec![field] } else { field.items().unwrap_or_else(|_| vec![field]) };
+        let mut routes = Vec::new();
+        for item in items {
+            let mut route = if item.is_text() { item.model::<pb::HttpRoute>()? } else { long_form(item)? };
+            if route.port == 0 {
+                route.port = exposed.into();
+            }
+            for name in route.secrets_mut() {
+                *name = self.use_object("secrets", name, item)?;
+            }
+            if let Some((key, rest)) = route.forward_auth.split_once(':')
+                && self.service_keys.contains(key)
+            {
+                route.forward_auth = format!("{}:{rest}", self.service_name(key));
+            }
+            self.budget.spend(memory_of(&route), item.place)?;
+            routes.push(route);
+        }
+        Ok(routes)
+    }
+}
+
+fn long_form(item: Field<'_>) -> Result<pb::HttpRoute> {
+    let fields = item.fields()?;
+    let mut route = pb::HttpRoute {
+        strip_path: fields.get("strip_path").flag()?,
+        sticky: fields.get("sticky").flag()?,
+        redirect_from: fields.get("redirect_from").text_or_texts()?,
+        allow: fields.get("allow").text_or_texts()?,
+        headers: fields.get("headers").pairs()?,
+        ..Default::default()
+    };
+    let mut options = vec![("host", fields.get("host"))];
+    options.extend(OPTIONS.map(|key| (key, fields.get(key))).into_iter().filter(|(_, field)| !field.is_null()));
+    let tls = fields.get("tls");
+    if tls.is_text() {
+        options.push(("tls", tls));
+    } else if tls.is_set() {
+        let inner = tls.fields()?;
+        options.push(("tls_secret", inner.get("secret")));
+        inner.finish()?;
+    }
+    fields.finish()?;
+    for (key, field) in options {
+        let value = field.required_text()?;
+        route.set_option(key, &value).map_err(|advice| field.error(format!("cannot be {value:?}: {advice}")))?;
+    }
+    if route.allow.is_empty() && fields.get("allow").is_set() {
+        return Err(fields
+            .get("allow")
+            .error("is an empty list; name the permitted clients, or remove it to permit all"));
+    }
+    route.normalize().map_err(|error| item.place.error(format!("failed to {error}")))?;
+    Ok(route)
+}

@@ -1,0 +1,39 @@
+//! Tests of `x-skep.http`.
+
+use super::*;
+
+fn routes(keys: &str) -> Result<String, String> {
+    let text = web(keys) + "  auth: {image: auth}\nsecrets:\n  users: {file: users}\n  pem: {external: true}\n";
+    let stack = try_stack(&[("compose.yaml", &text), ("users", "x")]).map_err(|error| error.to_string())?;
+    Ok(stack.service("web").routes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
+}
+
+#[test]
+fn routes_have_a_short_and_a_long_form() {
+    for (keys, expected) in [
+        ("x-skep: {http: Shop.example}", "shop.example"),
+        ("expose: [3000]\nx-skep: {http: [a.example, 'b.example:81/x']}", "a.example:3000 b.example:81/x"),
+        ("x-skep: {http: {host: a.example, path: /api, port: 81, tls: off}}", "a.example:81/api,tls=off"),
+        ("x-skep: {http: [{host: '*.a.example', tls: {secret: pem}}]}", "*.a.example,tls-secret=pem"),
+        ("x-skep: {http: {host: a, basic_auth: users, allow: '::1'}}", "a,basic-auth=shop_users,allow=::1"),
+        ("x-skep: {http: {host: a, forward_auth: 'auth:9/v'}}", "a,forward-auth=shop_auth:9/v"),
+        ("x-skep: {http: {host: a, forward_auth: 'sso_auth:9'}}", "a,forward-auth=sso_auth:9"),
+    ] {
+        assert_eq!(routes(keys).as_deref(), Ok(expected));
+    }
+}
+
+#[test]
+fn mistake_in_a_route_is_refused_instead_of_opening_the_site() {
+    for (value, advice) in [
+        ("'${EMPTY}'", "is missing or empty"),
+        ("{host: a, basic_auth: '${EMPTY}'}", "is missing or empty"),
+        ("{host: a, allow: '${EMPTY}'}", "10.0.0.0/8"),
+        ("{host: a, allow: []}", "empty list"),
+        ("{host: a, basic_aut: users}", "write \"basic_auth\""),
+        ("{host: a, basic_auth: other}", "is not declared"),
+    ] {
+        let error = routes(&format!("x-skep: {{http: {value}}}")).unwrap_err();
+        assert!(error.contains(advice), "{value}: {error}");
+    }
+}
