@@ -1,1 +1,30 @@
-//! The HTTP proxy of a node.
+//! The HTTP proxy of a node, and its process.
+//!
+//! **Input**: an [`EdgeConfig`] with routes, tasks and certificates. **Output**: [`EdgeCounters`] and
+//! [`AccessRecord`]s. The crate knows nothing about clusters. The daemon uses [`Edge`], which starts
+//! a process that runs [`main`].
+//!
+//! Life of a request: `server` accepts the connection. `site` finds the route and applies its rules.
+//! `upstream` delivers the request to a task, on this node or through the edge of another node.
+//! `process` keeps all this running through crashes and upgrades.
+
+mod clock;
+mod config;
+mod error;
+mod process;
+mod refusal;
+mod report;
+mod server;
+mod site;
+mod tls;
+mod upstream;
+
+pub use config::{
+    AuthService, ChallengeAnswer, EdgeConfig, EdgeRoute, PEER_NAME, PeerTls, PemIdentity, PortRole, SecretText,
+    Upstream, UpstreamTask,
+};
+pub use error::EdgeError;
+pub use process::{EDGE_WORD, Edge, check_port, kill, main};
+pub use report::{AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, ServiceCounters};
+pub use site::PING_PATH;
+pub use tls::check_identity;

@@ -1,0 +1,79 @@
+//! The values that an edge reports to the daemon.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+/// The upper bounds of the latency buckets, in seconds.
+pub const LATENCY_BOUNDS: [f64; 13] = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0];
+
+/// The counters of an edge. They start at zero with each new process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EdgeCounters {
+    /// The requests that clients sent to this node, by service. Requests without a route have an
+    /// empty name.
+    pub services: BTreeMap<String, ServiceCounters>,
+    /// Number of open connections of clients.
+    pub connections: u64,
+    /// How often the proxy was started again after a crash.
+    pub restarts: u64,
+}
+
+/// The requests for one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceCounters {
+    /// Number of responses with the status 1xx, 2xx, 3xx, 4xx and 5xx.
+    pub responses: [u64; 5],
+    /// Number of 5xx responses that the edge wrote itself, because no task answered.
+    pub failures: u64,
+    /// Number of responses by the time until their head. The buckets are not cumulative. The last
+    /// one has the times above all [`LATENCY_BOUNDS`].
+    pub latency_buckets: [u64; LATENCY_BOUNDS.len() + 1],
+    /// The sum of these times.
+    pub latency_sum: Duration,
+}
+
+/// Selects records of the access log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AccessQuery {
+    /// Only requests for these services. `None` also selects requests without a route.
+    pub services: Option<Vec<String>>,
+    /// Only requests for this host or wildcard.
+    pub host: Option<String>,
+    /// Only records with a later time. To follow the log, pass the time of the last record.
+    pub after: Option<SystemTime>,
+    /// Only so many of the newest records.
+    pub tail: Option<usize>,
+}
+
+/// One request. The texts of the client are shortened, and contain no control codes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessRecord {
+    /// The end of the response.
+    pub time: SystemTime,
+    /// The service, or an empty text if no route matched.
+    pub service: String,
+    /// The address of the client, also behind a trusted proxy.
+    pub client: IpAddr,
+    /// The method.
+    pub method: String,
+    /// The host, without a port.
+    pub host: String,
+    /// The path. The query is left out, because it often contains credentials.
+    pub path: String,
+    /// The status of the response, or 499 if the client left before it.
+    pub status: u16,
+    /// Size of the response's body.
+    pub bytes: u64,
+    /// The time from the request's head to the end of the response.
+    pub duration: Duration,
+    /// The id of the task that answered.
+    pub task: Option<String>,
+    /// Why the edge refused the request, or why the response broke off.
+    pub error: Option<String>,
+}

@@ -1,0 +1,223 @@
+//! Answers the request of a client: finds its route, applies the rules in their order, and delivers it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use http::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION, SET_COOKIE, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use hyper::body::{Body, Incoming};
+use parking_lot::RwLock;
+
+use super::forward_auth::AuthVerdict;
+use super::forwarded::{ClientSocket, RequestOrigin};
+use super::journal::JournalEntry;
+use super::table::{RouteAction, RouteRules, SiteRoute, SiteTable};
+use crate::refusal::EdgeRefusal;
+use crate::tls::canonical_host;
+use crate::upstream::{Delivery, ReplyBody, RequestHead, Upload, UpstreamDirectory};
+use crate::{AccessQuery, AccessRecord, EdgeConfig, EdgeError, ServiceCounters};
+
+/// The edge answers this path itself with the status 200, for any host or none.
+pub const PING_PATH: &str = "/.well-known/skep/ping";
+
+const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+
+/// All routes with their tasks.
+pub(crate) struct Sites {
+    table: RwLock<SiteTable>,
+    pub(crate) upstreams: UpstreamDirectory,
+    /// If a service has so many open requests, further ones get the status 503.
+    requests_max: usize,
+}
+
+/// A response, with the values that its body needs.
+#[derive(Default)]
+pub(crate) struct SiteResponse {
+    pub(crate) response: Response<ReplyBody>,
+    pub(crate) entry: Option<JournalEntry>,
+    /// The longest silence of both bodies together.
+    pub(crate) timeout: Option<(Duration, Upload)>,
+}
+
+/// A request that has a route.
+struct RoutedRequest {
+    route: Arc<SiteRoute>,
+    head: RequestHead,
+    origin: RequestOrigin,
+    entry: JournalEntry,
+    declared_size: u64,
+    upload: Upload,
+}
+
+impl Sites {
+    pub(crate) fn new(requests_max: usize) -> Self {
+        Self { table: RwLock::default(), upstreams: UpstreamDirectory::default(), requests_max }
+    }
+
+    pub(crate) fn configure(&self, config: &EdgeConfig, stopped: &[String], problems: &mut Vec<EdgeError>) {
+        self.upstreams.configure(config, stopped, problems);
+        let mut table = self.table.read().successor(config, &self.upstreams, problems);
+        // The old table is freed outside the lock.
+        std::mem::swap(&mut *self.table.write(), &mut table);
+    }
+
+    pub(crate) fn trusts(&self, address: IpAddr) -> bool {
+        self.table.read().trusted.contains(address)
+    }
+
+    pub(crate) fn has_proxy_protocol(&self) -> bool {
+        self.table.read().proxy_protocol
+    }
+
+    pub(crate) fn counters(&self) -> BTreeMap<String, ServiceCounters> {
+        self.table.read().journals.iter().map(|(service, journal)| (service.clone(), journal.counters())).collect()
+    }
+
+    /// Returns the selected records before the time `end`, in any order.
+    pub(crate) fn access_log(&self, query: &AccessQuery, end: SystemTime) -> Vec<AccessRecord> {
+        let table = self.table.read();
+        let selected =
+            table.journals.iter().filter(|(name, _)| query.services.as_ref().is_none_or(|it| it.contains(name)));
+        selected.flat_map(|(service, journal)| journal.records(service, query, end)).collect()
+    }
+
+    pub(crate) async fn answer(&self, request: Request<Incoming>, socket: &ClientSocket) -> SiteResponse {
+        let mut request = match self.route(request, socket) {
+            ControlFlow::Continue(request) => request,
+            ControlFlow::Break(response) => return response,
+        };
+        let route = Arc::clone(&request.route);
+        let rules = match &route.action {
+            RouteAction::Serve(rules) => rules,
+            RouteAction::RedirectTo(host) => return finish(request.redirect(host), request.entry),
+            RouteAction::Invalid => return finish(Err(EdgeRefusal::BadRoute), request.entry),
+        };
+        let mut answer = finish(self.serve(&mut request, rules).await, request.entry);
+        let headers = answer.response.headers_mut();
+        for (name, value) in &rules.headers {
+            drop(if value.is_empty() { headers.remove(name) } else { headers.insert(name, value.clone()) });
+        }
+        answer.timeout = rules.timeout.map(|limit| (limit, request.upload));
+        answer
+    }
+
+    fn route(&self, request: Request<Incoming>, socket: &ClientSocket) -> ControlFlow<SiteResponse, RoutedRequest> {
+        let table = self.table.read();
+        let (parts, body) = request.into_parts();
+        let uri = parts.uri.clone();
+        let path = uri.path();
+        let challenge = path.strip_prefix(CHALLENGE_PATH).and_then(|token| table.challenges.get(token));
+        if let Some(fixed) = challenge.map(String::as_str).or((path == PING_PATH).then_some("ok")) {
+            let response = text(StatusCode::OK, fixed.to_owned());
+            return ControlFlow::Break(SiteResponse { response, ..SiteResponse::default() });
+        }
+        let method = parts.method.clone();
+        let origin = RequestOrigin::new(socket, &parts.headers, &table.trusted);
+        let head = RequestHead::new(parts);
+        let host = head.as_ref().map(|head| canonical_host(head.authority.host())).unwrap_or_default();
+        let found = head.and_then(|head| Ok((head, table.find(&host, path)?)));
+        let journal = found.as_ref().map_or(&table.unrouted, |(_, route)| &route.journal);
+        let entry = JournalEntry::new(journal, origin.address, [method.as_str(), &host, path]);
+        let (head, route) = match found {
+            Ok(found) => found,
+            Err(refusal) => return ControlFlow::Break(finish(Err(refusal), entry)),
+        };
+        let declared_size = body.size_hint().lower();
+        let limit = if let RouteAction::Serve(rules) = &route.action { rules.max_body } else { None };
+        ControlFlow::Continue(RoutedRequest {
+            route,
+            head,
+            origin,
+            entry,
+            declared_size,
+            upload: Upload::new(body, limit),
+        })
+    }
+
+    async fn serve(&self, request: &mut RoutedRequest, rules: &RouteRules) -> Result<Response<ReplyBody>, EdgeRefusal> {
+        if rules.allow.as_ref().is_some_and(|allow| !allow.contains(request.origin.address)) {
+            return Err(EdgeRefusal::NotAllowed);
+        }
+        if !request.origin.is_https && request.route.https_port.is_some() {
+            return request.redirect(request.head.authority.host());
+        }
+        if rules.max_body.is_some_and(|limit| request.declared_size > limit) {
+            return Err(EdgeRefusal::TooLarge);
+        }
+        if request.entry.open_before >= self.requests_max {
+            return Err(EdgeRefusal::Overloaded);
+        }
+        let RoutedRequest { head, origin, entry, upload, .. } = request;
+        if let Some(passwords) = &rules.passwords {
+            passwords.check(head.headers.get(AUTHORIZATION), origin.address).await?;
+        }
+        origin.set_headers(head);
+        let directory = &self.upstreams;
+        let mut cookies = Vec::new();
+        if let Some(gate) = &rules.gate {
+            match Box::pin(gate.check(head, directory)).await? {
+                AuthVerdict::Pass(renewed) => cookies = renewed,
+                AuthVerdict::Deny(response) => return Ok(*response),
+            }
+        }
+        if let Some(prefix) = &rules.stripped_prefix {
+            let rest = &head.target.as_str()[prefix.len()..];
+            head.target =
+                ["/", rest.strip_prefix('/').unwrap_or(rest)].concat().parse().map_err(|_| EdgeRefusal::BadPath)?;
+            head.headers.insert("x-forwarded-prefix", prefix.clone());
+        }
+        let affinity = rules.sticky.as_ref().and_then(|sticky| sticky.read(&head.headers));
+        let delivery = Delivery { directory, group: &rules.group, head, upload, affinity, timeout: rules.timeout };
+        let mut reply = delivery.run().await?;
+        cookies.extend(rules.sticky.as_ref().and_then(|sticky| sticky.renewal(affinity, &reply, origin.is_https)));
+        for cookie in cookies {
+            reply.response.headers_mut().append(SET_COOKIE, cookie);
+        }
+        entry.facts.task = Some(reply.task);
+        Ok(reply.response)
+    }
+}
+
+impl RoutedRequest {
+    /// Sends the client to the same path on a host, with HTTPS if the route has it.
+    fn redirect(&self, host: &str) -> Result<Response<ReplyBody>, EdgeRefusal> {
+        let (scheme, port) = match self.route.https_port {
+            _ if self.origin.is_https => ("https", self.head.authority.port_u16()),
+            // The ports behind a balancer are not the public ones.
+            Some(port) => ("https", (port != 443 && !self.origin.is_proxied).then_some(port)),
+            None => ("http", self.head.authority.port_u16()),
+        };
+        let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+        let location = format!("{scheme}://{host}{port}{}", self.head.target);
+        // Old clients know only 301, but it turns other methods into GET.
+        let is_read = matches!(self.head.method, Method::GET | Method::HEAD);
+        let status = if is_read { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
+        let response = Response::builder().status(status).header(LOCATION, location);
+        response.body(ReplyBody::default()).map_err(|_| EdgeRefusal::BadPath)
+    }
+}
+
+fn finish(result: Result<Response<ReplyBody>, EdgeRefusal>, mut entry: JournalEntry) -> SiteResponse {
+    let response = result.unwrap_or_else(|refusal| {
+        entry.facts.refusal = Some(refusal);
+        let mut response = text(refusal.status(), format!("{}: {refusal}\n", refusal.status()));
+        if refusal == EdgeRefusal::NoPassword {
+            let challenge = HeaderValue::from_static(r#"Basic realm="restricted", charset="UTF-8""#);
+            response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+        }
+        response
+    });
+    entry.count(response.status().as_u16());
+    SiteResponse { response, entry: Some(entry), timeout: None }
+}
+
+fn text(status: StatusCode, text: String) -> Response<ReplyBody> {
+    let mut response = Response::new(ReplyBody::Text(text.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}

@@ -1,0 +1,23 @@
+//! The rules for the requests of clients.
+//!
+//! - **Owns** the table of routes, the cache of passwords, the counters and the access log.
+//! - **Input and output.** A request becomes a response, from a task or from the edge itself.
+//! - **Invariants.** The `Host` header chooses the route, and not the name in the TLS handshake. The
+//!   task gets the path as the client wrote it. A route with invalid settings serves nothing.
+//! - **New configuration.** The table is replaced as a whole. Open requests keep their route.
+//!
+//! Read next: `answer.rs`, which has the order of the rules.
+
+mod answer;
+mod forward_auth;
+mod forwarded;
+mod journal;
+mod passwords;
+mod path;
+mod sticky;
+mod table;
+
+pub use answer::PING_PATH;
+pub(crate) use answer::{SiteResponse, Sites};
+pub(crate) use forwarded::ClientSocket;
+pub(crate) use journal::JournalEntry;

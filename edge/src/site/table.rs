@@ -1,0 +1,151 @@
+//! The routes of a configuration, prepared for requests.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderName, HeaderValue};
+
+use super::forward_auth::AuthGate;
+use super::forwarded::NetworkList;
+use super::journal::ServiceJournal;
+use super::passwords::PasswordList;
+use super::path::{self, PathPrefix};
+use super::sticky::StickyCookie;
+use crate::refusal::EdgeRefusal;
+use crate::tls::{canonical_host, find_host};
+use crate::upstream::{TaskGroup, UpstreamDirectory};
+use crate::{ChallengeAnswer, EdgeConfig, EdgeError, EdgeRoute, PortRole};
+
+#[derive(Default)]
+pub(super) struct SiteTable {
+    hosts: HashMap<String, Vec<(PathPrefix, Arc<SiteRoute>)>>,
+    /// The answers for HTTP-01, by token.
+    pub(super) challenges: HashMap<String, String>,
+    pub(super) trusted: NetworkList,
+    pub(super) proxy_protocol: bool,
+    pub(super) journals: HashMap<String, Arc<ServiceJournal>>,
+    /// The journal of the requests without a route.
+    pub(super) unrouted: Arc<ServiceJournal>,
+    /// The lists by their text. The next table takes them over with their caches.
+    passwords: HashMap<String, Arc<PasswordList>>,
+}
+
+pub(super) struct SiteRoute {
+    pub(super) journal: Arc<ServiceJournal>,
+    /// The port to which plain requests are redirected. With `None`, they are served.
+    pub(super) https_port: Option<u16>,
+    pub(super) action: RouteAction,
+}
+
+pub(super) enum RouteAction {
+    Serve(Box<RouteRules>),
+    RedirectTo(String),
+    Invalid,
+}
+
+pub(super) struct RouteRules {
+    pub(super) group: Arc<TaskGroup>,
+    pub(super) stripped_prefix: Option<HeaderValue>,
+    pub(super) allow: Option<NetworkList>,
+    pub(super) passwords: Option<Arc<PasswordList>>,
+    pub(super) gate: Option<AuthGate>,
+    pub(super) headers: Vec<(HeaderName, HeaderValue)>,
+    pub(super) sticky: Option<StickyCookie>,
+    pub(super) timeout: Option<Duration>,
+    pub(super) max_body: Option<u64>,
+}
+
+impl SiteTable {
+    /// Builds the table that follows this one.
+    pub(super) fn successor(
+        &self,
+        config: &EdgeConfig,
+        directory: &UpstreamDirectory,
+        problems: &mut Vec<EdgeError>,
+    ) -> Self {
+        let mut table = Self { proxy_protocol: config.proxy_protocol, ..Self::default() };
+        table.unrouted = table.journal("", self);
+        match NetworkList::parse(&config.trusted_proxies) {
+            Ok(trusted) => table.trusted = trusted,
+            Err(reason) => problems.push(EdgeError::Process { reason: format!("the trusted proxy {reason}") }),
+        }
+        for challenge in &config.challenges {
+            if let ChallengeAnswer::Http { token, key_authorization } = challenge {
+                table.challenges.insert(token.clone(), key_authorization.clone());
+            }
+        }
+        let https_port = config.listen.get(&PortRole::Https).map_or(443, |address| address.port());
+        for route in &config.routes {
+            let action = table.rules(route, config, directory, self).map(RouteAction::Serve).unwrap_or_else(|reason| {
+                problems.push(EdgeError::Route { host: route.host.clone(), reason });
+                RouteAction::Invalid
+            });
+            let journal = table.journal(&route.service, self);
+            let https_port = (!route.plain_http).then_some(https_port);
+            let mut add = |host: &str, prefix, action| {
+                let routes = table.hosts.entry(canonical_host(host)).or_insert_with(|| Vec::with_capacity(1));
+                routes.push((prefix, Arc::new(SiteRoute { journal: Arc::clone(&journal), https_port, action })));
+            };
+            add(&route.host, PathPrefix::new(&route.path, route.strip_path), action);
+            for other in &route.redirect_from {
+                add(other, PathPrefix::new("", false), RouteAction::RedirectTo(canonical_host(&route.host)));
+            }
+        }
+        table.hosts.values_mut().for_each(|routes| routes.sort_by_key(|(prefix, _)| Reverse(prefix.text.len())));
+        table.journals.values().for_each(|journal| journal.share_memory_with(table.journals.len()));
+        table
+    }
+
+    fn journal(&mut self, service: &str, previous: &Self) -> Arc<ServiceJournal> {
+        let inherited = || previous.journals.get(service).cloned().unwrap_or_default();
+        Arc::clone(self.journals.entry(service.to_owned()).or_insert_with(inherited))
+    }
+
+    fn password_list(&mut self, text: &str, previous: &Self) -> Result<Arc<PasswordList>, String> {
+        let list = match self.passwords.get(text).or(previous.passwords.get(text)) {
+            Some(known) => Arc::clone(known),
+            None => Arc::new(PasswordList::parse(text)?),
+        };
+        self.passwords.insert(text.to_owned(), Arc::clone(&list));
+        Ok(list)
+    }
+
+    fn rules(
+        &mut self,
+        route: &EdgeRoute,
+        config: &EdgeConfig,
+        directory: &UpstreamDirectory,
+        previous: &Self,
+    ) -> Result<Box<RouteRules>, String> {
+        let prefix = PathPrefix::new(&route.path, route.strip_path);
+        let stripped_prefix = prefix.is_stripped.then(|| prefix.text.parse()).transpose();
+        let headers = route.headers.iter().map(|(name, value)| {
+            added_header(name, value).ok_or_else(|| format!("the header {name:?} cannot be set to this value"))
+        });
+        Ok(Box::new(RouteRules {
+            group: directory.group(&route.upstream),
+            stripped_prefix: stripped_prefix.map_err(|_| "its path contains a control code")?,
+            allow: (!route.allow.is_empty()).then(|| NetworkList::parse(&route.allow)).transpose()?,
+            passwords: route.basic_auth.as_ref().map(|text| self.password_list(&text.0, previous)).transpose()?,
+            gate: route.forward_auth.as_ref().map(|service| AuthGate::new(service, directory)).transpose()?,
+            headers: headers.collect::<Result<_, _>>()?,
+            sticky: route.sticky.then(|| StickyCookie::new(&route.upstream, config)),
+            timeout: route.timeout,
+            max_body: route.max_body,
+        }))
+    }
+
+    /// Returns the route for a canonical host and a path.
+    pub(super) fn find(&self, host: &str, path: &str) -> Result<Arc<SiteRoute>, EdgeRefusal> {
+        let routes = find_host(&self.hosts, host).ok_or(EdgeRefusal::NoRoute)?;
+        path::choose(routes, path).map(|(_, route)| Arc::clone(route))
+    }
+}
+
+fn added_header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
+    let name: HeaderName = name.parse().ok()?;
+    let frames_response = matches!(name.as_str(), "content-length" | "transfer-encoding" | "connection" | "upgrade");
+    (!frames_response).then_some((name, value.parse().ok()?))
+}

@@ -1,0 +1,260 @@
+//! The connections to one task, or to the edge of another node.
+
+use std::error::Error;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use http::{HeaderValue, Response, StatusCode};
+use hyper::body::{Body, Incoming};
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use super::health::TargetHealth;
+use super::message::{HOP, RequestHead};
+use super::upload::UploadReader;
+use crate::clock::{SharedTime, uptime};
+use crate::tls::peer_name;
+
+/// The largest head of a request. A larger one gets the status 431. Responses, and requests between
+/// edges, may have twice this size.
+pub(crate) const HEAD_BYTES_MAX: u32 = 64 << 10;
+
+/// The most bytes of one HTTP/2 stream that wait for a slow receiver.
+pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
+
+/// The window of a connection that many clients share, so that slow ones do not block the others.
+pub(crate) const WINDOW_MAX: u32 = (1 << 31) - 1;
+
+/// Further requests between two edges wait.
+pub(crate) const PEER_STREAMS_MAX: u32 = 100_000;
+
+/// Programs close idle connections after two seconds or more. The edge must be the first to close
+/// them, because a POST that crosses the close cannot be repeated.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+
+/// After this time without a connection, the request goes elsewhere. It allows for one lost SYN.
+pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Another edge that has requests is pinged after this silence, and then has a time to answer.
+const PING_AFTER: Duration = Duration::from_secs(1);
+const PING_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// A connection with or without TLS.
+pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// The ways in which one attempt fails.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum AttemptFailure {
+    /// Not delivered: the node has no task. These nodes may have one.
+    NoTask(Vec<SocketAddr>),
+    /// Not delivered: no connection could be opened.
+    Unreachable,
+    /// Not delivered: the connection had been closed. A new one may work.
+    Closed,
+    /// The request may have arrived.
+    Broken,
+}
+
+pub(super) struct UpstreamLink {
+    pub(super) address: SocketAddr,
+    /// Only links to other edges have TLS.
+    tls: Option<Arc<ClientConfig>>,
+    is_http2: bool,
+    /// Each connection has the time of its last use.
+    idle: Mutex<Vec<(http1::SendRequest<UploadReader>, Duration)>>,
+    shared: Mutex<Option<http2::SendRequest<UploadReader>>>,
+    connecting: tokio::sync::Mutex<()>,
+    /// Counts only the attempts to connect that got no answer at all.
+    pub(super) health: Mutex<TargetHealth>,
+    pub(super) last_reply: SharedTime,
+}
+
+/// A connection that can take a request.
+pub(super) enum LinkSender {
+    Http1(http1::SendRequest<UploadReader>),
+    Http2(http2::SendRequest<UploadReader>),
+}
+
+impl UpstreamLink {
+    pub(super) fn new(address: SocketAddr, is_http2: bool, tls: Option<Arc<ClientConfig>>) -> Self {
+        Self {
+            address,
+            tls,
+            is_http2,
+            idle: Mutex::default(),
+            shared: Mutex::default(),
+            connecting: tokio::sync::Mutex::default(),
+            health: Mutex::default(),
+            last_reply: SharedTime::default(),
+        }
+    }
+
+    /// Returns an open connection, or opens one. An upgrade always uses HTTP/1.1.
+    pub(super) async fn sender(&self, is_upgrade: bool) -> Result<LinkSender, AttemptFailure> {
+        let is_http2 = self.is_http2 && !is_upgrade;
+        if let Some(sender) = if is_http2 { self.shared_sender() } else { self.idle_sender() } {
+            return Ok(sender);
+        }
+        let Ok(result) = Box::pin(timeout(CONNECT_TIME_MAX, self.connect(is_http2))).await else {
+            self.health.lock().attempted(uptime().saturating_sub(CONNECT_TIME_MAX));
+            return Err(AttemptFailure::Unreachable);
+        };
+        self.health.lock().answered();
+        result.ok_or(AttemptFailure::Unreachable)
+    }
+
+    fn shared_sender(&self) -> Option<LinkSender> {
+        self.shared.lock().clone().filter(|sender| !sender.is_closed()).map(LinkSender::Http2)
+    }
+
+    fn idle_sender(&self) -> Option<LinkSender> {
+        let mut idle = self.idle.lock();
+        while idle.pop_if(|(sender, _)| sender.is_closed()).is_some() {}
+        let newest = idle.iter().rposition(|(sender, _)| sender.is_ready())?;
+        let (sender, used) = idle.remove(newest);
+        (uptime() < used + IDLE_MAX).then_some(LinkSender::Http1(sender))
+    }
+
+    async fn connect(&self, is_http2: bool) -> Option<LinkSender> {
+        if !is_http2 {
+            let mut builder = http1::Builder::new();
+            builder.title_case_headers(true).max_buf_size(2 * HEAD_BYTES_MAX as usize);
+            let (sender, connection) = builder.handshake(self.open().await.ok()?).await.ok()?;
+            tokio::spawn(connection.with_upgrades());
+            return Some(LinkSender::Http1(sender));
+        }
+        let _alone = self.connecting.lock().await;
+        if let Some(sender) = self.shared_sender() {
+            return Some(sender);
+        }
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder.timer(TokioTimer::new()).max_header_list_size(2 * HEAD_BYTES_MAX);
+        builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(WINDOW_MAX);
+        builder.max_local_error_reset_streams(None);
+        // Tasks get no pings, because gRPC servers close a connection that has too many.
+        if self.tls.is_some() {
+            builder.keep_alive_interval(PING_AFTER).keep_alive_timeout(PING_TIME_MAX);
+            builder.initial_max_send_streams(PEER_STREAMS_MAX as usize);
+        }
+        let (sender, connection) = builder.handshake(self.open().await.ok()?).await.ok()?;
+        tokio::spawn(connection);
+        *self.shared.lock() = Some(sender.clone());
+        Some(LinkSender::Http2(sender))
+    }
+
+    async fn open(&self) -> io::Result<TokioIo<Box<dyn ByteStream>>> {
+        let stream = TcpStream::connect(self.address).await?;
+        stream.set_nodelay(true)?;
+        Ok(TokioIo::new(match self.tls.clone() {
+            Some(tls) => Box::new(TlsConnector::from(tls).connect(peer_name(), stream).await?),
+            None => Box::new(TaskStream(stream)),
+        }))
+    }
+
+    /// Keeps a connection for the next request.
+    pub(super) fn put_back(&self, sender: LinkSender) {
+        if let LinkSender::Http1(sender) = sender {
+            self.idle.lock().push((sender, uptime()));
+        }
+    }
+
+    pub(super) fn close_expired(&self, now: Duration) {
+        self.idle.lock().retain(|(_, used)| now < *used + IDLE_MAX);
+    }
+
+    /// Lets the next request open a new connection. Open requests continue.
+    pub(super) fn close_all(&self) {
+        self.idle.lock().clear();
+        self.shared.lock().take();
+    }
+}
+
+impl LinkSender {
+    /// Sends a request, and waits for the head of its response.
+    pub(super) async fn send(
+        &mut self,
+        head: &RequestHead,
+        body: UploadReader,
+        hop: Option<HeaderValue>,
+    ) -> Result<Response<Incoming>, AttemptFailure> {
+        let has_body = !body.is_end_stream();
+        let with_hop = |mut request: http::Request<UploadReader>| {
+            if let Some(hop) = hop {
+                request.headers_mut().insert(HOP, hop);
+            }
+            request
+        };
+        let result = match self {
+            Self::Http1(sender) => sender.try_send_request(with_hop(head.to_http1(body))).await,
+            Self::Http2(sender) => sender.try_send_request(with_hop(head.to_http2(body))).await,
+        };
+        match result {
+            Ok(it) if it.status() == StatusCode::SWITCHING_PROTOCOLS && head.upgrade.is_none() => {
+                Err(AttemptFailure::Broken)
+            }
+            Ok(response) => Ok(response),
+            Err(error) if error.message().is_some() || was_refused(error.error(), has_body) => {
+                Err(AttemptFailure::Closed)
+            }
+            Err(_) => Err(AttemptFailure::Broken),
+        }
+    }
+}
+
+/// Returns whether an HTTP/2 server has not processed the stream (RFC 9113, section 8.7). hyper also
+/// reports a GOAWAY that arrives just after the head was sent, so only a body is certainly unsent.
+fn was_refused(error: &hyper::Error, has_body: bool) -> bool {
+    let Some(error) = error.source().and_then(|source| source.downcast_ref::<h2::Error>()) else { return false };
+    let is_shutdown = error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
+    error.is_remote() && (error.reason() == Some(h2::Reason::REFUSED_STREAM) || (is_shutdown && has_body))
+}
+
+/// A connection that ignores failed writes. A program may refuse an upload and close the connection,
+/// and its response must still be read. The next read reports the end.
+struct TaskStream(TcpStream);
+
+impl AsyncRead for TaskStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for TaskStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, data).map(|result| result.or(Ok(data.len())))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.0).poll_write_vectored(cx, parts);
+        written.map(|result| result.or_else(|_| Ok(parts.iter().map(|part| part.len()).sum())))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}

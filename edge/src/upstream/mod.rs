@@ -1,0 +1,29 @@
+//! Delivers requests to tasks.
+//!
+//! - **Owns** the connections to tasks and to other edges, and the number of open requests of each
+//!   local task.
+//! - **Two hops.** A request for a task on another node goes through the edge of that node. So only
+//!   one edge talks to a task, and knows exactly when the task can stop.
+//! - **Invariant.** A request that may have reached a task is repeated only if it is idempotent.
+//! - **Stale configuration.** An edge without a task answers "not delivered", and names the nodes that
+//!   it knows. If that leads nowhere, the first edge asks other nodes, and holds the request.
+//! - **Why not hyper's pool?** It cannot close the connections of one task.
+//!
+//! Read next: `deliver.rs` (the first edge), `hop.rs` (the second edge), `group.rs` (the choice).
+
+mod deliver;
+mod directory;
+mod group;
+mod health;
+mod hop;
+mod link;
+mod message;
+mod task;
+mod upload;
+
+pub(crate) use deliver::Delivery;
+pub(crate) use directory::UpstreamDirectory;
+pub(crate) use group::{Affinity, TaskGroup, tag};
+pub(crate) use link::{ByteStream, HEAD_BYTES_MAX, PEER_STREAMS_MAX, STREAM_WINDOW, WINDOW_MAX};
+pub(crate) use message::{ReplyBody, RequestHead, TaskReply, list_items};
+pub(crate) use upload::Upload;
