@@ -1,5 +1,5 @@
 //! The `skep` binary. It contains the daemon, the command line, the shim of each container, the
-//! keeper, and the web server of `skep/hello`.
+//! keeper, the edge, and the web server of `skep/hello`.
 
 mod hello;
 
@@ -21,6 +21,7 @@ fn main() -> ExitCode {
     match arguments.next().as_deref().and_then(|word| word.to_str()) {
         Some(SHIM_WORD) => skep_runtime::shim::main(&arguments.collect::<Vec<OsString>>()),
         Some(KEEPER_WORD) => skep_agent::keeper::main(),
+        Some(skep_edge::EDGE_WORD) => skep_edge::main(),
         Some(HELLO_WORD) => hello::main(),
         _ => {
             skep_daemon::COMMIT.get_or_init(|| env!("SKEP_BUILT_COMMIT").to_owned());

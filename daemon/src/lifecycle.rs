@@ -329,6 +329,7 @@ pub fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyho
         let _lock = data_dir::lock(data_dir)?;
         let _run_lock = data_dir::lock_run_dir(run_dir)?;
         skep_runtime::keeper::kill(run_dir);
+        skep_edge::kill(run_dir);
         docker_link::withdraw(run_dir);
         Runtime::open(config).await?.purge().await.context("remove the containers")?;
         remove_task_files(&run_dir.join(TASKS_DIR)).context("remove the secrets of tasks")?;
@@ -352,6 +353,7 @@ pub fn halt_node(data_dir: &Path, run_dir: &Path) -> anyhow::Result<usize> {
         bail!("stop the containers: their daemon (process {pid}) would start them again; stop it first");
     }
     let _run_lock = data_dir::lock_run_dir(run_dir)?;
+    skep_edge::kill(run_dir);
     // Each container needs two file descriptors.
     skep_runtime::raise_open_files();
     Ok(with_scratch_recorded(data_dir, || skep_engine::container::halt(data_dir, run_dir))?)

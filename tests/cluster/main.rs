@@ -50,6 +50,7 @@ mod remote;
 mod returning_managers;
 mod rights;
 mod rollbacks;
+mod routes;
 mod services;
 mod ssh;
 mod stack_sources;

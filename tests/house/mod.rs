@@ -23,7 +23,7 @@ const CRATES: [(&str, &[&str]); 17] = [
     ("compose", &["proto"]),
     ("dashboard", &["proto"]),
     ("manager", &["proto"]),
-    ("agent", &["proto", "image", "network", "runtime", "engine"]),
+    ("agent", &["proto", "edge", "image", "network", "runtime", "engine"]),
     ("docker", &["proto", "image", "network", "runtime", "engine", "builder"]),
     (
         "daemon",

@@ -389,6 +389,7 @@ impl Machine {
     pub(crate) fn lose_power(&mut self) {
         self.kill();
         let home = self.run_dir();
+        skep_edge::kill(&home);
         let shims = || -> Vec<String> {
             let all = fs::read_dir("/proc").expect("list processes").flatten().map(|entry| entry.path());
             let lives_here = |path: &PathBuf| fs::read_link(path.join("cwd")).is_ok_and(|cwd| cwd.starts_with(&home));
@@ -535,6 +536,7 @@ impl Drop for Machine {
         down.arg("--data-dir").arg(self.data_dir()).arg("--run-dir").arg(self.run_dir());
         let _ = down.arg("--cgroup-parent").arg(&self.name).output();
         self.signal_keepers(nix::sys::signal::Signal::SIGKILL);
+        skep_edge::kill(&self.run_dir());
         remove_cgroups(&self.name);
         let _ = Command::new("ip").args(["netns", "del", &self.name]).output();
     }

@@ -302,6 +302,9 @@ impl Executor for RuntimeExecutor {
                 if !Box::pin(self.networks.until_listening(task)).await {
                     return Err(self.exit(task).await);
                 }
+                if let Err(reason) = Box::pin(self.networks.until_serving_routes(task)).await {
+                    return Err(self.fail(task, reason).await);
+                }
                 self.networks.open_ports(task).await;
                 Ok(())
             }
@@ -361,6 +364,7 @@ impl Executor for RuntimeExecutor {
         let (api, orders) = one_off::divert_orders(self.supervisor.settings.api.clone());
         tokio::select! {
             never = self.networks.serve_attachments(channel.clone()) => match never {},
+            never = Box::pin(self.networks.serve_routes(channel.clone())) => match never {},
             never = super::load::report(&self.runtime, channel.clone()) => match never {},
             never = Box::pin(self.exchange.serve(channel.clone())) => match never {},
             never = self.mover.serve(channel.clone()) => match never {},

@@ -1,4 +1,4 @@
-//! Connects the tasks of this node to overlay networks, DNS names and ingress ports.
+//! Connects the tasks of this node to overlay networks, DNS names, ingress ports and the edge.
 //!
 //! - **Owns** this node's view of the cluster's networks ([`NetworkView`]), and the list of local
 //!   tasks that get connections from ingress ports.
@@ -28,6 +28,7 @@
 //! Read next: [`view`], `routes.rs` (computes the routes from the view), [`run`] (the I/O).
 
 mod drain;
+mod edge_config;
 mod journal;
 mod names;
 mod routes;

@@ -6,6 +6,7 @@ use std::net::Ipv6Addr;
 use skep_network::NetworkSpec;
 use skep_network::dns::NameRecord;
 use skep_network::mesh::{Balancer, HostPort, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
+use skep_proto::model::route::PEER_PORT;
 use skep_proto::model::{ObjectId, Protocol, ServiceId, TaskId};
 use skep_proto::pb;
 
@@ -20,6 +21,8 @@ pub(super) type LocalTasks = BTreeMap<ServiceId, BTreeMap<TaskId, LocalTask>>;
 pub(super) enum TrafficSetting {
     Local(LocalPeer),
     IngressVni(u32),
+    /// The port on which the edges of other nodes call this node.
+    PeerPort(Option<u16>),
     /// A peer with its IPv6 addresses.
     Peer(u16, Option<Peer>, Vec<Ipv6Addr>),
     Network(Box<NetworkSpec>, Overlay),
@@ -45,6 +48,7 @@ pub(super) enum TrafficSetting {
 #[derive(Debug, Default)]
 pub(super) struct GivenSettings {
     data_path: Option<pb::DataPath>,
+    peer_port: Option<u16>,
     networks: BTreeSet<ObjectId>,
     /// The networks that the runtime failed to create and that must be retried.
     pub(super) failed: BTreeSet<ObjectId>,
@@ -65,6 +69,10 @@ impl GivenSettings {
             let vni = view.data_path.as_ref().map(|own| own.ingress_vni).filter(|vni| *vni != 0);
             settings.extend(vni.map(TrafficSetting::IngressVni));
             self.data_path.clone_from(&view.data_path);
+        }
+        let peer_port = (!view.http_ports.is_empty()).then_some(PEER_PORT);
+        if std::mem::replace(&mut self.peer_port, peer_port) != peer_port {
+            settings.push(TrafficSetting::PeerPort(peer_port));
         }
         let peers =
             changed.peers.iter().filter_map(|number| Some((u16::try_from(*number).ok()?, view.peers.get(number))));
@@ -149,7 +157,7 @@ impl GivenSettings {
     }
 }
 
-fn local_peer(own: &pb::DataPath) -> Option<LocalPeer> {
+pub(super) fn local_peer(own: &pb::DataPath) -> Option<LocalPeer> {
     let (number, port) = (own.number.try_into().ok()?, own.port.try_into().ok()?);
     let mut ingress = IngressNetwork { mtu: Some(own.ingress_mtu).filter(|mtu| *mtu != 0), ..IngressNetwork::RESERVED };
     ingress.is_encrypted = own.ingress_encrypted;

@@ -14,6 +14,8 @@ pub struct NetworkView {
     pub(super) peers: BTreeMap<u32, pb::NetworkPeer>,
     pub(super) networks: BTreeMap<ObjectId, KnownNetwork>,
     pub(super) ports: BTreeMap<ServiceId, Vec<PortConfig>>,
+    /// The services that have routes, each with the ports to which they lead.
+    pub(super) http_ports: BTreeMap<ServiceId, Vec<u32>>,
     /// The number of ready tasks by service and peer.
     pub(super) targets: BTreeMap<ServiceId, BTreeMap<u32, u32>>,
     /// The buffered pages of an update whose last page has not arrived yet.
@@ -74,13 +76,10 @@ impl NetworkView {
     pub fn to_update(&self) -> pb::NetworkUpdate {
         let mut changes: Vec<Change> = self.data_path.iter().cloned().map(Change::DataPath).collect();
         changes.extend(self.peers.values().cloned().map(Change::Peer));
-        for (id, ports) in &self.ports {
-            let ports = ports.iter().map(Into::into).collect();
-            changes.push(Change::Ingress(pb::IngressService {
-                service_id: id.to_bytes(),
-                ports,
-                ..Default::default()
-            }));
+        for id in self.ports.keys().chain(self.http_ports.keys()).collect::<BTreeSet<_>>() {
+            let ports = self.ports.get(id).into_iter().flatten().map(Into::into).collect();
+            let http_ports = self.http_ports.get(id).cloned().unwrap_or_default();
+            changes.push(Change::Ingress(pb::IngressService { service_id: id.to_bytes(), ports, http_ports }));
             let target = |(&peer, &tasks)| Change::Target(pb::IngressTarget { service_id: id.to_bytes(), peer, tasks });
             changes.extend(self.targets.get(id).into_iter().flatten().map(target));
         }
@@ -142,6 +141,7 @@ impl NetworkView {
         self.changed.peers.extend(std::mem::take(&mut self.peers).into_keys());
         self.changed.ports.extend(std::mem::take(&mut self.ports).into_keys());
         self.targets.clear();
+        self.http_ports.clear();
     }
 
     fn set_peer(&mut self, peer: pb::NetworkPeer) {
@@ -222,6 +222,11 @@ impl NetworkView {
 
     fn set_ports(&mut self, service: pb::IngressService) -> Option<()> {
         let id = ServiceId::from_bytes(&service.service_id).ok()?;
+        if service.http_ports.is_empty() {
+            self.http_ports.remove(&id);
+        } else {
+            self.http_ports.insert(id, service.http_ports);
+        }
         let ports: Vec<PortConfig> = service.ports.into_iter().filter_map(|port| port.try_into().ok()).collect();
         if ports.is_empty() {
             self.ports.remove(&id);

@@ -4,6 +4,7 @@
 #   skep stack deploy --build notes
 #   curl -d 'Buy more milk' localhost:8080/notes
 #   curl localhost:8080/notes
+#   curl --cacert <(skep route root) https://notes.localhost/notes
 
 x-app: &app
   build: ./app
@@ -56,6 +57,7 @@ services:
     restart: unless-stopped
     ports:
       - "8080:80"
+    x-skep: {http: "${DOMAIN:-notes.localhost}"}
     volumes:
       - ./nginx.conf:/etc/nginx/conf.d/default.conf:ro
     depends_on:

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use parking_lot::Mutex;
+use skep_edge::{EDGE_WORD, Edge};
 use skep_network::NetworkSpec;
 use skep_proto::chain::chain;
 use skep_proto::model::network::USED_RANGES_MAX;
@@ -19,6 +20,7 @@ use skep_proto::pb;
 use skep_runtime::Runtime;
 
 use super::containers::ContainerAttachments;
+use super::edge::NodeEdge;
 use crate::network::NetworkView;
 use crate::network::journal::{JournalWrite, ViewJournal, read_view};
 use crate::network::settings::{GivenSettings, LocalTasks, TrafficSetting};
@@ -44,6 +46,7 @@ pub(super) struct SharedNetworks {
     /// Held during every call to the runtime. Lock order: this mutex, `path`, `wanted`.
     applied: Mutex<AppliedTraffic>,
     pub(super) attachments: ContainerAttachments,
+    pub(super) edge: NodeEdge,
 }
 
 /// The desired network configuration of this node.
@@ -56,7 +59,7 @@ pub(super) struct WantedTraffic {
     journal: ViewJournal,
     /// Whether this daemon or an earlier one has received the networks from the managers. While
     /// this is `false`, the kernel configuration is left unchanged.
-    is_known: bool,
+    pub(super) is_known: bool,
     is_apply_scheduled: bool,
     is_retry_scheduled: bool,
     is_store_scheduled: bool,
@@ -74,18 +77,20 @@ struct AppliedTraffic {
 
 impl NodeNetworks {
     /// Creates an empty network state. `path` must be in a directory that is emptied at reboot,
-    /// because the containers and the kernel's rules do not survive a reboot either.
+    /// because the containers and the kernel's rules do not survive a reboot either. The edge keeps
+    /// its files in the same directory.
     #[must_use]
     pub fn new(runtime: Arc<Runtime>, path: PathBuf) -> Self {
         let (wanted, applied, attachments) = Default::default();
-        Self(Arc::new(SharedNetworks { runtime, path: Mutex::new(path), wanted, applied, attachments }))
+        let edge = NodeEdge::new(Edge::new(path.parent().unwrap_or(&path), vec!["/proc/self/exe".into(), EDGE_WORD.into()]));
+        Self(Arc::new(SharedNetworks { runtime, path: Mutex::new(path), wanted, applied, attachments, edge }))
     }
 
     /// Restores the network view and the running tasks of an earlier daemon. A damaged file is
     /// ignored, because the next session replaces the view anyway.
     pub(crate) async fn restore(&self, running: Vec<TaskId>) {
         self.0.attachments.restore(&self.0.runtime.list());
-        for task in running {
+        for &task in &running {
             self.add_local(task).await;
         }
         let stored = std::fs::read(&*self.0.path.lock()).ok().and_then(|bytes| read_view(&bytes));
@@ -93,6 +98,7 @@ impl NodeNetworks {
             self.take_page(stored.to_update());
             self.apply().await;
         }
+        self.supervise_edge(running);
     }
 
     /// Accepts one page of an update from the managers. The changes are applied and stored in the
@@ -102,6 +108,7 @@ impl NodeNetworks {
             return;
         }
         self.0.attachments.updates.send_replace(());
+        self.0.edge.changed.notify_one();
         self.apply_soon();
         if !std::mem::replace(&mut self.0.wanted.lock().is_store_scheduled, true) {
             let shared = Arc::clone(&self.0);
@@ -195,6 +202,7 @@ impl NodeNetworks {
     /// # Errors
     /// If the kernel refuses a change, or if the file cannot be removed.
     pub async fn remove_all(&self) -> std::io::Result<()> {
+        self.remove_edge().await;
         self.blocking(SharedNetworks::remove_all).await
     }
 }
@@ -249,6 +257,7 @@ impl SharedNetworks {
         match setting {
             TrafficSetting::Local(local) => mesh.set_local(local),
             TrafficSetting::IngressVni(vni) => mesh.set_ingress_vni(vni),
+            TrafficSetting::PeerPort(port) => mesh.set_peer_port(port),
             TrafficSetting::Peer(number, peer, ipv6) => {
                 mesh.set_peer(number, peer);
                 mesh.set_peer_ipv6(number, ipv6);

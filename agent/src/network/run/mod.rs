@@ -3,6 +3,7 @@
 
 mod apply;
 mod containers;
+mod edge;
 mod listeners;
 mod probe;
 mod tasks;

@@ -77,6 +77,7 @@ impl NodeNetworks {
         let has_mesh = self.0.wanted.lock().view.data_path.is_some();
         let (ingress, own): (Vec<PortConfig>, Vec<PortConfig>) =
             ports.iter().copied().partition(|port| has_mesh && port.mode == PublishMode::Ingress);
+        let has_routes = self.check_routes(order.template.service, &spec.image).await.map_err(ConnectTaskError::Node)?;
         let needs_endpoint = !ingress.is_empty() || (has_mesh && own.iter().any(has_ipv6_clients));
         if ingress.is_empty() && overlays(networks).next().is_none() {
             if needs_endpoint {
@@ -94,6 +95,8 @@ impl NodeNetworks {
         spec.endpoints = endpoints.await?;
         if needs_endpoint {
             self.add_port_endpoint(spec).await;
+        } else if has_routes && spec.endpoints.iter().all(|endpoint| endpoint.network.is_internal) {
+            spec.endpoints.push(EndpointSpec { network: self.0.runtime.network().gateway_network(), ..EndpointSpec::default() });
         }
         if ingress.is_empty() {
             return Ok(());
@@ -177,6 +180,7 @@ impl NodeNetworks {
     /// Records a running task. Returns whether the change must be applied.
     pub(super) async fn add_local(&self, task: TaskId) -> bool {
         let Ok(info) = self.0.runtime.inspect(&container_id(&self.0.runtime, task)) else { return false };
+        self.0.edge.set_ready(task, service_id(&info).filter(|_| info.exit.is_none()));
         let Some((service, address)) = service_id(&info).zip(info.address).filter(|_| info.exit.is_none()) else {
             return false;
         };
@@ -201,6 +205,7 @@ impl NodeNetworks {
 
     /// Stops sending connections to a task that has ended, has failed or is not ready.
     pub(crate) fn close_ports(&self, task: TaskId) {
+        self.0.edge.set_ready(task, None);
         let service = self.0.wanted.lock().local.iter().find(|(_, tasks)| tasks.contains_key(&task)).map(|(id, _)| *id);
         if service.is_some_and(|service| self.edit_local(service, |tasks| drop(tasks.remove(&task)))) {
             self.apply_soon();
@@ -230,7 +235,7 @@ impl NodeNetworks {
     /// Returns the time that the program may use to exit after the stop signal.
     pub(crate) async fn drain(&self, task: TaskId, grace: Duration) -> Duration {
         let begun = Instant::now();
-        self.finish_requests(task, grace).await;
+        tokio::join!(self.drain_routes(task, grace), self.finish_requests(task, grace));
         rest_of_grace(grace, begun.elapsed())
     }
 

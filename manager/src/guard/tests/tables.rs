@@ -216,3 +216,26 @@ fn audit_record_names_the_changed_settings_of_the_swarm() {
         world.apply(changes);
     }
 }
+
+#[test]
+fn route_needs_its_domains_and_an_exception_for_what_others_own() {
+    let mut world = World::with_networks(1);
+    world.apply(vec![create_network(PROXY, "proxy", &[])]);
+    world.create(ServiceSpec { routes: vec!["*.bank.a.test".parse().unwrap()], ..member("bank", "api") });
+    for (route, exception) in [
+        ("x.y.a.test,forward-auth=shop_auth:80", None),
+        ("a.test", Some("domain=a.test")),
+        ("xa.test", Some("domain=xa.test")),
+        ("x.a.test,redirect-from=b.test", Some("domain=b.test")),
+        ("x.bank.a.test", Some("domain=x.bank.a.test")),
+        ("x.a.test,basic-auth=bank_users", Some("secret=bank_users")),
+        ("x.a.test,tls-secret=bank_pem", Some("secret=bank_pem")),
+        ("x.a.test,forward-auth=BANK_api:80", Some("service=bank_api")),
+    ] {
+        let change = creation("web", |spec| spec.routes = vec![route.parse().unwrap()]);
+        let mut allowed = vec!["domain=*.a.test"];
+        assert_eq!(decide(&world, &shop(&allowed), &change).is_err(), exception.is_some(), "{route}");
+        allowed.extend(exception);
+        assert_eq!(decide(&world, &shop(&allowed), &change), Ok(()), "{route}");
+    }
+}

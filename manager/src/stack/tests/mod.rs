@@ -7,6 +7,7 @@ mod plans;
 mod races;
 mod rollbacks;
 mod rollouts;
+mod routes;
 mod start_first;
 mod verdicts;
 mod volumes;

@@ -1,0 +1,140 @@
+//! Receives the route table from the leader, and sends reports and answers.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_util::StreamExt;
+use futures_util::stream::{self, FuturesUnordered};
+use skep_edge::{AccessQuery, AccessRecord, EdgeError, ServiceCounters};
+use skep_proto::pb;
+use skep_proto::pb::edge_agent_client::EdgeAgentClient;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::{ReceiverStream, WatchStream};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{NodeEdge, NodeNetworks, ReceivedRoutes};
+
+/// Delay before the stream is opened again.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Maximum number of questions that are answered at once. Further ones get no answer.
+const QUESTIONS_MAX: usize = 64;
+
+impl NodeNetworks {
+    /// Follows the route table while the swarm has routes, until the caller drops the future.
+    pub(crate) async fn serve_routes(&self, channel: Channel) -> Infallible {
+        loop {
+            self.until_has_routes(true).await;
+            tokio::select! {
+                () = self.until_has_routes(false) => self.0.edge.state.lock().routes = None,
+                ended = self.0.edge.follow(channel.clone()) => {
+                    tracing::debug!(?ended, "the manager sends no routes; will try again");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    async fn until_has_routes(&self, wanted: bool) {
+        let mut updates = self.0.attachments.updates.subscribe();
+        while self.has_routes() != Some(wanted) {
+            let _ = updates.changed().await;
+        }
+    }
+}
+
+impl NodeEdge {
+    async fn follow(&self, channel: Channel) -> Result<(), Status> {
+        // The generation of an earlier table means nothing to a leader that was restored from a backup.
+        let reports = WatchStream::from_changes(self.report.subscribe());
+        let reports = reports.map(|report| pb::EdgeReply { report: Some(report), ..Default::default() });
+        let (answers, outgoing) = mpsc::channel(QUESTIONS_MAX);
+        let replies = stream::select(reports, ReceiverStream::new(outgoing));
+        let mut orders = EdgeAgentClient::new(channel).follow_routes(replies).await?.into_inner();
+        let mut routes = ReceivedRoutes::default();
+        let mut answering = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                order = orders.message() => {
+                    let Some(mut order) = order? else { return Ok(()) };
+                    if let Some(question) = order.question.take().filter(|_| answering.len() < QUESTIONS_MAX) {
+                        answering.push(self.answer(question, &answers));
+                    }
+                    self.receive(&mut routes, order);
+                }
+                Some(()) = answering.next() => {}
+            }
+        }
+    }
+
+    fn receive(&self, routes: &mut ReceivedRoutes, order: pb::EdgeOrder) {
+        for (key, pb::EdgeItem { item }) in order.items {
+            match item {
+                Some(item) => routes.items.insert(key, Arc::new(item)),
+                None => routes.items.remove(&key),
+            };
+        }
+        if order.generation != 0 {
+            if routes.generation == 0 {
+                // A new stream needs a report, even if the table is the same.
+                self.report.send_modify(|report| report.generation = 0);
+            }
+            routes.generation = order.generation;
+            self.state.lock().routes = Some(Arc::new(routes.clone()));
+            self.changed.notify_one();
+        }
+    }
+
+    async fn answer(&self, question: pb::EdgeQuestion, answers: &mpsc::Sender<pb::EdgeReply>) {
+        match self.read(question).await {
+            Ok(reply) => drop(answers.send(reply).await),
+            Err(error) => tracing::debug!(%error, "the edge does not answer"),
+        }
+    }
+
+    async fn read(&self, question: pb::EdgeQuestion) -> Result<pb::EdgeReply, EdgeError> {
+        let mut reply = pb::EdgeReply { question: question.id, ..Default::default() };
+        if question.tail == 0 {
+            let services = self.process.counters().await?.unwrap_or_default().services;
+            reply.traffic = services.into_iter().map(|(name, counters)| (name, traffic(&counters))).collect();
+        } else {
+            let query = AccessQuery {
+                services: Some(question.services).filter(|names| !names.is_empty()),
+                after: Some(UNIX_EPOCH + Duration::from_nanos(question.after_ns)),
+                tail: Some(question.tail as usize),
+                ..AccessQuery::default()
+            };
+            reply.records = self.process.access_log(query).await?.into_iter().map(record).collect();
+        }
+        Ok(reply)
+    }
+}
+
+fn saturated(number: u128) -> u64 {
+    u64::try_from(number).unwrap_or(u64::MAX)
+}
+
+fn traffic(counters: &ServiceCounters) -> pb::ServiceTraffic {
+    let [.., client_errors, server_errors] = counters.responses;
+    let latency_sum_us = saturated(counters.latency_sum.as_micros());
+    pb::ServiceTraffic { requests: counters.responses.iter().sum(), client_errors, server_errors, latency_sum_us }
+}
+
+fn record(record: AccessRecord) -> pb::RequestRecord {
+    pb::RequestRecord {
+        time_ns: saturated(record.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()),
+        node: String::new(),
+        service: record.service,
+        client: record.client.to_string(),
+        method: record.method,
+        host: record.host,
+        path: record.path,
+        status: record.status.into(),
+        bytes: record.bytes,
+        duration_us: saturated(record.duration.as_micros()),
+        task: record.task.unwrap_or_default(),
+        error: record.error.unwrap_or_default(),
+    }
+}

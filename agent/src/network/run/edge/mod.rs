@@ -1,0 +1,85 @@
+//! Runs the edge of this node while the swarm has a route.
+//!
+//! - **Input and output.** The network view says whether there are routes, and on which ports their
+//!   tasks must listen. `feed.rs` then receives the route table, and sends reports. `supervisor.rs` adds
+//!   the ready tasks of this node, and passes the result to the edge.
+//! - **Invariants.** A task is ready only when it listens, and is stopped only when the edge has no request
+//!   open to it (`tasks.rs`). Other nodes need not know in time, because they reach it through this edge.
+//! - **Crash and restart.** The edge keeps its configuration without the daemon. A new daemon leaves it
+//!   alone until a leader has sent the table. So the agent stores no key of a site.
+
+mod feed;
+mod supervisor;
+mod tasks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use skep_edge::{Edge, EdgeConfig};
+use skep_proto::model::{ServiceId, TaskId};
+use skep_proto::pb;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
+
+use super::apply::NodeNetworks;
+use crate::network::edge_config::ReceivedRoutes;
+
+/// The edge of this node.
+#[derive(Debug)]
+pub(super) struct NodeEdge {
+    process: Edge,
+    state: Mutex<EdgeState>,
+    /// Wakes the supervisor.
+    pub(super) changed: Notify,
+    report: watch::Sender<pb::EdgeReport>,
+}
+
+#[derive(Debug, Default)]
+struct EdgeState {
+    routes: Option<Arc<ReceivedRoutes>>,
+    /// All ready tasks of this node, because any service can get a route.
+    ready: BTreeMap<TaskId, ServiceId>,
+    /// The tasks that an earlier daemon has started.
+    adopted: BTreeSet<TaskId>,
+    config: Option<Arc<EdgeConfig>>,
+    supervisor: Option<JoinHandle<()>>,
+}
+
+impl NodeEdge {
+    pub(super) fn new(process: Edge) -> Self {
+        Self { process, state: Mutex::default(), changed: Notify::new(), report: watch::Sender::default() }
+    }
+
+    /// Adds a task of a service to the ready tasks, or removes it.
+    pub(super) fn set_ready(&self, task: TaskId, service: Option<ServiceId>) {
+        let mut state = self.state.lock();
+        let before = state.ready.remove(&task);
+        state.ready.extend(service.map(|service| (task, service)));
+        if before != service && state.routes.is_some() {
+            self.changed.notify_one();
+        }
+    }
+}
+
+impl NodeNetworks {
+    /// Returns the configuration that this daemon has last given to its edge.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn edge_config(&self) -> Option<Arc<EdgeConfig>> {
+        self.0.edge.state.lock().config.clone()
+    }
+
+    /// Returns the reasons why routes do not work on this node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn edge_faults(&self) -> Vec<pb::EdgeFault> {
+        self.0.edge.report.borrow().faults.clone()
+    }
+
+    /// Returns whether the swarm has a route, or `None` if no manager has told this node.
+    fn has_routes(&self) -> Option<bool> {
+        let wanted = self.0.wanted.lock();
+        wanted.is_known.then_some(!wanted.view.http_ports.is_empty())
+    }
+}

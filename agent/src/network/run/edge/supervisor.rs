@@ -1,0 +1,135 @@
+//! The loop that starts, configures and stops the edge.
+#![expect(clippy::disallowed_methods, reason = "driver: the loop ends when the node leaves its swarm")]
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_edge::{EdgeConfig, EdgeError};
+use skep_proto::model::route::PEER_PORT;
+use skep_proto::model::{Protocol, ServiceId, TaskId};
+use skep_proto::pb;
+use tokio::time::timeout;
+
+use super::{EdgeState, NodeNetworks, ReceivedRoutes};
+use crate::network::edge_config::RoutedTasks;
+use crate::task_container::runtime_protocol;
+
+/// Interval at which the loop tries taken ports again, and checks that the edge runs.
+const CHECK_PERIOD: Duration = Duration::from_secs(2);
+
+/// Converts an error of the edge to a fault of each route that it concerns.
+fn faults_of(error: &EdgeError, config: &EdgeConfig) -> Vec<pb::EdgeFault> {
+    let fault = |subject: &str, advice: &str| pb::EdgeFault {
+        subject: subject.to_owned(),
+        message: format!("{error}{advice}"),
+        is_temporary: false,
+    };
+    match error {
+        EdgeError::Certificate { host, .. } | EdgeError::Route { host, .. } => {
+            let routes = config.routes.iter().filter(|route| route.host == *host || route.redirect_from.contains(host));
+            routes.map(|route| fault(&route.upstream, "")).collect()
+        }
+        EdgeError::PortTaken { address } if address.port() != PEER_PORT => {
+            vec![fault("", "; stop it, or use `skep swarm update` with --edge-ports HTTP,HTTPS or --edge-constraint")]
+        }
+        _ => vec![fault("", "")],
+    }
+}
+
+impl NodeNetworks {
+    /// Starts the loop, unless it runs. `adopted` are the running tasks of an earlier daemon.
+    pub(in crate::network::run) fn supervise_edge(&self, adopted: Vec<TaskId>) {
+        let mut state = self.0.edge.state.lock();
+        state.adopted.extend(adopted);
+        state.supervisor.get_or_insert_with(|| tokio::spawn(self.clone().supervise()));
+    }
+
+    /// Ends the loop and the edge.
+    pub(in crate::network::run) async fn remove_edge(&self) {
+        let edge = &self.0.edge;
+        let supervisor = edge.state.lock().supervisor.take();
+        if let Some(supervisor) = supervisor {
+            supervisor.abort();
+            drop(supervisor.await);
+        }
+        *edge.state.lock() = EdgeState::default();
+        self.stop_edge().await;
+    }
+
+    async fn stop_edge(&self) {
+        self.0.edge.process.stop().await;
+        self.0.edge.state.lock().config = None;
+        self.0.edge.report.send_replace(pb::EdgeReport::default());
+    }
+
+    async fn supervise(self) {
+        let edge = &self.0.edge;
+        let mut tasks = RoutedTasks::new();
+        let mut may_run = true;
+        loop {
+            let routes = edge.state.lock().routes.clone().filter(|routes| !routes.items.is_empty());
+            match (self.has_routes(), routes) {
+                (Some(true), Some(routes)) => {
+                    may_run = true;
+                    self.configure_edge(&routes, &mut tasks).await;
+                    while timeout(CHECK_PERIOD, edge.changed.notified()).await.is_err() && self.is_edge_well().await {}
+                }
+                (Some(false), _) if may_run => {
+                    may_run = false;
+                    self.stop_edge().await;
+                }
+                _ => edge.changed.notified().await,
+            }
+        }
+    }
+
+    /// Starts the edge again if it was killed. Returns whether there is nothing to report or to retry.
+    async fn is_edge_well(&self) -> bool {
+        let Some(config) = self.edge_config().filter(|_| self.edge_faults().is_empty()) else { return false };
+        self.0.edge.process.apply(config).await.is_ok_and(|errors| errors.is_empty())
+    }
+
+    async fn configure_edge(&self, routes: &ReceivedRoutes, tasks: &mut RoutedTasks) {
+        let edge = &self.0.edge;
+        // The mesh must have released the ports that a service has published until now.
+        self.apply().await;
+        self.update_routed_tasks(routes, tasks).await;
+        let peers = self.0.wanted.lock().view.edge_peers();
+        let (config, mut faults) = routes.config(tasks, &peers);
+        // The next round looks at the sockets of the faulty services again.
+        let faulty: BTreeSet<&String> = faults.iter().map(|fault| &fault.subject).collect();
+        for (service, _) in routes.targets().filter(|(_, target)| faulty.contains(&target.key)) {
+            tasks.remove(&service);
+        }
+        let config = Arc::new(config);
+        let errors = edge.process.apply(Arc::clone(&config)).await.unwrap_or_else(|error| vec![error]);
+        faults.extend(errors.iter().flat_map(|error| faults_of(error, &config)));
+        let problem = self.blocking(|it| it.runtime.mesh().port_problem(runtime_protocol(Protocol::Tcp), PEER_PORT)).await;
+        faults.extend(problem.map(|message| pb::EdgeFault { subject: String::new(), message, is_temporary: true }));
+        edge.state.lock().config = Some(config);
+        let report = pb::EdgeReport { generation: routes.generation, faults };
+        let earlier = edge.report.borrow().clone();
+        if let Some(fault) = report.faults.first().filter(|_| report.faults != earlier.faults) {
+            tracing::warn!(route = fault.subject, error = fault.message, "a route does not work on this node");
+        }
+        if report != earlier {
+            edge.report.send_replace(report);
+        }
+    }
+
+    /// Makes `tasks` list the ready tasks to which routes lead. Inspects only the new ones.
+    async fn update_routed_tasks(&self, routes: &ReceivedRoutes, tasks: &mut RoutedTasks) {
+        let services: BTreeSet<ServiceId> = routes.targets().map(|(service, _)| service).collect();
+        let mut ready = self.0.edge.state.lock().ready.clone();
+        ready.retain(|_, service| services.contains(service));
+        let mut earlier = std::mem::take(tasks);
+        for (id, service) in ready {
+            let task = match earlier.get_mut(&service).and_then(|known| known.remove(&id)) {
+                Some(known) => Some(known),
+                None => self.inspect_routed_task(id).await,
+            };
+            tasks.entry(service).or_default().extend(task.map(|task| (id, task)));
+        }
+    }
+}

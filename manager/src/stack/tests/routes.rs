@@ -1,0 +1,98 @@
+//! Tests of the owners of hosts, and of routes that move between services.
+
+use skep_proto::pb::edge_item::Item;
+
+use super::*;
+use crate::routes::table::{chosen_routes, items};
+
+fn routed(name: &str, image: &str, routes: &str) -> pb::StackService {
+    edited(service(name, image), |spec| spec.routes = routes.split(' ').map(|text| text.parse().unwrap()).collect())
+}
+
+fn after(mut service: pb::StackService, other: &str) -> pb::StackService {
+    let condition = pb::DependencyCondition::Healthy.into();
+    service.dependencies.push(pb::Dependency { service: other.into(), condition, optional: false });
+    service
+}
+
+fn bank(routes: &str) -> pb::DeployStackRequest {
+    let mut request = request(vec![routed("bank_web", "1", routes)]);
+    request.spec.as_mut().unwrap().name = "bank".to_owned();
+    request
+}
+
+fn shop() -> World {
+    let mut world = world();
+    world.deploy(&request(vec![service("db", "1"), routed("web", "1", "a.test:80,redirect-from=www.a.test")]));
+    world
+}
+
+fn problems(world: &mut World, request: &pb::DeployStackRequest) -> String {
+    world.stack_plan(request).plan.problems.into_iter().map(|problem| problem.message).collect()
+}
+
+fn server(world: &World) -> String {
+    chosen_routes(&world.state)["a.test"].service.spec.name.to_string()
+}
+
+#[test]
+fn host_belongs_to_one_stack() {
+    for route in ["A.test.", "a.test/api", "www.a.test", "b.test,redirect-from=a.test"] {
+        assert!(problems(&mut shop(), &bank(route)).contains("belongs to another stack"), "{route}");
+    }
+    assert_eq!(problems(&mut shop(), &bank("b.a.test *.a.test")), "");
+}
+
+#[test]
+fn second_of_two_simultaneous_deploys_of_a_host_is_refused() {
+    let mut world = shop();
+    let waiting = request(vec![service("db", "slow"), after(routed("web", "2", "b.test"), "db")]);
+    let late = Transaction { changes: world.stack_plan(&waiting).changes, at: world.now };
+    world.begin_deploy(&bank("b.test"));
+    let results = world.state.apply(world.state.index() + 1, vec![late], &mut world.changed);
+    assert!(matches!(results[..], [Err(Refusal::Route(_))]), "{results:?}");
+}
+
+#[test]
+fn unfinished_deploy_reserves_the_hosts_of_its_end_and_of_its_rollback() {
+    let mut world = shop();
+    world.begin_deploy(&request(vec![after(routed("db", "2", "b.test"), "web"), service("web", "2")]));
+    for host in ["a.test", "b.test"] {
+        assert!(problems(&mut world, &bank(host)).contains("unfinished deploy"), "{host}");
+    }
+    world.run_stack(60);
+    assert_eq!(problems(&mut world, &bank("a.test")), "");
+}
+
+#[test]
+fn two_services_of_a_file_share_a_host_but_no_route() {
+    let both = |route| request(vec![routed("web", "1", "a.test"), routed("api", "1", route)]);
+    assert_eq!(problems(&mut shop(), &both("a.test/api")), "");
+    assert!(problems(&mut shop(), &both("a.test")).contains("already has this route"));
+    let renamed = pb::DeployStackRequest { prune: false, ..request(vec![routed("front", "1", "a.test")]) };
+    assert!(problems(&mut shop(), &renamed).contains("--prune"));
+}
+
+#[test]
+fn route_stays_with_its_old_service_until_the_new_one_runs() {
+    for old in [None, Some(service("web", "1"))] {
+        let moved = |image| request(old.clone().into_iter().chain([routed("front", image, "a.test")]).collect());
+        let mut world = shop();
+        world.deploy(&moved("slow"));
+        assert_eq!(server(&world), "web");
+        let mut world = shop();
+        world.deploy(&moved("1"));
+        assert_eq!((server(&world).as_str(), world.state.routes().count()), ("front", 1));
+    }
+}
+
+#[test]
+fn only_outdated_tasks_keep_the_earlier_port() {
+    for (image, earlier) in [("1", vec![]), ("2", vec![80])] {
+        let mut world = shop();
+        world.begin_deploy(&request(vec![routed("web", image, "a.test:81")]));
+        let table = items(&world.state, pb::EdgeIdentity::default);
+        let Item::Target(target) = &table["target a.test"] else { panic!("no target") };
+        assert_eq!(target.earlier_ports.values().map(|port| port.number).collect::<Vec<u32>>(), earlier);
+    }
+}

@@ -1,0 +1,40 @@
+//! The application behind the routes of the tests. `site.rs` compiles it as a program of its own, so that a
+//! request costs only microseconds. It answers with `$VERSION` and the path, and has no graceful shutdown.
+
+use std::io::{BufRead, BufReader, Read, Result, Write};
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
+use std::{env, thread};
+
+fn main() -> Result<()> {
+    let number = |name, default| env::var(name).map_or(default, |text| text.parse::<u16>().unwrap());
+    thread::sleep(Duration::from_millis(number("DELAY", 200).into()));
+    for stream in TcpListener::bind(("0.0.0.0", number("PORT", 80)))?.incoming().flatten() {
+        thread::spawn(move || serve(&stream));
+    }
+    Ok(())
+}
+
+fn serve(mut stream: &TcpStream) -> Result<()> {
+    let version = env::var("VERSION").unwrap_or_default();
+    let mut reader = BufReader::new(stream);
+    loop {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            if reader.read_line(&mut head)? == 0 {
+                return Ok(());
+            }
+        }
+        head.make_ascii_lowercase();
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        reader.read_exact(&mut vec![0; length.unwrap_or(0)])?;
+        let path = head.split(' ').nth(1).unwrap_or_default();
+        if path == "/slow" {
+            println!("slow request");
+            thread::sleep(Duration::from_secs(4));
+        }
+        let status = if path == "/check" && !head.contains("cookie: member") { 401 } else { 200 };
+        let body = format!("{version} {path}");
+        stream.write_all(format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
+    }
+}
