@@ -11,7 +11,10 @@ use crate::docker_swarm::docker;
 use crate::support::{CommandResult, SOON, can_run, wait_for, wait_for_value};
 
 /// The user `ann` with the passwords `one` and `two`.
-const USERS: [&str; 2] = ["ann:$2b$04$vqDmQWm6PCzzj5ofVxX91uJerNPlAALur7H.TBBjJw1XLoGrh6Imm", "ann:$2b$04$mzLbeSTBCMFqjIKqEJioHeUfx3vyr7lmmd7kQdxl5YzDv3FEZ9hxy"];
+const USERS: [&str; 2] = [
+    "ann:$2b$04$vqDmQWm6PCzzj5ofVxX91uJerNPlAALur7H.TBBjJw1XLoGrh6Imm",
+    "ann:$2b$04$mzLbeSTBCMFqjIKqEJioHeUfx3vyr7lmmd7kQdxl5YzDv3FEZ9hxy",
+];
 
 #[track_caller]
 fn assert_has(text: &str, part: &str) {

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_edge::{
-    AuthService, ChallengeAnswer, EdgeConfig, EdgeRoute, PeerTls, PemIdentity, PortRole, SecretText, Upstream, UpstreamTask,
+    AuthService, ChallengeAnswer, EdgeConfig, EdgeRoute, PeerTls, PemIdentity, PortRole, SecretText, Upstream,
+    UpstreamTask,
 };
 use skep_proto::model::route::PEER_PORT;
 use skep_proto::model::{ServiceId, TaskId};
@@ -61,7 +62,8 @@ impl NetworkView {
     pub(super) fn edge_peers(&self) -> EdgePeers {
         let Some(local) = self.data_path.as_ref().and_then(local_peer) else { return EdgePeers::default() };
         let address = |number: u16| SocketAddr::from((local.ingress.address(number), PEER_PORT));
-        let numbers = self.peers.keys().filter_map(|number| u16::try_from(*number).ok()).filter(|it| *it != local.number);
+        let numbers =
+            self.peers.keys().filter_map(|number| u16::try_from(*number).ok()).filter(|it| *it != local.number);
         let others = numbers.map(|number| (u32::from(number), (address(number), self.is_up(number.into()))));
         EdgePeers { own: Some(address(local.number)), others: others.collect() }
     }
@@ -124,7 +126,12 @@ impl ReceivedRoutes {
     }
 }
 
-fn upstream_task(target: &pb::RouteTarget, id: TaskId, task: &RoutedTask, faults: &mut Vec<pb::EdgeFault>) -> Option<UpstreamTask> {
+fn upstream_task(
+    target: &pb::RouteTarget,
+    id: TaskId,
+    task: &RoutedTask,
+    faults: &mut Vec<pb::EdgeFault>,
+) -> Option<UpstreamTask> {
     let id = id.to_string();
     let mut fault = |message: String, is_temporary: bool| {
         faults.push(pb::EdgeFault { subject: target.key.clone(), message, is_temporary });
@@ -155,7 +162,9 @@ fn add_item(config: &mut EdgeConfig, item: &Item) {
             config.proxy_protocol = settings.proxy_protocol;
         }
         Item::Route(served) => config.routes.extend(served.route.as_ref().map(|route| edge_route(route, served))),
-        Item::Certificate(served) => config.certificates.extend(served.pem.as_ref().map(|it| (served.host.clone(), pem(it)))),
+        Item::Certificate(served) => {
+            config.certificates.extend(served.pem.as_ref().map(|it| (served.host.clone(), pem(it))))
+        }
         Item::Challenge(challenge) => {
             let pb::AcmeChallenge { host, token, key_authorization, uses_tls } = challenge.clone();
             config.challenges.push(if uses_tls {
@@ -206,7 +215,11 @@ mod tests {
             ..Default::default()
         };
         let routes = ReceivedRoutes { generation: 1, items: [(String::new(), Arc::new(Item::Target(target)))].into() };
-        let task = RoutedTask { address: Some(Ipv4Addr::LOCALHOST), exposed: exposed.to_vec(), listening: Some([80, 81].into()) };
+        let task = RoutedTask {
+            address: Some(Ipv4Addr::LOCALHOST),
+            exposed: exposed.to_vec(),
+            listening: Some([80, 81].into()),
+        };
         let tasks = RoutedTasks::from([(WEB, [1, 2].map(|id| (TaskId::new(id), task.clone())).into())]);
         let (config, faults) = routes.config(&tasks, &EdgePeers::default());
         let ports = config.upstreams[""].tasks.iter().map(|task| task.address.port());

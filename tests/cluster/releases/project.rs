@@ -19,8 +19,19 @@ impl Project {
     pub(super) fn new(swarm: &Swarm) -> Self {
         let folder = tempfile::tempdir().unwrap();
         assert!(Command::new("cp").args(["-rT", EXAMPLE]).arg(folder.path()).status().unwrap().success());
-        let token =
-            swarm.machines[0].skep(&["token", "create", "-q", "--role", "deployer", "--stack", "notes", "--allow=domain=notes.localhost", "ci"]).ok();
+        let token = swarm.machines[0]
+            .skep(&[
+                "token",
+                "create",
+                "-q",
+                "--role",
+                "deployer",
+                "--stack",
+                "notes",
+                "--allow=domain=notes.localhost",
+                "ci",
+            ])
+            .ok();
         let project = Self { folder, token: token.trim().to_owned() };
         for server in 0..swarm.machines.len() {
             let is_known = || project.command(swarm, server, "version").output().unwrap().status.success();

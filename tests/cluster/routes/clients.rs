@@ -75,7 +75,9 @@ impl Clients {
     /// Starts one client for each node, which waits for `pause` after each answer.
     pub(super) fn start(swarm: &Swarm, pause: Duration) -> Self {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(skep(&swarm.machines[0], "route root").ok().as_bytes()).unwrap()).unwrap();
+        roots
+            .add(CertificateDer::from_pem_slice(skep(&swarm.machines[0], "route root").ok().as_bytes()).unwrap())
+            .unwrap();
         let tls = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
         let mut clients = Vec::new();
         for machine in &swarm.machines {
@@ -107,7 +109,9 @@ impl Clients {
     pub(super) fn check(&self, event: &str) {
         for (client, thread) in &self.0 {
             let wanted = client.answers.load(Relaxed) + 2;
-            wait_for(event, SOON * 2, || (thread.is_finished() || client.answers.load(Relaxed) >= wanted).then_some(()));
+            wait_for(event, SOON * 2, || {
+                (thread.is_finished() || client.answers.load(Relaxed) >= wanted).then_some(())
+            });
             assert!(!thread.is_finished(), "{event}: {:?}", client.failures.lock().unwrap());
         }
     }

@@ -82,7 +82,8 @@ impl NodeNetworks {
     #[must_use]
     pub fn new(runtime: Arc<Runtime>, path: PathBuf) -> Self {
         let (wanted, applied, attachments) = Default::default();
-        let edge = NodeEdge::new(Edge::new(path.parent().unwrap_or(&path), vec!["/proc/self/exe".into(), EDGE_WORD.into()]));
+        let edge =
+            NodeEdge::new(Edge::new(path.parent().unwrap_or(&path), vec!["/proc/self/exe".into(), EDGE_WORD.into()]));
         Self(Arc::new(SharedNetworks { runtime, path: Mutex::new(path), wanted, applied, attachments, edge }))
     }
 

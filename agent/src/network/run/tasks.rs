@@ -77,7 +77,8 @@ impl NodeNetworks {
         let has_mesh = self.0.wanted.lock().view.data_path.is_some();
         let (ingress, own): (Vec<PortConfig>, Vec<PortConfig>) =
             ports.iter().copied().partition(|port| has_mesh && port.mode == PublishMode::Ingress);
-        let has_routes = self.check_routes(order.template.service, &spec.image).await.map_err(ConnectTaskError::Node)?;
+        let has_routes =
+            self.check_routes(order.template.service, &spec.image).await.map_err(ConnectTaskError::Node)?;
         let needs_endpoint = !ingress.is_empty() || (has_mesh && own.iter().any(has_ipv6_clients));
         if ingress.is_empty() && overlays(networks).next().is_none() {
             if needs_endpoint {
@@ -96,7 +97,8 @@ impl NodeNetworks {
         if needs_endpoint {
             self.add_port_endpoint(spec).await;
         } else if has_routes && spec.endpoints.iter().all(|endpoint| endpoint.network.is_internal) {
-            spec.endpoints.push(EndpointSpec { network: self.0.runtime.network().gateway_network(), ..EndpointSpec::default() });
+            spec.endpoints
+                .push(EndpointSpec { network: self.0.runtime.network().gateway_network(), ..EndpointSpec::default() });
         }
         if ingress.is_empty() {
             return Ok(());

@@ -105,7 +105,8 @@ impl NodeNetworks {
         let config = Arc::new(config);
         let errors = edge.process.apply(Arc::clone(&config)).await.unwrap_or_else(|error| vec![error]);
         faults.extend(errors.iter().flat_map(|error| faults_of(error, &config)));
-        let problem = self.blocking(|it| it.runtime.mesh().port_problem(runtime_protocol(Protocol::Tcp), PEER_PORT)).await;
+        let problem =
+            self.blocking(|it| it.runtime.mesh().port_problem(runtime_protocol(Protocol::Tcp), PEER_PORT)).await;
         faults.extend(problem.map(|message| pb::EdgeFault { subject: String::new(), message, is_temporary: true }));
         edge.state.lock().config = Some(config);
         let report = pb::EdgeReport { generation: routes.generation, faults };

@@ -46,7 +46,12 @@ impl NodeNetworks {
         let image = image.to_owned();
         self.blocking(move |shared| {
             let Ok(image) = shared.runtime.images().get(&image) else { return Vec::new() };
-            image.config.exposed_ports.iter().filter_map(|text| text.trim_end_matches("/tcp").parse::<u16>().ok()).collect()
+            image
+                .config
+                .exposed_ports
+                .iter()
+                .filter_map(|text| text.trim_end_matches("/tcp").parse::<u16>().ok())
+                .collect()
         })
         .await
     }
