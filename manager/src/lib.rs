@@ -18,6 +18,7 @@
 //! - `certificates` orders and renews the certificates of routes.
 //! - [`stack`] finishes deploys, which change groups of services together.
 //! - [`volumes`] moves volumes between nodes.
+//! - `backups` schedules the snapshots of volumes, and restores them.
 //!
 //! [`ca`] issues the certificates that identify nodes. [`access`] gives nodes the secrets of their
 //! tasks, and connects users with tasks. [`guard`] checks the rights of users, and keeps the audit
@@ -26,7 +27,7 @@
 //! # Dependencies
 //! Each component makes its decisions in files without I/O. The I/O is in `run.rs` or `service.rs`.
 //! A component may import [`store`] and the model, but no other component. Only [`run`] and
-//! [`leader`] import all components. The components that answer users ([`api`], [`guard`],
+//! [`leader`] import all components. The components that answer users ([`api`], `backups`, [`guard`],
 //! [`images`], [`stack`] and [`volumes`]) share their checks, so they may import each other.
 //! Every component may use these modules:
 //! - [`caller`]: the caller of a request, and its permissions.
@@ -48,6 +49,7 @@ pub mod access;
 pub mod allocator;
 pub mod api;
 pub mod autoscaler;
+mod backups;
 pub mod balance;
 pub mod ca;
 pub mod caller;

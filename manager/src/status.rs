@@ -13,6 +13,7 @@ use crate::access::AccessError;
 use crate::access::one_off::OneOffError;
 use crate::api::ApiError;
 use crate::api::lookup::LookupError;
+use crate::backups::SnapshotError;
 use crate::ca::CaError;
 use crate::caller::CallerError;
 use crate::certificates::CertificateCallError;
@@ -211,6 +212,18 @@ impl From<VolumeRequestError> for Status {
             VolumeRequestError::Lookup(_) => Code::InvalidArgument,
             VolumeRequestError::Refused { .. } => Code::FailedPrecondition,
             VolumeRequestError::Unconfirmed { .. } => Code::DeadlineExceeded,
+        };
+        status(code, &error)
+    }
+}
+
+impl From<SnapshotError> for Status {
+    fn from(error: SnapshotError) -> Self {
+        let code = match error {
+            SnapshotError::Write(error) => return ApiError::Write(error).into(),
+            SnapshotError::Invalid(_) => Code::InvalidArgument,
+            SnapshotError::Missing(_) => Code::NotFound,
+            SnapshotError::Refused(_) => Code::FailedPrecondition,
         };
         status(code, &error)
     }

@@ -178,6 +178,7 @@ fn manager_components_do_not_depend_on_each_other() {
         "ca",
         "certificates",
         "api",
+        "backups",
         "guard",
         "images",
         "stack",
@@ -188,7 +189,8 @@ fn manager_components_do_not_depend_on_each_other() {
         "raft",
     ];
     // These components answer users, and share the checks of their requests.
-    let answers_users = |name: &str| ["api", "guard", "images", "routes", "stack", "volumes"].contains(&name);
+    let answers_users =
+        |name: &str| ["api", "backups", "guard", "images", "routes", "stack", "volumes"].contains(&name);
     let may_use = |user: &str, used: &str| user == used || answers_users(user) && answers_users(used);
     let mut problems = Vec::new();
     for component in components {

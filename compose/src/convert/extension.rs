@@ -40,6 +40,8 @@ pub(super) fn apply(
     if let Some(path) = fields.get("api_socket").parsed("a path such as /var/run/docker.sock", path)? {
         task.container.get_or_insert_default().labels.insert(API_SOCKET_LABEL.to_owned(), path);
     }
+    // `backup.rs` converts this key.
+    fields.get("backup");
     spec.autoscale = autoscale(fields.get("autoscale"))?;
     spec.job = job(converter, fields.get("job"))?;
     placement(converter, &fields.get("placement").fields()?, task.placement.get_or_insert_default())?;

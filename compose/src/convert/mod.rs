@@ -8,6 +8,7 @@
 //! stacks. This module does not check the rules that apply to every service, such as valid
 //! capability names. The managers check them, and [`locate`] finds the line with the problem.
 
+mod backup;
 mod build;
 mod container;
 mod dependencies;

@@ -80,6 +80,8 @@ impl Converter<'_> {
             let service = self.service_name(service_key);
             let bind = self.written_bind(&fields, &mount)?;
             self.binds.entry((mount.source.clone(), mount.target.clone())).or_default().insert(service, bind);
+        } else if kind == Volume {
+            super::backup::check_keys(&fields)?;
         }
         fields.finish()?;
         let settings = settings.unwrap_or(item).fields()?;
@@ -104,6 +106,7 @@ impl Converter<'_> {
     fn written_bind(&mut self, fields: &Fields<'_>, mount: &pb::Mount) -> Result<WrittenBind> {
         let (extension, place) = (fields.get("x-skep").fields()?, fields.own.place);
         let (send, is_relative) = (extension.get("send").optional_flag()?, fields.get(RELATIVE_KEY).is_set());
+        extension.get("backup");
         extension.finish()?;
         let is_inside = self.project.folder != "/" && Path::new(&mount.source).starts_with(&self.project.folder);
         let propagation = fields.get("bind").fields()?.get("propagation").text()?;

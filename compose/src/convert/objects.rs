@@ -151,6 +151,7 @@ impl Converter<'_> {
             driver_options: fields.get("driver_opts").pairs()?,
             no_copy: false,
         };
+        super::backup::check_keys(&fields)?;
         fields.finish()?;
         Ok((name, if is_external { pb::VolumeOptions::default() } else { options }))
     }

@@ -182,6 +182,7 @@ impl<'a> Converter<'a> {
             jobs.extend(self.pre_start(fields.get("pre_start"), service)?);
         }
         services.extend(jobs);
+        self.add_backup_labels(&root, &mut services)?;
         Ok(pb::StackSpec { name: project.name.clone(), services, objects: self.used_objects()? })
     }
 
@@ -243,6 +244,7 @@ impl<'a> Converter<'a> {
         self.deploy(service, &deploy, (&mut spec, &mut task))?;
         extension::apply(self, service.get("x-skep"), (&mut spec, &mut task))?;
         spec.routes = self.routes(service.get("x-skep").fields()?.get("http"), service.get("expose"))?;
+        super::backup::apply(service, &mut spec)?;
         spec.task = Some(task);
         let dependencies = self.dependencies(service)?;
         // Only mark the key as read. It is converted later, after all services.

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prost::Message;
+use skep_proto::model::backup_policy::{BackupPolicy, POLICY_LABEL};
 use skep_proto::model::moment::millis;
 use skep_proto::model::{MinAvailable, Mode, NodeSpec, PortConfig, PublishMode, RestartPolicy, ServiceSpec, TaskSpec};
 use skep_proto::pb;
@@ -35,6 +36,7 @@ use crate::limits::{
 /// If the spec is invalid. The error describes the first problem.
 pub fn service(spec: &ServiceSpec) -> Result<(), Invalid> {
     labels(spec.labels.keys())?;
+    backup_labels(spec)?;
     task(&spec.task)?;
     placement::check(spec)?;
     ports(&spec.ports)?;
@@ -67,6 +69,17 @@ pub fn node(spec: &NodeSpec) -> Result<(), Invalid> {
 
 fn labels<'a>(mut keys: impl Iterator<Item = &'a String>) -> Result<(), Invalid> {
     keys.try_for_each(|key| if key.is_empty() { Err(Invalid::Empty { what: "label key" }) } else { Ok(()) })
+}
+
+fn backup_labels(spec: &ServiceSpec) -> Result<(), Invalid> {
+    for (key, text) in &spec.labels {
+        let is_policy = key.strip_prefix(POLICY_LABEL).is_some_and(|rest| rest.is_empty() || rest.starts_with("./"));
+        if is_policy && text.parse::<BackupPolicy>().is_err() {
+            let rule = "write false, or settings as in \"schedule=@daily; to=offsite; keep=daily:7,weekly:4\"";
+            return Err(Invalid::Text { field: "the label skep.backup", text: text.clone(), rule });
+        }
+    }
+    Ok(())
 }
 
 fn task(spec: &TaskSpec) -> Result<(), Invalid> {

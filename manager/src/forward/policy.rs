@@ -3,8 +3,8 @@
 
 use skep_proto::model::{NodeId, NodeRole};
 use skep_proto::pb::{
-    audit_intake_server, authority_server, ca_server, certificates_server, cluster_images_server, control_server,
-    membership_server, rights_server, routes_server, tunnels_server, volumes_server,
+    audit_intake_server, authority_server, backups_server, ca_server, certificates_server, cluster_images_server,
+    control_server, membership_server, rights_server, routes_server, tunnels_server, volumes_server,
 };
 
 use crate::caller::{Caller, CallerError, CertifiedNode};
@@ -53,6 +53,7 @@ pub fn needs_leader(path: &str) -> bool {
         authority_server::SERVICE_NAME,
         ca_server::SERVICE_NAME,
         certificates_server::SERVICE_NAME,
+        backups_server::SERVICE_NAME,
         cluster_images_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
         membership_server::SERVICE_NAME,
@@ -86,6 +87,7 @@ pub fn allows_stale_read(path: &str) -> bool {
 pub fn needs_linearizable_read(path: &str) -> bool {
     [
         certificates_server::SERVICE_NAME,
+        backups_server::SERVICE_NAME,
         cluster_images_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
         rights_server::SERVICE_NAME,
@@ -119,6 +121,7 @@ pub fn check_caller(caller: Caller, path: &str) -> Result<(), CallerError> {
         rights_server::SERVICE_NAME,
         routes_server::SERVICE_NAME,
         certificates_server::SERVICE_NAME,
+        backups_server::SERVICE_NAME,
         cluster_images_server::SERVICE_NAME,
         control_server::SERVICE_NAME,
         authority_server::SERVICE_NAME,

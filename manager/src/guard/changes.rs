@@ -116,6 +116,7 @@ impl ChangeCheck<'_> {
                 any_object(state, *id).map_or(Ok(()), |object| self.object(&object.spec))
             }
             Change::AddObjectVersion { id, .. } => any_object(state, *id).map_or(Ok(()), |object| self.content(object)),
+            Change::SetBackupRecord(record) => super::backups::check(scope, record),
             Change::ChangeStack { change, .. } => self.stack(change),
             Change::SetDataClaims(claims) => claims.iter().try_for_each(|claim| {
                 let stack = Some(claim.stack.as_str()).filter(|stack| !stack.is_empty());

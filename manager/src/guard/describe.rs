@@ -112,6 +112,7 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
             if it.0.url.is_empty() { "notifications off" } else { "URL for notifications" },
         )),
         Change::SetCertificates(change) => certificate_part(state, &change.0),
+        Change::SetBackupRecord(record) => super::backups::describe(state, record),
         Change::SetVolumeMove(it) => {
             let way = format!("from {} to {}", hostname(state, it.source), hostname(state, it.target));
             Some(about(format!("volume {}", it.volumes.join(",")), None, way))

@@ -17,6 +17,7 @@
 //! from messages. `describe` writes the record of a transaction. `service` connects them.
 
 mod backlog;
+mod backups;
 mod changes;
 mod describe;
 mod error;

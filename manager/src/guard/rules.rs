@@ -91,6 +91,12 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/RemoveStack" | "Volumes/ListStackVolumes" => Deploy, stack_ref, _;
         // These two check the stack when the node has told it (`service/orders.rs`).
         "Volumes/RemoveClusterVolume" | "Volumes/RestoreClusterVolume" => Deploy, _, _;
+        // These calls find only the volumes of the caller's stacks (`backups/choice.rs`).
+        "Backups/ListVolumeBackups" => View, _, volume_backups;
+        "Backups/ListBackupTargets" | "Backups/ListSnapshots" | "Backups/GetBackupJob" => View, _, _;
+        "Backups/CreateSnapshots" | "Backups/CheckSnapshots" => Operate, _, _;
+        "Backups/RestoreSnapshot" | "Backups/ExportSnapshot" => Deploy, _, _;
+        "Backups/AddBackupTarget" | "Backups/RemoveBackupTarget" | "Backups/ResumeBackupTarget" => Admin, _, _;
         "ClusterImages/ListClusterImages" => Deploy, repository, listed_image;
         "ClusterImages/RemoveClusterImage" | "ClusterImages/PushImage" => Deploy, repository, _;
         "ClusterImages/ShareImage" => Deploy, shared_image, _;

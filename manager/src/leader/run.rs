@@ -111,6 +111,7 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) ->
     loops.spawn(allocator::run(store.clone(), token.clone()));
     loops.spawn(crate::autoscaler::run(store.clone(), token.clone()));
     loops.spawn(volumes::run(store.clone(), token.clone()));
+    loops.spawn(crate::backups::run(store.clone(), token.clone()));
     loops.spawn(scheduler::run(store.clone(), token.clone()));
     loops.spawn(orchestrator::run(store, token.clone()));
     loops

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use skep_proto::pb::audit_intake_server::AuditIntakeServer;
 use skep_proto::pb::authority_server::AuthorityServer;
+use skep_proto::pb::backup_agent_server::BackupAgentServer;
+use skep_proto::pb::backups_server::BackupsServer;
 use skep_proto::pb::ca_server::CaServer;
 use skep_proto::pb::certificates_server::CertificatesServer;
 use skep_proto::pb::cluster_images_server::ClusterImagesServer;
@@ -92,6 +94,7 @@ impl ManagerServer {
         let guard = Guard::new(store.clone(), *node);
         let images = crate::images::ImageService::new(store.clone(), stop.clone());
         let routes = crate::routes::RouteService::new(store.clone());
+        let backups = crate::backups::BackupService::new(store.clone(), stop.clone());
         let ca = CaService::new(store.clone());
         let access = AccessService::new(store.clone(), *node, stop.clone());
         let volumes = crate::volumes::VolumeService::new(store.clone(), stop.clone());
@@ -102,6 +105,8 @@ impl ManagerServer {
             secret_import: SecretImportServer::new(access.clone()),
             tunnels: TunnelsServer::new(access).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             authority: AuthorityServer::new(ca.clone()),
+            backups: BackupsServer::new(backups.clone()),
+            backup_agent: BackupAgentServer::new(backups),
             guard: guard.clone(),
             routes: RoutesServer::new(routes.clone()),
             edge_agent: EdgeAgentServer::new(routes),

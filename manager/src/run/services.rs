@@ -12,6 +12,8 @@ use std::task::{Context, Poll};
 use http::{Request, Response};
 use skep_proto::pb::audit_intake_server::{self, AuditIntakeServer};
 use skep_proto::pb::authority_server::{self, AuthorityServer};
+use skep_proto::pb::backup_agent_server::{self, BackupAgentServer};
+use skep_proto::pb::backups_server::{self, BackupsServer};
 use skep_proto::pb::ca_server::{self, CaServer};
 use skep_proto::pb::certificates_server::{self, CertificatesServer};
 use skep_proto::pb::cluster_images_server::{self, ClusterImagesServer};
@@ -36,6 +38,7 @@ use tower::Service;
 
 use crate::access::AccessService;
 use crate::api::ControlService;
+use crate::backups::BackupService;
 use crate::ca::CaService;
 use crate::certificates::CertificateService;
 use crate::dispatcher::Dispatcher;
@@ -75,6 +78,8 @@ pub(super) struct ServiceSet {
     pub(super) secret_import: SecretImportServer<AccessService>,
     pub(super) tunnels: TunnelsServer<AccessService>,
     pub(super) authority: AuthorityServer<CaService>,
+    pub(super) backups: BackupsServer<BackupService>,
+    pub(super) backup_agent: BackupAgentServer<BackupService>,
     pub(super) ca: CaServer<CaService>,
     pub(super) certificates: CertificatesServer<CertificateService>,
     pub(super) control: ControlServer<ControlService>,
@@ -126,6 +131,8 @@ impl Services {
             (rights_server::SERVICE_NAME, _) => self.0.rights.clone().call(request),
             (audit_intake_server::SERVICE_NAME, _) => self.0.audit.clone().call(request),
             (certificates_server::SERVICE_NAME, _) => self.0.certificates.clone().call(request),
+            (backups_server::SERVICE_NAME, _) => self.0.backups.clone().call(request),
+            (backup_agent_server::SERVICE_NAME, _) => self.0.backup_agent.clone().call(request),
             (ca_server::SERVICE_NAME, _) => ca.clone().call(request),
             (authority_server::SERVICE_NAME, _) => authority.clone().call(request),
             (volumes_server::SERVICE_NAME, _) => self.0.volumes.clone().call(request),

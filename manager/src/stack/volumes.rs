@@ -18,6 +18,7 @@ use crate::api::data::anonymous::{former_data, whereabouts};
 use crate::api::data::conflicts::NewData;
 use crate::api::data::explain::DataStory;
 use crate::api::service_progress::data_warnings;
+use crate::backups::plan_notices;
 use crate::store::{Change, DataClaim, State};
 
 impl StackDraft<'_> {
@@ -185,6 +186,15 @@ impl StackDraft<'_> {
             let notices: Vec<String> =
                 earlier.into_iter().chain(data_warnings(self.state, (*id, spec), &with_data)).collect();
             step.notice = notices.join("; ");
+        }
+        let mut seen = BTreeSet::new();
+        let mut notices = Vec::new();
+        for (id, spec) in self.wanted.values() {
+            let new = plan_notices(self.state, *id, spec).into_iter().filter(|text| seen.insert(text.clone()));
+            notices.extend(new.map(|text| (spec.name.to_string(), text)));
+        }
+        for (service, text) in &notices {
+            self.notice_for(service, text);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Defines [`Store`]. All other components use it to read the state, propose changes and watch
 //! objects.
 
+mod backups;
 pub(super) mod edges;
 mod epochs;
 pub(super) mod one_offs;
@@ -34,6 +35,8 @@ use super::read_guard::ReadGuard;
 use super::retired::RetiredReason;
 use super::state::State;
 use crate::feature::{self, ManagerLevels};
+#[doc(hidden)]
+pub use backups::TargetAccess;
 pub use epochs::EpochClaim;
 use publish::{Subscribers, WatchRegistry};
 pub use publish::{Subscription, Watch};
@@ -85,6 +88,7 @@ struct Inner {
     newest_level: FeatureLevel,
     state: RwLock<State>,
     leader_state: RwLock<LeaderState>,
+    backups: backups::BackupLink,
     restarts: Mutex<restarts::RestartCounts>,
     proposals: mpsc::Sender<Proposal>,
     /// Whether this manager is the leader of a single-manager cluster. If so, no other manager can
@@ -125,6 +129,7 @@ impl Store {
             newest_level,
             state: RwLock::default(),
             leader_state: RwLock::default(),
+            backups: backups::BackupLink::default(),
             restarts: Mutex::default(),
             proposals,
             is_sole: AtomicBool::default(),

@@ -16,14 +16,16 @@ use crate::support::{SOON, TestNetwork, can_run};
 const CALLS: [(&str, &str); 5] = [
     (
         "viewer",
-        "GetCaller GetCertificateSettings ListProblems GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
+        "ListBackupTargets ListVolumeBackups ListSnapshots GetBackupJob \
+         GetCaller GetCertificateSettings ListProblems GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
          ListRoutes RouteLogs GetEdgeSettings \
          GetTask ListTasks GetObject ListObjects WatchObjects WatchStack ListClusterVolumes ListVolumeMoves \
          GetServiceUsage WatchChanges WaitForService WaitForStack ServiceLogs Local/Info",
     ),
     (
         "operator",
-        "UpdateService RetryCertificate \
+        "CreateSnapshots CheckSnapshots \
+         UpdateService RetryCertificate \
          ScaleService RestartService RunJob RebalanceService RollbackService ControlUpdate RollbackStack",
     ),
     (
@@ -31,20 +33,20 @@ const CALLS: [(&str, &str); 5] = [
         "CreateService RemoveService CreateObject UpdateObject AddObjectVersion RemoveObject GetStackPlan \
          DeployStack DeployCompose RemoveStack RebindData Local/ResolveImage Local/CheckRegistryLogin \
          ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage Local/ListImageVolumes \
-         RemoveClusterVolume RestoreClusterVolume ListStackVolumes",
+         RemoveClusterVolume RestoreClusterVolume ListStackVolumes RestoreSnapshot ExportSnapshot",
     ),
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel CreateOneOff"),
     (
         "admin",
         "SetNotifyUrl UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup SetEdgeSettings \
          RotateRoot UpdateAcme WatchRotation Abandon MoveVolumes CancelVolumeMoves GetNetworkReport CreateApiToken \
-         ListApiTokens RemoveApiToken ListAudit",
+         ListApiTokens RemoveApiToken ListAudit AddBackupTarget RemoveBackupTarget ResumeBackupTarget",
     ),
 ];
 
 /// The services for nodes and for the machine. No token may call them, except as listed above.
 const CLOSED: &str = "AuditIntake Ca ClusterImages Dispatcher EdgeAgent ImageAgent Keeper Local LogBroker Membership \
-    Raft SecretImport TaskAccess VolumeAgent";
+    Raft SecretImport TaskAccess VolumeAgent BackupAgent";
 
 /// Returns `SERVICE/METHOD` for each RPC.
 fn all_calls() -> Vec<String> {

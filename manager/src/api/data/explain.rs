@@ -1,8 +1,9 @@
 //! Explains why a slot waits for its data, and names the ways out.
 
+use skep_common::duration::human_duration;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::DataContent;
-use skep_proto::model::{Availability, DataKind, Mode, NodeId, NodeState, ServiceSpec, Slot, TaskId, TaskSpec};
+use skep_proto::model::{Availability, DataKind, Mode, Moment, NodeId, NodeState, ServiceSpec, Slot, TaskId, TaskSpec};
 
 use super::anonymous::copy_steps;
 use crate::feature;
@@ -89,6 +90,7 @@ impl DataStory<'_> {
         let is_rival = ties.iter().any(|tie| matches!(tie.cause, TieCause::Rival(_)));
         let name = &self.spec.name;
         let mut ways = wait.cures;
+        ways.extend(ties.iter().filter(|tie| tie.source == wait.source).find_map(|tie| self.restore_cure(tie)));
         match self.task.placement.volume_move_after.filter(|_| !is_rival) {
             _ if !wait.may_end => {}
             // The task does not wait for this data, so the scheduler has the real reason.
@@ -110,6 +112,24 @@ impl DataStory<'_> {
             }
         }
         Some(format!("waits for {}; {}", wait.subject, ways.join(", or ")))
+    }
+
+    /// Names the restore of data that no reachable node has. The age of the snapshot counts until the loss
+    /// of the node, because a restore loses the writes of that time.
+    fn restore_cure(&self, tie: &DataTie<'_>) -> Option<String> {
+        let TieCause::Claim(claim) = tie.cause else { return None };
+        let is_reachable = tie.nodes.iter().filter_map(|id| self.state.node(*id)).any(|node| node.has_contact());
+        let record = self.state.backup_of_data(claim.mark.id?).filter(|_| !is_reachable)?;
+        let saved_at = Moment(record.saved_at()?);
+        let lost_at = match self.state.node(claim.node) {
+            Some(node) => (node.status.state == NodeState::Down).then_some(node.status.since),
+            None => Some(claim.lost_at),
+        };
+        let age = lost_at.map(|at| human_duration(at.since(saved_at)).to_lowercase());
+        let age = age.map(|age| format!(" ({age} old when the node was lost)")).unwrap_or_default();
+        let namesakes = self.state.volume_backups().filter(|it| it.volume == record.volume && !it.is_replaced);
+        let name = if namesakes.count() > 1 { &record.name } else { &record.volume };
+        Some(format!("return to its last snapshot{age} with `skep volume snapshot restore {}`", name.escape_debug()))
     }
 
     /// Returns why a node takes no task of this revision for the time being, and the cure.

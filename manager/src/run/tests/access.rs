@@ -66,8 +66,8 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         ("EdgeAgent", _) => Some(CallerKind::Worker),
         ("Routes", _) => Some(CallerKind::Manager),
         ("Keeper", "ReportAbsence") | ("AuditIntake", "ReportAudit") => Some(CallerKind::Worker),
-        ("TaskAccess" | "SecretImport" | "VolumeAgent" | "ImageAgent", _) => Some(CallerKind::Worker),
-        ("Tunnels" | "Volumes" | "ClusterImages", _) => Some(CallerKind::Manager),
+        ("TaskAccess" | "SecretImport" | "VolumeAgent" | "BackupAgent" | "ImageAgent", _) => Some(CallerKind::Worker),
+        ("Tunnels" | "Volumes" | "Backups" | "ClusterImages", _) => Some(CallerKind::Manager),
         ("Control" | "Authority" | "Certificates" | "Rights", _) | ("Membership", "Join") => Some(CallerKind::Manager),
         // The manager in this test has no Raft service. The access rights of that service are
         // checked in its own tests.

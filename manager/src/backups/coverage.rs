@@ -1,0 +1,228 @@
+//! Finds the data that gets snapshots, and keeps one record for each copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
+use skep_proto::model::data::{image_volume_path, is_path, source_text};
+use skep_proto::model::data_mark::DataId;
+use skep_proto::model::mount::VolumeOptions;
+use skep_proto::model::{DataKind, Moment, MountKind, NodeId, ServiceId, ServiceSpec, Slot};
+use skep_proto::pb;
+use skep_proto::pb::backup_record::Record;
+
+use crate::api::data::explain::bound_data;
+use crate::store::{Change, DataClaim, DataView, State};
+
+/// The name of a repository has at most this many characters of the name of its volume.
+const NAME_CHARS_MAX: usize = 100;
+
+/// One copy of a volume in which existing services have left files.
+#[derive(Clone, Debug)]
+pub(super) struct CoveredCopy<'a> {
+    pub(super) id: DataId,
+    pub(super) claims: Vec<&'a DataClaim>,
+    /// The claim and the spec of the service whose policy counts.
+    pub(super) claim: &'a DataClaim,
+    pub(super) spec: &'a ServiceSpec,
+    pub(super) policy: BackupPolicy,
+}
+
+/// Returns the policy of a mount. An invalid label is from an earlier version, and counts as none.
+pub(super) fn policy_at(spec: &ServiceSpec, path: &str) -> BackupPolicy {
+    policy_text(&spec.labels, path).parse().unwrap_or_default()
+}
+
+fn volume_at<'a>(spec: &'a ServiceSpec, path: &str) -> Option<&'a VolumeOptions> {
+    match &spec.task.container.mounts.iter().find(|mount| mount.target == path)?.kind {
+        MountKind::Volume(options) => Some(options),
+        _ => None,
+    }
+}
+
+/// Returns whether a mount is a volume whose files are in the data directory of its node.
+fn is_plain_volume(spec: &ServiceSpec, source: &str, path: &str) -> bool {
+    !is_path(source) && volume_at(spec, path).is_none_or(|options| options.driver_options.is_empty())
+}
+
+/// Returns the copies that should have snapshots.
+pub(super) fn covered(state: &State) -> BTreeMap<DataId, CoveredCopy<'_>> {
+    let mut all = BTreeMap::<DataId, CoveredCopy<'_>>::new();
+    for claim in state.claims().iter().map(|it| &**it).filter(|it| it.is_filled() && !it.is_shared) {
+        let Some((id, service)) = claim.mark.id.zip(state.claimant(claim)) else { continue };
+        let spec = &service.spec;
+        if !claim.rival.is_empty() || !is_plain_volume(spec, &claim.source, &claim.target) {
+            continue;
+        }
+        let copy = CoveredCopy { id, claims: Vec::new(), claim, spec, policy: policy_at(spec, &claim.target) };
+        let known = all.entry(id).or_insert_with(|| copy.clone());
+        if copy.rank() > known.rank() {
+            *known = CoveredCopy { claims: std::mem::take(&mut known.claims), ..copy };
+        }
+        known.claims.push(claim);
+    }
+    all.retain(|_, copy| copy.policy.mode != CaptureMode::Off);
+    all
+}
+
+impl CoveredCopy<'_> {
+    pub(super) fn policy_text(&self) -> &str {
+        policy_text(&self.spec.labels, &self.claim.target)
+    }
+
+    /// Orders the policies of the services that share a volume. One service alone cannot exclude it.
+    fn rank(&self) -> (bool, bool, bool) {
+        let mode = &self.policy.mode;
+        (*mode != CaptureMode::Off, matches!(mode, CaptureMode::Command(_)), !self.policy_text().is_empty())
+    }
+
+    /// Returns the node that has the data.
+    pub(super) fn node(&self, state: &State) -> Option<NodeId> {
+        state.nodes_with_data(self.claim).first().copied().filter(|_| !state.is_given_up(self.claim))
+    }
+
+    /// Returns the record of this copy, which `stored` is an earlier form of.
+    fn record(&self, state: &State, stored: Option<&pb::VolumeBackup>, now: Moment) -> pb::VolumeBackup {
+        let DataClaim { source, service, stack, target, hostname, .. } = self.claim;
+        let mut record = stored.cloned().unwrap_or_default();
+        record.volume = image_volume_path(source).map_or_else(|| source.clone(), |path| format!("{service}:{path}"));
+        if stored.is_none() {
+            record.name = repository_name(state, &record.volume, self.id);
+        }
+        let node = self.node(state).unwrap_or(self.claim.node);
+        let mut wanted: BTreeSet<&String> = self.policy.targets.iter().collect();
+        wanted.extend(state.backup_targets().map(|it| &it.name).filter(|name| self.policy.uses(name)));
+        want(&mut record, &wanted, now);
+        pb::VolumeBackup {
+            source: source.clone(),
+            data_id: self.id.get(),
+            stack: if self.claims.iter().all(|it| it.stack == *stack) { stack.clone() } else { String::new() },
+            node: node.to_bytes(),
+            node_name: state.node(node).map_or(hostname, |node| &node.description.hostname).clone(),
+            labels: volume_at(self.spec, target).map(|options| options.labels.clone()).unwrap_or_default(),
+            is_replaced: false,
+            ..record
+        }
+    }
+}
+
+/// Returns a name that restored managers can derive again from a claim.
+fn repository_name(state: &State, volume: &str, id: DataId) -> String {
+    let plain = |it: char| if it.is_ascii_alphanumeric() || it == '_' { it } else { '-' };
+    let name = format!("{}-{id:016x}", volume.chars().take(NAME_CHARS_MAX).map(plain).collect::<String>());
+    // A user can return to a copy whose repository has followed a restore.
+    if state.volume_backup(&name).is_some() { format!("{name}-{}", state.index()) } else { name }
+}
+
+/// Sets the targets in which a volume gets further snapshots.
+fn want(record: &mut pb::VolumeBackup, targets: &BTreeSet<&String>, now: Moment) {
+    let since = |before: u64, is_wanted: bool| match before {
+        _ if !is_wanted => 0,
+        0 => now.0,
+        _ => before.min(now.0),
+    };
+    for target in targets {
+        if record.status(target).is_none() {
+            record.repositories.push(pb::RepositoryStatus { target: (*target).clone(), ..Default::default() });
+        }
+    }
+    for status in &mut record.repositories {
+        status.wanted_since = since(status.wanted_since, targets.contains(&status.target));
+    }
+    record.repositories.retain(|status| status.wanted_since > 0 || status.saved_at > 0);
+    record.protected_since = since(record.protected_since, !targets.is_empty());
+}
+
+/// Returns the changes that make the records match the copies.
+pub(super) fn update_records(state: &State, copies: &BTreeMap<DataId, CoveredCopy<'_>>, now: Moment) -> Vec<Change> {
+    let mut records: Vec<_> = copies.values().map(|it| it.record(state, state.backup_of_data(it.id), now)).collect();
+    for stored in state.volume_backups().filter(|it| it.protected_since > 0) {
+        if DataId::new(stored.data_id).is_none_or(|id| !copies.contains_key(&id)) {
+            let mut record = stored.clone();
+            want(&mut record, &BTreeSet::new(), now);
+            records.push(record);
+        }
+    }
+    records.retain(|record| state.volume_backup(&record.name) != Some(record));
+    records.into_iter().map(|record| Change::put_backup(Record::Volume(record))).collect()
+}
+
+/// Returns the groups of copies that one task writes, or that are linked through several tasks. With
+/// `of_one_moment`, a copy that needs no pause is a group of its own.
+pub(super) fn groups<'c, 'a>(
+    state: &State,
+    copies: &'c BTreeMap<DataId, CoveredCopy<'a>>,
+    of_one_moment: bool,
+) -> Vec<Vec<&'c CoveredCopy<'a>>> {
+    let joins = |copy: &CoveredCopy<'_>| !of_one_moment || copy.policy.mode == CaptureMode::Pause;
+    let mut seen = BTreeSet::new();
+    let mut all = Vec::new();
+    for first in copies.values() {
+        let mut open = vec![first];
+        let mut group = Vec::new();
+        while let Some(copy) = open.pop() {
+            if !seen.insert(copy.id) {
+                continue;
+            }
+            group.push(copy);
+            let claims = copy.claims.iter().flat_map(|it| state.claims().of_slot(&it.service, it.slot));
+            let others = claims.filter(|it| state.claimant(it).is_some()).filter_map(|it| copies.get(&it.mark.id?));
+            open.extend(others.filter(|other| joins(copy) && joins(other) && other.claim.node == copy.claim.node));
+        }
+        if !group.is_empty() {
+            all.push(group);
+        }
+    }
+    all
+}
+
+/// Returns the labels by which a node knows the anonymous volume of a claim. They are empty for a
+/// named volume.
+pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
+    let (Some(path), Slot::Replica(slot)) = (image_volume_path(&claim.source), claim.slot) else {
+        return BTreeMap::new();
+    };
+    let service = claim.source.split(':').nth(1).unwrap_or_default();
+    let labels = [("service-id", service.to_owned()), ("slot", slot.to_string()), ("path", path.to_owned())];
+    labels.into_iter().map(|(key, value)| (format!("skep.kept.{key}"), value)).collect()
+}
+
+/// Says for each mount that a service writes whether it gets snapshots. Without a target, names only the
+/// mounts that ask for them.
+pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> Vec<String> {
+    let mut notices = Vec::new();
+    for (mount, path) in DataView::of_spec(state, id, spec).written_targets() {
+        let policy = policy_at(spec, path);
+        let is_asked = policy.mode != CaptureMode::Off && !policy_text(&spec.labels, path).is_empty();
+        if !is_asked && state.backup_targets().next().is_none() {
+            continue;
+        }
+        let subject = source_text(&mount.source);
+        let targets: Vec<_> = state.backup_targets().filter(|it| policy.uses(&it.name)).collect();
+        let active: Vec<&str> = targets.iter().filter(|it| it.is_active()).map(|it| it.name.as_str()).collect();
+        let is_shared = state.data_holders(&mount.source).any(|(_, kind)| kind == DataKind::Shared);
+        let obstacles = [
+            (policy.mode == CaptureMode::Off, "its backup is turned off"),
+            (is_shared || !is_plain_volume(spec, &mount.source, path), "only volumes without mount options get them"),
+            (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
+            (active.is_empty(), "its targets are read-only (see `skep backup-target resume --help`)"),
+        ];
+        notices.push(match obstacles.iter().find(|(applies, _)| *applies) {
+            Some((_, reason)) => format!("{subject} gets NO snapshots, because {reason}"),
+            None => format!("{subject} gets snapshots in {} ({})", active.join(" and "), policy.schedule),
+        });
+        let unknown = policy.targets.iter().filter(|name| state.backup_target(name).is_none());
+        notices.extend(unknown.map(|name| format!("there is no backup target {name:?}")));
+    }
+    notices
+}
+
+/// Returns a warning about the data of services that cannot get snapshots.
+pub(super) fn uncovered(state: &State) -> Option<String> {
+    let lacks = |claim: &&DataClaim| {
+        let spec = state.claimant(claim).map(|service| &service.spec);
+        let spec = spec.filter(|spec| claim.is_filled() && policy_at(spec, &claim.target).mode != CaptureMode::Off);
+        spec.is_some_and(|spec| claim.is_shared || !is_plain_volume(spec, &claim.source, &claim.target))
+    };
+    let names = bound_data(state.claims().iter().map(|it| &**it).filter(lacks)).join(", ");
+    (!names.is_empty()).then(|| format!("only volumes without mount options get snapshots, so these get NONE: {names}"))
+}

@@ -1,0 +1,211 @@
+//! The life of a job: its turn, the reports of its node, its rights, and its effect on the records.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
+use skep_proto::model::{Moment, NodeId, NodeState, Seed};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
+
+use super::rebind;
+use crate::store::{Change, State};
+
+/// The job of a user is kept for this long after its end, so that the client learns the result.
+const ENDED_KEPT: Duration = Duration::from_secs(10 * 60);
+
+pub(super) fn epoch(state: &State) -> u64 {
+    state.cluster().map_or(0, |cluster| cluster.epoch.0)
+}
+
+/// Returns a queued job without volumes.
+pub(super) fn new_job(state: &State, kind: Kind, node: NodeId, now: Moment, seed: &mut Seed) -> pb::BackupJob {
+    pb::BackupJob {
+        id: format!("{:016x}", seed.draw() >> 64),
+        kind: kind.into(),
+        node: node.to_bytes(),
+        node_name: state.node(node).map(|node| node.description.hostname.clone()).unwrap_or_default(),
+        epoch: epoch(state),
+        started_at: now.0,
+        ..Default::default()
+    }
+}
+
+/// Returns the place of the snapshots that a volume has in a target.
+pub(super) fn job_repository(target: &pb::BackupTarget, record: &pb::VolumeBackup) -> pb::JobRepository {
+    let pb::RepositoryStatus { holder, snapshot, .. } = record.status(&target.name).cloned().unwrap_or_default();
+    let target = pb::BackupTarget { state: None, ..target.without_secrets() };
+    pb::JobRepository { target: Some(target), holder, snapshot, ..Default::default() }
+}
+
+pub(super) fn put(job: pb::BackupJob) -> Vec<Change> {
+    vec![Change::put_backup(Record::Job(job))]
+}
+
+fn backups(job: &pb::BackupJob) -> impl Iterator<Item = &String> {
+    job.volumes.iter().map(|volume| &volume.backup).filter(|name| !name.is_empty())
+}
+
+/// Returns one transaction for each job that can take a step. `silent` has the jobs whose nodes have
+/// ceased to report.
+pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>) -> Vec<Vec<Change>> {
+    let mut jobs: Vec<&pb::BackupJob> = state.backup_jobs().collect();
+    jobs.sort_by_key(|job| job.version);
+    let mut taken: BTreeSet<&String> = state.backup_jobs().filter(|it| it.is_active()).flat_map(backups).collect();
+    let restores = state.backup_jobs().filter(|it| it.kind() == Kind::Restore && !it.has_ended());
+    let urgent: BTreeSet<&String> = restores.flat_map(backups).collect();
+    let mut steps = Vec::new();
+    for job in jobs {
+        let is_expired = job.has_ended() && Duration::from_millis(now.0.abs_diff(job.ended_at)) > ENDED_KEPT;
+        let gives_way = job.is_scheduled && (job.epoch != epoch(state) || backups(job).any(|it| urgent.contains(it)));
+        if is_expired || gives_way {
+            steps.push(vec![Change::remove_backup(Record::Job(job.clone()))]);
+        } else if let Some(error) = obstacle(state, job, silent).filter(|_| !job.has_ended()) {
+            steps.push(ended(state, pb::BackupJob { error, ..job.clone() }, now));
+        } else if job.phase() != Phase::Queued {
+            steps.push(rebind::advance(state, job, now));
+        } else if !backups(job).any(|name| taken.contains(name)) {
+            taken.extend(backups(job));
+            steps.push(put(started(state, job, now)));
+        }
+    }
+    steps.retain(|changes| !changes.is_empty());
+    steps
+}
+
+/// Returns a job whose turn has come. A check must expect the snapshot of the job before it.
+fn started(state: &State, job: &pb::BackupJob, now: Moment) -> pb::BackupJob {
+    let mut next = pb::BackupJob { counter: state.index(), started_at: now.0, ..job.in_phase(Phase::Running) };
+    for volume in next.volumes.iter_mut().filter(|_| job.kind() == Kind::Check) {
+        for place in &mut volume.repositories {
+            if let Some(status) = state.volume_backup(&volume.backup).and_then(|it| it.status(place.target_name())) {
+                place.snapshot.clone_from(&status.snapshot);
+                place.holder.clone_from(&status.holder);
+            }
+        }
+    }
+    next
+}
+
+/// Returns why a job cannot continue.
+fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Option<String> {
+    let host = &job.node_name;
+    let has_other_data =
+        |it: &pb::BackupJobVolume| state.volume_backup(&it.backup).is_none_or(|record| record.data_id != it.data_id);
+    if !job.error.is_empty() {
+        Some(job.error.clone())
+    } else if job.epoch != epoch(state) {
+        Some("the managers were restored meanwhile".to_owned())
+    } else if state.node(job.node_id()).is_none_or(|node| node.status.state == NodeState::Down) {
+        Some(format!("node {host} is down or was removed"))
+    } else if job.kind() == Kind::Snapshot && job.volumes.iter().any(has_other_data) {
+        Some("the volume was restored meanwhile".to_owned())
+    } else {
+        silent.contains(&job.id).then(|| format!("node {host} does not answer; start its daemon, or upgrade it"))
+    }
+}
+
+/// Returns the changes that end a job, and that store its results in the records of its volumes.
+pub(super) fn ended(state: &State, mut job: pb::BackupJob, now: Moment) -> Vec<Change> {
+    let mut changes = Vec::new();
+    let mut errors = Vec::new();
+    for volume in &job.volumes {
+        let failed = volume.repositories.iter().filter(|it| !it.error.is_empty());
+        errors.extend(failed.map(|it| format!("target {}: {}", it.target_name(), it.error)));
+        let Some(stored) = state.volume_backup(&volume.backup) else { continue };
+        let mut record = stored.clone();
+        for status in &mut record.repositories {
+            // A user may have replaced the target meanwhile.
+            let writer = state.backup_target(&status.target).map_or("", |it| it.writer.as_str());
+            let is_same = |it: &pb::BackupTarget| it.name == status.target && it.writer == writer;
+            let result = volume.repositories.iter().find(|it| it.target.as_ref().is_some_and(is_same));
+            if let Some(result) = result {
+                update_status(status, &job, result, now);
+            }
+        }
+        if record != *stored {
+            changes.push(Change::put_backup(Record::Volume(record)));
+        }
+    }
+    if job.error.is_empty() {
+        errors.dedup();
+        job.error = short(&errors.join("; "));
+    }
+    job.ended_at = now.0;
+    job.set_phase(if job.error.is_empty() { Phase::Done } else { Phase::Failed });
+    let change = if job.is_scheduled { Change::remove_backup } else { Change::put_backup };
+    changes.push(change(Record::Job(job)));
+    changes
+}
+
+fn update_status(status: &mut pb::RepositoryStatus, job: &pb::BackupJob, result: &pb::JobRepository, now: Moment) {
+    let error = if result.error.is_empty() { job.error.clone() } else { result.error.clone() };
+    match job.kind() {
+        Kind::Snapshot if error.is_empty() => {
+            *status = pb::RepositoryStatus {
+                tried_at: now.0,
+                failures: 0,
+                error,
+                saved_at: job.started_at,
+                snapshot: result.snapshot.clone(),
+                size_bytes: result.size_bytes,
+                pause_ms: job.pause_ms,
+                holder: result.holder.clone(),
+                ..status.clone()
+            };
+        }
+        Kind::Snapshot => {
+            status.tried_at = now.0;
+            status.failures = status.failures.saturating_add(1);
+            status.error = error;
+        }
+        Kind::Check if status.saved_at > 0 => {
+            status.checked_at = now.0;
+            status.checks = status.checks.wrapping_add(1);
+            status.check_error = error;
+        }
+        Kind::Check | Kind::Restore | Kind::Probe => {}
+    }
+}
+
+fn short(text: &str) -> String {
+    shorten(text, REASON_BYTES_MAX).into_owned()
+}
+
+/// Returns the changes after a node has ended a phase of its job. Only the results are taken from it.
+pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobReport, now: Moment) -> Vec<Change> {
+    let job = state.backup_jobs_on(node).find(|job| job.id == report.id && job.phase == report.phase);
+    let Some((mut job, result)) = job.cloned().zip(report.result.as_ref()) else { return Vec::new() };
+    let phase = job.phase();
+    for (volume, done) in job.volumes.iter_mut().zip(&result.volumes) {
+        if phase == Phase::Installing {
+            volume.data_id = done.data_id;
+        }
+        for (repository, done) in volume.repositories.iter_mut().zip(&done.repositories) {
+            repository.snapshot = short(&done.snapshot);
+            repository.error = short(&done.error);
+            repository.size_bytes = done.size_bytes;
+            repository.added_bytes = done.added_bytes;
+        }
+    }
+    job.error = short(&result.error);
+    job.pause_ms = result.pause_ms;
+    job.notices.extend(result.notices.iter().take(job.volumes.len()).map(|it| short(it)));
+    match phase {
+        _ if job.kind() != Kind::Restore || !job.error.is_empty() => ended(state, job, now),
+        Phase::Running => put(rebind::stopping(state, &job)),
+        Phase::Installing => put(job.in_phase(Phase::Binding)),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns whether a job of a node needs a path in a target.
+pub(crate) fn may_use(state: &State, node: NodeId, target: &str, path: &str, writes: bool) -> bool {
+    let Some(target) = state.backup_target(target).filter(|it| it.is_active() || !writes) else { return false };
+    let jobs = state.backup_jobs_on(node).filter(|job| job.kind() != Kind::Restore || !writes);
+    let volumes = jobs.flat_map(|job| &job.volumes);
+    let mut volumes = volumes.filter(|it| it.repositories.iter().any(|it| it.target_name() == target.name));
+    let is_inside = |folder: String| path.strip_prefix(&folder).is_some_and(|it| it.is_empty() || it.starts_with('/'));
+    path.split('/').all(|part| !["", ".", ".."].contains(&part))
+        && volumes.any(|it| is_inside(target.repository_path(&it.backup)) || (!writes && path == target.writer_path()))
+}

@@ -1,0 +1,47 @@
+//! Decides when volumes get snapshots, and restores them. The nodes move the bytes.
+//!
+//! - **Owns** the targets, one record for each copy of data, and the jobs (`store/backup_table.rs`).
+//! - **Input.** The claims of slots say which data exists, and the labels of services have the policies.
+//! - **One writer.** An active job is the lease on its repositories, and its node asks the leader before
+//!   each write. An object in the target names the swarm that may write, which fences a former swarm.
+//! - **A repository belongs to data, not to a name.** So a new, empty volume cannot displace the
+//!   snapshots of its predecessor.
+//! - **A restore** writes a second copy, stops the users, installs the copy, and rebinds their slots in
+//!   one transaction. The copy has a new identity, so no slot returns to the replaced data.
+//! - **Crash and leader change.** Each step follows from the stored state. A node continues its jobs
+//!   under the next leader, and repeats them after a restart of its daemon.
+//! - **Why is the list of snapshots not stored?** It would outlive a deleted bucket, and restored
+//!   managers would miss the newest snapshots.
+//!
+//! Read next: `coverage.rs`, `schedule.rs` and `jobs.rs`; then `choice.rs`, `restore.rs` and `rebind.rs`.
+
+mod choice;
+mod coverage;
+mod holders;
+mod jobs;
+mod rebind;
+mod restore;
+mod run;
+mod schedule;
+mod service;
+mod targets;
+
+pub(crate) use coverage::plan_notices;
+pub(crate) use jobs::may_use;
+pub(crate) use run::run;
+pub(crate) use service::BackupService;
+
+use crate::store::ProposeError;
+
+/// A call about backups that failed. Each text completes "failed to".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SnapshotError {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    Missing(String),
+    #[error("{0}")]
+    Refused(String),
+    #[error(transparent)]
+    Write(#[from] ProposeError),
+}

@@ -1,0 +1,145 @@
+//! The leader's steps in a restore: it stops the users, and binds their slots to the restored data.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::backup_policy::CaptureMode;
+use skep_proto::model::data_mark::{DataId, DataMark};
+use skep_proto::model::{DesiredState, Moment, NodeId, NodeState, Slot, Task};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupJobPhase as Phase};
+
+use super::coverage::policy_at;
+use super::jobs::{ended, epoch, put};
+use crate::store::{Change, DataClaim, State, mark_on};
+
+pub(super) fn data_id(claim: &DataClaim) -> u64 {
+    claim.mark.id.map_or(0, DataId::get)
+}
+
+/// Returns the claims that get a restored volume on a node. The slot of a global service cannot follow it.
+pub(super) fn rebound<'a>(state: &'a State, node: NodeId, volume: &pb::BackupJobVolume) -> Vec<&'a DataClaim> {
+    let follows = |it: &DataClaim| matches!(it.slot, Slot::Replica(_)) && volume.replaced_ids.contains(&data_id(it));
+    state.claims().on_source(&volume.source).filter(|it| it.node == node || follows(it)).collect()
+}
+
+/// Returns the other claims of the rebound slots whose data is not on the node of the job.
+pub(super) fn left_behind<'a>(state: &'a State, job: &pb::BackupJob) -> Vec<&'a DataClaim> {
+    let claims = job.volumes.iter().flat_map(|volume| rebound(state, job.node_id(), volume));
+    let users = claims.filter(|it| it.left > 0 || state.claimant(it).is_some());
+    let slots: BTreeSet<_> = users.map(|claim| (&claim.service, claim.slot)).collect();
+    let mut all: Vec<_> = slots.into_iter().flat_map(|(service, slot)| state.claims().of_slot(service, slot)).collect();
+    all.retain(|it| state.claimant(it).is_some() && state.is_binding(it) && !it.is_shared);
+    all.retain(|it| job.volumes.iter().all(|volume| volume.source != it.source));
+    all.retain(|it| !state.nodes_with_data(it).contains(&job.node_id()));
+    all
+}
+
+/// Returns whether a slot may start without the data of a claim after a restore of its other data.
+pub(super) fn is_dispensable(state: &State, claim: &DataClaim) -> bool {
+    let is_off = |it: &DataClaim| {
+        state.claimant(it).is_none_or(|user| policy_at(&user.spec, &it.target).mode == CaptureMode::Off)
+    };
+    !claim.is_filled() || state.claims().on_source(&claim.source).filter(|it| it.mark.id == claim.mark.id).all(is_off)
+}
+
+/// Returns a refusal if a volume of the job is being moved.
+pub(super) fn moving_volume(state: &State, job: &pb::BackupJob) -> Option<String> {
+    let mut names = state.volume_moves().filter(|it| !it.has_ended()).flat_map(|it| &it.volumes);
+    let name = names.find(|name| job.volumes.iter().any(|volume| volume.source == **name))?;
+    Some(format!("volume {name} is being moved; wait for the end of the move, or cancel it"))
+}
+
+/// Returns a restore whose copies are complete. The data may have moved since its start.
+pub(super) fn stopping(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
+    let mut next = job.in_phase(Phase::Stopping);
+    for volume in &mut next.volumes {
+        let claims = rebound(state, job.node_id(), volume).into_iter();
+        let nodes: BTreeSet<NodeId> =
+            claims.flat_map(|it| state.nodes_with_data(it).into_iter().chain([it.node])).collect();
+        volume.former_nodes = nodes.into_iter().map(NodeId::to_bytes).collect();
+    }
+    next
+}
+
+/// Returns the changes of the next step that does not depend on a report of the job's node.
+pub(super) fn advance(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Change> {
+    match job.phase() {
+        Phase::Stopping => match moving_volume(state, job) {
+            Some(error) => ended(state, pb::BackupJob { error, ..job.clone() }, now),
+            None => stop_users(state, job),
+        },
+        Phase::Binding => commit(state, job, now).unwrap_or_default(),
+        _ => Vec::new(),
+    }
+}
+
+/// Also stops the tasks on a lost node, which would otherwise keep their slots when it returns.
+fn stop_users(state: &State, job: &pb::BackupJob) -> Vec<Change> {
+    let nodes = job.volumes.iter().flat_map(|it| &it.former_nodes).chain([&job.node]);
+    let nodes: BTreeSet<NodeId> = nodes.filter_map(|id| NodeId::from_bytes(id).ok()).collect();
+    let tasks = nodes.into_iter().flat_map(|node| state.tasks_on(node));
+    let users: Vec<&Task> =
+        tasks.filter(|it| it.holds_resources() && state.is_user_of_restore(job, it, it.node)).collect();
+    let stop =
+        |it: &&Task| Change::SetDesired { task: it.id, if_version: it.meta.version, desired: DesiredState::Shutdown };
+    let stops: Vec<Change> = users.iter().filter(|task| task.desired.is_live()).map(stop).collect();
+    let is_lost =
+        |it: &&Task| it.node.and_then(|id| state.node(id)).is_none_or(|it| it.status.state == NodeState::Down);
+    if stops.is_empty() && users.iter().all(is_lost) { put(job.in_phase(Phase::Installing)) } else { stops }
+}
+
+/// Returns the changes that make the restored copies the current ones, once their node has reported them.
+fn commit(state: &State, job: &pb::BackupJob, now: Moment) -> Option<Vec<Change>> {
+    let node = state.node(job.node_id())?;
+    let bind = |old: &DataClaim, mark: DataMark| {
+        // The slots of a service with several copies keep their rank for a scale-down.
+        let has_rank = state.claims().of_service(&old.service).any(|other| other.slot != old.slot);
+        DataClaim {
+            node: node.id,
+            hostname: node.description.hostname.clone(),
+            mark,
+            is_shared: false,
+            since: if has_rank { old.since + 1 } else { state.index() },
+            epoch: epoch(state),
+            replaces: old.mark.id.or(old.replaces),
+            lost_at: Moment(0),
+            ..old.clone()
+        }
+    };
+    let empty = left_behind(state, job).into_iter().filter(|it| is_dispensable(state, it));
+    let mut claims: Vec<DataClaim> = empty.map(|it| bind(it, DataMark::default())).collect();
+    let mut changes = ended(state, job.clone(), now);
+    for volume in &job.volumes {
+        let mark =
+            mark_on(node, &volume.source).filter(|it| it.id.is_some() && it.id == DataId::new(volume.data_id))?;
+        claims.extend(rebound(state, node.id, volume).into_iter().map(|it| bind(it, mark)));
+        changes.extend(records_after(state, job, volume).into_iter().map(|it| Change::put_backup(Record::Volume(it))));
+    }
+    changes.push(Change::SetDataClaims(claims));
+    Some(changes)
+}
+
+/// Lets the repository of a volume follow the restored copy. A volume with a new name changes no record.
+fn records_after(state: &State, job: &pb::BackupJob, volume: &pb::BackupJobVolume) -> Vec<pb::VolumeBackup> {
+    let Some(own) = state.volume_backup(&volume.backup).filter(|_| !volume.replaced_ids.is_empty()) else {
+        return Vec::new();
+    };
+    let mut own = pb::VolumeBackup {
+        source: volume.source.clone(),
+        data_id: volume.data_id,
+        node: job.node.clone(),
+        node_name: job.node_name.clone(),
+        is_replaced: false,
+        ..own.clone()
+    };
+    own.repositories.iter_mut().for_each(|status| status.tried_at = 0);
+    let ids: BTreeSet<&u64> = volume.replaced_ids.iter().chain([&volume.data_id]).collect();
+    let others = ids.into_iter().filter_map(|id| state.backup_of_data(DataId::new(*id)?));
+    let replaced = others.filter(|it| it.name != volume.backup).map(|it| pb::VolumeBackup {
+        // All anonymous volumes of a slot have one id on a machine.
+        data_id: if it.data_id == volume.data_id { 0 } else { it.data_id },
+        is_replaced: true,
+        ..it.clone()
+    });
+    replaced.chain([own]).collect()
+}

@@ -1,0 +1,226 @@
+//! Plans a restore: which volumes return together, which data they replace, and on which node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use skep_common::duration::human_duration;
+use skep_proto::model::data::{image_volume_path, image_volume_source, source_text};
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::model::{Moment, Node, NodeState, Seed};
+use skep_proto::pb::{self, BackupJobKind};
+
+use super::SnapshotError;
+use super::choice::{self, moment, short_id};
+use super::coverage::anonymous_labels;
+use super::jobs::{job_repository, new_job};
+use super::rebind::{data_id, is_dispensable, left_behind, moving_volume, rebound};
+use crate::api::lookup;
+use crate::store::{DataClaim, State};
+
+/// A request to restore, with the snapshots that the targets have.
+pub(super) struct RestoreDraft<'a> {
+    pub(super) state: &'a State,
+    pub(super) request: &'a pb::RestoreSnapshotRequest,
+    pub(super) found: &'a pb::VolumeSnapshots,
+    pub(super) now: Moment,
+}
+
+impl RestoreDraft<'_> {
+    /// Returns a new job, or the same one if it is under way. `names` are the records that the request means.
+    pub(super) fn plan(&self, names: &[String], mut seed: Seed) -> Result<pb::BackupJob, SnapshotError> {
+        let selector = self.request.snapshot.clone().unwrap_or_default();
+        let refused = |reason: String| SnapshotError::Refused(format!("restore volume {}: {reason}", selector.volume));
+        let first = choice::snapshot(self.state, &selector, names, self.found, self.request.name.is_empty())?;
+        let nodes = self.nodes(first).map_err(refused)?;
+        let mut jobs = nodes.iter().map(|node| self.job_on(node, first, &mut seed));
+        let nearest = jobs.next().unwrap_or_else(|| Err("no node is ready; see `skep node ls`".to_owned()));
+        let job = nearest.or_else(|reason| jobs.find_map(Result::ok).ok_or(reason)).map_err(refused)?;
+        let overlaps = |a: &pb::BackupJobVolume, other: &pb::BackupJob| {
+            other.volumes.iter().any(|b| a.source == b.source && (a.backup == b.backup || other.node == job.node))
+        };
+        let mut open = self.state.backup_jobs().filter(|it| it.kind() == BackupJobKind::Restore && !it.has_ended());
+        let Some(other) = open.find(|other| job.volumes.iter().any(|it| overlaps(it, other))) else { return Ok(job) };
+        let is_same = other.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.snapshot == first.id);
+        if is_same && (self.request.to.is_empty() || other.node == job.node) {
+            return Ok(other.clone());
+        }
+        Err(refused(format!("another restore of it runs on node {}; wait for its end", other.node_name)))
+    }
+
+    /// Returns the nodes that may get the data, the best one first.
+    fn nodes(&self, first: &pb::VolumeSnapshot) -> Result<Vec<&Node>, String> {
+        let state = self.state;
+        if !self.request.to.is_empty() {
+            let node = lookup::node(state, &self.request.to).map_err(|error| format!("cannot {error}"))?;
+            if node.status.state != NodeState::Ready {
+                return Err(format!("node {} is not ready; choose another one", node.description.hostname));
+            }
+            return Ok(vec![node]);
+        }
+        let record = self.record(first)?;
+        let claims = self.current_claims(record);
+        let is_home =
+            |node: &Node| claims.iter().any(|it| it.node == node.id || state.nodes_with_data(it).contains(&node.id));
+        let mut nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
+        nodes.retain(|node| node.status.state == NodeState::Ready);
+        nodes.sort_by_cached_key(|it| {
+            (!is_home(it), it.id.to_bytes() != record.node, !it.accepts_tasks(), state.usage(it.id).active)
+        });
+        Ok(nodes)
+    }
+
+    fn record(&self, snapshot: &pb::VolumeSnapshot) -> Result<&pb::VolumeBackup, String> {
+        self.state.volume_backup(&snapshot.backup).ok_or_else(|| "the managers no longer know it".to_owned())
+    }
+
+    /// Returns the source that a volume has now. A service that was created again has another id.
+    fn source(&self, record: &pb::VolumeBackup) -> String {
+        let current =
+            record.volume.split_once(':').and_then(|(name, path)| Some((self.state.service_by_name(name)?, path)));
+        current.map_or_else(|| record.source.clone(), |(service, path)| image_volume_source(service.id, path))
+    }
+
+    /// Returns the claims on the data of a record, or else those on the copies that have taken its name.
+    fn current_claims(&self, record: &pb::VolumeBackup) -> Vec<&DataClaim> {
+        let mut claims: Vec<&DataClaim> = self.state.claims().on_source(&self.source(record)).collect();
+        if claims.iter().any(|it| self.state.claimant(it).is_some()) {
+            claims.retain(|it| self.state.claimant(it).is_some());
+        }
+        if claims.iter().any(|it| data_id(it) == record.data_id) {
+            claims.retain(|it| data_id(it) == record.data_id);
+        }
+        claims
+    }
+
+    fn job_on(&self, node: &Node, first: &pb::VolumeSnapshot, seed: &mut Seed) -> Result<pb::BackupJob, String> {
+        let state = self.state;
+        let host = &node.description.hostname;
+        let mut job = new_job(state, BackupJobKind::Restore, node.id, self.now, seed);
+        if !self.request.name.is_empty() {
+            return self.add(&mut job, first).map(|()| job);
+        }
+        self.add_moment(&mut job, first)?;
+        self.add_lost_data(&mut job)?;
+        let claims = job.volumes.iter().flat_map(|volume| rebound(state, node.id, volume));
+        let mut names = BTreeSet::new();
+        for service in claims.filter_map(|claim| state.claimant(claim)) {
+            let name = &service.spec.name;
+            if !node.accepts_tasks() || !service.spec.task.placement.allows(node) {
+                return Err(format!(
+                    "node {host} takes no task of service {name}; see `skep node ls` and its constraints"
+                ));
+            }
+            names.insert(name.to_string());
+        }
+        job.services = names.into_iter().collect();
+        moving_volume(state, &job).map_or(Ok(job), Err)
+    }
+
+    fn add_moment(&self, job: &mut pb::BackupJob, first: &pb::VolumeSnapshot) -> Result<(), String> {
+        let missing = "another volume of its task has no readable snapshot of the same moment; choose another \
+                       snapshot, or restore this one alone with --as NAME";
+        moment(self.found, first).ok_or(missing)?.into_iter().try_for_each(|snapshot| self.add(job, snapshot))
+    }
+
+    /// Adds the other data without which the users cannot start on the node of the job.
+    fn add_lost_data(&self, job: &mut pb::BackupJob) -> Result<(), String> {
+        let state = self.state;
+        let mut seen = BTreeSet::new();
+        while let Some(claim) =
+            left_behind(state, job).into_iter().find(|it| it.is_filled() && seen.insert(data_id(it)))
+        {
+            let DataClaim { service, hostname, .. } = claim;
+            let source = source_text(&claim.source);
+            if state.nodes_with_data(claim).iter().filter_map(|id| state.node(*id)).any(|node| node.has_contact()) {
+                return Err(format!(
+                    "service {service} also has data in {source} on node {hostname}; restore there, and use `skep \
+                     volume move` afterwards"
+                ));
+            }
+            if is_dispensable(state, claim) {
+                job.notices.push(format!("{source} starts empty, because its backup is turned off"));
+                continue;
+            }
+            let record = claim.mark.id.and_then(|id| state.backup_of_data(id));
+            let selector = pb::SnapshotSelector { volume: claim.source.clone(), ..Default::default() };
+            let names = Vec::from_iter(record.map(|it| it.name.clone()));
+            match choice::snapshot(state, &selector, &names, self.found, true) {
+                Ok(snapshot) => self.add_moment(job, snapshot)?,
+                Err(_) => {
+                    job.notices.push(format!("service {service} still lacks {source}, which has no usable snapshot"))
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&self, job: &mut pb::BackupJob, snapshot: &pb::VolumeSnapshot) -> Result<(), String> {
+        if job.volumes.iter().any(|it| it.backup == snapshot.backup) {
+            return Ok(());
+        }
+        let record = self.record(snapshot)?;
+        let target = self.state.backup_target(&snapshot.target).ok_or("its target was removed")?;
+        let mut volume = if self.request.name.is_empty() { self.replacement(job, record)? } else { self.new_volume()? };
+        if !record.stack.is_empty() && (volume.source != record.source || record.volume.contains(':')) {
+            volume.labels.insert(NAMESPACE_LABEL.to_owned(), record.stack.clone());
+        }
+        let age =
+            human_duration(self.now.since(Moment(snapshot.created_at)).max(Duration::from_secs(1))).to_lowercase();
+        job.notices.push(format!(
+            "volume {} gets snapshot {}, which is {age} old",
+            volume.volume,
+            short_id(&snapshot.id)
+        ));
+        job.total_bytes = job.total_bytes.saturating_add(snapshot.size_bytes);
+        let repository = pb::JobRepository {
+            snapshot: snapshot.id.clone(),
+            size_bytes: snapshot.size_bytes,
+            ..job_repository(target, record)
+        };
+        job.volumes.push(pb::BackupJobVolume { backup: record.name.clone(), repositories: vec![repository], ..volume });
+        Ok(())
+    }
+
+    fn new_volume(&self) -> Result<pb::BackupJobVolume, String> {
+        let name = &self.request.name;
+        if !name.chars().all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it)) {
+            return Err(format!("{name:?} is no name of a volume; use letters, digits, '_', '.' and '-'"));
+        }
+        let is_claimed = self.state.claims().on_source(name).any(DataClaim::is_filled);
+        if is_claimed || self.state.data_holders(name).next().is_some() {
+            return Err(format!("volume {name} exists; choose another name, or remove it"));
+        }
+        Ok(pb::BackupJobVolume { volume: name.clone(), source: name.clone(), ..Default::default() })
+    }
+
+    fn replacement(&self, job: &pb::BackupJob, record: &pb::VolumeBackup) -> Result<pb::BackupJobVolume, String> {
+        let source = self.source(record);
+        let mut claims = self.current_claims(record);
+        if claims.iter().any(|it| data_id(it) != data_id(claims[0])) {
+            if self.request.to.is_empty() {
+                return Err(
+                    "services use several other copies with this name; name the node of one with --to".to_owned()
+                );
+            }
+            claims.retain(|it| it.node == job.node_id());
+        }
+        let ids: BTreeSet<u64> = claims.iter().map(|it| data_id(it)).chain([record.data_id]).collect();
+        let mut others = self.state.claims().on_node(job.node_id()).filter(|it| it.source == source && it.is_filled());
+        if let Some(other) = others.find(|it| !ids.contains(&data_id(it)) && self.state.claimant(it).is_some()) {
+            return Err(format!(
+                "service {} has other data with this name on node {}; choose another node with --to, or a name with --as",
+                other.service, job.node_name
+            ));
+        }
+        let mut labels: BTreeMap<String, String> = record.labels.clone();
+        if image_volume_path(&source).is_some() {
+            let user = claims.iter().find(|it| self.state.claimant(it).is_some());
+            let user =
+                user.ok_or("no service uses this volume of an image; start the service, or give a name with --as")?;
+            labels.extend(anonymous_labels(user));
+            labels.insert("skep.kept.service".to_owned(), user.service.clone());
+        }
+        let replaced_ids = ids.into_iter().collect();
+        Ok(pb::BackupJobVolume { volume: record.volume.clone(), source, labels, replaced_ids, ..Default::default() })
+    }
+}

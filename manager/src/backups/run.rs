@@ -1,0 +1,57 @@
+//! The leader's loop for backups. It advances the jobs, and starts those that are due.
+
+use std::time::Duration;
+
+use skep_proto::chain::chain;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{jobs, schedule};
+use crate::store::{ProposeError, Store, Transaction};
+use crate::sys;
+
+/// Time between two rounds, unless a call wakes the loop.
+const ROUND_PERIOD: Duration = Duration::from_secs(1);
+
+/// Delay after each round. It limits the rate of retries.
+const ROUND_DELAY: Duration = Duration::from_millis(50);
+
+/// The loop rests this many times as long as it has read the claims, because it holds the state's lock.
+const REST_FACTOR: u32 = 50;
+
+/// Maximum number of transactions of one round. The next round plans the others again.
+const TRANSACTIONS_MAX: usize = 1_000;
+
+/// Runs the loop until this manager loses leadership or `stop` is cancelled.
+pub(crate) async fn run(store: Store, stop: CancellationToken) {
+    stop.run_until_cancelled(advance_backups(&store)).await;
+}
+
+async fn advance_backups(store: &Store) {
+    let link = store.backup_link();
+    link.forget_reports();
+    let mut next_scan = Instant::now();
+    loop {
+        let transactions: Vec<Transaction> = {
+            let state = store.read();
+            let at = sys::now();
+            let mut steps = jobs::advance(&state, at, &link.silent_jobs(&state));
+            let began = Instant::now();
+            if steps.is_empty() && began >= next_scan {
+                steps = schedule::plan(&state, at, sys::seed());
+                next_scan = began + began.elapsed() * REST_FACTOR;
+            }
+            steps.into_iter().take(TRANSACTIONS_MAX).map(|changes| Transaction { changes, at }).collect()
+        };
+        if transactions.is_empty() {
+            drop(timeout(ROUND_PERIOD, link.news.notified()).await);
+        } else {
+            match store.propose_all(transactions).await {
+                Ok(_) => {}
+                Err(ProposeError::NotLeader) => return,
+                Err(error) => tracing::debug!(error = %chain(&error), "a step of a backup was not accepted"),
+            }
+        }
+        sleep(ROUND_DELAY).await;
+    }
+}

@@ -1,0 +1,237 @@
+//! Creates the jobs for snapshots and checks, on schedule and for users.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use skep_proto::model::backup_policy::BackupPolicy;
+use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, Task};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupJobKind};
+
+use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_records};
+use super::jobs::{ended, job_repository, new_job};
+use super::{SnapshotError, holders};
+use crate::store::{Change, State};
+
+/// A node gets no scheduled job while it has this many. The volume that has waited longest is next.
+const NODE_JOBS_MAX: usize = 2;
+
+/// Delay after the first failure. It grows fourfold, because each attempt may pause the application.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+
+/// The first snapshot waits this long for a starting task, which may still create its database.
+const START_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// Time between two checks of a repository.
+const CHECK_PERIOD: Duration = Duration::from_secs(24 * 3_600);
+
+/// Time for the second scheduled run, before it counts as missed.
+const OVERDUE_GRACE: Duration = Duration::from_secs(60);
+
+/// A copy with its record.
+type Member<'a> = (&'a CoveredCopy<'a>, &'a pb::VolumeBackup);
+
+/// Returns the transactions that update the records, or else those that start the due jobs.
+pub(super) fn plan(state: &State, now: Moment, mut seed: Seed) -> Vec<Vec<Change>> {
+    let copies = if state.backup_targets().next().is_some() { covered(state) } else { BTreeMap::new() };
+    let updates = update_records(state, &copies, now);
+    if !updates.is_empty() {
+        return updates.into_iter().map(|change| vec![change]).collect();
+    }
+    let mut busy = BTreeSet::<&String>::new();
+    let mut load = BTreeMap::<NodeId, usize>::new();
+    for job in state.backup_jobs().filter(|job| !job.has_ended()) {
+        busy.extend(job.volumes.iter().map(|volume| &volume.backup));
+        *load.entry(job.node_id()).or_default() += 1;
+    }
+    let mut all: Vec<_> = groups(state, &copies, true).iter().map(|group| members(state, group)).collect();
+    all.retain(|group| !group.iter().any(|it| busy.contains(&it.1.name) || must_wait(state, *it, now)));
+    all.sort_by_key(|group| group.iter().flat_map(|(_, record)| wanted(record)).map(|it| it.tried_at).min());
+    let mut transactions = Vec::new();
+    for group in all {
+        let Some(job) = due_job(state, &group, now, &mut seed) else { continue };
+        let job = pb::BackupJob { is_scheduled: true, ..job };
+        let count = load.entry(job.node_id()).or_default();
+        if !job.error.is_empty() {
+            transactions.push(ended(state, job, now));
+        } else if *count < NODE_JOBS_MAX {
+            *count += 1;
+            transactions.push(vec![Change::put_backup(Record::Job(job))]);
+        }
+    }
+    transactions
+}
+
+fn members<'a>(state: &'a State, group: &[&'a CoveredCopy<'a>]) -> Vec<Member<'a>> {
+    group.iter().filter_map(|copy| Some((*copy, state.backup_of_data(copy.id)?))).collect()
+}
+
+fn wanted(record: &pb::VolumeBackup) -> impl Iterator<Item = &pb::RepositoryStatus> {
+    record.repositories.iter().filter(|status| status.wanted_since > 0)
+}
+
+/// Returns whether a copy is in a passing state in which a snapshot would fail or be useless.
+fn must_wait(state: &State, (copy, record): Member<'_>, now: Moment) -> bool {
+    let starts = |task: &Task| task.is_live() && task.holds_resources() && task.status.running_since.is_none();
+    let is_new = record.saved_at().is_none() && now.since(Moment(record.protected_since)) < START_TIME_MAX;
+    (is_new && state.claimant(copy.claim).is_some_and(|it| state.slot(it.id, copy.claim.slot).any(starts)))
+        || state.node(copy.claim.node).is_some_and(|node| node.status.state == NodeState::Unknown)
+        || state.volume_moves().any(|it| it.holds_users() && it.volumes.contains(&record.source))
+}
+
+fn due_job(state: &State, group: &[Member<'_>], now: Moment, seed: &mut Seed) -> Option<pb::BackupJob> {
+    let mut targets = BTreeSet::new();
+    for (copy, record) in group {
+        for status in wanted(record) {
+            let target = state.backup_target(&status.target);
+            if target.is_some_and(|it| !it.is_active()) {
+                continue;
+            }
+            // A time in the future comes from a leader with a wrong clock.
+            let unchecked = now.0.abs_diff(status.checked_at.max(status.wanted_since));
+            if status.saved_at > 0
+                && Duration::from_millis(unchecked) >= CHECK_PERIOD
+                && let Ok(mut job) = check_job(state, record, &status.target, now, seed)
+            {
+                // Only a check of all data can show that a damage is gone.
+                let part = if status.check_error.is_empty() { status.checks.saturating_add(1) } else { 0 };
+                job.volumes[0].repositories[0].check_part = part;
+                return Some(job);
+            }
+            let has_new_holder = || {
+                let holder = NodeId::from_bytes(&status.holder).ok();
+                status.failures == 0
+                    && copy.node(state).is_some_and(|it| holders::choose(state, it, holder).ok() != holder)
+            };
+            if is_due(status, &copy.policy, now) || (target.is_some_and(pb::BackupTarget::is_nodes) && has_new_holder())
+            {
+                targets.insert(status.target.as_str());
+            }
+        }
+    }
+    (!targets.is_empty()).then(|| snapshot_job(state, group, &|name| targets.contains(name), now, seed))
+}
+
+fn is_due(status: &pb::RepositoryStatus, policy: &BackupPolicy, now: Moment) -> bool {
+    let tried_at = Moment(status.tried_at);
+    let retry = status.failures.checked_sub(1).map(|count| RETRY_DELAY * 4_u32.pow(count.min(4)));
+    status.tried_at == 0
+        || tried_at > now + RETRY_DELAY
+        || policy.next_after(tried_at) <= now
+        || retry.is_some_and(|delay| tried_at + delay <= now)
+}
+
+/// Returns the time at which a repository has missed two runs.
+pub(super) fn overdue_at(status: &pb::RepositoryStatus, policy: &BackupPolicy) -> Moment {
+    policy.next_after(policy.next_after(Moment(status.saved_at.max(status.wanted_since)))) + OVERDUE_GRACE
+}
+
+/// Returns the job for a group that is not empty. The job has an error if no node can do it.
+fn snapshot_job(
+    state: &State,
+    group: &[Member<'_>],
+    uses: &dyn Fn(&str) -> bool,
+    now: Moment,
+    seed: &mut Seed,
+) -> pb::BackupJob {
+    let node = group[0].0.node(state).unwrap_or(group[0].0.claim.node);
+    let mut job = new_job(state, BackupJobKind::Snapshot, node, now, seed);
+    for (copy, record) in group {
+        if state.node(node).is_none_or(|node| node.status.state == NodeState::Down) {
+            job.error = format!("node {} is down or was removed", record.node_name);
+        } else if copy.node(state) != Some(node) {
+            job.error = format!("the data of volume {} is no longer on node {}", record.volume, record.node_name);
+        }
+        let repositories = wanted(record).filter(|it| uses(&it.target)).map(|it| destination(state, record, it, node));
+        job.volumes.push(pb::BackupJobVolume {
+            backup: record.name.clone(),
+            volume: record.volume.clone(),
+            source: record.source.clone(),
+            data_id: record.data_id,
+            repositories: repositories.collect(),
+            policy: copy.policy_text().to_owned(),
+            service: copy.spec.name.to_string(),
+            labels: anonymous_labels(copy.claim),
+            ..Default::default()
+        });
+    }
+    job.volumes.retain(|volume| !volume.repositories.is_empty());
+    job
+}
+
+/// Returns a repository for a new snapshot. It has an error if the node must not try it.
+fn destination(
+    state: &State,
+    record: &pb::VolumeBackup,
+    status: &pb::RepositoryStatus,
+    node: NodeId,
+) -> pb::JobRepository {
+    let name = &status.target;
+    let unknown = pb::BackupTarget { name: name.clone(), ..Default::default() };
+    let target = state.backup_target(name);
+    let repository = job_repository(target.unwrap_or(&unknown), record);
+    let holder = match target {
+        None => Err("there is no such target; add it, or change \"to\" in x-skep.backup".to_owned()),
+        Some(it) if !it.is_active() => Err(format!("it is read-only; see `skep backup-target resume {name}`")),
+        Some(it) if it.is_nodes() => {
+            holders::choose(state, node, NodeId::from_bytes(&status.holder).ok()).map(NodeId::to_bytes)
+        }
+        Some(_) => Ok(Vec::new()),
+    };
+    match holder {
+        Ok(holder) => pb::JobRepository { holder, ..repository },
+        Err(error) => pb::JobRepository { error, ..repository },
+    }
+}
+
+/// Returns the jobs that give these volumes a snapshot now. An empty `target` means all their targets.
+pub(super) fn requested_snapshots(
+    state: &State,
+    records: &[&pb::VolumeBackup],
+    target: &str,
+    now: Moment,
+    seed: &mut Seed,
+) -> Result<Vec<pb::BackupJob>, SnapshotError> {
+    let uses = |name: &str| target.is_empty() || target == name;
+    let names: BTreeSet<_> =
+        records.iter().filter(|it| wanted(it).any(|it| uses(&it.target))).map(|it| &it.name).collect();
+    let copies = covered(state);
+    let mut jobs = Vec::new();
+    for group in groups(state, &copies, true) {
+        let found = members(state, &group);
+        if found.len() == group.len() && found.iter().any(|(_, record)| names.contains(&record.name)) {
+            jobs.push(snapshot_job(state, &found, &uses, now, seed));
+        }
+    }
+    if jobs.is_empty() {
+        let reason = "no service has files in the volume, or its backup is turned off, or uses other targets";
+        return Err(SnapshotError::Missing(format!("create a snapshot: {reason}")));
+    }
+    Ok(jobs)
+}
+
+/// Returns the job that reads all stored data of a volume. An empty `target` means all its targets.
+pub(super) fn check_job(
+    state: &State,
+    record: &pb::VolumeBackup,
+    target: &str,
+    now: Moment,
+    seed: &mut Seed,
+) -> Result<pb::BackupJob, SnapshotError> {
+    let refused = |reason| SnapshotError::Refused(format!("check the snapshots of volume {}: {reason}", record.volume));
+    let own = NodeId::from_bytes(&record.node).ok().and_then(|id| state.node(id));
+    let node = own.into_iter().chain(state.managers()).find(|node| Node::has_contact(node));
+    let node = node.ok_or_else(|| refused("no node is ready; try again"))?;
+    let is_meant = |name: &str| if target.is_empty() { record.status(name).is_some() } else { target == name };
+    let targets = state.backup_targets().filter(|it| is_meant(&it.name));
+    let volume = pb::BackupJobVolume {
+        backup: record.name.clone(),
+        volume: record.volume.clone(),
+        repositories: targets.map(|target| job_repository(target, record)).collect(),
+        ..Default::default()
+    };
+    if volume.repositories.is_empty() {
+        return Err(refused("it has none"));
+    }
+    Ok(pb::BackupJob { volumes: vec![volume], ..new_job(state, BackupJobKind::Check, node.id, now, seed) })
+}

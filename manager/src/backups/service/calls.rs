@@ -1,0 +1,305 @@
+//! The RPCs with which users manage targets and snapshots.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
+use skep_proto::model::data_mark::DataId;
+use skep_proto::pb::backups_server::Backups;
+use skep_proto::pb::{self, BackupJobKind};
+use tokio::time::{Instant, sleep};
+use tonic::{Request, Response, Status};
+
+use super::{BackupService, RpcResult};
+use crate::backups::choice::{self, is_visible, short_id};
+use crate::backups::coverage::{covered, uncovered, update_records};
+use crate::backups::jobs::{job_repository, new_job, put};
+use crate::backups::restore::RestoreDraft;
+use crate::backups::{SnapshotError, schedule, targets};
+use crate::caller::Caller;
+use crate::guard::UserCall;
+use crate::store::run::review::unreviewed;
+use crate::sys;
+
+/// Interval at which a waiting call reads the state.
+const POLL_EVERY: Duration = Duration::from_millis(200);
+
+/// A call waits this long for the record of a volume that has just got its first files or its first target.
+const RECORD_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Number of repositories that one call reads at the same time.
+const READS_MAX: usize = 16;
+
+/// Maximum number of queued jobs. Users can then start no further ones.
+const QUEUED_MAX: usize = 10_000;
+
+/// Removes the parts of a job that come from the specs of services.
+fn shown(mut job: pb::BackupJob) -> pb::BackupJob {
+    for volume in &mut job.volumes {
+        volume.policy.clear();
+        volume.labels.clear();
+    }
+    job
+}
+
+impl BackupService {
+    fn admit<T>(&self, request: Request<T>) -> Result<(Arc<UserCall>, T), Status> {
+        Caller::of(request.extensions()).require_manager(&self.store.read())?;
+        Ok((UserCall::of(&request), request.into_inner()))
+    }
+
+    fn targets(&self) -> RpcResult<pb::BackupTargets> {
+        let targets = self.store.read().backup_targets().map(pb::BackupTarget::without_secrets).collect();
+        Ok(Response::new(pb::BackupTargets { targets }))
+    }
+
+    /// Stores the jobs that are new.
+    async fn start(&self, jobs: Vec<pb::BackupJob>) -> RpcResult<pb::BackupJobs> {
+        self.write(|state| {
+            if state.backup_jobs().filter(|it| it.phase() == pb::BackupJobPhase::Queued).count() > QUEUED_MAX {
+                return Err(SnapshotError::Refused("start the job: too many are waiting; try again later".to_owned()));
+            }
+            Ok(jobs.iter().filter(|job| job.version == 0).cloned().flat_map(put).collect())
+        })
+        .await?;
+        Ok(Response::new(pb::BackupJobs { jobs: jobs.into_iter().map(shown).collect() }))
+    }
+
+    /// Lets each node confirm that it sees the same folder as the leader. Returns warnings.
+    async fn probe_folder(&self, target: &pb::BackupTarget) -> Result<Vec<String>, Status> {
+        let mut warnings = Vec::new();
+        let mut jobs = Vec::new();
+        {
+            let state = self.store.read();
+            let repositories = vec![job_repository(target, &pb::VolumeBackup::default())];
+            let volumes = vec![pb::BackupJobVolume { repositories, ..Default::default() }];
+            for node in state.nodes() {
+                let job = new_job(&state, BackupJobKind::Probe, node.id, sys::now(), &mut sys::seed());
+                match node.has_contact() {
+                    true => jobs.push(pb::BackupJob { volumes: volumes.clone(), ..job }),
+                    false => warnings.push(format!("node {} was not tested, because it is down", job.node_name)),
+                }
+            }
+        }
+        for mut job in unreviewed(self.start(jobs)).await?.into_inner().jobs {
+            while !job.has_ended() {
+                sleep(POLL_EVERY).await;
+                self.store.barrier().await.map_err(SnapshotError::Write)?;
+                job = self.job(&job.id, &[])?;
+            }
+            if !job.error.is_empty() {
+                return Err(SnapshotError::Refused(format!("add backup target {}: {}", target.name, job.error)).into());
+            }
+            warnings.extend(job.notices);
+        }
+        Ok(warnings)
+    }
+
+    fn job(&self, id: &str, stacks: &[String]) -> Result<pb::BackupJob, SnapshotError> {
+        let state = self.store.read();
+        let sees = |it: &pb::BackupJobVolume| state.volume_backup(&it.backup).is_some_and(|it| is_visible(stacks, it));
+        let job = state.backup_job(id).filter(|job| stacks.is_empty() || job.volumes.iter().all(sees));
+        let job =
+            job.ok_or_else(|| SnapshotError::Missing(format!("find backup job {id}: it may have ended long ago")))?;
+        Ok(pb::BackupJob { done_bytes: self.store.backup_link().done_bytes(id), ..shown(job.clone()) })
+    }
+
+    fn names(&self, call: &UserCall, selector: &pb::SnapshotSelector) -> Result<Vec<String>, SnapshotError> {
+        Ok(choice::records(&self.store.read(), selector, call.stacks())?.iter().map(|it| it.name.clone()).collect())
+    }
+
+    /// Returns the records of one volume whose files the caller may read and replace.
+    fn own_names(&self, call: &UserCall, selector: &pb::SnapshotSelector, action: &str) -> Result<Vec<String>, Status> {
+        if selector.volume.is_empty() {
+            return Err(SnapshotError::Invalid(format!("{action} a snapshot: the request names no volume")).into());
+        }
+        let names = self.names(call, selector)?;
+        for name in &names {
+            let stack = self.store.read().volume_backup(name).map(|it| it.stack.clone()).unwrap_or_default();
+            call.admit_volume(action, &selector.volume, &stack)?;
+        }
+        Ok(names)
+    }
+
+    /// Reads the snapshots of some records from one target, or from all if `only` is empty.
+    async fn read(&self, names: &[String], only: &str) -> Result<pb::VolumeSnapshots, Status> {
+        let access = self.access()?;
+        let mut places = Vec::new();
+        {
+            let state = self.store.read();
+            for record in names.iter().filter_map(|name| state.volume_backup(name)) {
+                let targets = state.backup_targets().filter(|it| only.is_empty() || it.name == only);
+                places.extend(targets.map(|target| (target.clone(), record.clone())));
+            }
+        }
+        let mut all = pb::VolumeSnapshots::default();
+        for part in places.chunks(READS_MAX) {
+            let reads: Vec<_> = part.iter().map(|(target, record)| access.list(target, record)).collect();
+            for found in join_all(reads).await {
+                all.snapshots.extend(found.snapshots);
+                all.errors.extend(found.errors);
+            }
+        }
+        all.snapshots.sort_by(|a, b| (&a.volume, a.order(), &a.target).cmp(&(&b.volume, b.order(), &b.target)));
+        Ok(all)
+    }
+
+    fn snapshot_jobs(
+        &self,
+        call: &UserCall,
+        selector: &pb::SnapshotSelector,
+    ) -> Result<Vec<pb::BackupJob>, SnapshotError> {
+        let state = self.store.read();
+        let records = choice::records(&state, selector, call.stacks())?;
+        if !update_records(&state, &covered(&state), sys::now()).is_empty() {
+            return Err(SnapshotError::Missing("create a snapshot: the volumes are changing; try again".to_owned()));
+        }
+        schedule::requested_snapshots(&state, &records, &selector.target, sys::now(), &mut sys::seed())
+    }
+}
+
+#[tonic::async_trait]
+impl Backups for BackupService {
+    type ExportSnapshotStream = BoxStream<'static, Result<pb::ExportPart, Status>>;
+
+    async fn add_backup_target(
+        &self,
+        request: Request<pb::AddBackupTargetRequest>,
+    ) -> RpcResult<pb::AddedBackupTarget> {
+        let (_, request) = self.admit(request)?;
+        let _turn = self.claiming.lock().await;
+        let target = targets::requested(&self.store.read(), request, sys::now(), sys::seed())?;
+        let is_new = target.version == 0;
+        let access = self.access()?;
+        let tested = if is_new { access.claim(&target).await } else { access.test(&target).await };
+        tested.map_err(|error| SnapshotError::Refused(format!("add backup target {}: {error}", target.name)))?;
+        let mut warnings = if is_new && target.is_folder() { self.probe_folder(&target).await? } else { Vec::new() };
+        if target.is_nodes() && self.store.read().nodes().count() < 2 {
+            warnings.push("the swarm has one node, so all snapshots fail until a second one joins".to_owned());
+        }
+        warnings.extend(uncovered(&self.store.read()));
+        self.write(|state| Ok(targets::storing(state, &target))).await?;
+        Ok(Response::new(pb::AddedBackupTarget { is_new, warnings }))
+    }
+
+    async fn remove_backup_target(&self, request: Request<pb::BackupTargetRequest>) -> RpcResult<pb::BackupTargets> {
+        let (_, request) = self.admit(request)?;
+        self.write(|state| targets::removal(state, &request)).await?;
+        self.targets()
+    }
+
+    async fn resume_backup_target(&self, request: Request<pb::BackupTargetRequest>) -> RpcResult<pb::BackupTargets> {
+        let (_, request) = self.admit(request)?;
+        let _turn = self.claiming.lock().await;
+        let target = targets::resumed(&self.store.read(), &request.name, sys::seed())?;
+        let claimed = self.access()?.claim(&target).await;
+        claimed.map_err(|error| SnapshotError::Refused(format!("resume backup target {}: {error}", target.name)))?;
+        self.write(|state| Ok(targets::storing(state, &target))).await?;
+        self.targets()
+    }
+
+    async fn list_backup_targets(
+        &self,
+        request: Request<pb::ListBackupTargetsRequest>,
+    ) -> RpcResult<pb::BackupTargets> {
+        self.admit(request)?;
+        self.targets()
+    }
+
+    async fn list_volume_backups(
+        &self,
+        request: Request<pb::ListVolumeBackupsRequest>,
+    ) -> RpcResult<pb::VolumeBackups> {
+        let (call, _) = self.admit(request)?;
+        let state = self.store.read();
+        let mut volumes: Vec<_> = state.volume_backups().filter(|it| is_visible(call.stacks(), it)).cloned().collect();
+        let copies = if volumes.is_empty() { Default::default() } else { covered(&state) };
+        for record in &mut volumes {
+            record.labels.clear();
+            let Some(copy) = DataId::new(record.data_id).and_then(|id| copies.get(&id)) else { continue };
+            for status in record.repositories.iter_mut().filter(|status| status.wanted_since > 0) {
+                status.overdue_at = schedule::overdue_at(status, &copy.policy).0;
+            }
+        }
+        Ok(Response::new(pb::VolumeBackups { volumes }))
+    }
+
+    async fn list_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::VolumeSnapshots> {
+        let (call, selector) = self.admit(request)?;
+        let names = self.names(&call, &selector)?;
+        let mut found = self.read(&names, &selector.target).await?;
+        found.snapshots.retain(|it| it.id.starts_with(&selector.snapshot));
+        Ok(Response::new(found))
+    }
+
+    async fn get_backup_job(&self, request: Request<pb::GetBackupJobRequest>) -> RpcResult<pb::BackupJob> {
+        let (call, request) = self.admit(request)?;
+        Ok(Response::new(self.job(&request.id, call.stacks())?))
+    }
+
+    async fn create_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::BackupJobs> {
+        let (call, selector) = self.admit(request)?;
+        let deadline = Instant::now() + RECORD_TIME_MAX;
+        loop {
+            match self.snapshot_jobs(&call, &selector) {
+                Err(SnapshotError::Missing(_)) if Instant::now() < deadline => sleep(POLL_EVERY).await,
+                jobs => return self.start(jobs?).await,
+            }
+        }
+    }
+
+    async fn check_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::BackupJobs> {
+        let (call, selector) = self.admit(request)?;
+        let mut jobs = Vec::new();
+        {
+            let state = self.store.read();
+            let records = choice::records(&state, &selector, call.stacks())?;
+            let is_meant = |it: &pb::RepositoryStatus| selector.target.is_empty() || it.target == selector.target;
+            for record in records.into_iter().filter(|record| record.repositories.iter().any(is_meant)) {
+                jobs.push(schedule::check_job(&state, record, &selector.target, sys::now(), &mut sys::seed())?);
+            }
+        }
+        if jobs.is_empty() {
+            return Err(SnapshotError::Missing("check the snapshots: there are none".to_owned()).into());
+        }
+        self.start(jobs).await
+    }
+
+    async fn restore_snapshot(&self, request: Request<pb::RestoreSnapshotRequest>) -> RpcResult<pb::BackupJobs> {
+        let (call, request) = self.admit(request)?;
+        let selector = request.snapshot.clone().unwrap_or_default();
+        let names = self.own_names(&call, &selector, "restore")?;
+        let mut found = self.read(&names, &selector.target).await?;
+        if request.name.is_empty() {
+            let relatives = choice::relatives(&self.store.read(), &names, &found);
+            let more = self.read(&relatives, &selector.target).await?;
+            found.snapshots.extend(more.snapshots);
+        }
+        let _turn = self.restoring.lock().await;
+        let job = {
+            let state = self.store.read();
+            RestoreDraft { state: &state, request: &request, found: &found, now: sys::now() }
+                .plan(&names, sys::seed())?
+        };
+        self.start(vec![job]).await
+    }
+
+    async fn export_snapshot(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<Self::ExportSnapshotStream> {
+        let (call, selector) = self.admit(request)?;
+        let names = self.own_names(&call, &selector, "export")?;
+        let found = self.read(&names, &selector.target).await?;
+        let snapshot = choice::snapshot(&self.store.read(), &selector, &names, &found, false)?;
+        let target = targets::find(&self.store.read(), &snapshot.target)?.clone();
+        let record = self.store.read().volume_backup(&snapshot.backup).cloned().unwrap_or_default();
+        let object = format!("volume {}", record.volume);
+        let detail = format!("export of snapshot {}", short_id(&snapshot.id));
+        call.record_order(pb::AuditRecord { object, stack: record.stack.clone(), detail, ..Default::default() })
+            .await?;
+        let parts = self.access()?.export(target, record, snapshot.id.clone());
+        let parts =
+            parts.map_err(|error| Status::from(SnapshotError::Refused(format!("export the snapshot: {error}"))));
+        Ok(Response::new(parts.take_until(self.stop.clone().cancelled_owned()).boxed()))
+    }
+}

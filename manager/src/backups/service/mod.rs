@@ -1,0 +1,61 @@
+//! The RPCs about backups: `calls.rs` for users, and `nodes.rs` for the nodes.
+
+mod calls;
+mod nodes;
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use tonic::{Response, Status};
+
+use super::SnapshotError;
+use crate::store::run::TargetAccess;
+use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};
+use crate::sys;
+
+/// A call fails after this many proposals that were computed from outdated records.
+const TRIES_MAX: usize = 10;
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+/// The gRPC services `Backups` and `BackupAgent`.
+#[derive(Clone, Debug)]
+pub(crate) struct BackupService {
+    store: Store,
+    stop: CancellationToken,
+    /// Held from the check of a request to its proposal, so that two requests cannot both pass.
+    restoring: Arc<tokio::sync::Mutex<()>>,
+    /// The same for changes of targets.
+    claiming: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl BackupService {
+    /// Creates the services. Their streams end when `stop` is cancelled.
+    pub(crate) fn new(store: Store, stop: CancellationToken) -> Self {
+        Self { store, stop, restoring: Arc::default(), claiming: Arc::default() }
+    }
+
+    fn access(&self) -> Result<Arc<dyn TargetAccess>, Status> {
+        let access = self.store.backup_link().access.lock().clone();
+        access.ok_or_else(|| {
+            Status::unavailable("failed to reach the backup targets: the manager is starting; try again")
+        })
+    }
+
+    /// Stores the changes that `plan` returns. Plans again if a record has changed meanwhile.
+    async fn write(&self, plan: impl Fn(&State) -> Result<Vec<Change>, SnapshotError>) -> Result<(), SnapshotError> {
+        let mut tries = 1;
+        loop {
+            let changes = plan(&self.store.read())?;
+            if changes.is_empty() {
+                return Ok(());
+            }
+            let proposed = self.store.propose(Transaction { changes, at: sys::now() }).await;
+            self.store.backup_link().news.notify_one();
+            match proposed {
+                Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => tries += 1,
+                proposed => return Ok(proposed.map(drop)?),
+            }
+        }
+    }
+}

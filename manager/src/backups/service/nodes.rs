@@ -1,0 +1,99 @@
+//! Gives each node its jobs, and the keys and permits that they need.
+
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use skep_proto::model::NodeId;
+use skep_proto::pb::backup_agent_server::BackupAgent;
+use skep_proto::pb::{self, TargetMethod};
+use tonic::{Request, Response, Status};
+
+use super::{BackupService, RpcResult};
+use crate::backups::jobs::after_report;
+use crate::backups::{SnapshotError, may_use, targets};
+use crate::caller::Caller;
+use crate::store::{Store, Watch};
+use crate::sys;
+
+/// The stream of the jobs of one node.
+struct JobStream {
+    store: Store,
+    node: NodeId,
+    changes: Watch,
+    sent: Option<pb::BackupJobs>,
+}
+
+impl JobStream {
+    /// Waits for the next message. Returns `None` if the node was removed.
+    async fn next(&mut self) -> Option<pb::BackupJobs> {
+        loop {
+            self.changes.changed().await;
+            let state = self.store.read();
+            let jobs = state.backup_jobs_on(state.node(self.node)?.id).cloned().collect();
+            if self.sent.replace(pb::BackupJobs { jobs }) != self.sent {
+                return self.sent.clone();
+            }
+        }
+    }
+}
+
+impl BackupService {
+    fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
+        Ok(Caller::of(request.extensions()).require_node(&self.store.read())?.node)
+    }
+
+    /// Returns the target of a request, if a job of the caller allows it.
+    async fn permitted(&self, request: &Request<pb::RepositoryRequest>) -> Result<pb::BackupTarget, Status> {
+        let node = self.calling_node(request)?;
+        let pb::RepositoryRequest { job, target, path, .. } = request.get_ref();
+        let writes = matches!(request.get_ref().method(), TargetMethod::Put | TargetMethod::Delete);
+        // A former leader may not know that the job has ended.
+        self.store.barrier().await.map_err(SnapshotError::Write)?;
+        let state = self.store.read();
+        if !state.backup_jobs_on(node).any(|it| it.id == *job) || !may_use(&state, node, target, path, writes) {
+            return Err(
+                SnapshotError::Refused("use the target: it was removed, or the job has ended".to_owned()).into()
+            );
+        }
+        Ok(targets::find(&state, target)?.clone())
+    }
+}
+
+#[tonic::async_trait]
+impl BackupAgent for BackupService {
+    type WatchBackupJobsStream = BoxStream<'static, Result<pb::BackupJobs, Status>>;
+
+    async fn watch_backup_jobs(
+        &self,
+        request: Request<pb::WatchBackupJobsRequest>,
+    ) -> RpcResult<Self::WatchBackupJobsStream> {
+        let node = self.calling_node(&request)?;
+        // A former leader may not know a restore, and the node would then discard its copy.
+        self.store.barrier().await.map_err(SnapshotError::Write)?;
+        let jobs = JobStream { store: self.store.clone(), node, changes: self.store.watch_node(node), sent: None };
+        let messages = stream::unfold(jobs, |mut jobs| async { Some((Ok(jobs.next().await?), jobs)) });
+        Ok(Response::new(messages.take_until(self.stop.clone().cancelled_owned()).boxed()))
+    }
+
+    async fn report_backup_job(&self, request: Request<pb::BackupJobReport>) -> RpcResult<pb::BackupReportReply> {
+        let node = self.calling_node(&request)?;
+        let report = request.into_inner();
+        let is_own = self.store.read().backup_jobs_on(node).any(|job| job.id == report.id);
+        if is_own {
+            self.store.backup_link().note_report(&report.id, report.done_bytes);
+            self.write(|state| Ok(after_report(state, node, &report, sys::now()))).await?;
+        }
+        Ok(Response::new(pb::BackupReportReply {}))
+    }
+
+    async fn get_repository_key(&self, request: Request<pb::RepositoryRequest>) -> RpcResult<pb::RepositoryGrant> {
+        let target = self.permitted(&request).await?;
+        let key = self.access()?.key(&target, &request.get_ref().path).await.map_err(Status::failed_precondition)?;
+        Ok(Response::new(pb::RepositoryGrant { key, ..Default::default() }))
+    }
+
+    async fn get_target_permit(&self, request: Request<pb::RepositoryRequest>) -> RpcResult<pb::RepositoryGrant> {
+        let target = self.permitted(&request).await?;
+        let url = self.access()?.sign(&target, request.get_ref()).await.map_err(Status::failed_precondition)?;
+        Ok(Response::new(pb::RepositoryGrant { url, ..Default::default() }))
+    }
+}

@@ -1,0 +1,111 @@
+//! Checks the requests that add, resume and remove targets.
+
+use skep_proto::model::{Moment, Seed, ServiceName};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupTargetMode};
+
+use super::SnapshotError;
+use crate::feature;
+use crate::store::{Change, ProposeError, Refusal, State};
+
+/// Minimum length of a recovery key in characters.
+const KEY_CHARS_MIN: usize = 12;
+
+pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a pb::BackupTarget, SnapshotError> {
+    let missing = || SnapshotError::Missing(format!("find backup target {name}: see `skep backup-target ls`"));
+    state.backup_target(name).ok_or_else(missing)
+}
+
+/// Returns the target that a request describes. A new one has the version 0.
+pub(super) fn requested(
+    state: &State,
+    request: pb::AddBackupTargetRequest,
+    now: Moment,
+    mut seed: Seed,
+) -> Result<pb::BackupTarget, SnapshotError> {
+    let pb::AddBackupTargetRequest { name, location, secrets, keeps_key } = request;
+    let invalid = |reason: &str| Err(SnapshotError::Invalid(format!("add backup target {name}: {reason}")));
+    let mut secrets = secrets.unwrap_or_default();
+    if state.feature_level() < feature::BACKUPS {
+        return Err(
+            ProposeError::Refused(Refusal::Level { needed: feature::BACKUPS, level: state.feature_level() }).into()
+        );
+    }
+    if ServiceName::new(&name).is_err() {
+        return invalid("a name has only letters, digits, '-' and '_', and begins and ends with a letter or digit");
+    }
+    if let Some(stored) = state.backup_target(&name) {
+        let key = stored.secrets.clone().unwrap_or_default().recovery_key;
+        if stored.location != location {
+            return invalid(&format!("this name is taken by {}; choose another one", stored.location));
+        }
+        if !keeps_key && key != secrets.recovery_key {
+            return invalid("it exists with another recovery key, which cannot change");
+        }
+        secrets.recovery_key = key;
+        return Ok(pb::BackupTarget { secrets: Some(secrets), ..stored.clone() });
+    }
+    if let Some(other) = state.backup_targets().find(|other| other.location == location) {
+        return invalid(&format!("target {} has the same location", other.name));
+    }
+    if secrets.recovery_key.chars().count() < KEY_CHARS_MIN {
+        return invalid(&format!("the recovery key needs at least {KEY_CHARS_MIN} characters"));
+    }
+    Ok(pb::BackupTarget {
+        name,
+        location,
+        prefix: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
+        writer: format!("{:032x}", seed.draw()),
+        created_at: now.0,
+        secrets: Some(secrets),
+        ..Default::default()
+    })
+}
+
+/// Returns a target with this swarm as its only writer.
+pub(super) fn resumed(state: &State, name: &str, mut seed: Seed) -> Result<pb::BackupTarget, SnapshotError> {
+    let stored = find(state, name)?;
+    if stored.mode() == BackupTargetMode::Trial {
+        let reason = "this swarm is a trial, which must not write to the backups of the real one";
+        return Err(SnapshotError::Refused(format!("resume backup target {name}: {reason}")));
+    }
+    let writer = if stored.is_active() { stored.writer.clone() } else { format!("{:032x}", seed.draw()) };
+    Ok(pb::BackupTarget { mode: BackupTargetMode::Active.into(), writer, ..stored.clone() })
+}
+
+/// Returns the changes that store a tested target, and repeat the snapshots that have failed in it.
+pub(super) fn storing(state: &State, target: &pb::BackupTarget) -> Vec<Change> {
+    let mut next = target.clone();
+    // The copy of the state may have been saved during the test.
+    if let Some(stored) = state.backup_target(&target.name).filter(|it| it.created_at == target.created_at) {
+        next.version = stored.version;
+        next.state.clone_from(&stored.state);
+    }
+    let mut changes = vec![Change::put_backup(Record::Target(next))];
+    for record in state.volume_backups().filter(|it| it.status(&target.name).is_some_and(|it| it.failures > 0)) {
+        let mut record = record.clone();
+        record.repositories.iter_mut().filter(|it| it.target == target.name).for_each(|it| it.tried_at = 0);
+        changes.push(Change::put_backup(Record::Volume(record)));
+    }
+    changes
+}
+
+/// Returns the changes that forget a target.
+pub(super) fn removal(state: &State, request: &pb::BackupTargetRequest) -> Result<Vec<Change>, SnapshotError> {
+    let name = &request.name;
+    let mut changes = vec![Change::remove_backup(Record::Target(find(state, name)?.without_secrets()))];
+    for record in state.volume_backups().filter(|it| it.status(name).is_some()) {
+        let mut record = record.clone();
+        record.repositories.retain(|status| status.target != *name);
+        let takes_over =
+            |it: &pb::RepositoryStatus| it.saved_at > 0 && (it.wanted_since > 0 || record.protected_since == 0);
+        if !request.force && !record.repositories.iter().any(takes_over) {
+            return Err(SnapshotError::Refused(format!(
+                "remove backup target {name}: volume {} has snapshots in no other target; add one first, or use --force",
+                record.volume
+            )));
+        }
+        changes.push(Change::put_backup(Record::Volume(record)));
+    }
+    Ok(changes)
+}

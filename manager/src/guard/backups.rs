@@ -1,0 +1,55 @@
+//! Checks and describes the changes of backup targets and jobs.
+
+use skep_proto::model::ApiRole;
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, AuditRecord, BackupJobKind};
+
+use super::GuardError;
+use super::scope::{Decision, Passage, Scope};
+use crate::store::State;
+
+/// Allows a job if the caller has the stacks of all data that it reads or replaces.
+pub(super) fn check(scope: &Scope<'_>, change: &pb::BackupRecord) -> Result<(), GuardError> {
+    let Some(Record::Job(job)) = &change.record else {
+        return scope.require_role(ApiRole::Admin, "change a backup target");
+    };
+    for volume in &job.volumes {
+        let record = scope.state.volume_backup(&volume.backup);
+        let stack = record.map(|it| it.stack.as_str()).filter(|it| !it.is_empty());
+        scope.require_stack(stack, "volume", &volume.volume)?;
+        if job.kind() != BackupJobKind::Restore {
+            continue;
+        }
+        if volume.replaced_ids.is_empty() {
+            scope.require_stack(scope.stack_of_name(&volume.source), "volume", &volume.source)?;
+        }
+        for claim in scope.state.claims().on_source(&volume.source) {
+            scope.require_stack(Some(&claim.stack), "volume", &volume.volume)?;
+        }
+        scope.state.data_users(&volume.source).try_for_each(|user| scope.require_service(&user.spec))?;
+    }
+    Ok(())
+}
+
+/// Returns the audit record of a change, without its caller.
+pub(super) fn describe(state: &State, change: &pb::BackupRecord) -> Option<AuditRecord> {
+    match change.record.as_ref()? {
+        Record::Target(target) => Some(AuditRecord {
+            object: format!("backup target {}", target.name),
+            detail: if change.is_removed { "removed".to_owned() } else { target.location.clone() },
+            ..Default::default()
+        }),
+        Record::Job(job) => Some(AuditRecord {
+            object: format!("volume {}", job.volumes.iter().map(|it| it.volume.as_str()).collect::<Vec<_>>().join(",")),
+            stack: state.volume_backup(&job.volumes.first()?.backup)?.stack.clone(),
+            detail: [&[format!("on node {}", job.node_name)][..], &job.notices[..]].concat().join("; "),
+            ..Default::default()
+        }),
+        Record::Volume(_) => None,
+    }
+}
+
+pub(super) fn volume_backups(scope: &Scope<'_>, reply: &mut pb::VolumeBackups) -> Decision {
+    scope.censor(reply.volumes.iter_mut().flat_map(|it| &mut it.repositories).map(|it| &mut it.error));
+    Ok(Passage::Edited)
+}

@@ -1,0 +1,91 @@
+//! Connects the leader's loop for backups, the calls about them, and the daemon's access to targets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::BoxStream;
+use parking_lot::Mutex;
+use skep_proto::pb::{self, BackupJobPhase};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::Store;
+use crate::store::State;
+
+/// A job fails if its node does not report for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// The access of a manager to the targets. Each target has its secrets, and each error is a sentence.
+#[doc(hidden)]
+#[async_trait::async_trait]
+pub trait TargetAccess: Debug + Send + Sync {
+    /// Tests a target, and makes this swarm its writer.
+    async fn claim(&self, target: &pb::BackupTarget) -> Result<(), String>;
+
+    /// Tests the credentials of a target that has a writer.
+    async fn test(&self, target: &pb::BackupTarget) -> Result<(), String>;
+
+    /// Returns the key of the repository at a path.
+    async fn key(&self, target: &pb::BackupTarget, path: &str) -> Result<Vec<u8>, String>;
+
+    /// Returns the signed URL of a request, or an empty text if the target needs none.
+    async fn sign(&self, target: &pb::BackupTarget, request: &pb::RepositoryRequest) -> Result<String, String>;
+
+    /// Reads the list of a volume's snapshots.
+    async fn list(&self, target: &pb::BackupTarget, volume: &pb::VolumeBackup) -> pb::VolumeSnapshots;
+
+    /// Returns the parts of a snapshot's tar archive.
+    fn export(
+        &self,
+        target: pb::BackupTarget,
+        volume: pb::VolumeBackup,
+        id: String,
+    ) -> BoxStream<'static, Result<pb::ExportPart, String>>;
+}
+
+/// The data about backups that is not stored.
+#[derive(Debug, Default)]
+pub(crate) struct BackupLink {
+    pub(crate) access: Mutex<Option<Arc<dyn TargetAccess>>>,
+    /// Wakes the loop.
+    pub(crate) news: Notify,
+    /// The time and the bytes of the last report on each job.
+    reports: Mutex<BTreeMap<String, (Instant, u64)>>,
+}
+
+impl BackupLink {
+    pub(crate) fn note_report(&self, job: &str, done_bytes: u64) {
+        self.reports.lock().insert(job.to_owned(), (Instant::now(), done_bytes));
+    }
+
+    pub(crate) fn done_bytes(&self, job: &str) -> u64 {
+        self.reports.lock().get(job).map_or(0, |(_, bytes)| *bytes)
+    }
+
+    pub(crate) fn forget_reports(&self) {
+        self.reports.lock().clear();
+    }
+
+    /// Returns the jobs that have waited too long for their nodes.
+    pub(crate) fn silent_jobs(&self, state: &State) -> BTreeSet<String> {
+        let mut reports = self.reports.lock();
+        let waiting = state.backup_jobs().filter(|job| job.is_active() && job.phase() != BackupJobPhase::Stopping);
+        let last = |job: &pb::BackupJob| (job.id.clone(), reports.get(&job.id).copied().unwrap_or((Instant::now(), 0)));
+        *reports = waiting.map(last).collect();
+        reports.iter().filter(|(_, (at, _))| at.elapsed() > SILENCE_MAX).map(|(id, _)| id.clone()).collect()
+    }
+}
+
+impl Store {
+    /// Gives this manager its way to the backup targets.
+    #[doc(hidden)]
+    pub fn set_target_access(&self, access: Arc<dyn TargetAccess>) {
+        *self.inner.backups.access.lock() = Some(access);
+    }
+
+    pub(crate) fn backup_link(&self) -> &BackupLink {
+        &self.inner.backups
+    }
+}
