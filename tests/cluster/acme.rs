@@ -69,12 +69,12 @@ fn five_nodes_serve_the_example_with_one_certificate() {
     }
     let pebble = Pebble::start(network, machines);
     pebble.point(SHOP, &machines[4].address);
-    let https = pebble.path("https.yaml");
-    fs::write(&https, format!("services: {{nginx: {{x-skep: {{http: {SHOP}}}}}}}")).unwrap();
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/examples/notes/compose.yaml");
-    let mut deploy = machines[1].skep_command(&["stack", "deploy", "--build", "-c", example, "-c", &https, "notes"]);
-    let output =
-        CommandResult::of(deploy.envs([("DB_PASSWORD", "one"), ("SIGNING_KEY", "two")]).output().unwrap()).ok();
+    let mut deploy = machines[1].skep_command(&["stack", "deploy", "--build", "-c", example, "notes"]);
+    let output = CommandResult::of(
+        deploy.envs([("DOMAIN", SHOP), ("DB_PASSWORD", "one"), ("SIGNING_KEY", "two")]).output().unwrap(),
+    )
+    .ok();
     assert!(output.contains("https://shop.example.com"), "{output}");
     let root = pebble.path("root.pem");
     wait_for_https(network, machines, &root);
@@ -191,6 +191,25 @@ fn wrong_address_is_named_and_its_correction_is_noticed() {
     let lines = ["audit", "route inspect web", "route root", "route settings"];
     let shown = lines.map(|line| skep(&machines[0], line).ok()).concat() + &machines[0].log();
     assert!(!shown.contains("PRIVATE KEY") && !shown.contains(EXTERNAL_KEY), "{shown}");
+}
+
+#[test]
+fn token_may_retry_only_the_hosts_of_its_stack() {
+    if !can_run() {
+        return;
+    }
+    let Swarm { network, machines, .. } = &Swarm::new(1, 0);
+    let pebble = Pebble::start(network, machines);
+    pebble.point(SHOP, &machines[0].address);
+    let file = format!("services: {{web: {{image: skep/hello, scale: 0, x-skep: {{http: '{SHOP}:80'}}}}}}");
+    machines[0].skep_with(&["stack", "deploy", "-c", "-", "shop"], file.as_bytes()).ok();
+    let retry = |stack: &str| {
+        let token = skep(&machines[0], &format!("token create -q --role operator --stack {stack} {stack}")).ok();
+        let mut command = machines[0].skep_command(&["route", "retry", SHOP]);
+        CommandResult::of(command.env("SKEP_TOKEN", token.trim()).output().unwrap())
+    };
+    assert!(retry("blog").refused(1).contains("limited to the stack blog"));
+    assert!(retry("shop").ok().contains("is from Pebble"));
 }
 
 #[test]

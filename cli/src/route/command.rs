@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use super::{list, logs};
+use super::{certificate, list, logs};
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::list::{InspectFlags, ListFlags};
@@ -23,6 +23,15 @@ pub(crate) enum RouteCommand {
     },
     /// Show the recent requests of all nodes
     Logs(logs::RouteLogsFlags),
+    /// Order a missing or late certificate now, and wait for the result
+    Retry {
+        /// The host of a route
+        host: String,
+    },
+    /// Print the root certificate of the internal CA
+    Root,
+    /// Display the settings of ACME
+    Settings(InspectFlags),
 }
 
 /// Runs a `route` command.
@@ -31,6 +40,9 @@ pub(crate) async fn run(daemon: &Daemon, command: RouteCommand) -> anyhow::Resul
         RouteCommand::Ls(flags) => list::list(daemon, &flags).await?,
         RouteCommand::Inspect { flags, routes } => list::inspect(daemon, &flags, &routes).await?,
         RouteCommand::Logs(flags) => logs::run(daemon, &flags).await?,
+        RouteCommand::Retry { host } => certificate::retry(daemon, &host).await?,
+        RouteCommand::Root => certificate::root(daemon).await?,
+        RouteCommand::Settings(flags) => certificate::settings(daemon, &flags).await?,
     }
     Ok(Exit::Done)
 }

@@ -26,7 +26,7 @@ fn word(name: &str) -> String {
     name.rsplit('_').next().unwrap_or_default().to_ascii_lowercase()
 }
 
-fn time_until(ms: u64) -> String {
+pub(super) fn time_until(ms: u64) -> String {
     human_duration(Moment(ms).since(now())).to_lowercase()
 }
 

@@ -1,5 +1,6 @@
 //! The `route` commands, the flags that set routes, and the wait until the routes of a deploy work.
 
+mod certificate;
 mod command;
 mod flags;
 mod list;

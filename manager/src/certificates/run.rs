@@ -33,6 +33,9 @@ const ROUND_DELAY: Duration = Duration::from_millis(20);
 /// Delay after a change that was not stored.
 const WRITE_DELAY: Duration = Duration::from_millis(500);
 
+/// An order goes on after this time, because one stuck node must not let a certificate expire.
+const EDGES_TIME_MAX: Duration = Duration::from_secs(15);
+
 /// A change fails if other changes of its record overtake it so often.
 const WRITES_MAX: u32 = 5;
 
@@ -107,6 +110,12 @@ async fn update_records(store: &Store, default_directory: &str, now: Moment) -> 
         sleep(WRITE_DELAY).await;
     }
     true
+}
+
+/// Waits until the edges serve what is stored for a host.
+pub(super) async fn wait_for_edges(store: &Store, host: &str) {
+    let version = store.read().certificates.hosts.get(host).map_or(0, |record| record.version);
+    let _ = tokio::time::timeout(EDGES_TIME_MAX, store.until_edges_have(version)).await;
 }
 
 /// Stores the change that `plan` computes, unless it is empty. Plans again if it was overtaken.

@@ -5,16 +5,17 @@ use std::time::Duration;
 use skep_proto::model::route::plain_host;
 use skep_proto::pb::certificates_server::Certificates;
 use skep_proto::pb::{self, CertificateUpdate};
+use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use super::run::{default_directory, write};
+use super::run::{default_directory, wait_for_edges, write};
 use super::settings::AcmeChoice;
 use super::{CertificateCallError, attempts, schedule, settings};
 use crate::caller::Caller;
 use crate::store::{Store, Topics};
 use crate::sys;
 
-/// After this time, a retry returns the status as it is. The order goes on.
+/// After this time, a retry fails. The order goes on.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(120);
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -84,7 +85,11 @@ impl Certificates for CertificateService {
                 subscription.changed().await;
             }
         };
-        let _ = tokio::time::timeout(RETRY_TIME_MAX, waiting).await;
+        if timeout(RETRY_TIME_MAX, waiting).await.is_err() {
+            let reason = "the order has not ended yet; follow it with `skep route ls`".to_owned();
+            return Err(CertificateCallError::NotNow { host, reason }.into());
+        }
+        wait_for_edges(&self.0, &host).await;
         let status = self.0.read().certificate_status(&host, sys::now());
         Ok(Response::new(status))
     }

@@ -12,7 +12,7 @@ use skep_proto::pb::{CertificateIssuers, CertificateUpdate, HostRecord, NameReac
 use tokio::time::{sleep, timeout};
 
 use super::self_check::check_name;
-use super::{WRITE_DELAY, write};
+use super::{WRITE_DELAY, wait_for_edges, write};
 use crate::certificates::attempts::{self, NameCheck};
 use crate::certificates::error::OrderFailure;
 use crate::certificates::schedule::{self, Errand};
@@ -23,9 +23,6 @@ use crate::sys::PlanningClock;
 
 /// After this time, an exchange with the CA counts as failed. The next try continues its order.
 const EXCHANGE_TIME_MAX: Duration = Duration::from_secs(300);
-
-/// An order goes on after this time, because one stuck node must not let a certificate expire.
-const EDGES_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The bounds of the time between two questions about a certificate, and the time after a failure.
 const ADVICE_DELAY_MIN: Duration = Duration::from_secs(60);
@@ -81,11 +78,6 @@ impl HostErrand {
         }
     }
 
-    /// Waits until the edges serve what is stored for this host.
-    pub(super) async fn wait_for_edges(&self) {
-        let _ = timeout(EDGES_TIME_MAX, self.store.until_edges_have(self.record().version)).await;
-    }
-
     async fn check(&self) -> NameCheck {
         let challenge = self.store.read().own_challenge();
         check_name(&self.store.web().await, &self.host, &challenge).await
@@ -94,7 +86,7 @@ impl HostErrand {
     async fn try_order(&self) {
         // The first route starts the edges.
         if self.record().acme.is_none() {
-            self.wait_for_edges().await;
+            wait_for_edges(&self.store, &self.host).await;
         }
         let check = self.check().await;
         let record = self.record();

@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::errand::HostErrand;
 use super::self_check::check_name;
 use super::transport::{AcmeTransport, problem_text};
+use super::wait_for_edges;
 use crate::certificates::error::OrderFailure;
 use crate::site_certificate;
 
@@ -154,7 +155,7 @@ impl HostErrand {
             uses_tls,
         };
         self.edit(|record, _| record.order.get_or_insert_default().challenge = Some(answer.clone())).await;
-        self.wait_for_edges().await;
+        wait_for_edges(&self.store, &self.host).await;
         if is_here && !uses_tls {
             let _ = timeout(ANSWER_TIME_MAX, self.wait_for_answer(&answer)).await;
         }

@@ -273,6 +273,18 @@ async fn other_directory_replaces_the_certificate_without_a_gap() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn snapshot_has_the_account_and_the_certificates() {
+    let shop = Shop::certified(FakeCaState::default()).await;
+    let mut builder = crate::store::StateBuilder::default();
+    for chunk in shop.store.snapshot() {
+        builder.add(chunk.unwrap()).unwrap();
+    }
+    let restored = builder.finish(1).certificates;
+    let live = Arc::clone(&shop.store.read().certificates);
+    assert_eq!((&restored.issuers, &restored.hosts), (&live.issuers, &live.hosts));
+}
+
+#[tokio::test(start_paused = true)]
 async fn forgotten_account_is_replaced() {
     let shop = Shop::certified(FakeCaState { refusal: Some((400, "accountDoesNotExist")), ..Default::default() }).await;
     assert_eq!(shop.ca.lock().accounts, 2);
