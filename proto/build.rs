@@ -33,6 +33,7 @@ const FILES: &[&str] = &[
     "access",
     "volumes",
     "backups",
+    "rescue",
 ];
 
 #[expect(clippy::disallowed_methods, reason = "a build script: writes the descriptors")]
@@ -51,6 +52,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         message.field.retain(|field| field.number().unsigned_abs() < DERIVED_OFFSET);
     }
     tonic_prost_build::configure()
+        .bytes(".skep.v1.HolderAnswer.data")
+        .bytes(".skep.v1.HolderCall.data")
         .bytes(".skep.v1.ImageUpload.data")
         .bytes(".skep.v1.LogLine.data")
         .bytes(".skep.v1.SnapshotChunk.audit")

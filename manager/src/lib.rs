@@ -49,7 +49,8 @@ pub mod access;
 pub mod allocator;
 pub mod api;
 pub mod autoscaler;
-mod backups;
+#[doc(hidden)]
+pub mod backups;
 pub mod balance;
 pub mod ca;
 pub mod caller;

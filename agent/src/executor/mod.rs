@@ -46,7 +46,8 @@ mod load;
 mod machine_load;
 mod manager;
 pub mod options;
-mod peer;
+#[doc(hidden)]
+pub mod peer;
 pub mod run;
 mod supervisor;
 mod sys;

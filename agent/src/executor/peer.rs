@@ -23,7 +23,7 @@ const READ_BYTES: usize = 256 << 10;
 
 /// A TCP connection with a buffer for reading.
 #[derive(Debug)]
-pub(super) struct BufferedSocket(BufReader<TcpStream>);
+pub struct BufferedSocket(BufReader<TcpStream>);
 
 impl Read for BufferedSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -59,7 +59,10 @@ fn explain_timeout(error: io::Error) -> io::Error {
 
 /// Listens on all addresses of the same version as `address`, which may be behind a NAT. The
 /// listener does not block.
-pub(super) fn listen(address: IpAddr) -> io::Result<TcpListener> {
+///
+/// # Errors
+/// If no port is free.
+pub fn listen(address: IpAddr) -> io::Result<TcpListener> {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let listener = TcpListener::bind(&PORTS.map(|port| (any, port).into())[..])?;
     listener.set_nonblocking(true)?;
@@ -67,7 +70,10 @@ pub(super) fn listen(address: IpAddr) -> io::Result<TcpListener> {
 }
 
 /// Does the source's side of the handshake.
-pub(super) fn secure_as_source(
+///
+/// # Errors
+/// If the connection fails, or leads to another node.
+pub fn secure_as_source(
     socket: TcpStream,
     own: &Identity,
     target: NodeId,
@@ -88,7 +94,10 @@ pub(super) fn secure_as_source(
 }
 
 /// Does the target's side of the handshake.
-pub(super) fn secure_as_target(
+///
+/// # Errors
+/// If the connection fails, or leads to another node.
+pub fn secure_as_target(
     socket: TcpStream,
     own: &Identity,
     source: NodeId,

@@ -92,6 +92,13 @@ impl CoveredCopy<'_> {
         let mut wanted: BTreeSet<&String> = self.policy.targets.iter().collect();
         wanted.extend(state.backup_targets().map(|it| &it.name).filter(|name| self.policy.uses(name)));
         want(&mut record, &wanted, now);
+        for status in &mut record.repositories {
+            // The snapshots on a removed holder are out of reach.
+            if NodeId::from_bytes(&status.holder).is_ok_and(|holder| state.node(holder).is_none()) {
+                status.saved_at = 0;
+                status.snapshot.clear();
+            }
+        }
         pb::VolumeBackup {
             source: source.clone(),
             data_id: self.id.get(),

@@ -151,6 +151,7 @@ fn update_status(status: &mut pb::RepositoryStatus, job: &pb::BackupJob, result:
                 size_bytes: result.size_bytes,
                 pause_ms: job.pause_ms,
                 holder: result.holder.clone(),
+                former_holders: super::former_holders(&status.holder, &status.former_holders, &result.holder),
                 ..status.clone()
             };
         }

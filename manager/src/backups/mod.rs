@@ -19,6 +19,7 @@ mod choice;
 mod coverage;
 mod holders;
 mod jobs;
+mod losses;
 mod rebind;
 mod restore;
 mod run;
@@ -27,7 +28,9 @@ mod service;
 mod targets;
 
 pub(crate) use coverage::plan_notices;
+pub use holders::{former_holders, state_holder, state_lacks_holder};
 pub(crate) use jobs::may_use;
+pub use losses::{Losses, RestoredSwarm};
 pub(crate) use run::run;
 pub(crate) use service::BackupService;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::backup_policy::CaptureMode;
-use skep_proto::model::data_mark::{DataId, DataMark};
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{DesiredState, Moment, NodeId, NodeState, Slot, Task};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobPhase as Phase};
@@ -113,10 +113,23 @@ fn commit(state: &State, job: &pb::BackupJob, now: Moment) -> Option<Vec<Change>
         let mark =
             mark_on(node, &volume.source).filter(|it| it.id.is_some() && it.id == DataId::new(volume.data_id))?;
         claims.extend(rebound(state, node.id, volume).into_iter().map(|it| bind(it, mark)));
+        claims.extend(emptied_globals(state, volume));
         changes.extend(records_after(state, job, volume).into_iter().map(|it| Change::put_backup(Record::Volume(it))));
     }
     changes.push(Change::SetDataClaims(claims));
     Some(changes)
+}
+
+/// Returns the claims of global services on lost nodes, whose files are now on the node of a restore.
+fn emptied_globals(state: &State, volume: &pb::BackupJobVolume) -> Vec<DataClaim> {
+    let is_lost = |it: &&DataClaim| {
+        matches!(it.slot, Slot::Node(_))
+            && volume.replaced_ids.contains(&data_id(it))
+            && state.node(it.node).is_some_and(|node| node.status.state == NodeState::Down)
+    };
+    let emptied =
+        |it: &DataClaim| DataClaim { mark: DataMark { content: DataContent::Empty, ..it.mark }, ..it.clone() };
+    state.claims().on_source(&volume.source).filter(is_lost).map(emptied).collect()
 }
 
 /// Lets the repository of a volume follow the restored copy. A volume with a new name changes no record.

@@ -105,7 +105,8 @@ impl RestoreDraft<'_> {
         let mut names = BTreeSet::new();
         for service in claims.filter_map(|claim| state.claimant(claim)) {
             let name = &service.spec.name;
-            if !node.accepts_tasks() || !service.spec.task.placement.allows(node) {
+            let can_run = node.accepts_tasks() && service.spec.task.placement.allows(node);
+            if !can_run && !self.request.ignores_placement {
                 return Err(format!(
                     "node {host} takes no task of service {name}; see `skep node ls` and its constraints"
                 ));

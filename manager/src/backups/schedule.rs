@@ -99,9 +99,8 @@ fn due_job(state: &State, group: &[Member<'_>], now: Moment, seed: &mut Seed) ->
                 return Some(job);
             }
             let has_new_holder = || {
-                let holder = NodeId::from_bytes(&status.holder).ok();
                 status.failures == 0
-                    && copy.node(state).is_some_and(|it| holders::choose(state, it, holder).ok() != holder)
+                    && copy.node(state).is_some_and(|it| holders::must_change(state, it, &status.holder, now))
             };
             if is_due(status, &copy.policy, now) || (target.is_some_and(pb::BackupTarget::is_nodes) && has_new_holder())
             {
@@ -174,7 +173,7 @@ fn destination(
         None => Err("there is no such target; add it, or change \"to\" in x-skep.backup".to_owned()),
         Some(it) if !it.is_active() => Err(format!("it is read-only; see `skep backup-target resume {name}`")),
         Some(it) if it.is_nodes() => {
-            holders::choose(state, node, NodeId::from_bytes(&status.holder).ok()).map(NodeId::to_bytes)
+            holders::choose(state, node, &status.holder, status.failures).map(NodeId::to_bytes)
         }
         Some(_) => Ok(Vec::new()),
     };

@@ -126,7 +126,7 @@ fn expires_soon(certificate: &str, now: Moment) -> bool {
     until.saturating_sub(seconds) < until.saturating_sub(from) / 10
 }
 
-fn generate_cluster(spec: ClusterSpec, now: Moment) -> Result<Cluster, CaError> {
+pub(crate) fn generate_cluster(spec: ClusterSpec, now: Moment) -> Result<Cluster, CaError> {
     let key = KeyPair::generate().map_err(CaError::Key)?;
     let root_certificate = sign_root(&key, now)?;
     let digest = token::digest(&root_certificate).expect("it was just signed");

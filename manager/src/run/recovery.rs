@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use skep_proto::model::{Availability, ClusterEpoch, FeatureLevel, ManagerStatus, NodeDescription};
+use skep_proto::pb::BackupTargetMode;
 use skep_proto::seal::NodeKey;
 use skep_proto::trust_mismatch::is_trust_mismatch;
 use tokio::time::{Instant, sleep};
@@ -14,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::config::ManagerConfig;
 use super::error::ManagerError;
 use super::manager::Manager;
+use crate::ca::run::generate_cluster;
 use crate::ca::{NodeIdentity, generate_manager};
 use crate::feature::check_level;
 use crate::membership::recovery;
@@ -56,9 +58,10 @@ impl Manager {
     ///
     /// # Errors
     /// If the state belongs to no cluster, or the port, the disk or the keys cannot be used.
-    pub async fn restore(config: RestoreConfig, state: State) -> Result<(Self, NodeIdentity), ManagerError> {
+    pub async fn restore(config: RestoreConfig, mut state: State) -> Result<(Self, NodeIdentity), ManagerError> {
         let RestoreConfig { state_dir, listen, advertise, availability, description, node_key, newest_level } = config;
         check_level(state.feature_level(), newest_level).map_err(ManagerError::Level)?;
+        state.restrict_backup_targets(BackupTargetMode::ReadOnly);
         let cluster = state.cluster().ok_or(ManagerError::NoCluster)?;
         let drawn = generate_manager(cluster, description, availability);
         let (identity, node) = drawn.map_err(ManagerError::Keys)?;
@@ -82,6 +85,18 @@ impl Manager {
             newest_level,
         };
         Ok((Self::open(config).await?, identity))
+    }
+
+    /// Turns a restored state into that of a separate swarm, which cannot disturb the original. Returns the
+    /// names of the services that are left out for that.
+    ///
+    /// # Errors
+    /// If the state belongs to no cluster, or no keys can be generated.
+    #[doc(hidden)]
+    pub fn separate_for_trial(state: &mut State) -> Result<Vec<String>, ManagerError> {
+        let spec = state.cluster().ok_or(ManagerError::NoCluster)?.spec;
+        let fresh = generate_cluster(spec, sys::now()).map_err(ManagerError::Keys)?;
+        state.separate(fresh, sys::now()).map_err(|_| ManagerError::NoCluster)
     }
 
     /// Contacts each manager that is listed in `state`, and returns the hostnames and addresses of

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use skep_proto::pb::audit_intake_server::AuditIntakeServer;
 use skep_proto::pb::authority_server::AuthorityServer;
 use skep_proto::pb::backup_agent_server::BackupAgentServer;
+use skep_proto::pb::backup_holders_server::BackupHoldersServer;
 use skep_proto::pb::backups_server::BackupsServer;
 use skep_proto::pb::ca_server::CaServer;
 use skep_proto::pb::certificates_server::CertificatesServer;
@@ -106,6 +107,7 @@ impl ManagerServer {
             tunnels: TunnelsServer::new(access).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             authority: AuthorityServer::new(ca.clone()),
             backups: BackupsServer::new(backups.clone()),
+            backup_holders: BackupHoldersServer::new(backups.clone()),
             backup_agent: BackupAgentServer::new(backups),
             guard: guard.clone(),
             routes: RoutesServer::new(routes.clone()),

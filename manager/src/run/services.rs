@@ -13,6 +13,7 @@ use http::{Request, Response};
 use skep_proto::pb::audit_intake_server::{self, AuditIntakeServer};
 use skep_proto::pb::authority_server::{self, AuthorityServer};
 use skep_proto::pb::backup_agent_server::{self, BackupAgentServer};
+use skep_proto::pb::backup_holders_server::{self, BackupHoldersServer};
 use skep_proto::pb::backups_server::{self, BackupsServer};
 use skep_proto::pb::ca_server::{self, CaServer};
 use skep_proto::pb::certificates_server::{self, CertificatesServer};
@@ -79,6 +80,7 @@ pub(super) struct ServiceSet {
     pub(super) tunnels: TunnelsServer<AccessService>,
     pub(super) authority: AuthorityServer<CaService>,
     pub(super) backups: BackupsServer<BackupService>,
+    pub(super) backup_holders: BackupHoldersServer<BackupService>,
     pub(super) backup_agent: BackupAgentServer<BackupService>,
     pub(super) ca: CaServer<CaService>,
     pub(super) certificates: CertificatesServer<CertificateService>,
@@ -132,6 +134,7 @@ impl Services {
             (audit_intake_server::SERVICE_NAME, _) => self.0.audit.clone().call(request),
             (certificates_server::SERVICE_NAME, _) => self.0.certificates.clone().call(request),
             (backups_server::SERVICE_NAME, _) => self.0.backups.clone().call(request),
+            (backup_holders_server::SERVICE_NAME, _) => self.0.backup_holders.clone().call(request),
             (backup_agent_server::SERVICE_NAME, _) => self.0.backup_agent.clone().call(request),
             (ca_server::SERVICE_NAME, _) => ca.clone().call(request),
             (authority_server::SERVICE_NAME, _) => authority.clone().call(request),

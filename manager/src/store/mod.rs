@@ -86,6 +86,7 @@ mod network_index;
 mod object_table;
 mod port;
 mod read_guard;
+mod restored;
 mod retired;
 mod rule;
 pub mod run;

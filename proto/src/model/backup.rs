@@ -41,6 +41,12 @@ impl pb::BackupTarget {
         format!("{}/volumes/{backup}", self.prefix)
     }
 
+    /// Returns the folder of the repository with the managers' state and the images.
+    #[must_use]
+    pub fn state_path(&self) -> String {
+        format!("{}/cluster", self.prefix)
+    }
+
     /// Returns the name of the object that says which swarm may write.
     #[must_use]
     pub fn writer_path(&self) -> String {

@@ -46,7 +46,7 @@ const CALLS: [(&str, &str); 5] = [
 
 /// The services for nodes and for the machine. No token may call them, except as listed above.
 const CLOSED: &str = "AuditIntake Ca ClusterImages Dispatcher EdgeAgent ImageAgent Keeper Local LogBroker Membership \
-    Raft SecretImport TaskAccess VolumeAgent BackupAgent";
+    BackupHolders Raft Rescue SecretImport TaskAccess VolumeAgent BackupAgent";
 
 /// Returns `SERVICE/METHOD` for each RPC.
 fn all_calls() -> Vec<String> {

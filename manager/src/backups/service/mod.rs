@@ -1,6 +1,7 @@
 //! The RPCs about backups: `calls.rs` for users, and `nodes.rs` for the nodes.
 
 mod calls;
+mod holders;
 mod nodes;
 
 use std::sync::Arc;
@@ -27,12 +28,13 @@ pub(crate) struct BackupService {
     restoring: Arc<tokio::sync::Mutex<()>>,
     /// The same for changes of targets.
     claiming: Arc<tokio::sync::Mutex<()>>,
+    holders: holders::HolderQueues,
 }
 
 impl BackupService {
     /// Creates the services. Their streams end when `stop` is cancelled.
     pub(crate) fn new(store: Store, stop: CancellationToken) -> Self {
-        Self { store, stop, restoring: Arc::default(), claiming: Arc::default() }
+        Self { store, stop, restoring: Arc::default(), claiming: Arc::default(), holders: Arc::default() }
     }
 
     fn access(&self) -> Result<Arc<dyn TargetAccess>, Status> {

@@ -37,7 +37,7 @@ impl JobStream {
 }
 
 impl BackupService {
-    fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
+    pub(super) fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
         Ok(Caller::of(request.extensions()).require_node(&self.store.read())?.node)
     }
 

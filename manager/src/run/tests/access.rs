@@ -63,7 +63,7 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         // These calls concern only the calling node. They accept the worker role, so that a manager
         // that was just demoted can still ask about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership" | "GetSeat") => Some(CallerKind::Worker),
-        ("EdgeAgent", _) => Some(CallerKind::Worker),
+        ("EdgeAgent" | "BackupHolders", _) => Some(CallerKind::Worker),
         ("Routes", _) => Some(CallerKind::Manager),
         ("Keeper", "ReportAbsence") | ("AuditIntake", "ReportAudit") => Some(CallerKind::Worker),
         ("TaskAccess" | "SecretImport" | "VolumeAgent" | "BackupAgent" | "ImageAgent", _) => Some(CallerKind::Worker),
@@ -71,7 +71,7 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         ("Control" | "Authority" | "Certificates" | "Rights", _) | ("Membership", "Join") => Some(CallerKind::Manager),
         // The manager in this test has no Raft service. The access rights of that service are
         // checked in its own tests.
-        ("Automation" | "Local" | "Raft", _) => None,
+        ("Automation" | "Local" | "Raft" | "Rescue", _) => None,
         _ => return None,
     })
 }

@@ -1,0 +1,90 @@
+//! Says when a backup of the state is outdated, and prepares a restored state before a manager runs it.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+
+use prost::Message;
+use skep_proto::model::data::is_shared_filesystem;
+use skep_proto::model::{Cluster, Moment, Mount, MountKind, Node, NodeState, Service};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupTargetMode};
+
+use super::{Change, ChangedObjects, Refusal, State, Transaction};
+
+#[doc(hidden)]
+impl State {
+    /// Returns a hash of all that a restore needs. Tasks and the results of backups do not change it.
+    #[must_use]
+    pub fn backup_fingerprint(&self) -> u64 {
+        let hash = &mut DefaultHasher::new();
+        self.cluster().map(|it| it.meta.version).hash(hash);
+        self.services().for_each(|it| (it.id.bits(), it.spec_version, it.removing).hash(hash));
+        self.objects.iter().for_each(|it| (it.id.bits(), it.meta.version).hash(hash));
+        self.api_tokens().for_each(|it| it.id.bits().hash(hash));
+        self.nodes()
+            .for_each(|it| (it.id.bits(), &it.spec.labels, it.manager.as_ref().map(|it| &it.address)).hash(hash));
+        self.claims
+            .iter()
+            .for_each(|it| (&it.source, &it.service, it.node.bits(), it.mark.id, it.is_filled()).hash(hash));
+        self.backup_targets().for_each(|it| (&it.writer, it.secrets.as_ref().map(Message::encode_to_vec)).hash(hash));
+        for record in self.volume_backups() {
+            (&record.name, record.data_id).hash(hash);
+            record.repositories.iter().for_each(|it| it.holder.hash(hash));
+        }
+        self.certificates.issuers.encode_to_vec().hash(hash);
+        self.certificates.hosts.values().for_each(|it| it.encode_to_vec().hash(hash));
+        self.notify().url.hash(hash);
+        hash.finish()
+    }
+
+    /// Adds a backup target to a restored state, or replaces it.
+    pub fn set_backup_target(&mut self, target: pb::BackupTarget) {
+        self.backups.set(pb::BackupRecord { record: Some(Record::Target(target)), is_removed: false });
+    }
+
+    /// Keeps a restored swarm from writing to its backup targets. A trial stays a trial.
+    pub fn restrict_backup_targets(&mut self, mode: BackupTargetMode) {
+        for target in self.backup_targets().cloned().collect::<Vec<_>>() {
+            self.set_backup_target(pb::BackupTarget { mode: target.mode().max(mode).into(), ..target });
+        }
+    }
+
+    /// Makes this the state of another swarm, with the id and the keys of `fresh`. Neither swarm accepts
+    /// the nodes or the epochs of the other. Removes the services that would write to the files of the
+    /// original, and returns their names.
+    pub(crate) fn separate(&mut self, fresh: Cluster, now: Moment) -> Result<Vec<String>, Refusal> {
+        let old = self.cluster().ok_or(Refusal::Cluster("it does not exist yet"))?;
+        let Cluster { meta, lock, epoch, feature_level, edge, .. } = Cluster::clone(old);
+        self.set_cluster(Some(Arc::new(Cluster { meta, lock, epoch, feature_level, edge, ..fresh })));
+        for mut node in self.nodes().map(|node| Node::clone(node)).collect::<Vec<_>>() {
+            node.manager = None;
+            node.status.state = NodeState::Down;
+            node.status.message = "it belongs to the original of this trial".to_owned();
+            // Without any text, the node would count as one that has never connected.
+            node.status.address = "unknown".to_owned();
+            node.description.data_path_address = None;
+            node.description.ipv6_addresses.clear();
+            self.set_node(node.id, Some(Arc::new(node)));
+        }
+        self.restrict_backup_targets(BackupTargetMode::Trial);
+        self.switch_acme_off();
+        self.switch_notify_off();
+        let writers = self.services().filter(|it| !it.removing && self.writes_shared_storage(it));
+        let remove = |it: &Service| Change::RemoveService { service: it.id, if_version: it.meta.version };
+        let (names, changes): (Vec<_>, Vec<_>) = writers.map(|it| (it.spec.name.to_string(), remove(it))).unzip();
+        for result in self.apply(self.index + 1, vec![Transaction { changes, at: now }], &mut ChangedObjects::default())
+        {
+            result?;
+        }
+        Ok(names)
+    }
+
+    fn writes_shared_storage(&self, service: &Service) -> bool {
+        let is_on_server = |mount: &Mount| match &mount.kind {
+            MountKind::Volume(options) => options.driver_options.get("type").is_some_and(|it| is_shared_filesystem(it)),
+            _ => false,
+        };
+        service.spec.task.container.mounts.iter().any(|mount| !mount.read_only && is_on_server(mount))
+            || self.claims.of_service(&service.spec.name.folded()).any(|it| it.is_shared && self.claimant(it).is_some())
+    }
+}
