@@ -11,10 +11,12 @@ use nix::sys::statvfs::FsFlags;
 use skep_image::DiskWatermarks;
 use skep_network::mesh::KernelFeatures;
 use skep_proto::chain::chain;
+use skep_proto::model::route::PEER_PORT;
 use skep_runtime::cgroup::{self, DeviceProgram, Hierarchy, Version};
 use skep_runtime::{features, kernel};
 
 use crate::address::PORT_DEFAULT;
+use crate::firewall::FirewallRules;
 use crate::options::DaemonOptions;
 use crate::{config, data_dir, machine_network};
 
@@ -69,6 +71,7 @@ pub fn examine(file: Option<&Path>) -> anyhow::Result<Vec<MachineCheck>> {
             ("configuration", Vec::new()),
             ("data directory", disk_problems(&options.data_dir).context("examine the data directory")?),
             ("addresses", address_problems(&options).context("examine the addresses")?),
+            ("edge", edge_problems(&options.run_dir)),
         ]),
         Err(cause) => all.push(("configuration", vec![error(format!("failed to {cause:#}"))])),
     }
@@ -188,14 +191,27 @@ fn disk_problems(data_dir: &Path) -> anyhow::Result<Vec<MachineProblem>> {
 
 fn address_problems(options: &DaemonOptions) -> anyhow::Result<Vec<MachineProblem>> {
     let is_member = data_dir::read_swarm(&options.data_dir).is_ok_and(|swarm| swarm.is_some());
-    let is_taken =
-        || TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT_DEFAULT)).is_err_and(|e| e.kind() == ErrorKind::AddrInUse);
     let taken = format!(
         "another program, such as a manager of Docker Swarm, uses the port {PORT_DEFAULT}/tcp; add \
          --listen-addr 0.0.0.0:2378 to `swarm init` and `swarm join`"
     );
     let overlaps = machine_network::overlaps(&options.data_dir)?.into_iter().map(warning);
-    Ok(overlaps.chain(unmet([(is_member || !is_taken(), warning(taken))])).collect())
+    Ok(overlaps.chain(unmet([(is_member || !is_taken(PORT_DEFAULT), warning(taken))])).collect())
+}
+
+/// Examines the default ports. Only a running daemon knows the ports of its swarm.
+fn edge_problems(run_dir: &Path) -> Vec<MachineProblem> {
+    let has_edge = run_dir.join("edge").exists();
+    let taken = [80, 443].into_iter().filter(|port| !has_edge && is_taken(*port)).map(|port| {
+        format!("another program uses the port {port}/tcp; stop it, or use `skep swarm update --edge-ports`")
+    });
+    let firewall = FirewallRules::read();
+    let closed = [80, 443, PEER_PORT].into_iter().filter_map(|port| firewall.obstacle(port));
+    taken.chain(closed).map(|why| warning(format!("routes would not work, because {why}"))).collect()
+}
+
+fn is_taken(port: u16) -> bool {
+    TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use skep_agent::executor::tunnel::GuestApi;
+use skep_agent::network::NodeNetworks;
 use skep_docker::{CallMetadata, DockerApi, NodeInfo, RestrictedClient, SwarmStatus};
 use skep_network::mesh::Mesh;
 use skep_proto::model::rights::{PEER_HEADER, USER_HEADER};
@@ -81,13 +82,14 @@ pub(crate) struct DockerServer {
 /// Creates the handler for tunnel connections to tasks. Also returns a channel on which the caller
 /// must later send the Docker API to the handler. The API cannot be a parameter, because the agent
 /// needs the handler before the API exists. Tunnel connections wait until the API arrives.
-pub(crate) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
+pub(crate) fn guest_api(mesh: Mesh, networks: NodeNetworks) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
     let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {
         let (mut receiver, mesh) = (receiver.clone(), mesh.clone());
+        let networks = networks.clone();
         Box::pin(async move {
             if offer.wants_network_report {
-                return send_report(stream, mesh).await;
+                return send_report(stream, mesh, &networks).await;
             }
             let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
             if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {

@@ -32,6 +32,7 @@ pub mod data_dir;
 mod deadline;
 pub(crate) mod docker;
 mod docker_link;
+mod firewall;
 pub(crate) mod gate;
 pub(crate) mod grpc;
 mod leader_contact;

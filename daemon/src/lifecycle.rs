@@ -171,8 +171,8 @@ fn membership_config(
     keeper: &Keeper,
     units: Arc<NodeUnits>,
 ) -> anyhow::Result<(MembershipConfig, watch::Sender<Option<DockerApi>>)> {
-    let (publish_api, api) = guest_api(runtime.mesh().clone());
     let networks = NodeNetworks::new(Arc::clone(runtime), options.run_dir.join("swarm-networks"));
+    let (publish_api, api) = guest_api(runtime.mesh().clone(), networks.clone());
     engine.containers.set_cluster_networks(Arc::new(networks.clone()));
     let config = MembershipConfig {
         tasks: TaskSettings {

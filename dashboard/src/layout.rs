@@ -12,12 +12,14 @@ use crate::summary::word;
 use crate::view::ClusterView;
 
 /// The name, the path and the icon of each section.
-const SECTIONS: [(&str, &str, &str); 11] = [
+const SECTIONS: [(&str, &str, &str); 13] = [
     ("Overview", "/", "M1.5 8h3l2-5 3 10 2-5h3"),
     ("Stacks", "/ui/stacks", "M8 2l6 3-6 3-6-3zM2 8l6 3 6-3M2 11l6 3 6-3"),
     ("Services", "/ui/services", "M8 1.5l5.5 3.2v6.6L8 14.5l-5.5-3.2V4.7zM2.5 4.7 8 8l5.5-3.3M8 8v6"),
+    ("Routes", "/ui/routes", "M2 8a6 6 0 0 0 12 0A6 6 0 0 0 2 8h12M8 2q-5 6 0 12 5-6 0-12"),
     ("Nodes", "/ui/nodes", "M2 2h12v5H2zM2 9h12v5H2zM4.5 4.5h1m-1 7h1"),
     ("Volumes", "/ui/volumes", "M3 4a5 2 0 0 0 10 0A5 2 0 0 0 3 4v8a5 2 0 0 0 10 0V4M3 8a5 2 0 0 0 10 0"),
+    ("Backups", "/ui/backups", "M2.5 5.5A6 6 0 1 1 2 9M2 2v4h4M8 5v3l2 2"),
     ("Networks", "/ui/networks", "M6 2h4v3H6zM2 11h4v3H2zM10 11h4v3h-4zM8 5v3m-4 3V8h8v3"),
     ("Images", "/ui/images", "M2 3h12v3H2zM3 6v7h10V6M7 9h2"),
     ("Configs", "/ui/configs", "M3 2h7l3 3v9H3zM6 8h4m-4 3h4"),

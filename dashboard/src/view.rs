@@ -14,8 +14,10 @@ use prost::Message;
 use serde::Deserialize;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
+use skep_proto::pb::backups_client::BackupsClient;
 use skep_proto::pb::cluster_images_client::ClusterImagesClient;
 use skep_proto::pb::rights_client::RightsClient;
+use skep_proto::pb::routes_client::RoutesClient;
 use skep_proto::pb::volumes_client::VolumesClient;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Response, Status, Streaming};
@@ -302,6 +304,21 @@ impl<'a> ClusterView<'a> {
             .read_one("volumes", unary(client.list_cluster_volumes(pb::ListClusterVolumesRequest::default())))
             .await?
             .volumes)
+    }
+
+    pub(crate) async fn backup_targets(&self) -> Result<Vec<pb::BackupTarget>, Status> {
+        let mut client = BackupsClient::new(self.client.channel());
+        Ok(self.read_one("targets", unary(client.list_backup_targets(pb::ListBackupTargetsRequest {}))).await?.targets)
+    }
+
+    pub(crate) async fn volume_backups(&self) -> Result<Vec<pb::VolumeBackup>, Status> {
+        let mut client = BackupsClient::new(self.client.channel()).max_decoding_message_size(usize::MAX);
+        Ok(self.read_one("backups", unary(client.list_volume_backups(pb::ListVolumeBackupsRequest {}))).await?.volumes)
+    }
+
+    pub(crate) async fn routes(&self, request: pb::ListRoutesRequest) -> Result<pb::RouteList, Status> {
+        let mut client = RoutesClient::new(self.client.channel()).max_decoding_message_size(usize::MAX);
+        self.read_one(&format!("{request:?}"), unary(client.list_routes(request))).await
     }
 
     /// Returns the images that the cluster stores, if the user may list them.

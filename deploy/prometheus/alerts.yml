@@ -136,3 +136,116 @@ groups:
         annotations:
           summary: "A tenth of the calls to {{ $labels.instance }} take more than a second"
           description: "Check the disks of the managers, and the network between them."
+
+  - name: skep-backups
+    rules:
+      - alert: SkepSnapshotOverdue
+        expr: >-
+          max without (instance) (
+            skep_snapshot_overdue_timestamp_seconds > 0 < time())
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Volume {{ $labels.volume }} has missed two snapshots to {{ $labels.target }}"
+          description: "`skep problems` shows the reason."
+
+      - alert: SkepSnapshotFailing
+        expr: >-
+          max without (instance) (
+            skep_snapshot_failures > 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The snapshots of volume {{ $labels.volume }} to {{ $labels.target }} fail"
+          description: "`skep problems` shows the reason."
+
+      - alert: SkepSnapshotCheckFailed
+        expr: >-
+          max without (instance) (
+            skep_snapshot_check_failed == 1)
+        labels: {severity: critical}
+        annotations:
+          summary: "The snapshots of volume {{ $labels.volume }} in {{ $labels.target }} cannot be read back"
+          description: "`skep problems` shows the reason."
+
+      - alert: SkepStateNotSaved
+        expr: >-
+          max without (instance) (
+            skep_backup_state_failed == 1 or skep_backup_state_last_success_timestamp_seconds == 0)
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The state of the swarm is not saved in {{ $labels.target }}"
+          description: "`skep problems` shows the reason."
+
+      - alert: SkepBackupTargetReadOnly
+        expr: >-
+          max without (instance) (
+            skep_backup_target_read_only == 1)
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The restored swarm saves nothing in {{ $labels.target }}"
+          description: "If the former swarm is gone, run `skep backup-target resume {{ $labels.target }}`."
+
+  - name: skep-routes
+    rules:
+      - alert: SkepEdgeFailed
+        expr: >-
+          max without (instance) (
+            skep_manager_node_edge_failed == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The edge of node {{ $labels.node }} does not work"
+          description: "`skep problems` shows the reason."
+
+      - alert: SkepRouteFailed
+        expr: >-
+          max without (instance) (
+            skep_route_failed == 1 unless on (job) skep_manager_node_edge_failed)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Route {{ $labels.url }} does not work"
+          description: "`skep problems` shows the reason."
+
+      - alert: SkepRouteCertificateMissing
+        expr: >-
+          max without (instance) (
+            skep_route_certificate_expiry_timestamp_seconds < time())
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.host }} has no valid certificate"
+          description: "`skep problems` shows the reason."
+
+      - alert: SkepRouteCertificateLate
+        expr: >-
+          max without (instance) (
+            skep_route_certificate_late == 1)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.host }} is not renewed"
+          description: "`skep problems` shows the reason."
+
+      - alert: SkepRequestsFailing
+        expr: >-
+          sum by (job, service) (rate(skep_edge_requests_total{service!="",code="5xx"}[5m]))
+          / sum by (job, service) (rate(skep_edge_requests_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.service }} fail"
+          description: "`skep route logs {{ $labels.service }}` shows the requests."
+
+      - alert: SkepRequestsSlow
+        expr: >-
+          histogram_quantile(0.9, sum by (job, service, le) (
+            rate(skep_edge_request_duration_seconds_bucket{service!=""}[5m]))) > 2.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A tenth of the requests for {{ $labels.service }} take more than 2.5 seconds"
+          description: "`skep route logs {{ $labels.service }}` shows the requests."

@@ -65,3 +65,50 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="SkepNoLeader"}', value: 1}
+
+  # The backups and routes of the swarm `bad` fire their alerts, and those of `good` fire none.
+  - interval: 1m
+    input_series:
+      - {series: 'skep_snapshot_overdue_timestamp_seconds{job="bad"}', values: 60x20}
+      - {series: 'skep_snapshot_overdue_timestamp_seconds{job="good"}', values: 9000x20}
+      - {series: 'skep_snapshot_failures{job="bad"}', values: 3x20}
+      - {series: 'skep_snapshot_failures{job="good"}', values: 0x18 1 0}
+      - {series: 'skep_snapshot_check_failed{job="bad"}', values: 1x20}
+      - {series: 'skep_snapshot_check_failed{job="good"}', values: 0x20}
+      - {series: 'skep_backup_state_failed{job="bad"}', values: 1x20}
+      - {series: 'skep_backup_state_failed{job="good"}', values: 0x20}
+      - {series: 'skep_backup_target_read_only{job="bad"}', values: 1x20}
+      - {series: 'skep_backup_target_read_only{job="good"}', values: 0x20}
+      - {series: 'skep_route_failed{job="bad"}', values: 1x20}
+      - {series: 'skep_route_failed{job="good"}', values: 0x20}
+      - {series: 'skep_route_certificate_expiry_timestamp_seconds{job="bad"}', values: 0x20}
+      - {series: 'skep_route_certificate_expiry_timestamp_seconds{job="good"}', values: 9000x20}
+      - {series: 'skep_route_certificate_late{job="bad"}', values: 1x20}
+      - {series: 'skep_route_certificate_late{job="good"}', values: 0x20}
+      - {series: 'skep_edge_requests_total{job="bad",service="web",code="2xx"}', values: 0+90x20}
+      - {series: 'skep_edge_requests_total{job="good",service="web",code="2xx"}', values: 0+99x20}
+      - {series: 'skep_edge_requests_total{job="bad",service="web",code="5xx"}', values: 0+10x20}
+      - {series: 'skep_edge_requests_total{job="good",service="web",code="5xx"}', values: 0+1x20}
+      - {series: 'skep_edge_request_duration_seconds_bucket{job="bad",service="web",le="1"}', values: 0x20}
+      - {series: 'skep_edge_request_duration_seconds_bucket{job="good",service="web",le="1"}', values: 0+9x20}
+      - {series: 'skep_edge_request_duration_seconds_bucket{job="bad",service="web",le="5"}', values: 0+9x20}
+      - {series: 'skep_edge_request_duration_seconds_bucket{job="good",service="web",le="5"}', values: 0+9x20}
+      - {series: 'skep_edge_request_duration_seconds_bucket{job="bad",service="web",le="+Inf"}', values: 0+9x20}
+      - {series: 'skep_edge_request_duration_seconds_bucket{job="good",service="web",le="+Inf"}', values: 0+9x20}
+      - {series: 'skep_manager_node_edge_failed{job="edge"}', values: 1x20}
+      - {series: 'skep_route_failed{job="edge"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{job="bad",alertname="SkepSnapshotOverdue"}', value: 1}
+          - {labels: '{job="bad",alertname="SkepSnapshotFailing"}', value: 1}
+          - {labels: '{job="bad",alertname="SkepSnapshotCheckFailed"}', value: 1}
+          - {labels: '{job="bad",alertname="SkepStateNotSaved"}', value: 1}
+          - {labels: '{job="bad",alertname="SkepBackupTargetReadOnly"}', value: 1}
+          - {labels: '{job="edge",alertname="SkepEdgeFailed"}', value: 1}
+          - {labels: '{job="bad",alertname="SkepRouteFailed"}', value: 1}
+          - {labels: '{job="bad",alertname="SkepRouteCertificateMissing"}', value: 1}
+          - {labels: '{job="bad",alertname="SkepRouteCertificateLate"}', value: 1}
+          - {labels: '{job="bad",alertname="SkepRequestsFailing"}', value: 1}
+          - {labels: '{job="bad",alertname="SkepRequestsSlow"}', value: 1}

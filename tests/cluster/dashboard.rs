@@ -261,10 +261,14 @@ fn log_in(browser: &Browser<'_>, machine: &Machine, role: &str) -> String {
 
 fn viewer_is_refused(browser: &Browser<'_>, machine: &Machine) {
     skep(machine, "service update --env-add COLOUR=violet web");
+    skep(machine, "service create -d --name site --replicas 0 --http web.test:80 box true");
     let remote = log_in(browser, machine, "viewer");
     for (page, words) in [
         ("nodes", "Leader"),
         ("images", "box"),
+        ("routes", "https://web.test"),
+        ("routes", "internal CA"),
+        ("backups", "skep backup-target add"),
         ("events", "picky"),
         ("audit", "Not allowed"),
         ("actions/restart/web", "needs the role operator"),

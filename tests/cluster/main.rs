@@ -40,6 +40,7 @@ mod operator;
 mod outages;
 mod overlays;
 mod own_registry;
+mod problems;
 mod readiness;
 mod recovery;
 mod reference;

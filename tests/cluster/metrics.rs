@@ -25,12 +25,12 @@ fn value(machine: &Machine, name: &str, labels: &[&str]) -> Option<f64> {
 }
 
 #[track_caller]
-fn expect(machine: &Machine, name: &str, labels: &[&str], wanted: f64) {
+pub(crate) fn expect(machine: &Machine, name: &str, labels: &[&str], wanted: f64) {
     wait_for_value(name, Some(wanted), || value(machine, name, labels));
 }
 
 #[track_caller]
-fn expect_between(machine: &Machine, name: &str, labels: &[&str], (low, high): (f64, f64)) -> f64 {
+pub(crate) fn expect_between(machine: &Machine, name: &str, labels: &[&str], (low, high): (f64, f64)) -> f64 {
     wait_for(name, SOON, || value(machine, name, labels).filter(|found| (low..high).contains(found)))
 }
 
@@ -91,7 +91,8 @@ fn check_names(manager: &Machine) {
     };
     let (served, documented) = (words(&page), words(&fs::read_to_string("docs/metrics.md").unwrap()));
     for name in words(RULES).iter().chain(&documented) {
-        assert!(served.contains(name), "{name} is not served");
+        // A histogram without series has only its name on the page.
+        assert!(served.contains(&name.trim_end_matches("_bucket").to_owned()), "{name} is not served");
     }
     for name in page.lines().filter(|line| line.starts_with("# TYPE")).flat_map(words) {
         assert!(documented.contains(&name), "{name} is not documented");

@@ -96,7 +96,7 @@ impl Local for LocalService {
     }
 
     async fn examine_network(&self, _: Request<pb::Empty>) -> Result<Response<pb::NetworkReport>, Status> {
-        network::examine(self.runtime.mesh().clone()).await.map(Response::new)
+        network::examine(self.runtime.mesh().clone(), &self.networks).await.map(Response::new)
     }
 
     async fn list_containers(

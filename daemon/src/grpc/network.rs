@@ -3,6 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use prost::Message;
+use skep_agent::network::NodeNetworks;
 use skep_network::mesh::{Mesh, MeshPart, MeshRepair, PeerPath};
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
@@ -10,6 +11,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tonic::Status;
 
+use super::edge_report;
 use super::status::mesh_status;
 
 /// Compares the network state in the kernel with the desired state, and sends test packets to the
@@ -17,19 +19,19 @@ use super::status::mesh_status;
 ///
 /// # Errors
 /// If test packets cannot be sent.
-pub(crate) async fn examine(mesh: Mesh) -> Result<pb::NetworkReport, Status> {
+pub(crate) async fn examine(mesh: Mesh, networks: &NodeNetworks) -> Result<pb::NetworkReport, Status> {
     let examine_all = move || {
         mesh.examine().map(|mut report| {
             mesh.network().add_to_report(&mut report);
             report
         })
     };
-    let done = tokio::task::spawn_blocking(examine_all).await;
+    let (done, edge) = tokio::join!(tokio::task::spawn_blocking(examine_all), edge_report::examine(networks));
     let report = done.map_err(|_| Status::internal("examine the network: the call panicked"))?;
     let report = report.map_err(|error| mesh_status(&error))?;
     Ok(pb::NetworkReport {
         is_complete: report.is_complete,
-        parts: report.parts.into_iter().map(part).collect(),
+        parts: report.parts.into_iter().map(part).chain(edge).collect(),
         repairs: report.repairs.into_iter().map(repair).collect(),
         paths: report.paths.iter().map(path).collect(),
     })
@@ -37,8 +39,8 @@ pub(crate) async fn examine(mesh: Mesh) -> Result<pb::NetworkReport, Status> {
 
 /// Sends this machine's network report to a manager through a tunnel. If the network check fails,
 /// the report contains the error.
-pub(crate) async fn send_report(mut tunnel: UnixStream, mesh: Mesh) {
-    let report = examine(mesh).await.unwrap_or_else(|status| {
+pub(crate) async fn send_report(mut tunnel: UnixStream, mesh: Mesh, networks: &NodeNetworks) {
+    let report = examine(mesh, networks).await.unwrap_or_else(|status| {
         let (name, problem) = ("test packets".to_owned(), status.message().to_owned());
         let parts = vec![pb::NetworkPart { name, problem, ..pb::NetworkPart::default() }];
         pb::NetworkReport { is_complete: true, parts, ..pb::NetworkReport::default() }

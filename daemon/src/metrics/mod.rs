@@ -7,11 +7,13 @@
 //! - **Leader change.** Each manager shows its own copy of the state, also without a quorum. Only
 //!   the leader has the reports of the nodes.
 //!
-//! `server.rs` answers scrapes, `node.rs` and `cluster.rs` list the metrics, and `page.rs` hands them
-//! to the encoder.
+//! `server.rs` answers scrapes, and `page.rs` hands values to the encoder. The other files list the
+//! metrics.
 
 mod calls;
 mod cluster;
+mod edge;
+mod leader;
 mod node;
 mod page;
 mod server;

@@ -15,6 +15,8 @@ use skep_runtime::ContainerStatus;
 
 use super::calls;
 use super::cluster::ClusterMetrics;
+use super::edge::EdgeMetrics;
+use super::leader::LeaderMetrics;
 use super::page::MetricsPage;
 use crate::membership::Membership;
 
@@ -32,6 +34,13 @@ pub(super) async fn page(membership: &Membership, api_certificate: Option<PathBu
     if let Some(cluster) = membership.read_manager(ClusterMetrics::of).await {
         registry.register_collector(Box::new(cluster));
     }
+    if let Some(api) = membership.read_manager(|manager| manager.leads().then(|| manager.control())).await.flatten()
+        && let Some(leader) = LeaderMetrics::read(api).await
+    {
+        registry.register_collector(Box::new(leader));
+    }
+    let edge = EdgeMetrics::read(&membership.config().run_dir).await;
+    registry.register_collector(Box::new(edge));
     calls::register(&mut registry);
     // A page with thousands of services must not delay the heartbeats on this thread.
     let encoding = tokio::task::spawn_blocking(move || {

@@ -7,17 +7,19 @@ use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, AuditKind, ChangeAction, ChangeKind, ObjectKind};
 use tonic::Status;
 
+use super::backups::last_snapshot;
 use crate::html::{Badge, ROWS_MAX, Tone, commas, link, missing, shorten, size, table, time, url};
 use crate::layout::WebPage;
 use crate::summary::{ServiceSummary, id_text, word};
 use crate::view::ClusterView;
 
-const VOLUME_COLUMNS: [&str; 4] = ["Volume", "Node", "State", "Used by"];
+const VOLUME_COLUMNS: [&str; 5] = ["Volume", "Node", "State", "Used by", "Last snapshot"];
 
 pub(super) async fn volumes(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let volumes = view.volumes().await?;
+    let backups = view.volume_backups().await.unwrap_or_default();
     let found = volumes.iter().filter(|volume| view.query.matches(&[&volume.name, &volume.node_name, &volume.state]));
-    Ok(WebPage::new("Volumes", view.query.listing(VOLUME_COLUMNS, found, volume_row)))
+    Ok(WebPage::new("Volumes", view.query.listing(VOLUME_COLUMNS, found, |volume| volume_row(volume, &backups))))
 }
 
 /// Shows the volumes of these services, if they have any.
@@ -29,19 +31,26 @@ pub(super) async fn volumes_of(view: &ClusterView<'_>, services: &[ServiceSummar
         return Markup::default();
     }
     let volumes = view.volumes().await;
+    let backups = view.volume_backups().await.unwrap_or_default();
     let used: Vec<_> =
         volumes.iter().flatten().filter(|volume| volume.users.iter().any(|user| names.contains(user))).collect();
     html! {
         h2 { "Volumes" }
         @if let Err(status) = &volumes { (missing(status)) }
-        @else { (table(VOLUME_COLUMNS, used.iter().copied().take(ROWS_MAX as usize).map(volume_row))) }
+        @else { (table(VOLUME_COLUMNS, used.iter().copied().take(ROWS_MAX as usize).map(|it| volume_row(it, &backups)))) }
         @if used.len() > ROWS_MAX as usize { a href="/ui/volumes" { "All volumes" } }
     }
 }
 
-fn volume_row(volume: &pb::ClusterVolume) -> [Markup; 4] {
+fn volume_row(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> [Markup; 5] {
     let node = html! { a href=(url("nodes", &id_text(&volume.node))) { (volume.node_name) } };
-    [volume.name.render(), node, volume.state.render(), commas(volume.users.iter().map(|user| link("services", user)))]
+    [
+        volume.name.render(),
+        node,
+        volume.state.render(),
+        commas(volume.users.iter().map(|user| link("services", user))),
+        last_snapshot(volume, backups),
+    ]
 }
 
 fn users(services: &[ServiceSummary], uses: impl Fn(&ServiceSummary) -> bool) -> Markup {

@@ -1,8 +1,10 @@
 //! The pages. Each function reads the cluster through a [`ClusterView`], and returns markup.
 
+mod backups;
 mod lists;
 mod node;
 mod overview;
+mod routes;
 mod service;
 mod settings;
 mod stack;
@@ -67,6 +69,8 @@ pub(crate) async fn render(view: &ClusterView<'_>, path: &str) -> Result<WebPage
         ["nodes"] => node::list(view).boxed(),
         ["nodes", id] => node::show(view, id).boxed(),
         ["volumes"] => lists::volumes(view).boxed(),
+        ["backups"] => backups::list(view).boxed(),
+        ["routes"] => routes::list(view).boxed(),
         ["networks"] => lists::objects(view, "Networks", ObjectKind::Network).boxed(),
         ["images"] => lists::images(view).boxed(),
         ["configs"] => lists::objects(view, "Configs", ObjectKind::Config).boxed(),

@@ -7,7 +7,7 @@ use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::{self, SpecOutcome};
 use tonic::Status;
 
-use super::{Tab, lists, settings, task};
+use super::{Tab, lists, routes, settings, task};
 use crate::actions::PageAction;
 use crate::html::{Badge, Tone, bar, commas, duration, facts, labels, link, missing, prose, table, time};
 use crate::layout::WebPage;
@@ -92,11 +92,12 @@ fn rollback_target(history: &[pb::SpecRecord]) -> Option<u64> {
 
 async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
     let selection = pb::ListTasksRequest { services: vec![service.spec.name.clone()], ..Default::default() };
-    let (found, update, usage, tasks, volumes) = tokio::join!(
+    let (found, update, usage, tasks, routes, volumes) = tokio::join!(
         problems::of_services(view, slice::from_ref(service), selection.clone(), problems::SHOWN_MAX),
         update(view, service),
         view.usage(&service.spec.name),
         task::section(view, selection),
+        routes::section(view, slice::from_ref(service)),
         lists::volumes_of(view, slice::from_ref(service)),
     );
     let warnings = if found.is_empty() { service.warnings.as_slice() } else { &[] };
@@ -125,6 +126,7 @@ async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
         @if let Some(job) = &service.job { h2 { "Runs" } (runs(job)) }
         (tasks)
         (settings::section(view, service))
+        (routes)
         (volumes)
     }
 }

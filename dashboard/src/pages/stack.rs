@@ -11,7 +11,7 @@ use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
 use tonic::Status;
 
-use super::{Tab, lists, service, task};
+use super::{Tab, lists, routes, service, task};
 use crate::actions::PageAction;
 use crate::html::{
     Badge, ROWS_MAX, Tone, bar, commas, duration, empty, encode, facts, link, missing, prose, table, time, url,
@@ -132,11 +132,12 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
     let selection =
         pb::ListTasksRequest { service_labels: vec![format!("{NAMESPACE_LABEL}={name}")], ..Default::default() };
     let updating: Vec<_> = stack.services.iter().filter(|service| service.is_updating()).take(DETAILS_MAX).collect();
-    let (mut found, updates, usage, tasks, volumes) = tokio::join!(
+    let (mut found, updates, usage, tasks, routes, volumes) = tokio::join!(
         problems::of_services(view, &stack.services, selection.clone(), problems::SHOWN_MAX),
         join_all(updating.into_iter().map(|service| service::update(view, service))),
         stack.read_each(|service| view.usage(service).boxed()),
         task::section(view, selection),
+        routes::section(view, &stack.services),
         lists::volumes_of(view, &stack.services),
     );
     found.extend(problems::of_stack(view, name, &stack.revisions).await);
@@ -156,6 +157,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
             p.toolbar { a href={ "/ui/services?q=" (encode(name)) } { "All " (stack.services.len()) " services" } }
         }
         (usage.map_or_else(|status| missing(&status), |usage| chart::usage(&usage)))
+        (routes)
         (volumes)
         (tasks)
     }

@@ -17,7 +17,7 @@ pub(crate) struct Finding {
     pub reason: String,
     pub advice: String,
     pub buttons: Markup,
-    /// Nothing has failed, so a notification waits longer.
+    /// The problem is likely to end by itself, so a notification waits longer.
     pub may_pass: bool,
 }
 

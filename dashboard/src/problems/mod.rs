@@ -5,8 +5,10 @@
 //!
 //! [`finding`] has the result of a rule. Each other file has the rules for one subject.
 
+mod backups;
 mod finding;
 mod nodes;
+mod routes;
 mod services;
 
 use futures_util::future::{BoxFuture, join_all};
@@ -14,11 +16,13 @@ use skep_proto::pb;
 use tonic::Status;
 
 use crate::client::{ApiLink, UserClient};
-use crate::html::Tone;
+use crate::html::{Tone, now_ms};
 use crate::summary::{NodeSummary, ServiceSummary};
 use crate::view::{ClusterView, PageQuery, ReplyCache};
+pub(crate) use backups::is_overdue;
 pub(crate) use finding::{Finding, SHOWN_MAX, list};
 pub(crate) use nodes::of_node;
+pub(crate) use routes::of_routes;
 pub(crate) use services::{of_services, of_stack};
 
 /// The id of the problem that the webhook accepts no messages.
@@ -26,6 +30,9 @@ pub const UNDELIVERED_ID: &str = "swarm/notifications";
 
 /// Number of services whose reasons [`find_problems`] reads. Further ones have only a title.
 const EXPLAINED_MAX: usize = 200;
+
+/// Below this feature level, a swarm has no backups and routes, and its leader may not know their calls.
+const BACKUPS_AND_ROUTES_LEVEL: u32 = 5;
 
 /// Returns the current problems, worst first. Fails if the managers do not answer every question.
 #[must_use]
@@ -58,7 +65,22 @@ pub(crate) async fn of_swarm(
     found.extend(in_services);
     found.extend(in_stacks.into_iter().flatten());
     found.extend(cluster.notify.as_ref().and_then(of_webhook));
+    if cluster.cluster.is_some_and(|cluster| cluster.feature_level >= BACKUPS_AND_ROUTES_LEVEL) {
+        let (targets, volumes, routes) = tokio::try_join!(
+            view.backup_targets(),
+            view.volume_backups(),
+            view.routes(pb::ListRoutesRequest::default())
+        )?;
+        found.extend(of_routes(&routes, now_ms()));
+        found.extend(of_backups(&targets, &volumes));
+    }
     Ok(found)
+}
+
+pub(crate) fn of_backups(targets: &[pb::BackupTarget], volumes: &[pb::VolumeBackup]) -> Vec<Finding> {
+    let now = now_ms();
+    let in_targets = targets.iter().filter_map(|target| backups::of_target(target, now));
+    in_targets.chain(volumes.iter().flat_map(|volume| backups::of_volume(volume, targets, now))).collect()
 }
 
 fn of_webhook(status: &pb::NotifyStatus) -> Option<Finding> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use skep_proto::model::Cluster;
+use skep_proto::model::{Cluster, NodeState};
 use skep_proto::pb;
 use skep_proto::pb::routes_server::Routes;
 use tokio::time::timeout;
@@ -31,6 +31,21 @@ impl RouteService {
         let reports = self.store.edges().reports.borrow().clone();
         let state = self.store.read();
         RouteListing::new(&state, &table, &reports).entries(words, sys::now())
+    }
+
+    fn failed_edges(&self) -> Vec<pb::FailedEdge> {
+        let reports = self.store.edges().reports.borrow().clone();
+        let state = self.store.read();
+        let failed = reports.iter().filter_map(|(id, report)| {
+            let fault = report.faults.iter().find(|fault| fault.subject.is_empty() && !fault.is_temporary)?;
+            let node = state.node(*id).filter(|node| node.status.state == NodeState::Ready)?;
+            Some(pb::FailedEdge {
+                node: id.to_string(),
+                node_name: node.description.hostname.clone(),
+                message: fault.message.clone(),
+            })
+        });
+        failed.collect()
     }
 
     /// Waits until the nodes have the current state. Returns `false` if one is too slow.
@@ -69,7 +84,7 @@ impl Routes for RouteService {
         if request.with_traffic {
             self.add_traffic(&mut routes).await;
         }
-        Ok(Response::new(pb::RouteList { routes }))
+        Ok(Response::new(pb::RouteList { routes, failed_edges: self.failed_edges() }))
     }
 
     async fn route_logs(

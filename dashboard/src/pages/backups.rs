@@ -1,0 +1,73 @@
+//! The backup targets, and the last snapshot of each volume in each of them.
+
+use maud::{Markup, Render, html};
+use skep_proto::pb;
+use tonic::Status;
+
+use crate::html::{Badge, Tone, commas, empty, now_ms, size, table, time};
+use crate::layout::WebPage;
+use crate::problems;
+use crate::view::ClusterView;
+
+const COLUMNS: [&str; 8] = ["Volume", "Node", "Target", "State", "Last snapshot", "Size", "Pause", "Last check"];
+
+pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
+    let (targets, volumes) = tokio::try_join!(view.backup_targets(), view.volume_backups())?;
+    if targets.is_empty() {
+        return Ok(WebPage::new("Backups", empty("no volume gets snapshots; begin with `skep backup-target add`")));
+    }
+    let all = volumes.iter().flat_map(|volume| volume.repositories.iter().map(move |status| (volume, status)));
+    let found = all.filter(|(volume, status)| view.query.matches(&[&volume.volume, &volume.node_name, &status.target]));
+    let body = html! {
+        (problems::list(problems::of_backups(&targets, &volumes)))
+        (table(["Target", "Location", "State", "Swarm saved"], targets.iter().map(target_row)))
+        h2 { "Volumes" }
+        (view.query.listing(COLUMNS, found, |(volume, status)| row(volume, status)))
+    };
+    Ok(WebPage::new("Backups", body))
+}
+
+/// Shows the age of the last snapshot of a volume. Shows nothing in a swarm without snapshots.
+pub(super) fn last_snapshot(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> Markup {
+    let own = backups.iter().find(|it| it.protected_since > 0 && it.volume == volume.name && it.node == volume.node);
+    match own {
+        Some(backup) => html! { a href="/ui/backups" { (time_or_never(backup.saved_at().unwrap_or(0))) } },
+        None => html! { @if !backups.is_empty() { small { "not scheduled" } } },
+    }
+}
+
+fn time_or_never(at_ms: u64) -> Markup {
+    if at_ms == 0 { "never".render() } else { time(at_ms) }
+}
+
+fn target_row(target: &pb::BackupTarget) -> [Markup; 4] {
+    let copy = target.state.clone().unwrap_or_default();
+    let state = match copy.error.as_str() {
+        _ if !target.is_active() => Badge(Tone::Warning, "Read-only"),
+        "" => Badge(Tone::Good, "Active"),
+        _ => Badge(Tone::Bad, "Failed"),
+    };
+    [target.name.render(), target.location.render(), state.render(), time_or_never(copy.saved_at)]
+}
+
+fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus) -> [Markup; 8] {
+    let state = match status.saved_at {
+        _ if !status.check_error.is_empty() => Badge(Tone::Bad, "Check failed"),
+        _ if status.wanted_since == 0 => Badge(Tone::Idle, "Not scheduled"),
+        _ if problems::is_overdue(status, now_ms()) => Badge(Tone::Bad, "Overdue"),
+        _ if !status.error.is_empty() => Badge(Tone::Warning, "Failed"),
+        0 => Badge(Tone::Busy, "Waiting"),
+        _ => Badge(Tone::Good, "Saved"),
+    };
+    let saved = Some(status).filter(|it| it.saved_at > 0);
+    [
+        volume.volume.render(),
+        volume.node_name.render(),
+        status.target.render(),
+        state.render(),
+        time_or_never(status.saved_at),
+        commas(saved.map(|it| size(it.size_bytes))),
+        commas(saved.map(|it| format!("{} ms", it.pause_ms))),
+        time_or_never(status.checked_at),
+    ]
+}

@@ -1,0 +1,113 @@
+//! The problems of snapshots and of their targets.
+
+use skep_proto::pb::{self, BackupTargetMode};
+
+use super::Finding;
+use crate::html::{Tone, duration, encode, quote};
+
+/// The first copy of the managers' state is missing after this time.
+const FIRST_COPY_MS: u64 = 300_000;
+
+pub(super) fn of_target(target: &pb::BackupTarget, now: u64) -> Option<Finding> {
+    let name = &target.name;
+    let state = target.state.clone().unwrap_or_default();
+    let problem =
+        |part: &str, title: String| Finding::new(format!("target/{name}{part}"), Tone::Bad, title, "/ui/backups");
+    let unsaved = problem("/state", format!("The state of the swarm is not saved in {name}"));
+    match target.mode() {
+        BackupTargetMode::Trial => {
+            let trial = problem("", format!("Backup target {name} is read-only"));
+            let advice = "keep no new data here; restore without `--trial` to replace the original swarm";
+            Some(Finding { tone: Tone::Warning, ..trial }.because("this swarm is a trial restore", advice))
+        }
+        BackupTargetMode::ReadOnly => {
+            let advice = format!("if the former swarm is gone, run `skep backup-target resume {}`", quote(name));
+            let reason = "this swarm was restored, and saves nothing there";
+            Some(problem("", format!("Backup target {name} is read-only")).because(reason, &advice))
+        }
+        BackupTargetMode::Active if !state.error.is_empty() => {
+            let reason = format!("{}; {}", state.error, newest("copy", state.saved_at, now));
+            Some(unsaved.because(&reason, "remove the cause; the leader tries again by itself"))
+        }
+        BackupTargetMode::Active => (state.saved_at == 0 && now > target.created_at + FIRST_COPY_MS)
+            .then(|| unsaved.because("the first copy is not finished", "check the speed of the target")),
+    }
+}
+
+/// Returns the problems of a volume. A read-only target is one problem for all of its volumes.
+pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget], now: u64) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let subject = format!("volume {} on {}", volume.volume, volume.node_name);
+    let command =
+        |verb: &str| format!("remove the cause, and run `skep volume snapshot {verb} {}`", quote(&volume.volume));
+    let page = format!("/ui/backups?q={}", encode(&volume.volume));
+    for status in volume.repositories.iter().filter(|status| status.wanted_since > 0) {
+        let target = &status.target;
+        let problem = |kind: &str, tone: Tone, title: String| {
+            Finding::new(format!("{kind}/{}/{target}", volume.name), tone, title, page.clone())
+        };
+        if !status.check_error.is_empty() {
+            let title = format!("The snapshots of {subject} in {target} failed their check");
+            found.push(problem("check", Tone::Bad, title).because(&status.check_error, &command("check")));
+        }
+        let (tone, title) = match status {
+            _ if targets.iter().any(|it| it.name == *target && !it.is_active()) => continue,
+            _ if is_overdue(status, now) => (Tone::Bad, format!("The snapshot of {subject} to {target} is overdue")),
+            _ if status.error.is_empty() => continue,
+            _ => (Tone::Warning, format!("The snapshot of {subject} to {target} failed")),
+        };
+        let cause = if status.error.is_empty() { "two scheduled runs have not finished" } else { &status.error };
+        let reason = format!("{cause}; {}", newest("snapshot", status.saved_at, now));
+        // The first retry follows within seconds, and mends an interruption by a restart.
+        let may_pass = tone == Tone::Warning && status.failures < 2;
+        found.push(problem("snapshot", tone, title).because(&reason, &command("create")).passing(may_pass));
+    }
+    found
+}
+
+pub(crate) fn is_overdue(status: &pb::RepositoryStatus, now: u64) -> bool {
+    (1..=now).contains(&status.overdue_at)
+}
+
+fn newest(what: &str, at: u64, now: u64) -> String {
+    if at == 0 {
+        format!("there is no {what} yet")
+    } else {
+        format!("the last {what} is {} old", duration(now.saturating_sub(at)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_failure_of_a_wanted_backup_is_one_problem() {
+        type Edit = fn(&mut pb::RepositoryStatus, &mut pb::BackupTarget);
+        let cases: [(Edit, &str); 8] = [
+            (|_, _| {}, ""),
+            (|it, _| it.error = "full".into(), "snapshot/db/s3 Warning"),
+            (|it, _| it.overdue_at = 9, "snapshot/db/s3 Bad"),
+            (|it, _| it.check_error = "damaged".into(), "check/db/s3 Bad"),
+            (|it, _| (it.error, it.wanted_since) = ("full".into(), 0), ""),
+            (|it, target| (it.overdue_at, target.mode) = (9, BackupTargetMode::ReadOnly.into()), "target/s3 Bad"),
+            (|_, target| target.state.as_mut().unwrap().error = "full".into(), "target/s3/state Bad"),
+            (|_, target| target.state = None, "target/s3/state Bad"),
+        ];
+        let now = FIRST_COPY_MS * 2;
+        for (edit, expected) in cases {
+            let state = Some(pb::StateCopy { saved_at: 1, ..Default::default() });
+            let mut target = pb::BackupTarget { name: "s3".into(), state, ..Default::default() };
+            let mut status = pb::RepositoryStatus {
+                target: "s3".into(),
+                wanted_since: 1,
+                overdue_at: now + 1,
+                ..Default::default()
+            };
+            edit(&mut status, &mut target);
+            let volume = pb::VolumeBackup { name: "db".into(), repositories: vec![status], ..Default::default() };
+            let found = of_target(&target, now).into_iter().chain(of_volume(&volume, &[target], now));
+            assert_eq!(Vec::from_iter(found.map(|it| format!("{} {:?}", it.id, it.tone))).join(", "), expected);
+        }
+    }
+}
