@@ -1,5 +1,5 @@
-//! Installs the packages of `deploy/package` on Debian with a real systemd. The machine boots twice
-//! from the same disk.
+//! Installs Skep on Debian with a real systemd: through SSH, and from the packages of `deploy/package`.
+//! For the packages, the machine boots twice from the same disk.
 
 use std::fs;
 use std::path::Path;
@@ -24,7 +24,7 @@ fn packages_work_under_systemd() {
     let checked = output_of(Command::new("sha256sum").args(["-c", "SHA256SUMS"]).current_dir(&dir));
     assert_eq!(checked.lines().count(), 3, "{checked}");
     let listing = output_of(Command::new("tar").arg("-tf").arg(archive));
-    for file in ["/bin/skep", "/lib/systemd/system/skep.service", "/skep-service-create.1.gz", "/skep.fish", "/_skep"] {
+    for file in ["/bin/skep", "/lib/systemd/system/skep.service", "/skep-service-create.1.gz", "/skep.fish", "/_skep", "/NOTICES"] {
         assert!(listing.lines().any(|line| line.ends_with(file)), "{file} is not in {listing}");
     }
 
@@ -36,4 +36,19 @@ fn packages_work_under_systemd() {
         let guest = Guest { name, programs, script: &read("boot-systemd"), disk: Some(&disk) };
         assert_all_passed(&machine::run(&files, &guest));
     }
+}
+
+#[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
+fn machine_is_added_and_upgraded_through_ssh() {
+    let Some(files) = VmFiles::find() else { return };
+    let Some(disk) = files.disk("systemd") else { return };
+    let skep = stripped("strip", env!("CARGO_BIN_EXE_skep"));
+    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm/guest");
+    let read = |name| fs::read_to_string(scripts.join(name)).expect("read a script");
+    let tests = tempfile::NamedTempFile::new().expect("make a file");
+    fs::write(&tests, read("lib") + &read("ssh")).expect("write the script");
+    let programs: &[(&str, &Path)] = &[("in.skep", &skep), ("in.tests", tests.path())];
+    let guest = Guest { name: "ssh", programs, script: &read("boot-systemd"), disk: Some(&disk) };
+    assert_all_passed(&machine::run(&files, &guest));
 }

@@ -166,7 +166,7 @@ impl SwarmUpgrade<'_> {
             old.version
         );
         login.check().await?;
-        let key = if old.manager && old.autolock { Some(self.unlock_key().await?) } else { None };
+        let key = self.unlock_key(&old).await?;
         until(self.flags.timeout, || async { require_managers(&nodes::list(self.swarm).await?) }).await?;
         let tasks = self.tasks(&old.node_id, &[pb::TaskState::Running]).await?;
 
@@ -187,8 +187,15 @@ impl SwarmUpgrade<'_> {
         login.say(format!("healthy with {}", version_of(&info))).map(|()| true)
     }
 
-    async fn unlock_key(&self) -> anyhow::Result<String> {
-        Ok(self.swarm.control().get_unlock_key(pb::UnlockKeyRequest::default()).await?.into_inner().key)
+    /// Returns the key that the node needs after its restart. A worker could claim to be a locked manager,
+    /// so the managers must confirm the role, and the node must know the id of the key.
+    async fn unlock_key(&self, info: &pb::InfoReply) -> anyhow::Result<Option<String>> {
+        let is_manager = self.nodes.iter().any(|node| node.id == info.node_id && node.manager.is_some());
+        if !is_manager || info.unlock_key_id.is_empty() {
+            return Ok(None);
+        }
+        let request = pb::UnlockKeyRequest { id: info.unlock_key_id.clone() };
+        Ok(Some(self.swarm.control().get_unlock_key(request).await?.into_inner().key))
     }
 
     async fn wait_until_healthy(&self, login: &Login, key: Option<&str>) -> anyhow::Result<pb::InfoReply> {
