@@ -77,3 +77,9 @@ fn cargo_deny_config_lists_no_obsolete_advisories() {
         |(advisory, name, _)| format!("{advisory} affects no version of {name} here: remove it from deny.toml");
     report(&obsolete.map(problem).collect::<Vec<_>>());
 }
+
+#[test]
+fn readme_names_the_rust_version_of_the_manifest() {
+    let readme = fs::read_to_string(root().join("README.md")).unwrap();
+    assert!(readme.contains(concat!("Rust ", env!("CARGO_PKG_RUST_VERSION"))));
+}

@@ -24,7 +24,14 @@ fn packages_work_under_systemd() {
     let checked = output_of(Command::new("sha256sum").args(["-c", "SHA256SUMS"]).current_dir(&dir));
     assert_eq!(checked.lines().count(), 3, "{checked}");
     let listing = output_of(Command::new("tar").arg("-tf").arg(archive));
-    for file in ["/bin/skep", "/lib/systemd/system/skep.service", "/skep-service-create.1.gz", "/skep.fish", "/_skep", "/NOTICES"] {
+    for file in [
+        "/bin/skep",
+        "/lib/systemd/system/skep.service",
+        "/skep-service-create.1.gz",
+        "/skep.fish",
+        "/_skep",
+        "/NOTICES",
+    ] {
         assert!(listing.lines().any(|line| line.ends_with(file)), "{file} is not in {listing}");
     }
 
