@@ -1,1 +1,29 @@
-//! Snapshots of directories in restic's repository format.
+//! Snapshots of directories in restic's repository format. The crate knows nothing of clusters.
+//!
+//! **Input**: a [`CaptureRequest`], and a [`Storage`] for each target. **Output**: repositories that
+//! [`Repository`] and the program `restic` can read.
+//!
+//! Life of a snapshot: `capture` reads one moment of the files and cuts them into pieces. `format`
+//! encrypts the pieces, `repository` collects them in packs, and `storage` sends the packs. `restore`
+//! writes the files again. Start reading at [`capture()`].
+//!
+//! The public functions are async. Each runs blocking code on a thread of its own (`job`), and
+//! dropping its future cancels that code.
+
+mod capture;
+mod error;
+mod format;
+mod job;
+mod repository;
+mod restore;
+mod storage;
+
+pub use capture::{CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, NamedFile, Pause, capture};
+pub use error::{RepoError, RepoErrorKind};
+pub use format::{ContentId, RepositoryKey, new_recovery_key};
+pub use job::Meter;
+pub use repository::{CheckOptions, CheckSummary, PruneReport, Repository, SnapshotInfo, SnapshotList};
+pub use storage::{
+    FolderStorage, S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage, Storage, StoredObject,
+    TARGET_MARKER, is_object_name, probe, retrying,
+};

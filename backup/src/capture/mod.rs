@@ -1,0 +1,26 @@
+//! Stores one moment of several directories in several repositories.
+//!
+//! 1. A very short pause ends all `write` calls that are running.
+//! 2. `precopy` uploads the changed files while their programs run. `catalog` keeps the change time of
+//!    each file, and a quick hash of each piece.
+//! 3. In the real pause, `moment` lists all entries. It clones each file that may have changed, or
+//!    compares it with the catalog and copies the differing pieces to a spool. It uses no network.
+//! 4. After the pause, `moment` uploads these changes and the trees. The snapshots come last.
+//!
+//! Without a pause, step 2 builds the trees. `streams` handles the sources that are no directories.
+//!
+//! A target that fails drops out in `upload`, and the others go on. Any failure of a source ends the
+//! whole run without a snapshot. Start reading in `run`.
+
+mod catalog;
+mod moment;
+mod precopy;
+mod request;
+mod run;
+mod scratch;
+mod streams;
+mod upload;
+mod walk;
+
+pub use self::request::{CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, NamedFile, Pause};
+pub use self::run::capture;

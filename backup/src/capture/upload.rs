@@ -1,0 +1,191 @@
+//! Cuts the content of one volume into pieces, builds its trees, and gives both to all its targets.
+
+use std::fs::{File, Metadata};
+use std::io::{self, Read};
+use std::mem::take;
+
+use super::catalog::{FileContent, QuickHasher};
+use super::walk::{FilePart, each_part, fill};
+use crate::error::{RepoError, Result};
+use crate::format::{
+    Blob, BlobKey, BlobKind, ContentId, DEPTH_MAX, JsonTime, ROOT_NAME, TreeBuilder, TreeNode, TreeNodeKind,
+};
+use crate::job::{Job, parallel};
+use crate::repository::{SnapshotFile, SnapshotInfo, SnapshotTotals, SnapshotWriter};
+
+pub(super) const SMALL_PIECE_BYTES: u32 = 64 << 10;
+pub(super) const LARGE_PIECE_BYTES: u32 = 1 << 20;
+/// The files beyond this many bytes of a volume get large pieces, to limit the memory of the index.
+const SMALL_PIECES_UP_TO: u64 = 64 << 30;
+/// The bytes that are read at once, and shared among the threads.
+const BATCH_BYTES: usize = 4 << 20;
+const THREAD_BYTES_MIN: usize = 512 << 10;
+const THREADS_MAX: usize = 4;
+
+/// Returns the size of the pieces for a file that ends at this position in its volume.
+pub(super) fn piece_bytes(position: u64) -> u32 {
+    if position <= SMALL_PIECES_UP_TO { SMALL_PIECE_BYTES } else { LARGE_PIECE_BYTES }
+}
+
+pub(super) fn too_deep() -> RepoError {
+    RepoError::invalid(format!("a snapshot cannot hold more than {DEPTH_MAX} levels of directories"))
+}
+
+pub(super) struct Uploader {
+    /// The writer for each target, or the error with which it dropped out.
+    targets: Vec<Result<SnapshotWriter>>,
+    pub(super) job: Job,
+    /// Present while the content is meant for a catalog.
+    pub(super) hasher: Option<QuickHasher>,
+    threads: usize,
+    buffer: Vec<u8>,
+    /// The directories that lead to the current entry.
+    open: Vec<(TreeNode, TreeBuilder)>,
+    totals: SnapshotTotals,
+    top_tree: Option<ContentId>,
+}
+
+impl Uploader {
+    pub(super) fn new(targets: Vec<Result<SnapshotWriter>>, job: Job) -> Self {
+        let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+        let totals = SnapshotTotals::default();
+        Self { targets, job, hasher: None, threads, buffer: Vec::new(), open: Vec::new(), totals, top_tree: None }
+    }
+
+    /// Runs one pass over the source, and waits for its uploads. Returns `None` if no target is left.
+    pub(super) fn stage<T>(&mut self, pass: impl FnOnce(&mut Self) -> Result<T>) -> Result<Option<T>> {
+        if !self.has_targets() {
+            return Ok(None);
+        }
+        self.open.clear();
+        self.totals = SnapshotTotals::default();
+        self.hasher = None;
+        self.buffer = vec![0; BATCH_BYTES];
+        let result = pass(self).and_then(|value| self.each_target(SnapshotWriter::flush).map(|()| value));
+        self.buffer = Vec::new();
+        if self.has_targets() { result.map(Some) } else { Ok(None) }
+    }
+
+    fn has_targets(&self) -> bool {
+        self.targets.iter().any(Result::is_ok)
+    }
+
+    /// Fails only if no target is left, which ends the pass.
+    fn each_target(&mut self, action: impl Fn(&mut SnapshotWriter) -> Result<()>) -> Result<()> {
+        for target in &mut self.targets {
+            if let Ok(Err(error)) = target.as_mut().map(&action) {
+                *target = Err(error);
+            }
+        }
+        if self.has_targets() { Ok(()) } else { Err(RepoError::cancelled()) }
+    }
+
+    /// Returns whether all targets have all these pieces.
+    pub(super) fn has(&self, ids: &[ContentId]) -> bool {
+        self.targets.iter().flatten().all(|target| ids.iter().all(|id| target.has(BlobKey::new(BlobKind::Data, *id))))
+    }
+
+    /// Uploads the next bytes of a file, and adds them to `content`.
+    pub(super) fn append(&mut self, content: &mut FileContent, bytes: &[u8]) -> Result<()> {
+        self.job.check()?;
+        let pieces: Vec<&[u8]> = bytes.chunks(content.piece_bytes as usize).collect();
+        let prepared = parallel(&pieces, self.threads.min(bytes.len() / THREAD_BYTES_MIN), |&piece| {
+            let id = ContentId::of(piece);
+            let blob = (!self.has(&[id])).then(|| Blob::new(BlobKind::Data, id, piece));
+            (id, self.hasher.map(|hasher| hasher.hash(piece)), blob)
+        });
+        for (id, hash, blob) in prepared {
+            content.ids.push(id);
+            content.hashes.extend(hash);
+            if let Some(blob) = blob {
+                self.each_target(|target| target.add(&blob))?;
+            }
+        }
+        content.size += bytes.len() as u64;
+        Ok(())
+    }
+
+    /// Uploads a file. `progress` gets the length of each part.
+    pub(super) fn store_file(
+        &mut self,
+        file: &File,
+        metadata: &Metadata,
+        piece_bytes: u32,
+        progress: &dyn Fn(u64) -> io::Result<()>,
+    ) -> io::Result<FileContent> {
+        let mut content = FileContent { piece_bytes, ..FileContent::default() };
+        let mut hole = FileContent { piece_bytes, ..FileContent::default() };
+        let mut buffer = take(&mut self.buffer);
+        content.size = each_part(file, metadata, &mut buffer, &mut |part| {
+            if let FilePart::Data(bytes) = part {
+                self.append(&mut content, bytes)?;
+                return progress(bytes.len() as u64);
+            }
+            if hole.size == 0 {
+                self.append(&mut hole, &vec![0; BATCH_BYTES])?;
+            }
+            content.ids.extend(&hole.ids);
+            content.hashes.extend(&hole.hashes);
+            progress(hole.size)
+        })?;
+        self.buffer = buffer;
+        Ok(content)
+    }
+
+    pub(super) fn store_stream(&mut self, input: &mut dyn Read, piece_bytes: u32) -> io::Result<FileContent> {
+        let mut content = FileContent { piece_bytes, ..FileContent::default() };
+        let mut buffer = take(&mut self.buffer);
+        let mut length = BATCH_BYTES;
+        while length == BATCH_BYTES {
+            length = fill(&mut buffer, |rest, _| input.read(rest))?;
+            self.append(&mut content, &buffer[..length])?;
+            self.job.count_bytes(length as u64);
+        }
+        self.buffer = buffer;
+        Ok(content)
+    }
+
+    /// Adds an entry to the current directory. A directory becomes the current one. The root is the first.
+    pub(super) fn add_node(&mut self, node: TreeNode) -> Result<()> {
+        if node.kind == TreeNodeKind::Dir {
+            self.open.push((node, TreeBuilder::new()));
+        } else {
+            self.totals.files += 1;
+            self.totals.bytes += node.size;
+            self.open.last_mut().expect("the root is a directory").1.add(&node);
+        }
+        self.job.check()
+    }
+
+    pub(super) fn end_directory(&mut self) -> Result<()> {
+        let (mut node, tree) = self.open.pop().expect("only an open directory ends");
+        node.subtree = Some(self.store_tree(tree)?);
+        if let Some((_, parent)) = self.open.last_mut() {
+            parent.add(&node);
+        } else {
+            let mut top = TreeBuilder::new();
+            top.add(&node);
+            self.top_tree = Some(self.store_tree(top)?);
+        }
+        Ok(())
+    }
+
+    fn store_tree(&mut self, tree: TreeBuilder) -> Result<ContentId> {
+        let blob = tree.finish()?;
+        self.each_target(|target| target.add(&blob)).map(|()| blob.id)
+    }
+
+    /// Writes the snapshot to each target that is left.
+    pub(super) fn commit(self, time: JsonTime, hostname: &str, tags: &[String]) -> Vec<Result<SnapshotInfo>> {
+        let snapshot = || SnapshotFile {
+            time,
+            tree: self.top_tree.expect("a volume with a target has passed all stages"),
+            paths: vec![format!("/{ROOT_NAME}")],
+            hostname: hostname.into(),
+            tags: tags.into(),
+            summary: self.totals,
+            earlier: Vec::new(),
+        };
+        self.targets.into_iter().map(|target| target?.commit(snapshot())).collect()
+    }
+}

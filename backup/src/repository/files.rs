@@ -1,0 +1,189 @@
+//! Names, reads and writes the files of an open repository.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::Repository;
+use super::api::wrong_key;
+use crate::error::{RepoError, RepoErrorKind, Result, unless};
+use crate::format::{ContentId, RepositoryKey};
+use crate::job::{Job, parallel};
+use crate::storage::{Storage, TEMPORARY_INFIX, put_verified};
+
+pub(super) const CONFIG: &str = "config";
+/// The number of requests that an operation sends at the same time.
+pub(super) const REQUESTS: usize = 8;
+const VERSION: u32 = 2;
+/// restic requires an irreducible polynomial for its own way to cut files. Skep does not use it.
+const POLYNOMIAL: &str = "3da3358b4dc173";
+
+/// A folder of a repository.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Section {
+    Keys,
+    Locks,
+    Snapshots,
+    Index,
+    Data,
+    /// An addition to the format, which restic ignores.
+    Notes,
+}
+
+impl fmt::Display for Section {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Keys => "keys",
+            Self::Locks => "locks",
+            Self::Snapshots => "snapshots",
+            Self::Index => "index",
+            Self::Data => "data",
+            Self::Notes => "notes",
+        })
+    }
+}
+
+/// A repository that exists, and whose key is right.
+#[derive(Clone)]
+pub(crate) struct RepoFiles {
+    repository: Repository,
+    pub(crate) job: Job,
+}
+
+impl RepoFiles {
+    pub(super) fn open(repository: Repository, job: Job) -> Result<Self> {
+        let files = Self { repository, job };
+        if files.exists()? {
+            return Ok(files);
+        }
+        Err(RepoError::new(RepoErrorKind::NotFound, format!("the target has no repository {}", files.path())))
+    }
+
+    /// Opens a repository for writing, and adds its key file and its config if they are missing.
+    pub(super) fn create(repository: Repository, job: Job) -> Result<Self> {
+        let files = Self { repository, job };
+        let exists = files.exists()?;
+        if !files.has_key_file()? {
+            files.job.wait(files.put(Section::Keys, files.key().file.clone()))?;
+        }
+        if !exists {
+            let config = json!({"version": VERSION, "id": ContentId::random(), "chunker_polynomial": POLYNOMIAL});
+            let mut sealed = Vec::new();
+            files.key().seal(config.to_string().as_bytes(), &mut sealed);
+            files.job.wait(put_verified(files.storage(), &format!("{}/{CONFIG}", files.path()), sealed.into()))?;
+        }
+        Ok(files)
+    }
+
+    fn exists(&self) -> Result<bool> {
+        let name = format!("{}/{CONFIG}", self.path());
+        let Some(sealed) = unless(RepoErrorKind::NotFound, self.job.wait(self.storage().get(&name, None)))? else {
+            return if self.list(Section::Snapshots)?.is_empty() { Ok(false) } else { Err(RepoError::damaged(name)) };
+        };
+        match self.key().open_json::<Value>(sealed) {
+            Some(config) if config["version"] == VERSION => Ok(true),
+            Some(_) => Err(RepoError::invalid(format!("{} is no restic repository of version {VERSION}", self.path()))),
+            None if self.has_key_file()? => Err(RepoError::damaged(name)),
+            None => Err(wrong_key(self.path())),
+        }
+    }
+
+    /// Returns whether the password alone would open the repository.
+    pub(super) fn has_key_file(&self) -> Result<bool> {
+        let file = &self.key().file;
+        Ok(unless(RepoErrorKind::NotFound, self.get(Section::Keys, ContentId::of(file), None))?.as_ref() == Some(file))
+    }
+
+    pub(super) fn path(&self) -> &str {
+        &self.repository.path
+    }
+
+    pub(super) fn key(&self) -> &RepositoryKey {
+        &self.repository.key
+    }
+
+    pub(super) fn storage(&self) -> &dyn Storage {
+        &*self.repository.storage
+    }
+
+    pub(super) fn name(&self, section: Section, id: ContentId) -> String {
+        match section {
+            Section::Data => format!("{}/{section}/{id:.2}/{id}", self.path()),
+            _ => format!("{}/{section}/{id}", self.path()),
+        }
+    }
+
+    /// Returns the files of a section, with their sizes.
+    pub(super) fn list(&self, section: Section) -> Result<BTreeMap<ContentId, u64>> {
+        let objects = self.job.wait(self.storage().list(&format!("{}/{section}", self.path())))?;
+        let id_of = |name: &str| name.rsplit('/').next()?.parse().ok().filter(|id| self.name(section, *id) == name);
+        Ok(objects.iter().filter_map(|object| Some((id_of(&object.name)?, object.size))).collect())
+    }
+
+    pub(super) fn ids(&self, section: Section) -> Result<Vec<ContentId>> {
+        Ok(self.list(section)?.into_keys().collect())
+    }
+
+    pub(super) fn get(&self, section: Section, id: ContentId, range: Option<Range<u64>>) -> Result<Bytes> {
+        self.job.wait(self.storage().get(&self.name(section, id), range))
+    }
+
+    /// Returns a whole pack, or `None` if it is damaged.
+    pub(super) fn verified_pack(&self, id: ContentId, size: u64) -> Result<Option<Bytes>> {
+        let pack = self.get(Section::Data, id, Some(0..size.saturating_add(1)))?;
+        self.job.count_bytes(size);
+        Ok((ContentId::of(&pack) == id).then_some(pack))
+    }
+
+    pub(super) fn load<T: DeserializeOwned>(&self, section: Section, id: ContentId) -> Result<T> {
+        let sealed = Some(self.get(section, id, None)?).filter(|sealed| ContentId::of(sealed) == id);
+        sealed.and_then(|sealed| self.key().open_json(sealed)).ok_or_else(|| RepoError::damaged(self.name(section, id)))
+    }
+
+    /// Reads all files of a section. A damaged file has no value.
+    pub(super) fn load_all<T: DeserializeOwned + Send>(
+        &self,
+        section: Section,
+    ) -> Result<BTreeMap<ContentId, Option<T>>> {
+        let mut all = BTreeMap::new();
+        for ids in self.ids(section)?.chunks(REQUESTS) {
+            let load = |id: &ContentId| Ok((*id, unless(RepoErrorKind::Damaged, self.load(section, *id))?));
+            for loaded in parallel(ids, REQUESTS, load) {
+                all.extend(unless(RepoErrorKind::NotFound, loaded)?);
+            }
+        }
+        Ok(all)
+    }
+
+    pub(super) async fn put(&self, section: Section, bytes: Bytes) -> Result<ContentId> {
+        let id = ContentId::of(&bytes);
+        put_verified(self.storage(), &self.name(section, id), bytes).await.map(|()| id)
+    }
+
+    pub(super) fn save(&self, section: Section, value: &impl Serialize) -> Result<ContentId> {
+        self.job.wait(self.put(section, self.key().seal_json(value)))
+    }
+
+    pub(super) fn delete(&self, section: Section, ids: &[ContentId]) -> Result<()> {
+        let delete = |id: &ContentId| self.job.wait(self.storage().delete(&self.name(section, *id)));
+        ids.chunks(REQUESTS).flat_map(|ids| parallel(ids, REQUESTS, delete)).collect()
+    }
+
+    /// Removes the partial packs of writers that have crashed.
+    pub(super) fn delete_partial_packs(&self) -> Result<()> {
+        let folder = format!("{}/{}", self.path(), Section::Data);
+        for object in self.job.wait(self.storage().list(&folder))? {
+            let whole = object.name.rsplit_once(TEMPORARY_INFIX).map_or("", |(whole, _)| whole);
+            let id = whole.rsplit('/').next().and_then(|id| id.parse().ok());
+            if id.is_some_and(|id| self.name(Section::Data, id) == whole) {
+                self.job.wait(self.storage().delete(&object.name))?;
+            }
+        }
+        Ok(())
+    }
+}

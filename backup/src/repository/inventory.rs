@@ -1,0 +1,114 @@
+//! Finds the packs of a repository, and decides which of them can be trusted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::RepoFiles;
+use super::files::Section;
+use crate::error::{RepoErrorKind, Result, unless};
+use crate::format::{ContentId, IndexFile, IndexedPack, JsonTime};
+use crate::job::parallel;
+
+/// The number of index files that are in memory at the same time.
+const INDEX_BATCH: usize = 4;
+
+/// The findings of earlier prunes and checks. Their loss only delays work.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct PackNotes {
+    /// The packs that should be removed or repacked, and since when.
+    pub(super) marked: BTreeMap<ContentId, JsonTime>,
+    pub(super) damaged: BTreeSet<ContentId>,
+}
+
+pub(super) struct Inventory {
+    pub(super) index_files: Vec<ContentId>,
+    /// The packs that the target lists, with their sizes.
+    pub(super) stored: BTreeMap<ContentId, u64>,
+    pub(super) notes: PackNotes,
+    note_files: Vec<ContentId>,
+}
+
+/// The faults of an index that a prune repairs.
+#[derive(Default)]
+pub(super) struct IndexFaults {
+    pub(super) damaged_file: Option<ContentId>,
+    pub(super) has_duplicates: bool,
+}
+
+impl Inventory {
+    pub(super) fn load(files: &RepoFiles) -> Result<Self> {
+        // In this order, the list has all packs of the index, even beside a writer.
+        let index_files = files.ids(Section::Index)?;
+        let stored = files.list(Section::Data)?;
+        let found = files.load_all::<PackNotes>(Section::Notes)?;
+        let mut notes = PackNotes::default();
+        for file in found.values().flatten() {
+            notes.marked.extend(&file.marked);
+            notes.damaged.extend(&file.damaged);
+        }
+        Ok(Self { index_files, stored, notes, note_files: found.into_keys().collect() })
+    }
+
+    /// Returns whether a pack exists with the right size, and has no known damage.
+    pub(super) fn is_sound(&self, pack: &IndexedPack) -> bool {
+        self.stored.get(&pack.id) == Some(&pack.size()) && !self.notes.damaged.contains(&pack.id)
+    }
+
+    /// Calls `visit` once for each pack of the index.
+    pub(super) fn each_indexed_pack(
+        &self,
+        files: &RepoFiles,
+        visit: &mut dyn FnMut(IndexedPack) -> Result<()>,
+    ) -> Result<IndexFaults> {
+        let mut faults = IndexFaults::default();
+        let mut seen = BTreeSet::new();
+        let load = |id: &ContentId| (*id, files.load::<IndexFile>(Section::Index, *id));
+        for (id, index) in self.index_files.chunks(INDEX_BATCH).flat_map(|ids| parallel(ids, INDEX_BATCH, load)) {
+            let Some(index) = unless(RepoErrorKind::Damaged, index)? else {
+                faults.damaged_file = Some(id);
+                continue;
+            };
+            for pack in index.packs {
+                if seen.insert(pack.id) {
+                    visit(pack)?;
+                } else {
+                    faults.has_duplicates = true;
+                }
+            }
+        }
+        Ok(faults)
+    }
+
+    /// Like [`Self::each_indexed_pack`]. If an index file is damaged, also visits the other intact packs.
+    pub(super) fn each_pack(
+        &self,
+        files: &RepoFiles,
+        visit: &mut dyn FnMut(IndexedPack) -> Result<()>,
+    ) -> Result<IndexFaults> {
+        let mut seen = BTreeSet::new();
+        let faults = self.each_indexed_pack(files, &mut |pack| {
+            seen.insert(pack.id);
+            visit(pack)
+        })?;
+        if faults.damaged_file.is_some() {
+            for (&id, &size) in self.stored.iter().filter(|(id, _)| !seen.contains(id)) {
+                let bytes = files.verified_pack(id, size)?;
+                bytes
+                    .and_then(|bytes| IndexedPack::from_header(id, &bytes, files.key()))
+                    .map_or(Ok(()), &mut *visit)?;
+            }
+        }
+        Ok(faults)
+    }
+
+    /// Replaces the stored notes, if they differ.
+    pub(super) fn save_notes(&self, files: &RepoFiles, notes: &PackNotes) -> Result<()> {
+        if *notes == self.notes {
+            return Ok(());
+        }
+        files.save(Section::Notes, notes)?;
+        files.delete(Section::Notes, &self.note_files)
+    }
+}

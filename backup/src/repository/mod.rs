@@ -1,0 +1,32 @@
+//! The files of one repository in a storage, and the rules that keep them consistent.
+//!
+//! **Order.** A writer stores packs, then their index, then the snapshot, and reads each file back. A
+//! prune stores the new index, then removes the old one, then packs. So a crash at any point leaves
+//! only complete snapshots, and some unused files.
+//!
+//! **Locks.** Writers and prunes take restic's locks, so users may run `restic` beside them. Readers
+//! write nothing. A reader fails if a prune moves its data meanwhile.
+//!
+//! **Damage.** A writer does not rely on a pack that is missing, or that a check has found damaged. So
+//! the next snapshot is complete again. The headers of the packs replace a damaged index.
+//!
+//! Start reading in `api`.
+
+mod api;
+mod check;
+mod files;
+mod inventory;
+mod lock;
+mod prune;
+mod reader;
+mod snapshot;
+mod writer;
+
+pub use self::api::Repository;
+pub use self::check::{CheckOptions, CheckSummary};
+pub(crate) use self::files::RepoFiles;
+pub use self::prune::PruneReport;
+pub(crate) use self::reader::BlobReader;
+pub(crate) use self::snapshot::{SnapshotFile, SnapshotTotals};
+pub use self::snapshot::{SnapshotInfo, SnapshotList};
+pub(crate) use self::writer::SnapshotWriter;

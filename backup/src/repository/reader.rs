@@ -1,0 +1,208 @@
+//! Finds blobs in their packs, and reads them with few requests.
+
+use std::collections::{HashMap, VecDeque};
+use std::num::NonZeroU32;
+use std::ops::Range;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::RepoFiles;
+use super::files::{REQUESTS, Section};
+use super::inventory::{IndexFaults, Inventory};
+use crate::error::{RepoError, RepoErrorKind, Result};
+use crate::format::{BlobKey, BlobKind, ContentId, DEPTH_MAX, TreeNode, decompress, each_node};
+use crate::job::parallel;
+
+/// One request covers neighbours in a pack, up to this gap and this length.
+const GAP_BYTES_MAX: u64 = 256 << 10;
+const REQUEST_BYTES_MAX: u64 = 2 << 20;
+/// The number of cached packs of trees. The oldest one makes room.
+const CACHED_PACKS: usize = 12;
+
+/// One copy of a blob. The index needs these 32 bytes of memory for each.
+#[derive(Clone, Copy)]
+pub(super) struct BlobPlace {
+    pub(super) key: BlobKey,
+    /// The position in [`BlobReader::packs`].
+    pub(super) pack: u32,
+    offset: u32,
+    pub(super) length: u32,
+    uncompressed_length: Option<NonZeroU32>,
+}
+
+impl BlobPlace {
+    fn range(&self) -> Range<u64> {
+        u64::from(self.offset)..u64::from(self.offset) + u64::from(self.length)
+    }
+}
+
+pub(super) struct PackFacts {
+    pub(super) id: ContentId,
+    pub(super) size: u64,
+    /// The size without the header.
+    pub(super) blob_bytes: u64,
+    pub(super) has_trees: bool,
+    pub(super) is_sound: bool,
+}
+
+pub(crate) struct BlobReader<'a> {
+    files: &'a RepoFiles,
+    pub(super) packs: Vec<PackFacts>,
+    /// Sorted by key. The best copy of a blob is the first.
+    pub(super) places: Vec<BlobPlace>,
+    pub(super) faults: IndexFaults,
+    cache: Mutex<VecDeque<(u32, Bytes)>>,
+}
+
+impl<'a> BlobReader<'a> {
+    pub(crate) fn open(files: &'a RepoFiles) -> Result<Self> {
+        Self::new(files, &Inventory::load(files)?)
+    }
+
+    pub(super) fn new(files: &'a RepoFiles, inventory: &Inventory) -> Result<Self> {
+        let mut packs = Vec::new();
+        let mut places = Vec::new();
+        let faults = inventory.each_pack(files, &mut |pack| {
+            let number = u32::try_from(packs.len()).map_err(|_| RepoError::damaged("the index"))?;
+            places.extend(pack.blobs.iter().map(|blob| BlobPlace {
+                key: blob.key(),
+                pack: number,
+                offset: blob.offset,
+                length: blob.length,
+                uncompressed_length: blob.uncompressed_length,
+            }));
+            packs.push(PackFacts {
+                id: pack.id,
+                size: pack.size(),
+                blob_bytes: pack.blobs.iter().map(|blob| u64::from(blob.length)).sum(),
+                has_trees: pack.blobs.iter().any(|blob| blob.kind == BlobKind::Tree),
+                is_sound: inventory.is_sound(&pack),
+            });
+            Ok(())
+        })?;
+        let rank = |place: &BlobPlace| {
+            let pack = &packs[place.pack as usize];
+            (!pack.is_sound, inventory.notes.marked.contains_key(&pack.id), pack.id)
+        };
+        places.sort_unstable_by(|a, b| a.key.cmp(&b.key).then_with(|| rank(a).cmp(&rank(b))));
+        Ok(Self { files, packs, places, faults, cache: Mutex::default() })
+    }
+
+    /// Returns the position of a blob's best copy in `places`.
+    pub(super) fn find(&self, kind: BlobKind, id: ContentId) -> Result<usize> {
+        let key = BlobKey::new(kind, id);
+        let position = self.places.partition_point(|place| place.key < key);
+        if self.places.get(position).is_some_and(|place| place.key == key) {
+            return Ok(position);
+        }
+        let message =
+            format!("the index of {} lacks the blob {}; try `restic repair index`", self.files.path(), id.short());
+        Err(RepoError::new(RepoErrorKind::Damaged, message))
+    }
+
+    pub(super) fn pack(&self, place: &BlobPlace) -> &PackFacts {
+        &self.packs[place.pack as usize]
+    }
+
+    /// Returns about how much memory a piece needs.
+    pub(crate) fn piece_bytes(&self, id: ContentId) -> Result<u64> {
+        let place = self.places[self.find(BlobKind::Data, id)?];
+        Ok(place.uncompressed_length.map_or(place.length, NonZeroU32::get).into())
+    }
+
+    /// Calls `visit` for each entry of a tree that lies at this depth.
+    pub(crate) fn each_node(
+        &self,
+        id: ContentId,
+        depth: usize,
+        visit: &mut dyn FnMut(TreeNode) -> Result<()>,
+    ) -> Result<()> {
+        self.files.job.check()?;
+        if depth > DEPTH_MAX {
+            return Err(RepoError::damaged(format_args!("the directory list {}", id.short())));
+        }
+        let (bytes, length) = self.any_copy(BlobKind::Tree, id, |place| {
+            let plain = self.sealed_tree(place)?.and_then(|sealed| self.files.key().open(sealed));
+            Ok(plain.map(|plain| (plain, place.uncompressed_length)))
+        })?;
+        each_node(id, bytes, length, visit)
+    }
+
+    /// Returns verified pieces of files.
+    pub(crate) fn pieces(&self, ids: impl Iterator<Item = ContentId>) -> Result<HashMap<ContentId, Bytes>> {
+        let wanted = ids.map(|id| Ok((id, self.places[self.find(BlobKind::Data, id)?])));
+        let mut wanted = wanted.collect::<Result<Vec<_>>>()?;
+        wanted.sort_unstable_by_key(|(_, place)| (place.pack, place.offset));
+        wanted.dedup_by_key(|(id, _)| *id);
+        let window = |place: &BlobPlace| (place.pack, place.range().start / REQUEST_BYTES_MAX);
+        let requests: Vec<_> = wanted
+            .chunk_by(|(_, a), (_, b)| window(a) == window(b) && b.range().start <= a.range().end + GAP_BYTES_MAX)
+            .collect();
+        let mut pieces = HashMap::new();
+        for batch in requests.chunks(2 * REQUESTS) {
+            for found in parallel(batch, REQUESTS, |request| self.neighbours(request)) {
+                pieces.extend(found?);
+            }
+        }
+        Ok(pieces)
+    }
+
+    fn neighbours(&self, wanted: &[(ContentId, BlobPlace)]) -> Result<Vec<(ContentId, Bytes)>> {
+        let first = &wanted[0].1;
+        let bytes = self.read(first, first.range().start..wanted[wanted.len() - 1].1.range().end)?;
+        let extract = |&(id, place): &(ContentId, BlobPlace)| {
+            let piece = cut(&bytes, place.offset - first.offset, place.length)
+                .and_then(|sealed| self.decode(id, &place, sealed));
+            Ok((id, piece.map_or_else(|| self.piece(id), Ok)?))
+        };
+        wanted.iter().map(extract).collect()
+    }
+
+    pub(super) fn piece(&self, id: ContentId) -> Result<Bytes> {
+        self.any_copy(BlobKind::Data, id, |place| Ok(self.decode(id, place, self.read(place, place.range())?.into())))
+    }
+
+    fn decode(&self, id: ContentId, place: &BlobPlace, sealed: Vec<u8>) -> Option<Bytes> {
+        decompress(id, self.files.key().open(sealed)?, place.uncompressed_length)
+    }
+
+    /// Tries the copies of a blob until `read` finds one without damage.
+    fn any_copy<T>(&self, kind: BlobKind, id: ContentId, read: impl Fn(&BlobPlace) -> Result<Option<T>>) -> Result<T> {
+        let places = &self.places[self.find(kind, id)?..];
+        for place in places.iter().take_while(|place| place.key == places[0].key) {
+            if let Some(found) = read(place)? {
+                return Ok(found);
+            }
+        }
+        let name = self.files.name(Section::Data, self.pack(&places[0]).id);
+        let message =
+            format!("{name} is damaged or missing in the target; try again, or use another snapshot or target");
+        Err(RepoError::new(RepoErrorKind::Damaged, message))
+    }
+
+    /// Returns a part of the pack of `place`. A missing pack has no bytes.
+    fn read(&self, place: &BlobPlace, range: Range<u64>) -> Result<Bytes> {
+        match self.files.get(Section::Data, self.pack(place).id, Some(range)) {
+            Err(error) if error.is_loss() => Ok(Bytes::new()),
+            result => result,
+        }
+    }
+
+    fn sealed_tree(&self, place: &BlobPlace) -> Result<Option<Vec<u8>>> {
+        let size = self.pack(place).size;
+        if size > REQUEST_BYTES_MAX {
+            return Ok(Some(self.read(place, place.range())?.into()));
+        }
+        let mut cache = self.cache.lock();
+        let cached = cache.iter().position(|(pack, _)| *pack == place.pack).and_then(|position| cache.remove(position));
+        let bytes = cached.map_or_else(|| self.read(place, 0..size), |(_, bytes)| Ok(bytes))?;
+        cache.push_front((place.pack, bytes.clone()));
+        cache.truncate(CACHED_PACKS);
+        Ok(cut(&bytes, place.offset, place.length))
+    }
+}
+
+fn cut(bytes: &[u8], offset: u32, length: u32) -> Option<Vec<u8>> {
+    bytes.get(offset as usize..)?.get(..length as usize).map(Vec::from)
+}

@@ -1,0 +1,132 @@
+//! Creates the files of a snapshot in a directory.
+//!
+//! Each entry is created by one name in an open directory, and never replaces another entry. So no
+//! snapshot can make the restore follow a symbolic link.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, fchown, lchown};
+use std::path::Path;
+
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, Timespec, Timestamps, XattrFlags, chmodat, fchmod, fremovexattr, fsetxattr,
+    futimens, linkat, lsetxattr, mkdirat, mknodat, openat, symlinkat, syncfs, utimensat,
+};
+
+use super::stream::{RestoreSink, RestoredEntry};
+use crate::format::{TreeNode, TreeNodeKind, Xattr, is_zero};
+
+pub(super) struct DirectorySink {
+    root: File,
+    /// The directories below the root that lead to the current entry, and then the current file.
+    open: Vec<File>,
+    ends_with_hole: bool,
+}
+
+impl DirectorySink {
+    pub(super) fn new(path: &Path) -> io::Result<Self> {
+        fs::create_dir_all(path)?;
+        if fs::read_dir(path)?.next().is_some() {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
+        let root = File::open(path)?;
+        // New files would inherit these lists. Nearly always there are none, and the call fails.
+        for name in ["system.posix_acl_default", "system.posix_acl_access"] {
+            let _ = fremovexattr(&root, name);
+        }
+        fchmod(&root, Mode::RWXU)?;
+        Ok(Self { root, open: Vec::new(), ends_with_hole: false })
+    }
+
+    fn current(&self) -> &File {
+        self.open.last().unwrap_or(&self.root)
+    }
+
+    fn link(&self, original: &Path, name: &[u8]) -> io::Result<()> {
+        // The whole path may be longer than the kernel accepts.
+        let mut parent = self.root.try_clone()?;
+        for part in original.parent().into_iter().flatten() {
+            parent = open(&parent, part.as_bytes(), OFlags::DIRECTORY)?;
+        }
+        Ok(linkat(parent, original.file_name().unwrap_or_default(), self.current(), name, AtFlags::empty())?)
+    }
+
+    /// Creates a symbolic link, a device or a named pipe. These cannot be opened to set their metadata.
+    fn create_special(&self, node: &TreeNode) -> io::Result<()> {
+        let parent = self.current();
+        let name = OsStr::from_bytes(&node.name);
+        let make = |kind| mknodat(parent, name, kind, Mode::empty(), node.device);
+        match node.kind {
+            TreeNodeKind::Symlink => symlinkat(node.link_target(), parent, name)?,
+            TreeNodeKind::BlockDevice => make(FileType::BlockDevice)?,
+            TreeNodeKind::CharDevice => make(FileType::CharacterDevice)?,
+            _ => make(FileType::Fifo)?,
+        }
+        let path = Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())).join(name);
+        lchown(&path, Some(node.uid), Some(node.gid))?;
+        set_xattrs(node, |xattr| lsetxattr(&path, xattr.name(), xattr.value(), XattrFlags::empty()))?;
+        if node.kind != TreeNodeKind::Symlink {
+            chmodat(parent, name, Mode::from_raw_mode(node.permissions()), AtFlags::empty())?;
+        }
+        Ok(utimensat(parent, name, &times(node), AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+}
+
+impl RestoreSink for DirectorySink {
+    fn begin(&mut self, entry: &RestoredEntry) -> io::Result<()> {
+        let name = &entry.node.name[..];
+        let flags = match (&entry.original, entry.node.kind) {
+            _ if entry.is_root() => return Ok(()),
+            (Some(original), _) => return self.link(original, name),
+            (None, TreeNodeKind::File) => OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL,
+            (None, TreeNodeKind::Dir) => mkdirat(self.current(), name, Mode::RWXU).map(|()| OFlags::DIRECTORY)?,
+            (None, _) => return self.create_special(&entry.node),
+        };
+        self.open.push(open(self.current(), name, flags)?);
+        Ok(())
+    }
+
+    fn write(&mut self, piece: &[u8], offset: u64) -> io::Result<()> {
+        self.ends_with_hole = is_zero(piece);
+        if self.ends_with_hole { Ok(()) } else { self.current().write_all_at(piece, offset) }
+    }
+
+    fn end(&mut self, entry: &RestoredEntry) -> io::Result<()> {
+        let node = &entry.node;
+        if entry.original.is_some() || !matches!(node.kind, TreeNodeKind::File | TreeNodeKind::Dir) {
+            return Ok(());
+        }
+        if std::mem::take(&mut self.ends_with_hole) {
+            self.current().set_len(node.size)?;
+        }
+        // The owner comes first, because its change removes capabilities and the setuid bit.
+        let file = self.current();
+        fchown(file, Some(node.uid), Some(node.gid))?;
+        set_xattrs(node, |xattr| fsetxattr(file, xattr.name(), xattr.value(), XattrFlags::empty()))?;
+        fchmod(file, Mode::from_raw_mode(node.permissions()))?;
+        futimens(file, &times(node))?;
+        if self.open.pop().is_none() {
+            syncfs(&self.root)?;
+        }
+        Ok(())
+    }
+}
+
+fn open(parent: &File, name: &[u8], flags: OFlags) -> io::Result<File> {
+    Ok(openat(parent, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+fn set_xattrs(node: &TreeNode, set: impl Fn(&Xattr) -> rustix::io::Result<()>) -> io::Result<()> {
+    node.xattrs.iter().filter(|xattr| Xattr::is_portable(xattr.name())).try_for_each(|xattr| {
+        set(xattr).map_err(|error| io::Error::other(format!("its attribute {}: {error}", xattr.name().escape_ascii())))
+    })
+}
+
+fn times(node: &TreeNode) -> Timestamps {
+    let (tv_sec, tv_nsec) = node.mtime.to_unix();
+    let time = Timespec { tv_sec, tv_nsec };
+    Timestamps { last_access: time, last_modification: time }
+}
