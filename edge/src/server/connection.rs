@@ -25,7 +25,7 @@ use super::proxy_header;
 use super::registry::{ConnectionActivity, ConnectionRegistry, KnownConnection, OpenRequest};
 use crate::site::{ClientSocket, SiteResponse, Sites};
 use crate::tls::{ACME_PROTOCOL, SiteCertificates, is_peer};
-use crate::upstream::{ByteStream, HEAD_BYTES_MAX, PEER_STREAMS_MAX, STREAM_WINDOW, WINDOW_MAX};
+use crate::upstream::{ByteStream, HEAD_BYTES_MAX, HOP_RETIRED, PEER_STREAMS_MAX, STREAM_WINDOW, WINDOW_MAX};
 use crate::{EdgeConfig, EdgeError, PortRole};
 
 /// The pause after a failed `accept`, which means that descriptors or memory are used up.
@@ -177,7 +177,9 @@ impl ServedConnection {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             *self.tunnel.lock() = upgrade.zip(response.extensions_mut().remove());
         } else if self.server.connections.is_retired.load(Relaxed) {
-            if version == Version::HTTP_2 {
+            if self.client.is_none() {
+                response.headers_mut().insert(HOP_RETIRED, HeaderValue::from_static("1"));
+            } else if version == Version::HTTP_2 {
                 self.activity.finish.notify_one();
             } else {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

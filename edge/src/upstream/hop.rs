@@ -15,8 +15,8 @@ use tokio::time::timeout;
 use super::deliver::Delivery;
 use super::directory::UpstreamDirectory;
 use super::group::{Affinity, GroupTarget, TargetPlace};
-use super::link::{AttemptFailure, CONNECT_TIME_MAX, LinkSender};
-use super::message::{HOP, ReplyBody, RequestHead, TaskReply, pass_on};
+use super::link::{AttemptFailure, CONNECT_TIME_MAX, LinkSender, UpstreamLink};
+use super::message::{HOP, HOP_RETIRED, ReplyBody, RequestHead, TaskReply, pass_on};
 use super::task::TaskLease;
 use super::upload::{Upload, UploadReader};
 use crate::clock::uptime;
@@ -61,6 +61,14 @@ fn decode<T: DeserializeOwned>(headers: &HeaderMap) -> Option<T> {
     serde_json::from_slice(headers.get(HOP)?.as_bytes()).ok()
 }
 
+fn read_reply(response: &Response<Incoming>, link: &UpstreamLink) -> Option<HopReply> {
+    link.last_reply.touch();
+    if response.headers().contains_key(HOP_RETIRED) {
+        link.close_all();
+    }
+    decode(response.headers())
+}
+
 impl Delivery<'_> {
     /// Sends the request to the edge of another node.
     pub(super) async fn hop(&self, node: &GroupTarget, body: UploadReader) -> Result<TaskReply, AttemptFailure> {
@@ -69,11 +77,10 @@ impl Delivery<'_> {
         let needs_live_node = !self.head.method.is_idempotent() && link.last_reply.elapsed() > ALIVE_TIME;
         let mut step = HopStep::Deliver;
         if self.head.upgrade.is_none() && (needs_live_node || !self.upload.is_small()) {
-            step = HopStep::Redeem(Box::pin(self.reserve(&mut sender)).await?);
+            step = HopStep::Redeem(Box::pin(self.reserve(&mut sender, link)).await?);
         }
         let response = sender.send(self.head, body, self.hop_header(step)).await?;
-        link.last_reply.touch();
-        match decode(response.headers()) {
+        match read_reply(&response, link) {
             Some(HopReply::Task(task)) => {
                 Ok(TaskReply { response: pass_on(response, None), task, node: Some(node.tag) })
             }
@@ -82,11 +89,11 @@ impl Delivery<'_> {
         }
     }
 
-    async fn reserve(&self, sender: &mut LinkSender) -> Result<u64, AttemptFailure> {
+    async fn reserve(&self, sender: &mut LinkSender, link: &UpstreamLink) -> Result<u64, AttemptFailure> {
         let head = RequestHead { method: Method::GET, headers: HeaderMap::new(), ..self.head.clone() };
         let response = sender.send(&head, UploadReader::default(), self.hop_header(HopStep::Reserve));
         let response = timeout(2 * CONNECT_TIME_MAX, response).await.map_err(|_| AttemptFailure::Unreachable)?;
-        match response.ok().and_then(|response| decode(response.headers())) {
+        match response.ok().and_then(|response| read_reply(&response, link)) {
             Some(HopReply::Reserved(ticket)) => Ok(ticket),
             Some(HopReply::Failed(failure)) => Err(failure),
             Some(HopReply::Task(_)) | None => Err(AttemptFailure::Closed),

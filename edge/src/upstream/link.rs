@@ -30,6 +30,9 @@ use crate::tls::peer_name;
 /// edges, may have twice this size.
 pub(crate) const HEAD_BYTES_MAX: u32 = 64 << 10;
 
+/// A response with more headers counts as broken.
+const RESPONSE_HEADERS_MAX: usize = 500;
+
 /// The most bytes of one HTTP/2 stream that wait for a slow receiver.
 pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
 
@@ -131,7 +134,10 @@ impl UpstreamLink {
     async fn connect(&self, is_http2: bool) -> Option<LinkSender> {
         if !is_http2 {
             let mut builder = http1::Builder::new();
-            builder.title_case_headers(true).max_buf_size(2 * HEAD_BYTES_MAX as usize);
+            builder
+                .title_case_headers(true)
+                .max_headers(RESPONSE_HEADERS_MAX)
+                .max_buf_size(2 * HEAD_BYTES_MAX as usize);
             let (sender, connection) = builder.handshake(self.open().await.ok()?).await.ok()?;
             tokio::spawn(connection.with_upgrades());
             return Some(LinkSender::Http1(sender));

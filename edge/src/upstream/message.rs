@@ -18,6 +18,10 @@ use crate::refusal::EdgeRefusal;
 /// The header in which edges talk to each other. Clients and tasks neither see it nor set it.
 pub(super) const HOP: HeaderName = HeaderName::from_static("skep-hop");
 
+/// Asks the other edge to use a new connection from now on. A GOAWAY would leave it in doubt whether
+/// its last request has arrived.
+pub(crate) const HOP_RETIRED: HeaderName = HeaderName::from_static("skep-hop-retired");
+
 /// A request without its body, and without the headers of its connection.
 #[derive(Clone)]
 pub(crate) struct RequestHead {
@@ -122,6 +126,7 @@ fn concerns_connection(name: &HeaderName) -> bool {
             | "upgrade"
             | "expect"
             | "skep-hop"
+            | "skep-hop-retired"
     )
 }
 

@@ -25,5 +25,5 @@ pub(crate) use deliver::Delivery;
 pub(crate) use directory::UpstreamDirectory;
 pub(crate) use group::{Affinity, TaskGroup, tag};
 pub(crate) use link::{ByteStream, HEAD_BYTES_MAX, PEER_STREAMS_MAX, STREAM_WINDOW, WINDOW_MAX};
-pub(crate) use message::{ReplyBody, RequestHead, TaskReply, list_items};
+pub(crate) use message::{HOP_RETIRED, ReplyBody, RequestHead, TaskReply, list_items};
 pub(crate) use upload::Upload;

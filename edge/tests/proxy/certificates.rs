@@ -1,0 +1,122 @@
+//! The certificates of sites, the answers to challenges, and the TLS between edges.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::{DigitallySignedStruct, Error, SignatureScheme};
+use skep_edge::{ChallengeAnswer, EdgeError, PEER_NAME, PemIdentity, PortRole};
+use tokio::io::AsyncWriteExt;
+
+use crate::client::{collect, connect_tls, full, post, read_until, trusting};
+use crate::node::{HOST, PEER, SITE, TestNode, identity};
+
+#[tokio::test]
+async fn handshake_gets_the_exact_certificate_or_the_wildcard_or_none() {
+    let wildcard = identity("*.shop.test");
+    let exact = identity("a.shop.test");
+    let added = [("*.shop.test".into(), wildcard.clone()), ("a.shop.test".into(), exact.clone())];
+    let (node, _program) = TestNode::with(|it| it.certificates.extend(added)).await;
+    node.tls("a.shop.test", &exact).await.unwrap();
+    node.tls("b.shop.test", &wildcard).await.unwrap();
+    assert!(node.tls("other.test", &SITE).await.unwrap_err().to_string().contains("alert"));
+}
+
+#[tokio::test]
+async fn new_certificate_cuts_no_connection() {
+    let (mut node, _program) = TestNode::with(|_| {}).await;
+    let mut client = node.http2().await;
+    node.config.certificates.insert(HOST.into(), identity(HOST));
+    node.apply().await;
+    node.tls(HOST, &node.config.certificates[HOST]).await.unwrap();
+    assert_eq!(collect(client.send_request(post("/", full("a")))).await.body(), "a");
+}
+
+#[tokio::test]
+async fn certificate_with_another_key_is_reported_and_the_old_one_stays() {
+    let mut node = TestNode::start(&[]).await;
+    node.config.certificates.insert(HOST.into(), PemIdentity { key: PEER.key.clone(), ..identity(HOST) });
+    assert!(matches!(node.problems().await[..], [EdgeError::Certificate { .. }]));
+    node.tls(HOST, &SITE).await.unwrap();
+}
+
+#[tokio::test]
+async fn http_challenge_comes_before_redirects_and_access_rules() {
+    let (node, _program) = TestNode::with(|config| {
+        config.routes[0].plain_http = false;
+        config.routes[0].allow = vec!["192.0.2.1".into()];
+        config.challenges = vec![ChallengeAnswer::Http { token: "t".into(), key_authorization: "t.k".into() }];
+    })
+    .await;
+    let path = "/.well-known/acme-challenge/t";
+    assert_eq!(node.get(path, &[]).await.body(), "t.k");
+    assert_eq!(collect(node.http2().await.send_request(post(path, full("")))).await.body(), "t.k");
+    assert_eq!(node.get(&format!("{path}2"), &[]).await.status(), 403);
+}
+
+/// Accepts every certificate, as an authority does before it looks for the proof.
+#[derive(Debug)]
+struct AnyCertificate;
+
+type Signature = Result<HandshakeSignatureValid, Error>;
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer,
+        _: &[CertificateDer],
+        _: &ServerName,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer, _: &DigitallySignedStruct) -> Signature {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(&self, _: &[u8], _: &CertificateDer, _: &DigitallySignedStruct) -> Signature {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ECDSA_NISTP256_SHA256]
+    }
+}
+
+#[tokio::test]
+async fn only_the_protocol_of_acme_gets_the_certificate_with_the_proof() {
+    let challenge = ChallengeAnswer::TlsAlpn { host: HOST.into(), key_authorization: "t.k".into() };
+    let (node, _program) = TestNode::with(|it| it.challenges.push(challenge)).await;
+    let mut config = trusting(&SITE).with_no_client_auth();
+    config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate));
+    config.alpn_protocols = vec![b"acme-tls/1".to_vec()];
+    let (_, session) = connect_tls(node.config.listen[&PortRole::Https], HOST, config).await.unwrap().into_inner();
+    let proof = ring::digest::digest(&ring::digest::SHA256, b"t.k");
+    assert_eq!(session.alpn_protocol().unwrap(), b"acme-tls/1");
+    assert!(session.peer_certificates().unwrap()[0].windows(32).any(|bytes| bytes == proof.as_ref()));
+    node.tls(HOST, &SITE).await.unwrap();
+}
+
+#[tokio::test]
+async fn port_for_edges_needs_a_trusted_certificate_with_their_name() {
+    let (node, program) = TestNode::with(|it| it.peer_tls.as_mut().unwrap().roots.push_str(&SITE.chain)).await;
+    let presenting = |it: &PemIdentity| {
+        let chain = vec![CertificateDer::from_pem_slice(it.chain.as_bytes()).unwrap()];
+        trusting(&PEER)
+            .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(it.key.0.as_bytes()).unwrap())
+            .unwrap()
+    };
+    let anonymous = trusting(&PEER).with_no_client_auth();
+    let request = b"GET / HTTP/1.1\r\nHost: a\r\nSkep-Hop: {\"upstream\":\"web\",\"step\":\"Deliver\"}\r\n\r\n";
+    for (config, delivered) in
+        [(anonymous, 0), (presenting(&identity(PEER_NAME)), 0), (presenting(&SITE), 0), (presenting(&PEER), 1)]
+    {
+        let mut stream = connect_tls(node.peer(), PEER_NAME, config).await.unwrap();
+        let _ = stream.write_all(request).await;
+        read_until(&mut stream, "\r\n").await;
+        assert_eq!(program.count(), delivered);
+    }
+}
