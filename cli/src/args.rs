@@ -203,6 +203,9 @@ enum ClientCommand {
     Dashboard(DashboardFlags),
     /// Save the state of the swarm in an encrypted file
     Backup(BackupFlags),
+    /// Manage the places that get scheduled backups of volumes and the swarm
+    #[command(subcommand)]
+    BackupTarget(Deferred<crate::backup_target::TargetCommand>),
     /// Restore a swarm from a backup, with this machine as its only manager
     Restore(RestoreFlags),
     /// Manage images
@@ -339,6 +342,7 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
         ClientCommand::Problems(flags) => crate::problems::run(daemon, &flags).await,
         ClientCommand::Dashboard(flags) => dashboard::run(daemon, &flags).await,
         ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
+        ClientCommand::BackupTarget(command) => crate::backup_target::run(daemon, command.into_inner()).await,
         ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await,
         ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await,
         ClientCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), &flags).await,

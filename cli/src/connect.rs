@@ -11,6 +11,7 @@ use skep_proto::model::id::SHORT_IDS_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::authority_client::AuthorityClient;
 use skep_proto::pb::certificates_client::CertificatesClient;
+use skep_proto::pb::backups_client::BackupsClient;
 use skep_proto::pb::cluster_images_client::ClusterImagesClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
@@ -141,6 +142,11 @@ impl Daemon {
     /// Returns a client for calls about the volumes of all nodes.
     pub(crate) fn volumes(&self) -> VolumesClient<DaemonChannel> {
         VolumesClient::new(self.channel.clone())
+    }
+
+    /// Returns a client for backup targets and snapshots.
+    pub(crate) fn backups(&self) -> BackupsClient<DaemonChannel> {
+        BackupsClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
     /// Returns a client for the images that the cluster stores.

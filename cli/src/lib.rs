@@ -25,6 +25,7 @@
 pub(crate) mod args;
 mod audit;
 pub(crate) mod backup;
+mod backup_target;
 pub(crate) mod build;
 pub(crate) mod completion;
 pub(crate) mod connect;

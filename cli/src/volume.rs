@@ -1,7 +1,9 @@
 //! `skep volume`: manages the volumes on this machine, and those of the other nodes.
 
+pub(crate) mod backup_jobs;
 pub(crate) mod cluster;
 pub(crate) mod moving;
+pub(crate) mod snapshot;
 mod users;
 
 use clap::builder::NonEmptyStringValueParser;
@@ -51,6 +53,9 @@ pub(crate) enum VolumeCommand {
     /// Remove one or more volumes
     #[command(visible_alias = "remove")]
     Rm(VolumeRemoveFlags),
+    /// Manage the snapshots of volumes in backup targets
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
 }
 
 /// Flags of `volume create`.
@@ -154,6 +159,7 @@ pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeComman
             client.call(ApiRequest::post("/volumes/{}/restore", &volume)).await?;
             print(&format!("{volume}\n")).map(|()| Exit::Done)
         }
+        VolumeCommand::Snapshot(command) => snapshot::run(&Daemon::connect(host).await?, command).await,
         VolumeCommand::Prune(flags) => prune_volumes(client, &flags).await,
         VolumeCommand::Rm(flags) => remove(client, &flags).await,
     }

@@ -25,6 +25,7 @@
 
 pub(crate) mod address;
 mod audit;
+mod backups;
 pub mod check;
 pub mod config;
 mod container_logs;

@@ -13,7 +13,7 @@ use skep_proto::disk::sync_parent;
 /// A file that is written under a temporary name. If this struct is dropped before `finish` is
 /// called, the temporary file is removed.
 #[derive(Debug)]
-pub(super) struct AtomicFile {
+pub(crate) struct AtomicFile {
     path: PathBuf,
     temporary: PathBuf,
     out: Option<BufWriter<File>>,
@@ -25,7 +25,7 @@ impl AtomicFile {
     ///
     /// # Errors
     /// If `path` exists and `force` is not set, or if the disk returns an error.
-    pub(super) fn create(path: &Path, force: bool) -> anyhow::Result<Self> {
+    pub(crate) fn create(path: &Path, force: bool) -> anyhow::Result<Self> {
         if path.is_dir() {
             bail!("write the backup {}: the path is a directory; give the name of a file", path.display());
         }
@@ -46,7 +46,7 @@ impl AtomicFile {
     ///
     /// # Errors
     /// If the disk returns an error, or if another process has created a file with this name.
-    pub(super) fn finish(mut self) -> anyhow::Result<u64> {
+    pub(crate) fn finish(mut self) -> anyhow::Result<u64> {
         let writing = || format!("write the backup {}", self.path.display());
         let out = self.out.take().context("write the backup: the file is already finished")?;
         let file = out.into_inner().map_err(|error| error.into_error()).with_context(writing)?;

@@ -15,6 +15,7 @@ mod key;
 mod restore;
 mod take;
 
+pub(crate) use file::AtomicFile;
 pub(crate) use restore::{RestoreFlags, run as restore};
 pub(crate) use take::{BackupFlags, run as take};
 

@@ -1,11 +1,14 @@
 //! Lists, removes and restores the volumes of all nodes, through a manager.
 
+use std::collections::BTreeMap;
+
 use anyhow::anyhow;
 use serde_json::json;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
 use super::VolumeRemoveFlags;
+use super::snapshot::age;
 use crate::connect::{Daemon, resolve_self};
 use crate::error::all;
 use crate::exit::Exit;
@@ -16,12 +19,14 @@ use crate::json::id_text;
 use crate::list::ListFlags;
 use crate::output::print;
 
-const COLUMNS: [Column; 5] = [
+/// The last column is shown only in a swarm with backups.
+static COLUMNS: [Column; 6] = [
     Column { header: "VOLUME NAME", field: "Name" },
     Column { header: "NODE", field: "Node" },
     Column { header: "STATE", field: "State" },
     Column { header: "SIZE", field: "Size" },
     Column { header: "USERS", field: "Users" },
+    Column { header: "LAST SNAPSHOT", field: "LastSnapshot" },
 ];
 
 /// Prints one row for each copy of each named volume.
@@ -39,7 +44,17 @@ pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<E
             && filters.is_exact("state", &volume.state)
             && (filters.is_exact("node", &volume.node_name) || filters.is_exact("node", &id_text(&volume.node)))
     });
-    flags.show(&Listing { columns: &COLUMNS, rows: wanted.map(row).collect(), id_field: "Name" })?;
+    let backups = match daemon.backups().list_volume_backups(pb::ListVolumeBackupsRequest {}).await {
+        // An older manager and the API socket of a task do not offer the call.
+        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Vec::new(),
+        reply => reply?.into_inner().volumes,
+    };
+    let mut backups: Vec<_> = backups.iter().filter(|it| !it.repositories.is_empty() && !it.is_replaced).collect();
+    backups.sort_by_key(|it| (it.protected_since > 0, it.saved_at()));
+    let backups: BTreeMap<_, _> = backups.into_iter().map(|it| ((&it.volume, &it.node), it)).collect();
+    let columns = if backups.is_empty() { &COLUMNS[..5] } else { &COLUMNS };
+    let rows = wanted.map(|it| row(it, backups.get(&(&it.name, &it.node)).copied())).collect();
+    flags.show(&Listing { columns, rows, id_field: "Name" })?;
     Ok(Exit::Done)
 }
 
@@ -80,7 +95,17 @@ pub(crate) fn explained(status: Status) -> anyhow::Error {
     }
 }
 
-fn row(volume: &pb::ClusterVolume) -> Row {
+fn last_snapshot(backup: &pb::VolumeBackup) -> String {
+    let fails = |it: &pb::RepositoryStatus| it.wanted_since > 0 && !(it.error.is_empty() && it.check_error.is_empty());
+    let remark = match backup.protected_since {
+        0 => " (no further ones)",
+        _ if backup.repositories.iter().any(fails) => " (failing)",
+        _ => "",
+    };
+    age(backup.saved_at().unwrap_or(0)) + remark
+}
+
+fn row(volume: &pb::ClusterVolume, backup: Option<&pb::VolumeBackup>) -> Row {
     let text = |text: &str| text.replace(char::is_control, " ");
     Row::new(json!({
         "Name": text(&volume.name),
@@ -88,6 +113,7 @@ fn row(volume: &pb::ClusterVolume) -> Row {
         "NodeID": id_text(&volume.node),
         "State": volume.state,
         "Size": volume.size_bytes.map_or_else(|| "N/A".to_owned(), decimal_size),
+        "LastSnapshot": backup.map_or_else(|| "none".to_owned(), last_snapshot),
         "Users": text(&volume.users.join(",")),
     }))
 }

@@ -108,7 +108,7 @@ async fn finish(daemon: &Daemon, moves: &mut [pb::VolumeMoveEntry], is_quiet: bo
             Vec::from_iter(names.clone()).join(", ")
         ))?;
     }
-    try_join_all(names.into_iter().map(|name| wait_until_stable(daemon, name))).await.map(drop)
+    try_join_all(names.into_iter().map(|name| wait_until_stable(daemon, name, "move"))).await.map(drop)
 }
 
 /// Updates `moves` until all of them have ended.

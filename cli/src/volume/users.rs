@@ -1,4 +1,4 @@
-//! Waits until the services of a moved volume work again.
+//! Waits until the services of a moved or restored volume work again.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const RETRY_TIME_MAX: Duration = Duration::from_secs(90);
 ///
 /// # Errors
 /// If a task still fails after [`RETRY_TIME_MAX`], or if the daemon stops answering.
-pub(super) async fn wait_until_stable(daemon: &Daemon, name: &str) -> anyhow::Result<()> {
+pub(super) async fn wait_until_stable(daemon: &Daemon, name: &str, event: &str) -> anyhow::Result<()> {
     let service = match service::get(daemon, name).await {
         Err(error) if error.downcast_ref::<Status>().is_some_and(|status| status.code() == Code::NotFound) => {
             return Ok(());
@@ -50,7 +50,7 @@ pub(super) async fn wait_until_stable(daemon: &Daemon, name: &str) -> anyhow::Re
             let is_over = progress.ended - progress.done > ended_before || begun.elapsed() > RETRY_TIME_MAX;
             if let Some(slot) = others.iter().find(|slot| is_over && !slot.error.is_empty()) {
                 let why = slot.error.replace(char::is_control, " ");
-                bail!("start service {name} after the move: {why}; the data has moved, see `skep service logs {name}`");
+                bail!("start service {name} after the {event}: {why}; the {event} is complete, see `skep service logs {name}`");
             }
         }
         sleep(POLL_EVERY).await;

@@ -27,6 +27,7 @@ use super::manager;
 use super::pending_join::JoinStore;
 use super::state::Active;
 use crate::address;
+use crate::backups::{BackupWorker, Targets};
 use crate::data_dir::SwarmFile;
 use crate::task_sockets::TaskSockets;
 
@@ -116,7 +117,9 @@ impl Machine {
             labels: self.config.labels.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        let agent = match Agent::start(config, Arc::new(self.executor())).await {
+        let executor = self.executor();
+        let targets = Targets::new(executor.sessions());
+        let agent = match Agent::start(config, Arc::new(executor)).await {
             Ok(agent) => agent,
             Err(error) => {
                 manager::stop_manager(manager).await;
@@ -127,6 +130,7 @@ impl Machine {
         let keeper_task =
             AbortOnDropHandle::new(tokio::spawn(skep_agent::keeper::inform(self.config.keeper.clone(), agent.view())));
         let (known_epoch, has_new_managers, cancel_join) = (ClusterEpoch::default(), false, CancellationToken::new());
+        let backups = BackupWorker { targets: targets.clone(), containers: self.config.containers.clone() };
         Ok(Box::new(Active {
             swarm,
             identity,
@@ -137,6 +141,8 @@ impl Machine {
             cancel_join,
             autolock_task: None,
             keeper_task,
+            targets,
+            backup_task: AbortOnDropHandle::new(tokio::spawn(backups.run())),
         }))
     }
 

@@ -1,5 +1,7 @@
 //! The state of this machine in a swarm, and the locks that protect it.
 
+use std::sync::Arc;
+
 use anyhow::anyhow;
 use skep_agent::Agent;
 use skep_agent::identity::Identity;
@@ -10,6 +12,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::backups::Targets;
 use crate::data_dir::SwarmFile;
 use crate::gate::Gate;
 use crate::swarm_events::SwarmEvents;
@@ -77,6 +80,10 @@ pub(super) struct Active {
     pub autolock_task: Option<AbortOnDropHandle<()>>,
     /// Task that shows the keeper that the agent works.
     pub keeper_task: AbortOnDropHandle<()>,
+    /// The ways to the backup targets.
+    pub targets: Targets,
+    /// Does the backup jobs of this node.
+    pub backup_task: AbortOnDropHandle<()>,
 }
 
 /// A manager that waits for the unlock key.
@@ -139,7 +146,10 @@ impl SharedState {
             MembershipState::Failed(why) => self.gate.close(why),
             MembershipState::Locked(locked) => self.gate.close(&locked.refusal()),
             MembershipState::Active(active) => match &active.manager {
-                Some(manager) => self.gate.open(manager),
+                Some(manager) => {
+manager.store().set_target_access(Arc::new(active.targets.clone()));
+self.gate.open(manager);
+}
                 None => self.gate.close_without_manager(NOT_A_MANAGER),
             },
         }

@@ -1,0 +1,215 @@
+//! `skep backup-target`: manages the places that get the snapshots of volumes and the state of the swarm.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use skep_backup::{S3Credentials, S3Location, new_recovery_key};
+use skep_proto::model::backup::NODES;
+use skep_proto::model::mount::clean_path;
+use skep_proto::pb::{self, BackupTargetMode};
+use tonic::Code;
+
+use crate::connect::Daemon;
+use crate::error::{all, usage};
+use crate::exit::Exit;
+use crate::format::table::{Column, Listing};
+use crate::format::template::Row;
+use crate::list::ListFlags;
+use crate::output::{now, print, print_to_stderr};
+use crate::volume::snapshot::age;
+
+/// Maximum number of bytes that are read from a file with a key or with credentials.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The subcommands of `backup-target`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum TargetCommand {
+    /// Test and add a target, or give an existing one new credentials
+    Add(NewTargetFlags),
+    /// List targets
+    #[command(visible_alias = "list")]
+    Ls(ListFlags),
+    /// Let a restored swarm write to a target, in place of the former swarm
+    Resume {
+        /// Name of the target
+        name: String,
+    },
+    /// Stop using targets; the files in a bucket or folder stay
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Remove it even if volumes have snapshots in no other target
+        #[arg(short, long)]
+        force: bool,
+        /// Names of targets
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
+}
+
+/// Flags of `backup-target add`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct NewTargetFlags {
+    /// Name of the target
+    name: String,
+    /// s3://HOST/BUCKET[/FOLDER], the path of a folder that all nodes share, or "nodes"
+    target: String,
+    #[command(flatten)]
+    access: CredentialFlags,
+    /// Use the text in this file as the recovery key, instead of a new one
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Print only the recovery key and warnings
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+/// The flags that give access to a bucket.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct CredentialFlags {
+    /// File with the keys for S3, in one of AWS's forms (default: AWS_* variables, or ~/.aws/credentials)
+    #[arg(long, value_name = "FILE")]
+    credentials: Option<PathBuf>,
+    /// Profile in the file with the credentials
+    #[arg(long, value_name = "NAME")]
+    profile: Option<String>,
+}
+
+const COLUMNS: [Column; 6] = [
+    Column { header: "NAME", field: "Name" },
+    Column { header: "TARGET", field: "Target" },
+    Column { header: "STATUS", field: "Status" },
+    Column { header: "VOLUMES", field: "Volumes" },
+    Column { header: "STATE SAVED", field: "StateSaved" },
+    Column { header: "ERROR", field: "Error" },
+];
+
+fn read_small(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map(|_| bytes).with_context(|| format!("read {}", path.display()))
+}
+
+impl CredentialFlags {
+    /// Returns the stored form of a target's location, and its secrets without the recovery key.
+    pub(crate) fn resolve(&self, text: &str) -> anyhow::Result<(String, pb::BackupSecrets)> {
+        if !S3Location::is_url(text) {
+            return match text {
+                NODES => Ok((NODES.to_owned(), pb::BackupSecrets::default())),
+                _ if text.starts_with('/') => Ok((clean_path(text), pb::BackupSecrets::default())),
+                _ => Err(usage("failed to use the target: write s3://HOST/BUCKET, an absolute path, or nodes")),
+            };
+        }
+        let credentials = match &self.credentials {
+            Some(path) => S3Credentials::parse(&read_small(path)?, self.profile.as_deref()),
+            None => S3Credentials::from_environment(self.profile.as_deref()),
+        };
+        let credentials = credentials.context("use the target")?;
+        let location = S3Location::parse(text, &credentials).context("use the target")?.to_string();
+        let secrets = pb::BackupSecrets {
+            recovery_key: String::new(),
+            access_key: credentials.access_key.clone(),
+            secret_key: credentials.secret_key.clone(),
+            session_token: credentials.session_token.unwrap_or_default(),
+        };
+        Ok((location, secrets))
+    }
+}
+
+/// Runs a `backup-target` command.
+pub(crate) async fn run(daemon: &Daemon, command: TargetCommand) -> anyhow::Result<Exit> {
+    match command {
+        TargetCommand::Add(flags) => add(daemon, &flags).await?,
+        TargetCommand::Ls(flags) => list(daemon, &flags).await?,
+        TargetCommand::Resume { name } => {
+            daemon.backups().resume_backup_target(pb::BackupTargetRequest { name: name.clone(), force: false }).await?;
+            print(&format!("{name}\n"))?;
+        }
+        TargetCommand::Rm { force, names } => {
+            let mut errors = Vec::new();
+            for name in names {
+                match daemon.backups().remove_backup_target(pb::BackupTargetRequest { name: name.clone(), force }).await {
+                    Ok(_) => print(&format!("{name}\n"))?,
+                    Err(status) => errors.push(status.into()),
+                }
+            }
+            all(errors)?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+async fn add(daemon: &Daemon, flags: &NewTargetFlags) -> anyhow::Result<()> {
+    let NewTargetFlags { name, key_file, .. } = flags;
+    let (location, secrets) = flags.access.resolve(&flags.target)?;
+    let is_temporary = !secrets.session_token.is_empty();
+    let key = match key_file {
+        Some(path) => String::from_utf8(read_small(path)?).context("read the key file as text")?.trim().to_owned(),
+        None => new_recovery_key(),
+    };
+    let secrets = Some(pb::BackupSecrets { recovery_key: key.clone(), ..secrets });
+    let request = pb::AddBackupTargetRequest { name: name.clone(), location, secrets, keeps_key: key_file.is_none() };
+    let added = daemon.backups().add_backup_target(request).await;
+    let is_unsure = |code| matches!(code, Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal);
+    if key_file.is_none() && added.as_ref().is_err_and(|status| is_unsure(status.code())) {
+        print_to_stderr(&format!("If this command has added target {name} despite the error, its recovery key is {key}"))?;
+    }
+    let mut added = added?.into_inner();
+    let has_new_key = added.is_new && key_file.is_none();
+    if has_new_key {
+        print(&format!("{key}\n"))?;
+    }
+    if is_temporary {
+        added.warnings.push("the credentials have a session token, so the backups fail when it expires".to_owned());
+    }
+    added.warnings.iter().try_for_each(|warning| print_to_stderr(&format!("WARNING: {warning}")))?;
+    if flags.quiet {
+        return Ok(());
+    }
+    if has_new_key {
+        print_to_stderr(
+            "\nStore this recovery key now, away from the swarm. It is not shown again, and after the loss of all\n\
+             managers, the backups cannot be read without it.\n",
+        )?;
+    }
+    print_to_stderr(&match added.is_new {
+        true => format!("Added target {name}. The first snapshots begin now; `skep backup-target ls` shows them."),
+        false => format!("Target {name} exists and works. It keeps its recovery key."),
+    })
+}
+
+async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
+    let filters = flags.filters(&["name"])?;
+    let targets = daemon.backups().list_backup_targets(pb::ListBackupTargetsRequest {}).await?.into_inner().targets;
+    let volumes = daemon.backups().list_volume_backups(pb::ListVolumeBackupsRequest {}).await?.into_inner().volumes;
+    let rows = targets.iter().filter(|it| filters.is_prefix("name", &it.name)).map(|it| row(it, &volumes)).collect();
+    flags.show(&Listing { columns: &COLUMNS, rows, id_field: "Name" })
+}
+
+fn row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> Row {
+    let statuses = volumes.iter().filter_map(|it| Some((&it.volume, it.status(&target.name)?)));
+    let wanted: Vec<_> = statuses.filter(|(_, status)| status.wanted_since > 0).collect();
+    let is_current = |it: &pb::RepositoryStatus| it.saved_at > 0 && it.error.is_empty() && it.overdue_at > now().0;
+    let saved = wanted.iter().filter(|(_, status)| is_current(status)).count();
+    let state = target.state.clone().unwrap_or_default();
+    let mut errors = wanted.iter().flat_map(|(volume, it)| [(volume, &it.error), (volume, &it.check_error)]);
+    let error = errors.find(|(_, error)| !error.is_empty()).map_or(state.error, |(volume, error)| format!("{volume}: {error}"));
+    Row::new(json!({
+        "Name": target.name,
+        "Target": target.location,
+        "Folder": target.prefix,
+        "Status": match target.mode() {
+            BackupTargetMode::ReadOnly => "read-only",
+            BackupTargetMode::Trial => "trial",
+            BackupTargetMode::Active if !error.is_empty() => "failing",
+            BackupTargetMode::Active if saved < wanted.len() || state.saved_at == 0 => "behind",
+            BackupTargetMode::Active => "ok",
+        },
+        "Volumes": format!("{saved}/{}", wanted.len()),
+        "StateSaved": age(state.saved_at),
+        "Error": error,
+    }))
+}

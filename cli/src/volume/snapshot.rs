@@ -1,0 +1,202 @@
+//! `skep volume snapshot`: takes, lists, checks, exports and restores the snapshots of volumes.
+
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, bail};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use serde_json::json;
+use skep_proto::model::Moment;
+use skep_proto::pb;
+
+use super::backup_jobs::wait;
+use crate::backup::AtomicFile;
+use crate::connect::{Daemon, resolve_self};
+use crate::error::{all, silent, usage};
+use crate::exit::Exit;
+use crate::format::progress::{ProgressOutput, Screen};
+use crate::format::table::{Column, Listing};
+use crate::format::template::Row;
+use crate::format::units::{ago, decimal_size};
+use crate::list::ListFlags;
+use crate::output::{Sink, now, progress_output_on, write, zone};
+use crate::wait::WaitFlags;
+
+/// The subcommands of `volume snapshot`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Read all stored data of a volume, and verify it
+    Check(SnapshotJobFlags),
+    /// Take a snapshot now, together with the other volumes of the same tasks
+    Create(SnapshotJobFlags),
+    /// Write the files of a snapshot as a tar archive (to STDOUT by default)
+    Export {
+        #[command(flatten)]
+        snapshot: SnapshotFlags,
+        /// Write to a file, instead of STDOUT
+        #[arg(short, long, value_name = "FILE")]
+        output: Option<PathBuf>,
+    },
+    /// List the snapshots that the targets have
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Name of the volume (default: all volumes)
+        volume: Option<String>,
+        #[command(flatten)]
+        place: SnapshotPlaceFlags,
+        #[command(flatten)]
+        list: ListFlags,
+    },
+    /// Return a volume and the other volumes of its tasks to a snapshot, and keep the replaced files
+    Restore {
+        #[command(flatten)]
+        snapshot: SnapshotFlags,
+        /// The node that gets the volume (default: its own node, or another one if that is lost)
+        #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+        to: Option<String>,
+        /// Create a new volume with this name, and touch no service
+        #[arg(long = "as", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+        name: Option<String>,
+        #[command(flatten)]
+        wait: WaitFlags,
+    },
+}
+
+/// The flags that select among the repositories of a volume.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct SnapshotPlaceFlags {
+    /// Only the copy of the node with this hostname, if several nodes have a volume of this name
+    #[arg(long, value_name = "NODE")]
+    from: Option<String>,
+    /// Only this backup target
+    #[arg(long, value_name = "NAME")]
+    target: Option<String>,
+}
+
+/// Flags of `volume snapshot create` and `check`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct SnapshotJobFlags {
+    /// Name of the volume (default: all volumes)
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    volume: Option<String>,
+    #[command(flatten)]
+    place: SnapshotPlaceFlags,
+    #[command(flatten)]
+    wait: WaitFlags,
+}
+
+/// The arguments that name one snapshot.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct SnapshotFlags {
+    /// Name of the volume
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    volume: String,
+    /// Id of the snapshot (default: the newest one with files)
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    id: Option<String>,
+    #[command(flatten)]
+    place: SnapshotPlaceFlags,
+}
+
+const COLUMNS: [Column; 8] = [
+    Column { header: "ID", field: "ID" },
+    Column { header: "VOLUME", field: "Volume" },
+    Column { header: "NODE", field: "Node" },
+    Column { header: "TARGET", field: "Target" },
+    Column { header: "CREATED AT", field: "CreatedAt" },
+    Column { header: "FILES", field: "Files" },
+    Column { header: "SIZE", field: "Size" },
+    Column { header: "ADDED", field: "Added" },
+];
+
+impl SnapshotPlaceFlags {
+    fn selector(self, volume: Option<String>, id: Option<String>) -> pb::SnapshotSelector {
+        let [volume, node, target, snapshot] = [volume, self.from, self.target, id].map(Option::unwrap_or_default);
+        pb::SnapshotSelector { volume, node, target, snapshot }
+    }
+}
+
+/// Returns the age of a backup from this Unix time in milliseconds. The time 0 stands for no backup.
+pub(crate) fn age(saved_at: u64) -> String {
+    if saved_at == 0 { "never".to_owned() } else { ago(now().since(Moment(saved_at))) }
+}
+
+/// Runs a `volume snapshot` command.
+pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Result<Exit> {
+    let mut client = daemon.backups();
+    match command {
+        SnapshotCommand::Check(SnapshotJobFlags { volume, place, wait: flags }) => {
+            wait(daemon, client.check_snapshots(place.selector(volume, None)), &flags).await?;
+        }
+        SnapshotCommand::Create(SnapshotJobFlags { volume, place, wait: flags }) => {
+            wait(daemon, client.create_snapshots(place.selector(volume, None)), &flags).await?;
+        }
+        SnapshotCommand::Export { snapshot: SnapshotFlags { volume, id, place }, output } => {
+            let path = output.as_deref().filter(|path| *path != Path::new("-"));
+            tokio::select! {
+                done = export(daemon, place.selector(Some(volume), id), path) => done?,
+                _ = tokio::signal::ctrl_c() => return Err(silent()),
+            }
+        }
+        SnapshotCommand::Ls { volume, place, list } => {
+            let filters = list.filters(&["id", "volume"])?;
+            let found = client.list_snapshots(place.selector(volume, None)).await?.into_inner();
+            let wanted = found.snapshots.iter().filter(|it| filters.is_prefix("id", &it.id) && filters.is_prefix("volume", &it.volume));
+            list.show_whole(&Listing { columns: &COLUMNS, rows: wanted.map(row).collect(), id_field: "ID" })?;
+            all(found.errors.iter().map(|error| anyhow!("list the snapshots of {error}")).collect())?;
+        }
+        SnapshotCommand::Restore { snapshot: SnapshotFlags { volume, id, place }, to, name, wait: flags } => {
+            let to = resolve_self(daemon, &to.unwrap_or_default()).await?;
+            let snapshot = Some(place.selector(Some(volume), id));
+            let request = pb::RestoreSnapshotRequest { snapshot, to, name: name.unwrap_or_default() };
+            wait(daemon, client.restore_snapshot(request), &flags).await?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+fn row(snapshot: &pb::VolumeSnapshot) -> Row {
+    let time = i64::try_from(snapshot.created_at).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    Row::new(json!({
+        "ID": format!("{:.8}", snapshot.id),
+        "Volume": snapshot.volume,
+        "Node": snapshot.node_name,
+        "Target": snapshot.target,
+        "CreatedAt": time.unwrap_or_default().to_zoned(zone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string(),
+        "CreatedSince": age(snapshot.created_at),
+        "Files": snapshot.files,
+        "Size": decimal_size(snapshot.size_bytes),
+        "Added": decimal_size(snapshot.added_bytes),
+        "Repository": snapshot.repository,
+    }))
+}
+
+async fn export(daemon: &Daemon, selector: pb::SnapshotSelector, path: Option<&Path>) -> anyhow::Result<()> {
+    if path.is_none() && io::stdout().is_terminal() {
+        return Err(usage("failed to export the snapshot: the output is a terminal; redirect it, or use --output"));
+    }
+    if path.is_some_and(|path| path.symlink_metadata().is_ok_and(|found| !found.is_file())) {
+        return Err(usage("failed to export the snapshot: --output needs a regular file; redirect the output instead"));
+    }
+    let mut file = path.map(|path| AtomicFile::create(path, true)).transpose()?;
+    let mut parts = daemon.backups().export_snapshot(selector).await?.into_inner();
+    let display = progress_output_on(Sink::Err);
+    let mut screen = (file.is_some() && matches!(display, ProgressOutput::Terminal(_))).then(|| Screen::new(display));
+    let mut bytes = 0;
+    while let Some(part) = parts.message().await? {
+        match &mut file {
+            Some(file) => file.write_all(&part.data).context("write the archive")?,
+            None => write(Sink::Out, &part.data)?,
+        }
+        bytes += part.data.len() as u64;
+        if let Some(screen) = &mut screen {
+            write(Sink::Err, screen.draw(&[format!("exported {}", decimal_size(bytes))]).as_bytes())?;
+        }
+        if part.is_last {
+            return file.map_or(Ok(()), |file| file.finish().map(drop));
+        }
+    }
+    bail!("export the snapshot: the leader has stopped before its end; try again")
+}

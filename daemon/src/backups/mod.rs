@@ -1,0 +1,41 @@
+//! Does this node's backup jobs, and gives its manager access to the targets.
+//!
+//! - **Input and output.** The leader sends the node's jobs. Each job reports its progress and its result.
+//! - **Credentials** stay on the managers. A node gets the key of each repository of a job, and a permit
+//!   for each request (`permits.rs`). So it cannot write after its job has ended.
+//! - **Leader change.** Jobs outlive the session, and wait for the next one.
+//! - **Crash.** The next daemon gets the jobs again and repeats their current phase. A snapshot exists
+//!   only when its last object is written, and a pause ends with the daemon.
+//!
+//! Read next: `worker.rs` for the loop, then `snapshot.rs` and `restore.rs`.
+
+mod command;
+mod listing;
+mod pause;
+mod permits;
+mod restore;
+mod snapshot;
+mod targets;
+mod worker;
+
+use skep_backup::{RepoError, RepoErrorKind};
+use skep_proto::chain::chain;
+
+pub(crate) use targets::Targets;
+pub(crate) use worker::BackupWorker;
+
+type RepoResult<T> = Result<T, RepoError>;
+
+fn refused(reason: impl Into<String>) -> RepoError {
+    RepoError::new(RepoErrorKind::Refused, reason)
+}
+
+/// Converts an error of this machine whose text completes "failed to".
+fn local(error: impl std::error::Error + 'static) -> RepoError {
+    RepoError::new(RepoErrorKind::Local, format!("failed to {}", chain(&error)))
+}
+
+/// Runs work that waits for a disk.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> RepoResult<T> + Send + 'static) -> RepoResult<T> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| refused(error.to_string()))?
+}

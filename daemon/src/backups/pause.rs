@@ -1,0 +1,57 @@
+//! Pauses all containers that can write to some volumes.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use skep_backup::{Pause, RepoError, RepoErrorKind};
+use skep_engine::container::{ContainerDetails, Containers, MountPoint};
+use skep_runtime::lifecycle::Hold;
+
+use super::{RepoResult, blocking, local};
+
+/// The ids of some containers, each with the time of its last start.
+type Starts = BTreeSet<(String, u64)>;
+
+/// The pauses of one snapshot.
+pub(super) struct WriterPause {
+    containers: Containers,
+    directories: Vec<PathBuf>,
+    limit: Duration,
+    held: Mutex<Option<(Hold, Starts)>>,
+}
+
+impl WriterPause {
+    pub(super) fn new(containers: Containers, directories: Vec<PathBuf>, limit: Duration) -> Self {
+        Self { containers, directories, limit, held: Mutex::default() }
+    }
+
+    fn writers(&self) -> Starts {
+        let writes = |mount: &MountPoint| mount.is_writable && self.directories.iter().any(|it| mount.source.starts_with(it));
+        let is_writer = |it: &ContainerDetails| it.started_ns > 0 && it.mounts.iter().any(writes);
+        self.containers.list().into_iter().filter(is_writer).map(|it| (it.id, it.started_ns)).collect()
+    }
+}
+
+#[tonic::async_trait]
+impl Pause for WriterPause {
+    async fn freeze(&self) -> RepoResult<Duration> {
+        let writers = self.writers();
+        let ids: Vec<String> = writers.iter().map(|(id, _)| id.clone()).collect();
+        let hold = self.containers.hold(&ids, self.limit).await.map_err(local)?;
+        *self.held.lock() = Some((hold, writers));
+        Ok(self.limit)
+    }
+
+    async fn thaw(&self) -> RepoResult<()> {
+        let held = self.held.lock().take();
+        let Some((hold, before)) = held else { return Ok(()) };
+        let expired = |text: String| RepoError::new(RepoErrorKind::PauseExpired, text);
+        blocking(move || hold.release().map_err(|error| expired(format!("failed to {error}")))).await?;
+        if self.writers().is_subset(&before) {
+            return Ok(());
+        }
+        Err(expired("a container has started on the volume during the pause".to_owned()))
+    }
+}

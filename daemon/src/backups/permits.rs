@@ -1,0 +1,123 @@
+//! Opens the repositories of a job, without the secrets of their targets.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use skep_backup::{Repository, RepositoryKey, S3Request, S3Signer, S3Storage, Storage, StoredObject};
+use skep_proto::pb::backup_agent_client::BackupAgentClient;
+use skep_proto::pb::{self, BackupJobKind, TargetMethod};
+use tokio::time::sleep;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use super::targets::check_writer;
+use super::{RepoResult, Targets, refused};
+
+/// Delay before a call to the leader is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Asks the leader for the permits of one job in one target.
+#[derive(Clone)]
+struct Permits {
+    targets: Targets,
+    job: String,
+    target: String,
+}
+
+/// A storage that this node reaches by itself, but changes only with a permit.
+struct FencedStorage {
+    permits: Permits,
+    inner: Arc<dyn Storage>,
+}
+
+impl Targets {
+    /// Repeats a call until a leader answers or refuses it.
+    pub(super) async fn ask<T, F>(&self, call: impl Fn(BackupAgentClient<Channel>) -> F) -> RepoResult<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let mut sessions = self.sessions.clone();
+        loop {
+            let channel = sessions.borrow_and_update().1.clone();
+            if let Some(channel) = channel {
+                tokio::select! {
+                    result = call(BackupAgentClient::new(channel)) => match result {
+                        Ok(reply) => return Ok(reply.into_inner()),
+                        Err(status) if status.code() == Code::FailedPrecondition => return Err(refused(status.message())),
+                        Err(status) => tracing::debug!(%status, "the leader does not answer a backup job; will try again"),
+                    },
+                    _ = sessions.changed() => {}
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Opens a repository of a job. Unless the job only reads, this swarm must be the writer of the target.
+    pub(super) async fn open(&self, job: &pb::BackupJob, backup: &str, place: &pb::JobRepository) -> RepoResult<Repository> {
+        if !place.error.is_empty() {
+            return Err(refused(place.error.clone()));
+        }
+        let target = place.target.clone().unwrap_or_default();
+        let path = target.repository_path(backup);
+        let permits = Permits { targets: self.clone(), job: job.id.clone(), target: target.name.clone() };
+        let request = &permits.request(TargetMethod::Get, &path);
+        let grant = self.ask(|mut client| async move { client.get_repository_key(request.clone()).await }).await?;
+        let storage: Arc<dyn Storage> = if target.is_nodes() || target.is_folder() {
+            Arc::new(FencedStorage { inner: self.storage(&target, &place.holder, &path).await?, permits })
+        } else {
+            Arc::new(S3Storage::new(Arc::new(permits), Arc::clone(&self.web)))
+        };
+        if job.kind() != BackupJobKind::Restore && target.is_active() {
+            check_writer(Arc::clone(&storage), &target).await?;
+        }
+        Ok(Repository::new(storage, &path, RepositoryKey::from_bytes(&grant.key)?))
+    }
+}
+
+impl Permits {
+    fn request(&self, method: TargetMethod, path: &str) -> pb::RepositoryRequest {
+        let Self { job, target, .. } = self.clone();
+        pb::RepositoryRequest { job, target, path: path.to_owned(), method: method.into(), page: None }
+    }
+
+    async fn get(&self, request: &pb::RepositoryRequest) -> RepoResult<String> {
+        Ok(self.targets.ask(|mut client| async move { client.get_target_permit(request.clone()).await }).await?.url)
+    }
+}
+
+#[tonic::async_trait]
+impl S3Signer for Permits {
+    async fn sign(&self, request: &S3Request) -> RepoResult<String> {
+        let (method, page) = match request {
+            S3Request::Get(_) => (TargetMethod::Get, None),
+            S3Request::List { token, .. } => (TargetMethod::List, token.clone()),
+            S3Request::Put(_) => (TargetMethod::Put, None),
+            S3Request::Delete(_) => (TargetMethod::Delete, None),
+        };
+        self.get(&pb::RepositoryRequest { page, ..self.request(method, request.name()) }).await
+    }
+}
+
+#[tonic::async_trait]
+impl Storage for FencedStorage {
+    async fn put(&self, name: &str, data: Bytes) -> RepoResult<()> {
+        self.permits.get(&self.permits.request(TargetMethod::Put, name)).await?;
+        self.inner.put(name, data).await
+    }
+
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> RepoResult<Bytes> {
+        self.inner.get(name, range).await
+    }
+
+    async fn list(&self, folder: &str) -> RepoResult<Vec<StoredObject>> {
+        self.inner.list(folder).await
+    }
+
+    async fn delete(&self, name: &str) -> RepoResult<()> {
+        self.permits.get(&self.permits.request(TargetMethod::Delete, name)).await?;
+        self.inner.delete(name).await
+    }
+}

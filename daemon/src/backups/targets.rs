@@ -1,0 +1,186 @@
+//! Opens backup targets with their secrets, for the manager of this node.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::StreamExt;
+use skep_backup::{
+    FolderStorage, Meter, RepoErrorKind, Repository, RepositoryKey, S3Bucket, S3Credentials, S3Location, S3Request,
+    S3Storage, Storage, probe, retrying,
+};
+use skep_common::web::WebClient;
+use skep_image::registry::PooledWebClient;
+use skep_manager::store::run::TargetAccess;
+use skep_proto::pb::{self, TargetMethod};
+use tokio::sync::watch;
+use tokio_util::io::{ReaderStream, SyncIoBridge};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
+
+use super::listing::describe;
+use super::{RepoResult, refused};
+
+/// Size of the parts of an export. The reader of the repository waits while one is unsent.
+const PART_BYTES: usize = 256 << 10;
+
+/// The number of the agent's newest session, and its connection to the leader while it lasts.
+pub(crate) type Sessions = watch::Receiver<(u64, Option<Channel>)>;
+
+/// The ways from this node to the targets.
+#[derive(Clone, Debug)]
+pub(crate) struct Targets {
+    pub(super) web: Arc<dyn WebClient>,
+    pub(super) sessions: Sessions,
+}
+
+fn bucket(target: &pb::BackupTarget) -> RepoResult<S3Bucket> {
+    let pb::BackupSecrets { access_key, secret_key, session_token, .. } = target.secrets.clone().unwrap_or_default();
+    let session_token = Some(session_token).filter(|token| !token.is_empty());
+    let credentials = S3Credentials { access_key, secret_key, session_token, region: None, endpoint: None };
+    S3Bucket::new(S3Location::parse(&target.location, &credentials)?, &credentials)
+}
+
+fn recovery_key(target: &pb::BackupTarget) -> &str {
+    target.secrets.as_ref().map_or("", |secrets| &secrets.recovery_key)
+}
+
+async fn repository_key(target: &pb::BackupTarget, path: &str) -> RepoResult<RepositoryKey> {
+    RepositoryKey::derive(recovery_key(target), target.prefix.as_bytes(), path).await
+}
+
+/// Fails unless the target names this swarm as its writer.
+pub(super) async fn check_writer(storage: Arc<dyn Storage>, target: &pb::BackupTarget) -> RepoResult<()> {
+    if target.is_nodes() {
+        return Ok(());
+    }
+    let problem = match retrying(storage).get(&target.writer_path(), None).await {
+        Ok(text) if text == target.writer.as_bytes() => return Ok(()),
+        Ok(_) => "a restored swarm has taken it over; if that swarm is gone",
+        Err(error) if error.kind() == RepoErrorKind::NotFound => "the files of this swarm are gone from it; to begin anew",
+        Err(error) => return Err(error),
+    };
+    Err(refused(format!("{problem}, run `skep backup-target resume {}`", target.name)))
+}
+
+impl Targets {
+    pub(crate) fn new(sessions: Sessions) -> Self {
+        Self { web: Arc::new(PooledWebClient::default()), sessions }
+    }
+
+    /// Opens a target. `holder` and the repository's `path` count only for the target `nodes`.
+    pub(super) async fn storage(&self, target: &pb::BackupTarget, holder: &[u8], path: &str) -> RepoResult<Arc<dyn Storage>> {
+        if target.is_nodes() {
+            self.on_node(holder, path).await
+        } else if target.is_folder() {
+            Ok(Arc::new(FolderStorage::new(target.location.clone().into())))
+        } else {
+            Ok(Arc::new(S3Storage::new(Arc::new(bucket(target)?), Arc::clone(&self.web))))
+        }
+    }
+
+    async fn on_node(&self, _holder: &[u8], _path: &str) -> RepoResult<Arc<dyn Storage>> {
+        Err(refused("this node cannot reach snapshots on other nodes"))
+    }
+
+    async fn repository(&self, target: &pb::BackupTarget, volume: &pb::VolumeBackup) -> RepoResult<Repository> {
+        let path = target.repository_path(&volume.name);
+        let holder = volume.status(&target.name).map_or(&[][..], |status| &status.holder);
+        let storage = self.storage(target, holder, &path).await?;
+        Ok(Repository::new(storage, &path, repository_key(target, &path).await?))
+    }
+
+    async fn become_writer(&self, target: &pb::BackupTarget) -> RepoResult<()> {
+        let storage = self.storage(target, &[], "").await?;
+        probe(Arc::clone(&storage)).await?;
+        let state = format!("{}/cluster", target.prefix);
+        let earlier = Repository::with_password(Arc::clone(&storage), &state, recovery_key(target)).await;
+        if earlier.is_err_and(|error| error.kind() == RepoErrorKind::WrongKey) {
+            return Err(refused("it has backups of this swarm with another recovery key; give that key with --key-file"));
+        }
+        retrying(Arc::clone(&storage)).put(&target.writer_path(), Bytes::from(target.writer.clone())).await?;
+        check_writer(storage, target).await
+    }
+
+    async fn test_credentials(&self, target: &pb::BackupTarget) -> RepoResult<()> {
+        let storage = self.storage(target, &[], "").await?;
+        if target.is_active() && !target.is_folder() {
+            return probe(storage).await;
+        }
+        retrying(storage).get(&target.writer_path(), None).await.map(drop)
+    }
+}
+
+#[tonic::async_trait]
+impl TargetAccess for Targets {
+    async fn claim(&self, target: &pb::BackupTarget) -> Result<(), String> {
+        if target.is_nodes() { Ok(()) } else { self.become_writer(target).await.map_err(|error| error.to_string()) }
+    }
+
+    async fn test(&self, target: &pb::BackupTarget) -> Result<(), String> {
+        if target.is_nodes() { Ok(()) } else { self.test_credentials(target).await.map_err(|error| error.to_string()) }
+    }
+
+    async fn key(&self, target: &pb::BackupTarget, path: &str) -> Result<Vec<u8>, String> {
+        repository_key(target, path).await.map(|key| key.to_bytes()).map_err(|error| error.to_string())
+    }
+
+    async fn sign(&self, target: &pb::BackupTarget, request: &pb::RepositoryRequest) -> Result<String, String> {
+        if target.is_nodes() || target.is_folder() {
+            return Ok(String::new());
+        }
+        let name = request.path.clone();
+        let request = match request.method() {
+            TargetMethod::Get => S3Request::Get(name),
+            TargetMethod::List => S3Request::List { folder: name, token: request.page.clone() },
+            TargetMethod::Put => S3Request::Put(name),
+            TargetMethod::Delete => S3Request::Delete(name),
+        };
+        bucket(target).and_then(|bucket| bucket.url(&request)).map_err(|error| error.to_string())
+    }
+
+    async fn list(&self, target: &pb::BackupTarget, volume: &pb::VolumeBackup) -> pb::VolumeSnapshots {
+        let mut found = pb::VolumeSnapshots::default();
+        let has_saved = volume.status(&target.name).is_some_and(|status| status.saved_at > 0);
+        if target.is_nodes() && !has_saved {
+            return found;
+        }
+        let place = format!("volume {} in target {}", volume.volume, target.name);
+        match async { self.repository(target, volume).await?.snapshots().await }.await {
+            Ok(list) => {
+                found.errors.extend(list.damaged.iter().map(|id| format!("{place}: snapshot {} is damaged", id.short())));
+                if has_saved && list.snapshots.is_empty() {
+                    found.errors.push(format!("{place}: its snapshots are gone"));
+                }
+                found.snapshots.extend(list.snapshots.iter().map(|info| pb::VolumeSnapshot {
+                    volume: volume.volume.clone(),
+                    backup: volume.name.clone(),
+                    target: target.name.clone(),
+                    repository: target.repository_path(&volume.name),
+                    ..describe(info)
+                }));
+            }
+            Err(error) if error.kind() == RepoErrorKind::NotFound && !has_saved => {}
+            Err(error) => found.errors.push(format!("{place}: {error}")),
+        }
+        found
+    }
+
+    fn export(&self, target: pb::BackupTarget, volume: pb::VolumeBackup, id: String) -> BoxStream<'static, Result<pb::ExportPart, String>> {
+        let (writer, reader) = tokio::io::duplex(PART_BYTES);
+        let targets = self.clone();
+        let writing = AbortOnDropHandle::new(tokio::spawn(async move {
+            let repository = targets.repository(&target, &volume).await?;
+            repository.export(id.parse()?, Box::new(SyncIoBridge::new(writer)), &Meter::default()).await
+        }));
+        let parts = ReaderStream::with_capacity(reader, PART_BYTES).map(|read| match read {
+            Ok(data) => Ok(pb::ExportPart { data: data.into(), is_last: false }),
+            Err(error) => Err(error.to_string()),
+        });
+        let end = async move {
+            let written: RepoResult<()> = writing.await.unwrap_or_else(|error| Err(refused(error.to_string())));
+            written.map(|()| pb::ExportPart { data: Vec::new(), is_last: true }).map_err(|error| error.to_string())
+        };
+        parts.chain(stream::once(end)).boxed()
+    }
+}

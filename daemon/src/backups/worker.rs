@@ -1,0 +1,167 @@
+//! Starts and cancels the jobs that the leader lists, and reports on them.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_backup::{Meter, RepoError, retrying};
+use skep_engine::container::Containers;
+use skep_proto::pb::backup_agent_client::BackupAgentClient;
+use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::targets::check_writer;
+use super::{RepoResult, Targets, blocking, local, refused};
+
+/// Interval of reports, and of attempts to get the jobs.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Delay before a manager of an older version is asked again.
+const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
+
+/// A job fails if it reads and sends nothing for this long. A database may need minutes for a checkpoint.
+const STALL_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// The work for the current phase of each job.
+type RunningJobs = BTreeMap<(String, Phase), AbortOnDropHandle<()>>;
+
+/// Does the backup jobs of this node.
+#[derive(Clone, Debug)]
+pub(crate) struct BackupWorker {
+    pub(crate) targets: Targets,
+    pub(crate) containers: Containers,
+}
+
+impl BackupWorker {
+    /// Follows the leader of each session, until the caller drops the future.
+    pub(crate) async fn run(self) {
+        let mut sessions = self.targets.sessions.clone();
+        let mut running = RunningJobs::new();
+        while sessions.has_changed().is_ok() {
+            let channel = sessions.borrow_and_update().1.clone();
+            let Some(channel) = channel else {
+                let _ = sessions.changed().await;
+                continue;
+            };
+            let ended = tokio::select! {
+                ended = self.follow(channel, &mut running) => ended,
+                _ = sessions.changed() => continue,
+            };
+            let is_old = ended.is_err_and(|status| status.code() == Code::Unimplemented);
+            let _ = timeout(if is_old { OLD_MANAGER_DELAY } else { TICK }, sessions.changed()).await;
+        }
+    }
+
+    async fn follow(&self, channel: Channel, running: &mut RunningJobs) -> Result<(), Status> {
+        let mut stream = BackupAgentClient::new(channel).watch_backup_jobs(pb::WatchBackupJobsRequest {}).await?.into_inner();
+        while let Some(pb::BackupJobs { jobs }) = stream.message().await? {
+            running.retain(|(id, phase), _| jobs.iter().any(|job| job.id == *id && job.phase() == *phase));
+            let open = jobs.iter().map(|job| job.id.clone()).collect();
+            if let Err(error) = self.sweep(open).await {
+                tracing::warn!(%error, "the files of an earlier backup job cannot be removed");
+            }
+            for job in jobs.into_iter().filter(|job| matches!(job.phase(), Phase::Running | Phase::Installing)) {
+                let entry = running.entry((job.id.clone(), job.phase()));
+                entry.or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(self.clone().work(job))));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the copies of restores that have ended, and the caches of volumes that are gone.
+    async fn sweep(&self, open: Vec<String>) -> RepoResult<()> {
+        let volumes = self.containers.volumes().clone();
+        blocking(move || {
+            volumes.abandon_restores(&|copy| open.iter().any(|id| copy.starts_with(id))).map_err(local)?;
+            let caches = fs::read_dir(volumes.snapshot_dir()).into_iter().flatten().flatten();
+            let mut unused = caches.filter(|entry| volumes.get(&entry.file_name().to_string_lossy()).is_err());
+            unused.try_for_each(|entry| fs::remove_dir_all(entry.path())).map_err(|error| refused(error.to_string()))
+        })
+        .await
+    }
+
+    async fn work(self, mut job: pb::BackupJob) {
+        let cancel = CancellationToken::new();
+        let meter = Meter::new(cancel.clone());
+        let _cancels = cancel.drop_guard();
+        let report = pb::BackupJobReport { id: job.id.clone(), phase: job.phase, ..Default::default() };
+        job.notices.clear();
+        let result = tokio::select! {
+            result = Box::pin(self.do_phase(&mut job, &meter)) => result,
+            stalled = self.report_progress(&report, &meter) => Err(stalled),
+        };
+        job.error = result.err().map(|error| error.to_string()).unwrap_or_default();
+        for volume in &job.volumes {
+            for error in volume.repositories.iter().map(|it| &it.error).chain([&job.error]).filter(|it| !it.is_empty()) {
+                tracing::warn!(kind = ?job.kind(), volume = ?volume.volume, ?error, "a backup job has failed");
+            }
+        }
+        self.report(&pb::BackupJobReport { result: Some(job), done_bytes: meter.bytes(), ..report }).await;
+    }
+
+    async fn do_phase(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
+        match Kind::try_from(job.kind) {
+            Ok(Kind::Snapshot) => self.snapshot(job, meter).await,
+            Ok(Kind::Check) => self.check(job, meter).await,
+            Ok(Kind::Restore) if job.phase() == Phase::Running => self.download(job, meter).await,
+            Ok(Kind::Restore) => self.install(job).await,
+            Ok(Kind::Probe) => self.probe(job).await,
+            Err(_) => Err(refused("the node does not know this kind of job; upgrade it")),
+        }
+    }
+
+    async fn report(&self, report: &pb::BackupJobReport) {
+        let sent = self.targets.ask(|mut client| async move { client.report_backup_job(report.clone()).await });
+        if let Err(error) = sent.await {
+            tracing::debug!(%error, "the leader does not accept the report on a backup job");
+        }
+    }
+
+    /// Returns only if the job makes no progress.
+    async fn report_progress(&self, report: &pb::BackupJobReport, meter: &Meter) -> RepoError {
+        let mut last = [0; 3];
+        let mut since = Instant::now();
+        while since.elapsed() < STALL_MAX {
+            sleep(TICK).await;
+            self.report(&pb::BackupJobReport { done_bytes: meter.bytes(), ..report.clone() }).await;
+            let now = [meter.bytes(), meter.files(), meter.sent_bytes()];
+            if std::mem::replace(&mut last, now) != now {
+                since = Instant::now();
+            }
+        }
+        refused(format!("it made no progress for {} minutes", STALL_MAX.as_secs() / 60))
+    }
+
+    /// Checks that this node sees the folder in which the leader has just written.
+    async fn probe(&self, job: &mut pb::BackupJob) -> RepoResult<()> {
+        let target = job.volumes.iter().flat_map(|it| &it.repositories).find_map(|it| it.target.clone());
+        let target = target.unwrap_or_default();
+        let host = &job.node_name;
+        let folder = target.location.clone();
+        let storage = self.targets.storage(&target, &[], "").await?;
+        if check_writer(Arc::clone(&storage), &target).await.is_err() {
+            return Err(refused(format!(
+                "node {host} does not see the files that the leader has in {folder}; mount the same share there on \
+                 all nodes, or use S3 or the target `nodes`"
+            )));
+        }
+        let storage = retrying(storage);
+        let name = format!("{}/probe-{}", target.prefix, job.id);
+        let written = storage.put(&name, target.writer.clone().into()).await;
+        written.and(storage.delete(&name).await).map_err(|error| refused(format!("on node {host}: {error}")))?;
+        let warning = format!("{folder} is on the same disk as the volumes of node {host}, and would be lost with them");
+        let own = self.containers.volumes().snapshot_dir();
+        let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+        if blocking(move || Ok(own.parent().and_then(device) == device(Path::new(&folder)))).await? {
+            job.notices.push(warning);
+        }
+        Ok(())
+    }
+}
