@@ -131,7 +131,8 @@ pub(crate) async fn run(daemon: &Daemon, command: TargetCommand) -> anyhow::Resu
         TargetCommand::Rm { force, names } => {
             let mut errors = Vec::new();
             for name in names {
-                match daemon.backups().remove_backup_target(pb::BackupTargetRequest { name: name.clone(), force }).await {
+                match daemon.backups().remove_backup_target(pb::BackupTargetRequest { name: name.clone(), force }).await
+                {
                     Ok(_) => print(&format!("{name}\n"))?,
                     Err(status) => errors.push(status.into()),
                 }
@@ -155,7 +156,9 @@ async fn add(daemon: &Daemon, flags: &NewTargetFlags) -> anyhow::Result<()> {
     let added = daemon.backups().add_backup_target(request).await;
     let is_unsure = |code| matches!(code, Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal);
     if key_file.is_none() && added.as_ref().is_err_and(|status| is_unsure(status.code())) {
-        print_to_stderr(&format!("If this command has added target {name} despite the error, its recovery key is {key}"))?;
+        print_to_stderr(&format!(
+            "If this command has added target {name} despite the error, its recovery key is {key}"
+        ))?;
     }
     let mut added = added?.into_inner();
     let has_new_key = added.is_new && key_file.is_none();
@@ -196,7 +199,8 @@ fn row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> Row {
     let saved = wanted.iter().filter(|(_, status)| is_current(status)).count();
     let state = target.state.clone().unwrap_or_default();
     let mut errors = wanted.iter().flat_map(|(volume, it)| [(volume, &it.error), (volume, &it.check_error)]);
-    let error = errors.find(|(_, error)| !error.is_empty()).map_or(state.error, |(volume, error)| format!("{volume}: {error}"));
+    let error =
+        errors.find(|(_, error)| !error.is_empty()).map_or(state.error, |(volume, error)| format!("{volume}: {error}"));
     Row::new(json!({
         "Name": target.name,
         "Target": target.location,

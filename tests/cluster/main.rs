@@ -53,6 +53,7 @@ mod rights;
 mod rollbacks;
 mod routes;
 mod services;
+mod snapshots;
 mod ssh;
 mod stack_sources;
 mod stacks;

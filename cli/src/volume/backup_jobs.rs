@@ -81,7 +81,9 @@ pub(crate) async fn follow(daemon: &Daemon, jobs: &mut [pb::BackupJob], is_quiet
     show_notices(jobs.iter().flat_map(|job| &job.notices).filter(|notice| !early.contains(notice)))?;
     jobs.iter().try_for_each(|job| print(&results(job, is_quiet)))?;
     let failed = jobs.iter().filter(|job| job.phase() == Phase::Failed);
-    all(failed.map(|job| anyhow!("{} {}: {}", verb(job), subject(job), job.error.replace(char::is_control, " "))).collect())
+    all(failed
+        .map(|job| anyhow!("{} {}: {}", verb(job), subject(job), job.error.replace(char::is_control, " ")))
+        .collect())
 }
 
 fn verb(job: &pb::BackupJob) -> &'static str {
@@ -123,12 +125,15 @@ fn line(job: &pb::BackupJob) -> String {
 fn results(job: &pb::BackupJob, is_quiet: bool) -> String {
     let mut text = String::new();
     for pb::BackupJobVolume { volume, repositories, .. } in &job.volumes {
-        for done in repositories.iter().filter(|it| it.error.is_empty() && (job.error.is_empty() || it.size_bytes > 0)) {
+        for done in repositories.iter().filter(|it| it.error.is_empty() && (job.error.is_empty() || it.size_bytes > 0))
+        {
             let [size, added] = [done.size_bytes, done.added_bytes].map(decimal_size);
             let target = done.target_name();
             text += &match job.kind() {
                 Kind::Snapshot if is_quiet => format!("{:.8}\n", done.snapshot),
-                Kind::Snapshot => format!("{volume}: snapshot {:.8} in {target} has {size}, and added {added}\n", done.snapshot),
+                Kind::Snapshot => {
+                    format!("{volume}: snapshot {:.8} in {target} has {size}, and added {added}\n", done.snapshot)
+                }
                 Kind::Check if !is_quiet => format!("{volume}: all {size} in {target} are intact\n"),
                 _ => String::new(),
             };

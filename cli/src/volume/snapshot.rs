@@ -143,14 +143,18 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
         SnapshotCommand::Ls { volume, place, list } => {
             let filters = list.filters(&["id", "volume"])?;
             let found = client.list_snapshots(place.selector(volume, None)).await?.into_inner();
-            let wanted = found.snapshots.iter().filter(|it| filters.is_prefix("id", &it.id) && filters.is_prefix("volume", &it.volume));
+            let wanted = found
+                .snapshots
+                .iter()
+                .filter(|it| filters.is_prefix("id", &it.id) && filters.is_prefix("volume", &it.volume));
             list.show_whole(&Listing { columns: &COLUMNS, rows: wanted.map(row).collect(), id_field: "ID" })?;
             all(found.errors.iter().map(|error| anyhow!("list the snapshots of {error}")).collect())?;
         }
         SnapshotCommand::Restore { snapshot: SnapshotFlags { volume, id, place }, to, name, wait: flags } => {
             let to = resolve_self(daemon, &to.unwrap_or_default()).await?;
             let snapshot = Some(place.selector(Some(volume), id));
-            let request = pb::RestoreSnapshotRequest { snapshot, to, name: name.unwrap_or_default() };
+            let request =
+                pb::RestoreSnapshotRequest { snapshot, to, name: name.unwrap_or_default(), ..Default::default() };
             wait(daemon, client.restore_snapshot(request), &flags).await?;
         }
     }

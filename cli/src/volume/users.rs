@@ -50,7 +50,9 @@ pub(super) async fn wait_until_stable(daemon: &Daemon, name: &str, event: &str) 
             let is_over = progress.ended - progress.done > ended_before || begun.elapsed() > RETRY_TIME_MAX;
             if let Some(slot) = others.iter().find(|slot| is_over && !slot.error.is_empty()) {
                 let why = slot.error.replace(char::is_control, " ");
-                bail!("start service {name} after the {event}: {why}; the {event} is complete, see `skep service logs {name}`");
+                bail!(
+                    "start service {name} after the {event}: {why}; the {event} is complete, see `skep service logs {name}`"
+                );
             }
         }
         sleep(POLL_EVERY).await;

@@ -56,21 +56,26 @@ pub(super) async fn start(
     let below = root_of_archive(containers, &task, &mount, text);
     let spec = ExecSpec { command: ["/bin/sh", "-c", text].map(str::to_owned).into(), ..ExecSpec::default() };
     let id = ContainerId::new(task.id.clone()).map_err(refused)?;
-    let running = containers.runtime().exec(&id, spec, StreamSelection { stdin: false, stdout: true, stderr: true }).await;
+    let running =
+        containers.runtime().exec(&id, spec, StreamSelection { stdin: false, stdout: true, stderr: true }).await;
     let RunningExec { pid, streams, exit, .. } = running.map_err(local)?;
     let command = TarCommand { pid, exit: exit.clone() };
     let errors = blocking_file(streams.stderr)?;
     let messages = thread::Builder::new().name("tar-command".to_owned()).spawn(move || last_words(errors)).ok();
-    let stream = Box::new(TarOutput { output: blocking_file(streams.stdout)?, messages, exit, runtime: Handle::current() });
+    let stream =
+        Box::new(TarOutput { output: blocking_file(streams.stdout)?, messages, exit, runtime: Handle::current() });
     Ok(Some((CaptureSource::Tar { stream, volume: volume.path.clone(), below }, command)))
 }
 
 /// Returns the folder of the volume that the archive stands for. That is the mounted folder, but
 /// `pg_basebackup` prints the folder `PGDATA`.
 fn root_of_archive(containers: &Containers, task: &ContainerDetails, mount: &VolumeMount, command: &str) -> PathBuf {
-    let of_image = containers.runtime().images().get(&task.image_id).map(|it| it.config.env.clone()).unwrap_or_default();
+    let of_image =
+        containers.runtime().images().get(&task.image_id).map(|it| it.config.env.clone()).unwrap_or_default();
     let data = of_image.iter().chain(&task.config.spec.env).rev().find_map(|it| it.strip_prefix("PGDATA="));
-    let inner = data.filter(|_| command.contains("pg_basebackup")).and_then(|it| Path::new(it).strip_prefix(&mount.target).ok());
+    let inner = data
+        .filter(|_| command.contains("pg_basebackup"))
+        .and_then(|it| Path::new(it).strip_prefix(&mount.target).ok());
     Path::new(&mount.subpath).components().chain(inner.into_iter().flat_map(Path::components)).collect()
 }
 

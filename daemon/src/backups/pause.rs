@@ -28,7 +28,8 @@ impl WriterPause {
     }
 
     fn writers(&self) -> Starts {
-        let writes = |mount: &MountPoint| mount.is_writable && self.directories.iter().any(|it| mount.source.starts_with(it));
+        let writes =
+            |mount: &MountPoint| mount.is_writable && self.directories.iter().any(|it| mount.source.starts_with(it));
         let is_writer = |it: &ContainerDetails| it.started_ns > 0 && it.mounts.iter().any(writes);
         self.containers.list().into_iter().filter(is_writer).map(|it| (it.id, it.started_ns)).collect()
     }

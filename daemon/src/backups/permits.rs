@@ -56,7 +56,12 @@ impl Targets {
     }
 
     /// Opens a repository of a job. Unless the job only reads, this swarm must be the writer of the target.
-    pub(super) async fn open(&self, job: &pb::BackupJob, backup: &str, place: &pb::JobRepository) -> RepoResult<Repository> {
+    pub(super) async fn open(
+        &self,
+        job: &pb::BackupJob,
+        backup: &str,
+        place: &pb::JobRepository,
+    ) -> RepoResult<Repository> {
         if !place.error.is_empty() {
             return Err(refused(place.error.clone()));
         }

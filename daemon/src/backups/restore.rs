@@ -50,7 +50,8 @@ impl RestoredCopy {
         volumes.check_replaceable(self.name()).map_err(local)?;
         let users = volumes.get(self.name()).map(|volume| volume.users).unwrap_or_default();
         for user in users.iter().filter_map(|id| self.containers.get(id).ok()) {
-            let runs = matches!(user.state, ContainerState::Running | ContainerState::Paused | ContainerState::Restarting);
+            let runs =
+                matches!(user.state, ContainerState::Running | ContainerState::Paused | ContainerState::Restarting);
             let is_task = user.config.spec.labels.keys().any(|key| key.starts_with("com.docker.swarm."));
             if runs && !(is_task && allows_tasks) {
                 return Err(refused(format!("container {} uses volume {}; stop it first", user.name, self.name())));
@@ -64,7 +65,8 @@ impl RestoredCopy {
         let mut labels = self.order.labels.clone();
         if self.is_anonymous() {
             let turn = anonymous_volumes(volumes, &labels).last().map_or(0, |(turn, _)| *turn) + 1;
-            let own = [(ANONYMOUS, String::new()), (TURN, turn.to_string()), ("skep.kept.initial-files", "written".into())];
+            let own =
+                [(ANONYMOUS, String::new()), (TURN, turn.to_string()), ("skep.kept.initial-files", "written".into())];
             labels.extend(own.map(|(key, value)| (key.to_owned(), value)));
         }
         volumes.complete_restore(&self.copy, labels).map_err(local)
@@ -83,7 +85,8 @@ impl RestoredCopy {
             let id = volumes.fingerprints().of_location(Path::new(&self.order.source));
             return Ok((id.map_err(|error| refused(error.to_string()))?.get(), all.next_back()));
         }
-        let identity = volumes.identity(self.name()).map_err(local)?.ok_or_else(|| refused("the restored copy is gone"))?;
+        let identity =
+            volumes.identity(self.name()).map_err(local)?.ok_or_else(|| refused("the restored copy is gone"))?;
         Ok((identity.id.get(), volumes.get(&kept).ok().map(|volume| volume.name)))
     }
 }
@@ -93,7 +96,11 @@ impl BackupWorker {
     async fn copies(&self, job: &pb::BackupJob, allows_tasks: bool) -> RepoResult<Vec<RestoredCopy>> {
         let mut all = Vec::new();
         for (position, order) in job.volumes.iter().cloned().enumerate() {
-            all.push(RestoredCopy { containers: self.containers.clone(), copy: format!("{}-{position}", job.id), order });
+            all.push(RestoredCopy {
+                containers: self.containers.clone(),
+                copy: format!("{}-{position}", job.id),
+                order,
+            });
         }
         blocking(move || all.into_iter().map(|copy| copy.check(allows_tasks).map(|()| copy)).collect()).await
     }
@@ -104,11 +111,15 @@ impl BackupWorker {
             let place = copy.order.repositories.first().cloned().unwrap_or_default();
             let volumes = self.containers.volumes().clone();
             let name = copy.copy.clone();
-            let begin = move || Ok((volumes.begin_restore(&name).map_err(local)?, volumes.room_bytes().map_err(local)?));
+            let begin =
+                move || Ok((volumes.begin_restore(&name).map_err(local)?, volumes.room_bytes().map_err(local)?));
             let (Some(directory), free) = blocking(begin).await? else { continue };
             if place.size_bytes > free {
                 let [needed, free] = [place.size_bytes, free].map(|bytes| bytes / 1_000_000);
-                return Err(refused(format!("it needs {needed} MB, but node {} has only {free} MB free", job.node_name)));
+                return Err(refused(format!(
+                    "it needs {needed} MB, but node {} has only {free} MB free",
+                    job.node_name
+                )));
             }
             let repository = self.targets.open(job, &copy.order.backup, &place).await?;
             repository.restore(place.snapshot.parse()?, &directory, meter).await?;
@@ -123,7 +134,8 @@ impl BackupWorker {
         let installed: Vec<_> = blocking(move || copies.iter().map(RestoredCopy::install).collect()).await?;
         for (volume, (id, kept)) in job.volumes.iter_mut().zip(installed) {
             volume.data_id = id;
-            job.notices.extend(kept.map(|name| format!("node {} keeps the replaced files in volume {name}", job.node_name)));
+            job.notices
+                .extend(kept.map(|name| format!("node {} keeps the replaced files in volume {name}", job.node_name)));
         }
         Ok(())
     }

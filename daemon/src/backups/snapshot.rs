@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use skep_backup::{CaptureRequest, CaptureSource, CaptureVolume, CheckOptions, ContentId, Meter, Pause, Repository, capture};
+use skep_backup::{
+    CaptureRequest, CaptureSource, CaptureVolume, CheckOptions, ContentId, Meter, Pause, RepoError, RepoErrorKind,
+    Repository, capture,
+};
 use skep_engine::volume::{Volume, Volumes};
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, Retention};
 use skep_proto::model::data::image_volume_path;
@@ -27,7 +30,12 @@ fn find(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResult<Volume> {
     let gone = || refused(format!("the data of volume {} is no longer on this node", wanted.volume));
     if image_volume_path(&wanted.source).is_some() {
         let all = anonymous_volumes(volumes, &wanted.labels);
-        return all.into_iter().rev().map(|(_, volume)| volume).find(|it| volumes.has_kept_data(&it.name)).ok_or_else(gone);
+        return all
+            .into_iter()
+            .rev()
+            .map(|(_, volume)| volume)
+            .find(|it| volumes.has_kept_data(&it.name))
+            .ok_or_else(gone);
     }
     let volume = volumes.get(&wanted.source).map_err(|_| gone())?;
     if !volume.options.is_empty() {
@@ -37,10 +45,20 @@ fn find(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResult<Volume> {
     if identity.is_some_and(|it| it.id.get() == wanted.data_id) && !volume.is_old() { Ok(volume) } else { Err(gone()) }
 }
 
+fn with_remedy(error: RepoError) -> RepoError {
+    let remedy = match error.kind() {
+        RepoErrorKind::PauseExpired => "raise max_pause",
+        RepoErrorKind::SpoolFull => "free some space",
+        _ => return error,
+    };
+    refused(format!("{error}; {remedy}, or set tar_command or `mode: live` in x-skep.backup"))
+}
+
 /// Forgets the snapshots that no rule keeps.
 async fn expire(repository: &Repository, keep: Retention, newest: ContentId) -> RepoResult<()> {
     let snapshots: Vec<_> = repository.snapshots().await?.snapshots.iter().map(describe).collect();
-    let mut expired = keep.expired(&snapshots).iter().map(|it| it.id.parse()).collect::<RepoResult<Vec<ContentId>>>()?;
+    let mut expired =
+        keep.expired(&snapshots).iter().map(|it| it.id.parse()).collect::<RepoResult<Vec<ContentId>>>()?;
     expired.retain(|id| *id != newest);
     if expired.is_empty() { Ok(()) } else { repository.forget(&expired).await }
 }
@@ -51,7 +69,8 @@ impl BackupWorker {
         let order = job.clone();
         let mut opening = Vec::new();
         for volume in &order.volumes {
-            let places: Vec<_> = volume.repositories.iter().map(|it| self.targets.open(&order, &volume.backup, it)).collect();
+            let places: Vec<_> =
+                volume.repositories.iter().map(|it| self.targets.open(&order, &volume.backup, it)).collect();
             opening.push(join_all(places));
         }
         let opened = join_all(opening).await;
@@ -81,7 +100,8 @@ impl BackupWorker {
             let volume = blocking(move || find(&volumes, &asked)).await?;
             let mut source = CaptureSource::Directory(volume.path.clone());
             if let CaptureMode::Command(text) = &policy.mode
-                && let Some((output, command)) = command::start(&self.containers, &volume, &wanted.service, text).await?
+                && let Some((output, command)) =
+                    command::start(&self.containers, &volume, &wanted.service, text).await?
             {
                 source = output;
                 commands.push(command);
@@ -90,7 +110,12 @@ impl BackupWorker {
                 limit = limit.max(policy.max_pause);
             }
             let work = self.containers.volumes().snapshot_dir().join(&volume.name);
-            request.volumes.push(CaptureVolume { source, repositories: repositories.clone(), tags: tags(job, wanted), work });
+            request.volumes.push(CaptureVolume {
+                source,
+                repositories: repositories.clone(),
+                tags: tags(job, wanted),
+                work,
+            });
         }
         if request.volumes.is_empty() {
             return Ok(());
@@ -99,7 +124,7 @@ impl BackupWorker {
             let pause: Arc<dyn Pause> = Arc::new(WriterPause::new(self.containers.clone(), paused, limit));
             request.pause = Some(pause);
         }
-        let report = capture(request, meter).await?;
+        let report = capture(request, meter).await.map_err(with_remedy)?;
         job.pause_ms = millis(report.pause);
         let results: Vec<_> = report.snapshots.into_iter().flatten().zip(repositories.concat()).collect();
         for (place, (result, repository)) in open_places(&mut job.volumes).into_iter().zip(results) {
@@ -135,7 +160,12 @@ fn open_places(volumes: &mut [pb::BackupJobVolume]) -> Vec<&mut pb::JobRepositor
     volumes.iter_mut().flat_map(|it| &mut it.repositories).filter(|it| it.error.is_empty()).collect()
 }
 
-async fn check_one(repository: &Repository, place: &mut pb::JobRepository, prunes: bool, meter: &Meter) -> RepoResult<()> {
+async fn check_one(
+    repository: &Repository,
+    place: &mut pb::JobRepository,
+    prunes: bool,
+    meter: &Meter,
+) -> RepoResult<()> {
     let is_active = place.target.as_ref().is_some_and(pb::BackupTarget::is_active);
     let parts = if place.check_part == 0 { 1 } else { CHECK_PARTS };
     let options = CheckOptions { part: place.check_part, parts, record_damage: is_active };

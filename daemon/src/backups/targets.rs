@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream};
 use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
 use skep_backup::{
     FolderStorage, Meter, RepoErrorKind, Repository, RepositoryKey, S3Bucket, S3Credentials, S3Location, S3Request,
     S3Storage, Storage, probe, retrying,
@@ -57,7 +57,9 @@ pub(super) async fn check_writer(storage: Arc<dyn Storage>, target: &pb::BackupT
     let problem = match retrying(storage).get(&target.writer_path(), None).await {
         Ok(text) if text == target.writer.as_bytes() => return Ok(()),
         Ok(_) => "a restored swarm has taken it over; if that swarm is gone",
-        Err(error) if error.kind() == RepoErrorKind::NotFound => "the files of this swarm are gone from it; to begin anew",
+        Err(error) if error.kind() == RepoErrorKind::NotFound => {
+            "the files of this swarm are gone from it; to begin anew"
+        }
         Err(error) => return Err(error),
     };
     Err(refused(format!("{problem}, run `skep backup-target resume {}`", target.name)))
@@ -69,7 +71,12 @@ impl Targets {
     }
 
     /// Opens a target. `holder` and the repository's `path` count only for the target `nodes`.
-    pub(super) async fn storage(&self, target: &pb::BackupTarget, holder: &[u8], path: &str) -> RepoResult<Arc<dyn Storage>> {
+    pub(super) async fn storage(
+        &self,
+        target: &pb::BackupTarget,
+        holder: &[u8],
+        path: &str,
+    ) -> RepoResult<Arc<dyn Storage>> {
         if target.is_nodes() {
             self.on_node(holder, path).await
         } else if target.is_folder() {
@@ -96,7 +103,9 @@ impl Targets {
         let state = format!("{}/cluster", target.prefix);
         let earlier = Repository::with_password(Arc::clone(&storage), &state, recovery_key(target)).await;
         if earlier.is_err_and(|error| error.kind() == RepoErrorKind::WrongKey) {
-            return Err(refused("it has backups of this swarm with another recovery key; give that key with --key-file"));
+            return Err(refused(
+                "it has backups of this swarm with another recovery key; give that key with --key-file",
+            ));
         }
         retrying(Arc::clone(&storage)).put(&target.writer_path(), Bytes::from(target.writer.clone())).await?;
         check_writer(storage, target).await
@@ -148,7 +157,9 @@ impl TargetAccess for Targets {
         let place = format!("volume {} in target {}", volume.volume, target.name);
         match async { self.repository(target, volume).await?.snapshots().await }.await {
             Ok(list) => {
-                found.errors.extend(list.damaged.iter().map(|id| format!("{place}: snapshot {} is damaged", id.short())));
+                found
+                    .errors
+                    .extend(list.damaged.iter().map(|id| format!("{place}: snapshot {} is damaged", id.short())));
                 if has_saved && list.snapshots.is_empty() {
                     found.errors.push(format!("{place}: its snapshots are gone"));
                 }
@@ -166,7 +177,12 @@ impl TargetAccess for Targets {
         found
     }
 
-    fn export(&self, target: pb::BackupTarget, volume: pb::VolumeBackup, id: String) -> BoxStream<'static, Result<pb::ExportPart, String>> {
+    fn export(
+        &self,
+        target: pb::BackupTarget,
+        volume: pb::VolumeBackup,
+        id: String,
+    ) -> BoxStream<'static, Result<pb::ExportPart, String>> {
         let (writer, reader) = tokio::io::duplex(PART_BYTES);
         let targets = self.clone();
         let writing = AbortOnDropHandle::new(tokio::spawn(async move {

@@ -60,7 +60,8 @@ impl BackupWorker {
     }
 
     async fn follow(&self, channel: Channel, running: &mut RunningJobs) -> Result<(), Status> {
-        let mut stream = BackupAgentClient::new(channel).watch_backup_jobs(pb::WatchBackupJobsRequest {}).await?.into_inner();
+        let mut stream =
+            BackupAgentClient::new(channel).watch_backup_jobs(pb::WatchBackupJobsRequest {}).await?.into_inner();
         while let Some(pb::BackupJobs { jobs }) = stream.message().await? {
             running.retain(|(id, phase), _| jobs.iter().any(|job| job.id == *id && job.phase() == *phase));
             let open = jobs.iter().map(|job| job.id.clone()).collect();
@@ -99,7 +100,8 @@ impl BackupWorker {
         };
         job.error = result.err().map(|error| error.to_string()).unwrap_or_default();
         for volume in &job.volumes {
-            for error in volume.repositories.iter().map(|it| &it.error).chain([&job.error]).filter(|it| !it.is_empty()) {
+            for error in volume.repositories.iter().map(|it| &it.error).chain([&job.error]).filter(|it| !it.is_empty())
+            {
                 tracing::warn!(kind = ?job.kind(), volume = ?volume.volume, ?error, "a backup job has failed");
             }
         }
@@ -156,7 +158,8 @@ impl BackupWorker {
         let name = format!("{}/probe-{}", target.prefix, job.id);
         let written = storage.put(&name, target.writer.clone().into()).await;
         written.and(storage.delete(&name).await).map_err(|error| refused(format!("on node {host}: {error}")))?;
-        let warning = format!("{folder} is on the same disk as the volumes of node {host}, and would be lost with them");
+        let warning =
+            format!("{folder} is on the same disk as the volumes of node {host}, and would be lost with them");
         let own = self.containers.volumes().snapshot_dir();
         let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
         if blocking(move || Ok(own.parent().and_then(device) == device(Path::new(&folder)))).await? {

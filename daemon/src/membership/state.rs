@@ -147,9 +147,9 @@ impl SharedState {
             MembershipState::Locked(locked) => self.gate.close(&locked.refusal()),
             MembershipState::Active(active) => match &active.manager {
                 Some(manager) => {
-manager.store().set_target_access(Arc::new(active.targets.clone()));
-self.gate.open(manager);
-}
+                    manager.store().set_target_access(Arc::new(active.targets.clone()));
+                    self.gate.open(manager);
+                }
                 None => self.gate.close_without_manager(NOT_A_MANAGER),
             },
         }

@@ -1,0 +1,265 @@
+//! Tests snapshots of volumes and their restores with real daemons, and with folders as targets.
+
+use std::fs;
+use std::path::PathBuf;
+
+use crate::support::swarm::Swarm;
+use crate::support::{CommandResult, Machine, SOON, TestNetwork, busybox_tar, can_run, wait_for, wait_for_value};
+
+/// Writes a file at its first start, and copies it at each start.
+const DATABASE: &str = "[ -e /d/rows ] || echo new >/d/rows; cp /d/rows /d/seen; exec sleep 999";
+
+fn skep(machine: &Machine, line: &str) -> CommandResult {
+    machine.skep_during_election(&line.split(' ').collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn assert_has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}
+
+fn add_target(machine: &Machine, name: &str) -> CommandResult {
+    skep(machine, &format!("backup-target add {name} {}", machine.scratch(name).display()))
+}
+
+/// Deploys the service `shop_db`. Its volumes have a policy with these further keys.
+fn deploy(machine: &Machine, script: &str, mounts: &str, keys: &str) -> CommandResult {
+    let policy = format!("{{x-skep: {{backup: {{schedule: '@yearly', {keys}}}}}}}");
+    let text = format!(
+        "services:\n  db:\n    image: tools\n    command: [sh, -c, {:?}]\n    volumes: [{mounts}]\n    \
+         stop_grace_period: 1ms\n    deploy: {{update_config: {{monitor: 1ms}}, restart_policy: {{delay: 1ms}}}}\n\
+         volumes: {{data: {policy}, wal: {policy}, cache: {{x-skep: {{backup: false}}}}}}\n",
+        script.replace('$', "$$")
+    );
+    fs::write(machine.scratch("compose.yaml"), text).unwrap();
+    skep(machine, &format!("stack deploy -c {} shop", machine.scratch("compose.yaml").display()))
+}
+
+/// Returns a swarm of one node with the target `safe`.
+fn single(network: &TestNetwork) -> Machine {
+    let machine = network.machine();
+    machine.init();
+    machine.import_busybox("tools");
+    add_target(&machine, "safe").ok();
+    machine
+}
+
+fn file(machine: &Machine, volume: &str, name: &str) -> PathBuf {
+    machine.data_dir().join("volumes").join(volume).join("_data").join(name)
+}
+
+fn read(machine: &Machine, volume: &str, name: &str) -> String {
+    fs::read_to_string(file(machine, volume, name)).unwrap_or_default().trim().to_owned()
+}
+
+fn wait_for_start(machine: &Machine, rows: &str) {
+    wait_for_value("the rows at the start", rows, || read(machine, "shop_data", "seen"));
+}
+
+/// Takes a snapshot, and returns its id.
+fn snapshot(manager: &Machine, volume: &str) -> String {
+    let early = ["once a service has files in it", "no service has files"];
+    let create = format!("volume snapshot create -q {volume}");
+    wait_for("a snapshot", SOON, || skep(manager, &create).ok_unless(&early)).trim().to_owned()
+}
+
+/// Gives the new database on `machine` the rows `good`, and takes a snapshot.
+fn save_good_rows(manager: &Machine, machine: &Machine) -> String {
+    wait_for_start(machine, "new");
+    fs::write(file(machine, "shop_data", "rows"), "good").unwrap();
+    snapshot(manager, "shop_data")
+}
+
+#[test]
+fn restore_in_place_keeps_the_replaced_copy() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    assert_has(&deploy(&machine, DATABASE, "'data:/d'", "").err, "volume shop_data gets snapshots in safe");
+    save_good_rows(&machine, &machine);
+    fs::write(file(&machine, "shop_data", "rows"), "bad").unwrap();
+
+    skep(&machine, "run -d --name plain -v shop_data:/d tools sleep 999").ok();
+    assert_has(&skep(&machine, "volume snapshot restore shop_data").refused(1), "container plain uses");
+    skep(&machine, "stop -t 0 plain").ok();
+    skep(&machine, "volume snapshot restore shop_data").ok();
+    wait_for_start(&machine, "good");
+    let kept = machine.column(&["volume", "ls", "-f", "name=replaced"], "{{.Name}}");
+    assert_eq!(read(&machine, &kept[0], "rows"), "bad");
+}
+
+#[test]
+fn slot_of_a_lost_node_starts_on_the_restored_data_and_stays_there() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = Swarm::new(1, 1);
+    let [manager, worker] = &mut swarm.machines[..] else { unreachable!() };
+    [&manager, &worker].iter().for_each(|machine| machine.import_busybox("tools"));
+    add_target(manager, "safe").ok();
+    skep(manager, "node update --availability drain m1").ok();
+    deploy(manager, &format!("touch /c/x; {DATABASE}"), "'data:/d', 'wal:/empty', 'cache:/c'", "").ok();
+    save_good_rows(manager, worker);
+    skep(manager, "node update --availability active m1").ok();
+
+    worker.kill();
+    let advice = "old when the node was lost) with `skep volume snapshot restore shop_data`";
+    wait_for("the advice", SOON, || skep(manager, "service ps --no-trunc shop_db").ok().contains(advice).then_some(()));
+    skep(manager, "volume snapshot restore shop_data").ok();
+    wait_for_start(manager, "good");
+
+    worker.start();
+    wait_for_value("the end of the old task", 0, || worker.column(&["ps"], "{{.ID}}").len());
+    skep(manager, "service update --force shop_db").ok();
+    assert!(worker.column(&["ps"], "{{.ID}}").is_empty());
+    snapshot(manager, "shop_data");
+    assert_eq!(manager.column(&["volume", "snapshot", "ls"], "{{.Node}}").last().unwrap(), "m1");
+}
+
+#[test]
+fn new_volume_with_the_same_name_displaces_no_snapshot() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    deploy(&machine, DATABASE, "'data:/d'", "keep: {last: 1}").ok();
+    let good = save_good_rows(&machine, &machine);
+    skep(&machine, "stack rm --volumes shop").ok();
+    deploy(&machine, DATABASE, "'data:/d'", "keep: {last: 1}").ok();
+    snapshot(&machine, "shop_data");
+    let new = snapshot(&machine, "shop_data");
+    assert_eq!(machine.column(&["volume", "snapshot", "ls"], "{{.ID}}"), [good.clone(), new]);
+
+    assert_has(&skep(&machine, "volume snapshot restore shop_data").refused(1), "several copies");
+    skep(&machine, &format!("volume snapshot restore shop_data {good}")).ok();
+    wait_for_start(&machine, "good");
+}
+
+#[test]
+fn volumes_of_a_task_show_one_moment() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    let script = "while :; do echo x >>/w/rows; echo x >>/d/rows; usleep 2000; done";
+    deploy(&machine, script, "'data:/d', 'wal:/w'", "").ok();
+    wait_for_value("a snapshot of both", 2, || snapshot(&machine, "shop_wal").lines().count());
+    skep(&machine, "stack rm --volumes shop").ok();
+    skep(&machine, "volume snapshot restore shop_data").ok();
+    let [wal, data] = ["shop_wal", "shop_data"].map(|volume| read(&machine, volume, "rows").lines().count());
+    assert!(data > 0 && (data..=data + 1).contains(&wal), "{wal} and {data}");
+}
+
+#[test]
+fn unmounted_target_fails_loudly_and_catches_up() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    deploy(&machine, DATABASE, "'data:/d'", "").ok();
+    save_good_rows(&machine, &machine);
+    assert_has(&skep(&machine, "backup-target rm safe").refused(1), "in no other target");
+    add_target(&machine, "second").ok();
+    let tasks = machine.container_pids();
+
+    fs::rename(machine.scratch("safe"), machine.scratch("away")).unwrap();
+    fs::create_dir(machine.scratch("safe")).unwrap();
+    let result = skep(&machine, "volume snapshot create shop_data");
+    assert_has(&result.out, "in second has");
+    assert_has(&result.refused(1), "target safe");
+    assert_has(&skep(&machine, "volume ls --cluster").ok(), "(failing)");
+    assert_eq!(machine.container_pids(), tasks);
+
+    // The rename fails if anything was written to the mount point.
+    fs::rename(machine.scratch("away"), machine.scratch("safe")).unwrap();
+    wait_for_value("the retry", ["1/1", "1/1"], || machine.column(&["backup-target", "ls"], "{{.Volumes}}"));
+}
+
+#[test]
+fn damaged_data_is_found_and_never_restored() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    deploy(&machine, DATABASE, "'data:/d'", "").ok();
+    save_good_rows(&machine, &machine);
+    skep(&machine, "volume snapshot check shop_data").ok();
+    let tasks = machine.container_pids();
+
+    let packs = format!("{}/*/volumes/*/data/*/*", machine.scratch("safe").display());
+    let script = format!("for pack in {packs}; do printf damage | dd of=$pack conv=notrunc || exit; done");
+    assert!(machine.run(&["sh", "-c", &script]).status.success());
+    let archive = machine.scratch("data.tar");
+    for verb in ["check", "restore", &format!("export -o {}", archive.display())] {
+        assert_has(&skep(&machine, &format!("volume snapshot {verb} shop_data")).refused(1), "damaged");
+    }
+    assert!(!archive.exists());
+    assert_eq!(machine.container_pids(), tasks);
+}
+
+#[test]
+fn archive_of_a_command_counts_only_if_the_command_succeeds() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    deploy(&machine, DATABASE, "'data:/d'", "tar_command: 'cd /d; tar c rows; ! grep bad rows >&2'").ok();
+    save_good_rows(&machine, &machine);
+    fs::write(file(&machine, "shop_data", "rows"), "bad").unwrap();
+    assert_has(&skep(&machine, "volume snapshot create shop_data").refused(1), "exit code 1: bad");
+    skep(&machine, "volume snapshot restore shop_data --as copy").ok();
+    assert_eq!(["rows", "seen"].map(|name| read(&machine, "copy", name)), ["good", ""]);
+}
+
+#[test]
+fn volume_of_the_image_is_restored_for_its_slot() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    busybox_tar(&machine.scratch("image.tar"));
+    machine
+        .skep(&["import", "--change", "VOLUME /d", &machine.scratch("image.tar").display().to_string(), "tools"])
+        .ok();
+    deploy(&machine, DATABASE, "", "").ok();
+    let run = |script: &str| machine.skep(&["exec", &machine.column(&["ps"], "{{.ID}}")[0], "sh", "-c", script]).out;
+    wait_for_value("the first start", "new\n", || run("cat /d/seen"));
+    run("echo good >/d/rows");
+    let good = snapshot(&machine, "shop_db:/d");
+    run("echo bad >/d/rows");
+    skep(&machine, &format!("volume snapshot restore shop_db:/d {good}")).ok();
+    wait_for_value("the second start", "good\n", || run("cat /d/seen"));
+}
+
+#[test]
+fn deployer_reaches_only_the_snapshots_of_its_stacks() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    deploy(&machine, DATABASE, "'data:/d'", "").ok();
+    save_good_rows(&machine, &machine);
+    let token = |stack: &str| skep(&machine, &format!("token create -q {stack} --role deployer --stack {stack}")).ok();
+    let [own, other] = ["shop", "blog"].map(token);
+    let run = |token: &str, line: &str| {
+        let mut command = machine.skep_command(&["volume", "snapshot"]);
+        CommandResult::of(command.args(line.split(' ')).env("SKEP_TOKEN", token.trim()).output().unwrap())
+    };
+    assert_eq!(run(&other, "ls -q").ok(), "");
+    for verb in ["ls", "check", "export", "restore", "restore --as blog_copy"] {
+        assert_has(&run(&other, &format!("{verb} shop_data")).refused(1), "find snapshots");
+    }
+    assert_has(&run(&own, "restore shop_data --as blog_copy").refused(1), "blog");
+    run(&own, "restore shop_data").ok();
+    assert_has(&run(&own, "export shop_data").ok(), "good");
+    assert_has(&skep(&machine, "audit").ok(), "export of snapshot");
+}
