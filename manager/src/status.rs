@@ -23,6 +23,7 @@ use crate::guard::GuardError;
 use crate::images::ClusterImageError;
 use crate::logs::LogError;
 use crate::membership::MembershipError;
+use crate::routes::UnknownRoute;
 use crate::store::{FileError, ProposeError, Refusal};
 use crate::volumes::{MoveError, VolumeRequestError};
 
@@ -189,6 +190,12 @@ impl From<ClusterImageError> for Status {
             E::Write(error) => propose_code(error),
         };
         status(code, &error)
+    }
+}
+
+impl From<UnknownRoute> for Status {
+    fn from(error: UnknownRoute) -> Self {
+        status(Code::NotFound, &error)
     }
 }
 

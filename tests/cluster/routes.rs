@@ -137,6 +137,24 @@ fn taken_port_is_refused_with_a_way_out() {
 }
 
 #[test]
+fn route_is_not_ready_while_a_firewall_separates_the_edges() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 1);
+    let manager = &swarm.machines[0];
+    let nft = |rules: &str| CommandResult::of(manager.run(&["nft", rules])).ok();
+    nft(
+        "add table ip wall; add chain ip wall door { type filter hook input priority 0; }; add rule ip wall door tcp dport 2374 drop",
+    );
+    skep(manager, &format!("{CREATE} -d --http a.test --constraint node.role==manager app")).ok();
+    wait_for("the reason", SOON, || skep(manager, "route ls").err.find("on node m2, the edge has not reached"));
+    nft("delete table ip wall");
+    wait_for_value("the route", ["ready"], || manager.column(&["route", "ls"], "{{.State}}"));
+    assert_eq!(get(&swarm, 1, "https://a.test"), "/");
+}
+
+#[test]
 fn token_sees_only_the_routes_and_requests_of_its_stack() {
     if !can_run() {
         return;

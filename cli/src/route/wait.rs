@@ -18,7 +18,7 @@ use crate::wait::{WaitFlags, retry_after_delay};
 
 /// After this time, a pending route is an error, and a pending certificate is a warning.
 const PENDING_TIME_MAX: Duration = Duration::from_secs(20);
-const POLL_PERIOD: Duration = Duration::from_millis(100);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 /// The service or stack whose routes are awaited.
 #[derive(Clone, Copy)]
@@ -52,13 +52,16 @@ pub(crate) async fn announce(
         if entry.state() == RouteState::Pending && Instant::now() >= deadline {
             return Err(timed_out(format!("failed to serve {} in time: {}", entry.url, entry.message)));
         }
-        bail!("serve {}: {}", entry.url, entry.message);
+        bail!("serve {}: {}; nothing was rolled back", entry.url, entry.message);
     }
     let mut warnings = BTreeSet::new();
     for entry in &entries {
         if entry.state() != RouteState::Ready {
             warnings.insert(format!("{} does not lead to service {}: {}", entry.url, entry.service, entry.message));
-        } else if !flags.quiet {
+            continue;
+        }
+        warnings.extend((!entry.message.is_empty()).then(|| entry.message.clone()));
+        if !flags.quiet {
             print(&format!("Service {} is at {}\n", entry.service, entry.url))?;
         }
         warnings.extend(entry.certificates.iter().filter_map(certificate_problem));

@@ -10,6 +10,11 @@ use skep_proto::pb::{self, RouteState, RouteTls};
 use super::table::{RouteOffer, chosen_routes, is_stopped, item_keys, serving_tasks};
 use crate::store::{EdgeReports, RouteTable, State};
 
+/// The words of a user name no route.
+#[derive(Debug, thiserror::Error)]
+#[error("find a route for {0}; see `skep route ls`")]
+pub(crate) struct UnknownRoute(pub(super) String);
+
 /// Returns whether one of the words names the service or its stack.
 pub(super) fn names_service(words: &[String], service: &Service) -> bool {
     let names = [Some(service.spec.name.as_str()), stack_of(&service.spec.labels)];
@@ -47,8 +52,10 @@ impl<'a> RouteListing<'a> {
     /// Describes the routes that the words name.
     pub(super) fn entries(&self, words: &[String], now: Moment) -> Vec<pb::RouteEntry> {
         let settings = self.state.edge_settings();
+        let absence = self.absence().unwrap_or_default();
         let entry = |(service, route): (&Service, &pb::HttpRoute)| {
-            let (state, message) = self.obstacle(service, route).unwrap_or((RouteState::Ready, String::new()));
+            let (state, message) =
+                self.obstacle(service, route).unwrap_or_else(|| (RouteState::Ready, absence.clone()));
             let hosts = route.hosts().filter(|_| route.tls() != RouteTls::Off);
             pb::RouteEntry {
                 route: Some(route.clone()),
@@ -63,6 +70,12 @@ impl<'a> RouteListing<'a> {
             }
         };
         selected(self.state, words).into_iter().map(entry).collect()
+    }
+
+    /// Returns a warning if a node that accepts clients gets no changes, although its edge may run.
+    fn absence(&self) -> Option<String> {
+        let name = &self.table.public.iter().find_map(|id| self.state.away_node(*id))?.description.hostname;
+        Some(format!("node {name} keeps its earlier routes until its daemon returns"))
     }
 
     /// Returns the node of each ready task, unless it is down.

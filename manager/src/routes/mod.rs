@@ -17,5 +17,6 @@ mod run;
 mod service;
 pub(crate) mod table;
 
+pub(crate) use listing::UnknownRoute;
 pub(crate) use run::run;
 pub(crate) use service::RouteService;

@@ -1,5 +1,6 @@
 //! Computes the route table from the state.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::stack::stack_of;
@@ -7,7 +8,7 @@ use skep_proto::model::{Mode, Node, NodeState, ObjectKind, Service, ServiceSpec,
 use skep_proto::pb;
 use skep_proto::pb::edge_item::Item;
 
-use crate::store::{RouteTable, State, is_ready, planned_routes};
+use crate::store::{RouteTable, State, is_ready};
 
 /// A route of a service. `spec` is its current spec, or the previous one.
 #[derive(Clone, Copy)]
@@ -37,8 +38,7 @@ fn passing_routes(state: &State) -> Vec<RouteOffer<'_>> {
             let Some(spec) = service.previous_spec.as_deref().filter(|it| it.routes != service.spec.routes) else {
                 continue;
             };
-            let mut kept: BTreeSet<String> = planned_routes(stack).iter().map(pb::HttpRoute::key).collect();
-            kept.extend(services().flat_map(|it| &it.spec.routes).map(pb::HttpRoute::key));
+            let kept: BTreeSet<String> = services().flat_map(|it| &it.spec.routes).map(pb::HttpRoute::key).collect();
             let routes = spec.routes.iter().filter(|route| kept.contains(&route.key()));
             offers.extend(routes.map(|route| RouteOffer { service, spec, route }));
         }
@@ -52,10 +52,12 @@ pub(crate) fn chosen_routes(state: &State) -> BTreeMap<String, RouteOffer<'_>> {
     let rank = |offer: &RouteOffer<'_>| {
         let service = offer.service;
         let is_current = std::ptr::eq(offer.spec, &service.spec);
-        // A service that waits for its turn may be about to lose the route.
+        // A service that waits for its turn has its old program. Of two such services, the one that is
+        // still unchanged has had the route before.
         let stack = stack_of(&service.spec.labels).and_then(|name| state.stack(name));
         let is_settled = stack.is_none_or(|(_, stack)| stack.jobs_before_update_of(service.id).is_none());
-        (state.tasks_of(service.id).any(is_ready), is_current, is_settled, service.meta.created_at)
+        let changed_at = Reverse(service.history.changed_at.filter(|_| !is_settled));
+        (state.tasks_of(service.id).any(is_ready), is_settled, is_current, changed_at, service.meta.created_at)
     };
     let current = state.routes().map(|(service, route)| RouteOffer { service, spec: &service.spec, route });
     let mut chosen = BTreeMap::new();

@@ -167,8 +167,11 @@ impl StackDraft<'_> {
         let mut spec = Box::new(live.spec.clone());
         spec.ports.retain(|port| !self.is_taken_over(live, port));
         if spec.ports != live.spec.ports {
-            self.add(Stage::Updates, Change::UpdateService { service: live.id, if_version: live.meta.version, spec });
             self.announce_closed_port(name);
+        }
+        spec.routes.extend(self.taken_routes(live));
+        if *spec != live.spec {
+            self.add(Stage::Updates, Change::UpdateService { service: live.id, if_version: live.meta.version, spec });
         }
         true
     }

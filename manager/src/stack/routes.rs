@@ -38,6 +38,18 @@ impl StackDraft<'_> {
         takers.map(|spec| spec.name.as_str()).collect()
     }
 
+    /// Returns the routes that `live` takes over from other services. It gets them before its turn, so that
+    /// they exist at all times.
+    pub(super) fn taken_routes(&self, live: &Service) -> Vec<pb::HttpRoute> {
+        let mut keys: BTreeSet<String> =
+            self.live.values().flat_map(|it| &it.spec.routes).map(pb::HttpRoute::key).collect();
+        for own in &live.spec.routes {
+            keys.remove(&own.key());
+        }
+        let wanted = self.wanted.get(&live.spec.name.folded()).into_iter().flat_map(|(_, spec)| &spec.routes);
+        wanted.filter(|route| keys.contains(&route.key())).cloned().collect()
+    }
+
     /// Returns the ids of the secrets that routes use before or after the change. A rollback needs them.
     pub(super) fn route_secrets(&self) -> BTreeSet<ObjectId> {
         let specs = self.wanted.values().map(|(_, spec)| spec).chain(self.live.values().map(|live| &live.spec));

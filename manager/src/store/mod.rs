@@ -118,7 +118,7 @@ pub use load::{ClusterLoad, MeasuredLoad};
 pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
 pub use read_guard::ReadGuard;
 pub use retired::RetiredReason;
-pub(crate) use rule::route::{check_route_overlap, planned_routes};
+pub(crate) use rule::route::check_route_overlap;
 pub(crate) use run::edges::{EdgeReports, RouteTable};
 pub(crate) use run::one_offs::OneOff;
 #[cfg(any(test, feature = "testing"))]

@@ -1,12 +1,12 @@
 //! Releases a site and disturbs its daemons, while clients use it through all nodes.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
 use super::clients::Clients;
-use super::site::{deploy, edges, get, skep, swarm_with_app};
+use super::site::{CREATE, deploy, edges, get, skep, swarm_with_app};
 use crate::support::swarm::{Swarm, voters};
 use crate::support::{ELECTION, SOON, can_run, wait_for};
 
@@ -131,4 +131,23 @@ fn million_requests_pass_through_hundred_releases_and_ten_restarts() {
     if can_run() {
         serve_through(100, 10, 1_000_000, Duration::ZERO);
     }
+}
+
+#[test]
+#[ignore = "prints a measurement with --nocapture"]
+fn new_route_works_on_five_nodes_when_its_command_returns() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(3, 2);
+    skep(&swarm.machines[0], &format!("{CREATE} --name web --http shop.test app")).ok();
+    let mut times = Vec::new();
+    for number in 0..21 {
+        let begun = Instant::now();
+        skep(&swarm.machines[0], &format!("service update --http-add n{number}.test web")).ok();
+        times.push(begun.elapsed());
+        (0..5).for_each(|node| assert_eq!(get(&swarm, node, &format!("https://n{number}.test")), "/"));
+    }
+    times.sort();
+    println!("a new route with its certificate: median {:.0?}, longest {:.0?}", times[10], times[20]);
 }

@@ -9,8 +9,8 @@ use skep_proto::pb;
 use tonic::Status;
 
 use super::RouteService;
-use crate::api::{ApiError, lookup};
-use crate::routes::listing::{names_service, selected};
+use crate::api::ApiError;
+use crate::routes::listing::{UnknownRoute, names_service, selected};
 use crate::store::ProposeError;
 
 /// Maximum number of records in one message. A node leaves out the older ones.
@@ -33,7 +33,7 @@ impl AccessLogReader {
     /// Reads the records that exist now.
     pub(super) async fn open(service: RouteService, request: pb::RouteLogsRequest) -> Result<Self, Status> {
         if !request.refs.is_empty() && selected(&service.store.read(), &request.refs).is_empty() {
-            return Err(ApiError::from(lookup::not_found("route", &request.refs.join(", "))).into());
+            return Err(UnknownRoute(request.refs.join(", ")).into());
         }
         let mut reader =
             Self { service, request, positions: BTreeMap::new(), silent: BTreeSet::new(), batches: VecDeque::new() };

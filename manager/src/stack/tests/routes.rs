@@ -87,6 +87,15 @@ fn route_stays_with_its_old_service_until_the_new_one_runs() {
 }
 
 #[test]
+fn route_that_moves_to_a_waiting_service_is_served_at_all_times() {
+    let mut world = shop();
+    world.begin_deploy(&request(vec![service("web", "1"), after(routed("db", "2", "a.test"), "web")]));
+    assert_eq!((server(&world).as_str(), world.state.networks().has_ingress()), ("web", true));
+    world.run_stack(60);
+    assert_eq!(server(&world), "db");
+}
+
+#[test]
 fn only_outdated_tasks_keep_the_earlier_port() {
     for (image, earlier) in [("1", vec![]), ("2", vec![80])] {
         let mut world = shop();

@@ -23,7 +23,7 @@ fn routes_of(revision: &pb::StackRevision) -> Vec<pb::HttpRoute> {
 }
 
 /// Returns the routes that a stack will have when the updates that wait for their turn are applied.
-pub(crate) fn planned_routes(stack: &StackContent) -> Vec<pb::HttpRoute> {
+pub(super) fn planned_routes(stack: &StackContent) -> Vec<pb::HttpRoute> {
     stack.revisions.last().filter(|_| !stack.rollout.deferred.is_empty()).map(routes_of).unwrap_or_default()
 }
 

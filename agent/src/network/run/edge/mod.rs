@@ -9,6 +9,7 @@
 //!   alone until a leader has sent the table. So the agent stores no key of a site.
 
 mod feed;
+mod peers;
 mod supervisor;
 mod tasks;
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use skep_edge::{EdgeConfig, EdgeError};
 use skep_proto::model::route::PEER_PORT;
-use skep_proto::model::{Protocol, ServiceId, TaskId};
+use skep_proto::model::{ServiceId, TaskId};
 use skep_proto::pb;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
+use super::peers::PeerCheck;
 use super::{EdgeState, NodeNetworks, ReceivedRoutes};
 use crate::network::edge_config::RoutedTasks;
-use crate::task_container::runtime_protocol;
 
 /// Interval at which the loop tries taken ports again, and checks that the edge runs.
 const CHECK_PERIOD: Duration = Duration::from_secs(2);
@@ -66,14 +66,19 @@ impl NodeNetworks {
     async fn supervise(self) {
         let edge = &self.0.edge;
         let mut tasks = RoutedTasks::new();
+        let mut check = PeerCheck::default();
         let mut may_run = true;
         loop {
             let routes = edge.state.lock().routes.clone().filter(|routes| !routes.items.is_empty());
             match (self.has_routes(), routes) {
                 (Some(true), Some(routes)) => {
                     may_run = true;
-                    self.configure_edge(&routes, &mut tasks).await;
-                    while timeout(CHECK_PERIOD, edge.changed.notified()).await.is_err() && self.is_edge_well().await {}
+                    self.configure_edge(&routes, &mut tasks, &mut check).await;
+                    tokio::select! {
+                        () = edge.changed.notified() => {}
+                        () = check.progress() => {}
+                        () = self.until_faulty() => {}
+                    }
                 }
                 (Some(false), _) if may_run => {
                     may_run = false;
@@ -84,13 +89,18 @@ impl NodeNetworks {
         }
     }
 
-    /// Starts the edge again if it was killed. Returns whether there is nothing to report or to retry.
-    async fn is_edge_well(&self) -> bool {
-        let Some(config) = self.edge_config().filter(|_| self.edge_faults().is_empty()) else { return false };
-        self.0.edge.process.apply(config).await.is_ok_and(|errors| errors.is_empty())
+    /// Starts the edge again whenever it was killed. Returns if there is something to report or to retry.
+    async fn until_faulty(&self) {
+        loop {
+            sleep(CHECK_PERIOD).await;
+            let Some(config) = self.edge_config().filter(|_| self.edge_faults().is_empty()) else { return };
+            if !self.0.edge.process.apply(config).await.is_ok_and(|errors| errors.is_empty()) {
+                return;
+            }
+        }
     }
 
-    async fn configure_edge(&self, routes: &ReceivedRoutes, tasks: &mut RoutedTasks) {
+    async fn configure_edge(&self, routes: &ReceivedRoutes, tasks: &mut RoutedTasks, check: &mut PeerCheck) {
         let edge = &self.0.edge;
         // The mesh must have released the ports that a service has published until now.
         self.apply().await;
@@ -105,13 +115,12 @@ impl NodeNetworks {
         let config = Arc::new(config);
         let errors = edge.process.apply(Arc::clone(&config)).await.unwrap_or_else(|error| vec![error]);
         faults.extend(errors.iter().flat_map(|error| faults_of(error, &config)));
-        let problem =
-            self.blocking(|it| it.runtime.mesh().port_problem(runtime_protocol(Protocol::Tcp), PEER_PORT)).await;
-        faults.extend(problem.map(|message| pb::EdgeFault { subject: String::new(), message, is_temporary: true }));
+        faults.extend(check.faults(&config));
         edge.state.lock().config = Some(config);
         let report = pb::EdgeReport { generation: routes.generation, faults };
         let earlier = edge.report.borrow().clone();
-        if let Some(fault) = report.faults.first().filter(|_| report.faults != earlier.faults) {
+        if let Some(fault) = report.faults.iter().find(|it| !it.is_temporary).filter(|it| !earlier.faults.contains(it))
+        {
             tracing::warn!(route = fault.subject, error = fault.message, "a route does not work on this node");
         }
         if report != earlier {
