@@ -149,7 +149,8 @@ fn tar_node(entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<TreeNod
         node.device = makedev(header.device_major()?.unwrap_or(0), header.device_minor()?.unwrap_or(0));
     }
     for record in entry.pax_extensions()?.into_iter().flatten() {
-        let record = record?;
+        // The parser cannot read a value with a line feed.
+        let record = record.map_err(|_| refuse(path, "has an unreadable pax header; run tar with --format=gnu"))?;
         if record.key_bytes().starts_with(b"GNU.sparse.") {
             return Err(refuse(path, "is a sparse file in the pax format; run tar without --sparse"));
         }

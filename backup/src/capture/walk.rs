@@ -101,7 +101,7 @@ impl FoundEntry<'_> {
 
     fn xattrs(&self) -> io::Result<Vec<Xattr>> {
         let path = self.proc_path();
-        if matches!(listxattr(&path, &mut [0_u8; 0]), Ok(0) | Err(Errno::NOTSUP)) {
+        if matches!(listxattr(&path, &mut [0_u8; 1]), Ok(0) | Err(Errno::NOTSUP)) {
             return Ok(Vec::new());
         }
         let mut buffer = vec![0_u8; XATTR_BYTES_MAX];

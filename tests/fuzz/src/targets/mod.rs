@@ -10,6 +10,7 @@ mod manifest;
 mod mount_options;
 mod raw_http;
 mod reference;
+mod repository;
 mod sandbox;
 mod shim;
 mod volume;
@@ -27,7 +28,7 @@ pub(crate) struct FuzzTarget {
 }
 
 /// All targets. `tests/fuzz/run` reads the names from these lines.
-pub(crate) static ALL: [FuzzTarget; 12] = [
+pub(crate) static ALL: [FuzzTarget; 13] = [
     FuzzTarget { name: "dns", check: dns::check, seeds: dns::seeds, needs_root: false },
     FuzzTarget { name: "archive", check: archive::check, seeds: archive::seeds, needs_root: true },
     FuzzTarget { name: "manifest", check: manifest::check, seeds: manifest::seeds, needs_root: true },
@@ -37,6 +38,7 @@ pub(crate) static ALL: [FuzzTarget; 12] = [
     FuzzTarget { name: "dockerfile", check: dockerfile::check, seeds: dockerfile::seeds, needs_root: false },
     FuzzTarget { name: "compose", check: compose::check, seeds: compose::seeds, needs_root: false },
     FuzzTarget { name: "volume", check: volume::check, seeds: volume::seeds, needs_root: true },
+    FuzzTarget { name: "repository", check: repository::check, seeds: repository::seeds, needs_root: true },
     FuzzTarget { name: "build-files", check: build_files::check, seeds: build_files::seeds, needs_root: true },
     FuzzTarget { name: "authority", check: raw_http::check_h2, seeds: raw_http::seeds_h2, needs_root: false },
     FuzzTarget { name: "quotes", check: raw_http::check_h1, seeds: raw_http::seeds_h1, needs_root: false },

@@ -1,0 +1,10 @@
+//! Tests of the whole crate, with real files, the real restic and a real MinIO.
+#![cfg(test)]
+
+mod bed;
+mod damage;
+mod faults;
+mod minio;
+mod moment;
+mod restic;
+mod streams;
