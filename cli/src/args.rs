@@ -206,7 +206,7 @@ enum ClientCommand {
     /// Manage the places that get scheduled backups of volumes and the swarm
     #[command(subcommand)]
     BackupTarget(Deferred<crate::backup_target::TargetCommand>),
-    /// Restore a swarm from a backup, with this machine as its only manager
+    /// Restore a swarm from a backup target or a file, with this machine as its only manager
     Restore(RestoreFlags),
     /// Manage images
     #[command(subcommand)]

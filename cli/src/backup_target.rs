@@ -87,7 +87,7 @@ const COLUMNS: [Column; 6] = [
     Column { header: "ERROR", field: "Error" },
 ];
 
-fn read_small(path: &Path) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn read_small(path: &Path) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.map(|_| bytes).with_context(|| format!("read {}", path.display()))

@@ -46,6 +46,7 @@ pub mod options;
 mod origin;
 mod registry;
 pub mod remote;
+mod rescue;
 mod socket;
 mod socket_group;
 pub(crate) mod swarm_events;

@@ -138,6 +138,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let local = LocalService { runtime, containers, registries, membership: Arc::clone(&membership), networks, audit };
     let router = Router::new(local, gate);
     let _notifier = crate::notify::start(router.clone());
+    let _saver = AbortOnDropHandle::new(tokio::spawn(crate::rescue::save_regularly(Arc::clone(&router.local))));
     let _remote = remote.map(|port| {
         let dashboard = crate::remote::dashboard::create(&options.run_dir);
         let routes = Routes { grpc: router.clone(), docker: api.clone(), dashboard, port: port.number() };

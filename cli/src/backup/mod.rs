@@ -7,10 +7,11 @@
 //! has been read and verified.
 //!
 //! [`format`] defines the file format. [`key`] handles the secret for the encryption. [`take`] and
-//! [`restore`] implement the commands.
+//! [`restore`] implement the commands. [`from_target`] restores from a backup target instead.
 
 mod file;
 mod format;
+mod from_target;
 mod key;
 mod restore;
 mod take;
@@ -21,4 +22,4 @@ pub(crate) use take::{BackupFlags, run as take};
 
 /// Both commands print this, because users expect more of a backup than the state of the managers.
 const NOT_INCLUDED: &str = "The backup does not contain the data of volumes and host paths, built or pushed images, or \
-                            the files that a deploy has sent. Only the nodes store them.";
+                            the files that a deploy has sent. Only the nodes and backup targets store them.";

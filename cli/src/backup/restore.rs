@@ -14,11 +14,12 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::NOT_INCLUDED;
 use super::format::{BackupFileError, FileHeader, FrameReader};
+use super::from_target::{self, FromTargetFlags};
 use super::key::{Secret, derive};
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::json::id_text;
-use crate::output::print;
+use crate::output::{print, print_to_stderr};
 use crate::secret;
 use crate::swarm::AddressFlags;
 
@@ -38,9 +39,11 @@ pub(crate) struct RestoreFlags {
     /// the backup are lost
     #[arg(short, long)]
     force: bool,
-    /// Path of the backup file
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
+    #[command(flatten)]
+    target: FromTargetFlags,
+    /// Path of a file from `skep backup`, which has only the state of the managers
+    #[arg(value_name = "FILE", required_unless_present = "from", conflicts_with_all = ["credentials", "profile"])]
+    file: Option<PathBuf>,
 }
 
 /// Restores the swarm from the backup. This machine becomes its only manager.
@@ -49,8 +52,11 @@ pub(crate) struct RestoreFlags {
 /// If the file is not a backup, is damaged or needs another key, or if the daemon is already part
 /// of a swarm. In all these cases, nothing is changed.
 pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result<Exit> {
-    let reading = || format!("read the backup {}", flags.file.display());
-    let mut file = BufReader::new(File::open(&flags.file).with_context(reading)?);
+    let Some(path) = &flags.file else {
+        return from_target::run(daemon, &flags.target, flags.key_file.as_deref(), flags.options()).await;
+    };
+    let reading = || format!("read the backup {}", path.display());
+    let mut file = BufReader::new(File::open(path).with_context(reading)?);
     let header = FileHeader::read(&mut file).with_context(reading)?;
     let info = daemon.local().info(pb::InfoRequest {}).await?.into_inner();
     if info.swarm() != pb::SwarmState::Inactive {
@@ -75,6 +81,12 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
     // only say that parts are missing.
     sending.await.context("read the backup")?.with_context(reading)?;
     print(&restored(&answer?.into_inner()))?;
+    // An older daemon has no targets.
+    let listed = daemon.backups().list_backup_targets(pb::ListBackupTargetsRequest {}).await;
+    for target in listed.into_iter().flat_map(|reply| reply.into_inner().targets) {
+        let name = target.name;
+        print_to_stderr(&format!("WARNING: target {name} gets no backups until you run `skep backup-target resume {name}`."))?;
+    }
     Ok(Exit::Done)
 }
 

@@ -10,6 +10,7 @@
 //! Read next: `worker.rs` for the loop, then `snapshot.rs` and `restore.rs`.
 
 mod command;
+mod holder;
 mod listing;
 mod pause;
 mod permits;
@@ -21,7 +22,8 @@ mod worker;
 use skep_backup::{RepoError, RepoErrorKind};
 use skep_proto::chain::chain;
 
-pub(crate) use targets::Targets;
+pub(crate) use holder::Holder;
+pub(crate) use targets::{Targets, check_writer, direct_storage, repository_key};
 pub(crate) use worker::BackupWorker;
 
 type RepoResult<T> = Result<T, RepoError>;

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 
 use super::listing::describe;
-use super::{RepoResult, refused};
+use super::{Holder, RepoResult, refused};
 
 /// Size of the parts of an export. The reader of the repository waits while one is unsent.
 const PART_BYTES: usize = 256 << 10;
@@ -32,6 +32,7 @@ pub(crate) type Sessions = watch::Receiver<(u64, Option<Channel>)>;
 pub(crate) struct Targets {
     pub(super) web: Arc<dyn WebClient>,
     pub(super) sessions: Sessions,
+    holder: Arc<Holder>,
 }
 
 fn bucket(target: &pb::BackupTarget) -> RepoResult<S3Bucket> {
@@ -41,16 +42,25 @@ fn bucket(target: &pb::BackupTarget) -> RepoResult<S3Bucket> {
     S3Bucket::new(S3Location::parse(&target.location, &credentials)?, &credentials)
 }
 
+/// Opens a folder or a bucket.
+pub(crate) fn direct_storage(target: &pb::BackupTarget, web: Arc<dyn WebClient>) -> RepoResult<Arc<dyn Storage>> {
+    if target.is_folder() {
+        Ok(Arc::new(FolderStorage::new(target.location.clone().into())))
+    } else {
+        Ok(Arc::new(S3Storage::new(Arc::new(bucket(target)?), web)))
+    }
+}
+
 fn recovery_key(target: &pb::BackupTarget) -> &str {
     target.secrets.as_ref().map_or("", |secrets| &secrets.recovery_key)
 }
 
-async fn repository_key(target: &pb::BackupTarget, path: &str) -> RepoResult<RepositoryKey> {
+pub(crate) async fn repository_key(target: &pb::BackupTarget, path: &str) -> RepoResult<RepositoryKey> {
     RepositoryKey::derive(recovery_key(target), target.prefix.as_bytes(), path).await
 }
 
 /// Fails unless the target names this swarm as its writer.
-pub(super) async fn check_writer(storage: Arc<dyn Storage>, target: &pb::BackupTarget) -> RepoResult<()> {
+pub(crate) async fn check_writer(storage: Arc<dyn Storage>, target: &pb::BackupTarget) -> RepoResult<()> {
     if target.is_nodes() {
         return Ok(());
     }
@@ -66,28 +76,22 @@ pub(super) async fn check_writer(storage: Arc<dyn Storage>, target: &pb::BackupT
 }
 
 impl Targets {
-    pub(crate) fn new(sessions: Sessions) -> Self {
-        Self { web: Arc::new(PooledWebClient::default()), sessions }
+    pub(crate) fn new(sessions: Sessions, holder: Arc<Holder>) -> Self {
+        Self { web: Arc::new(PooledWebClient::default()), sessions, holder }
     }
 
     /// Opens a target. `holder` and the repository's `path` count only for the target `nodes`.
-    pub(super) async fn storage(
+    pub(crate) async fn storage(
         &self,
         target: &pb::BackupTarget,
         holder: &[u8],
         path: &str,
     ) -> RepoResult<Arc<dyn Storage>> {
         if target.is_nodes() {
-            self.on_node(holder, path).await
-        } else if target.is_folder() {
-            Ok(Arc::new(FolderStorage::new(target.location.clone().into())))
+            self.holder.storage(holder, path)
         } else {
-            Ok(Arc::new(S3Storage::new(Arc::new(bucket(target)?), Arc::clone(&self.web))))
+            direct_storage(target, Arc::clone(&self.web))
         }
-    }
-
-    async fn on_node(&self, _holder: &[u8], _path: &str) -> RepoResult<Arc<dyn Storage>> {
-        Err(refused("this node cannot reach snapshots on other nodes"))
     }
 
     async fn repository(&self, target: &pb::BackupTarget, volume: &pb::VolumeBackup) -> RepoResult<Repository> {
@@ -100,7 +104,7 @@ impl Targets {
     async fn become_writer(&self, target: &pb::BackupTarget) -> RepoResult<()> {
         let storage = self.storage(target, &[], "").await?;
         probe(Arc::clone(&storage)).await?;
-        let state = format!("{}/cluster", target.prefix);
+        let state = target.state_path();
         let earlier = Repository::with_password(Arc::clone(&storage), &state, recovery_key(target)).await;
         if earlier.is_err_and(|error| error.kind() == RepoErrorKind::WrongKey) {
             return Err(refused(

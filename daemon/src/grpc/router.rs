@@ -9,6 +9,7 @@ use prost::Message;
 use skep_manager::guard::named_object;
 use skep_proto::model::{ApiRole, ApiToken};
 use skep_proto::pb::local_server::{self, LocalServer};
+use skep_proto::pb::rescue_server::{self, RescueServer};
 use skep_proto::pb::secret_import_server::{self, SecretImportServer};
 use skep_proto::pb::{AuditKind, AuditRecord, ImageSelector};
 use tonic::Status;
@@ -96,6 +97,8 @@ impl Router {
             LocalServer::from_arc(Arc::clone(&self.local)).max_decoding_message_size(limit).call(request)
         } else if is_call_of(secret_import_server::SERVICE_NAME, request.uri().path()) {
             SecretImportServer::from_arc(Arc::clone(&self.local)).call(request)
+        } else if is_call_of(rescue_server::SERVICE_NAME, request.uri().path()) {
+            RescueServer::from_arc(Arc::clone(&self.local)).call(request)
         } else if request.uri().path() == REMOVE_IMAGE {
             let router = self.clone();
             Box::pin(async move { Ok(router.remove_image(request).await.unwrap_or_else(Status::into_http)) })

@@ -179,7 +179,7 @@ async fn next_part(parts: &mut Streaming<pb::SwarmRestoreRequest>) -> Result<Opt
     Ok(parts.message().await?.and_then(|request| request.part))
 }
 
-fn restore_options(options: &pb::RestoreOptions) -> Result<RestoreOptions, Status> {
+pub(crate) fn restore_options(options: &pb::RestoreOptions) -> Result<RestoreOptions, Status> {
     let listen = address::listen(&options.listen_addr).map_err(|e| membership_status(&e))?;
     let advertise = candidates().and_then(|all| address::advertise(&options.advertise_addr, listen, &all));
     Ok(RestoreOptions {

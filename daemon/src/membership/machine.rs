@@ -27,7 +27,7 @@ use super::manager;
 use super::pending_join::JoinStore;
 use super::state::Active;
 use crate::address;
-use crate::backups::{BackupWorker, Targets};
+use crate::backups::{BackupWorker, Holder, Targets};
 use crate::data_dir::SwarmFile;
 use crate::task_sockets::TaskSockets;
 
@@ -118,7 +118,7 @@ impl Machine {
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
         let executor = self.executor();
-        let targets = Targets::new(executor.sessions());
+        let sessions = executor.sessions();
         let agent = match Agent::start(config, Arc::new(executor)).await {
             Ok(agent) => agent,
             Err(error) => {
@@ -130,6 +130,8 @@ impl Machine {
         let keeper_task =
             AbortOnDropHandle::new(tokio::spawn(skep_agent::keeper::inform(self.config.keeper.clone(), agent.view())));
         let (known_epoch, has_new_managers, cancel_join) = (ClusterEpoch::default(), false, CancellationToken::new());
+        let holder = Holder::new(&self.config.data_dir, agent.view(), sessions.clone());
+        let targets = Targets::new(sessions, Arc::clone(&holder));
         let backups = BackupWorker { targets: targets.clone(), containers: self.config.containers.clone() };
         Ok(Box::new(Active {
             swarm,
@@ -142,7 +144,7 @@ impl Machine {
             autolock_task: None,
             keeper_task,
             targets,
-            backup_task: AbortOnDropHandle::new(tokio::spawn(backups.run())),
+            backup_task: AbortOnDropHandle::new(tokio::spawn(async move { tokio::join!(backups.run(), holder.run()); })),
         }))
     }
 

@@ -251,6 +251,11 @@ impl Membership {
         self.shared.state.lock().await.manager().map(read)
     }
 
+    /// Returns the ways to the backup targets, or `None` if the node is not active in a swarm.
+    pub(crate) async fn targets(&self) -> Option<crate::backups::Targets> {
+        self.shared.state.lock().await.active().map(|active| active.targets.clone())
+    }
+
     /// Returns the state of this node's agent, or `None` if no agent runs.
     pub(crate) async fn agent_view(&self) -> Option<skep_agent::AgentView> {
         match &*self.shared.state.lock().await {

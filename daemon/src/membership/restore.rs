@@ -29,7 +29,7 @@ pub(crate) struct RestoreOptions {
 fn living_managers_refusal(managers: usize, living: &[String]) -> String {
     format!(
         "restore the swarm: {} of the {managers} managers in the backup answer ({}), and they would follow this one within \
-         seconds: all changes since the backup would be lost, and newer services removed; to test a backup, use a machine that cannot reach any \
+         seconds: all changes since the backup would be lost, and newer services removed; to test a backup, use --from with --trial, or a machine that cannot reach any \
          node of the swarm; if the swarm has only lost its quorum, use `skep swarm init --force-new-cluster` on one of them; to take the swarm \
          over anyway, add --force",
         living.len(),
@@ -38,7 +38,7 @@ fn living_managers_refusal(managers: usize, living: &[String]) -> String {
 }
 
 /// Fails if a manager of the swarm in the backup still answers.
-pub(super) async fn refuse_living_managers(from: &ClusterState) -> anyhow::Result<()> {
+pub(crate) async fn refuse_living_managers(from: &ClusterState) -> anyhow::Result<()> {
     let living = Manager::reachable_managers(from).await?;
     ensure!(living.is_empty(), "{}", living_managers_refusal(from.managers().count(), &living));
     Ok(())

@@ -1,10 +1,13 @@
 //! Calls the leader about the images of the cluster, in the name of a client.
 
 use std::convert::Infallible;
+use std::io;
+use std::path::PathBuf;
 use std::task::{Context, Poll};
 
 use futures_util::TryStreamExt;
 use http::{HeaderMap, Request, Response};
+use skep_image::Digest;
 use skep_image::blobs::BlobStore;
 use skep_proto::model::rights::{PEER_HEADER, USER_HEADER};
 use skep_proto::pb;
@@ -59,6 +62,17 @@ impl ClusterRegistry {
             ..Default::default()
         };
         self.selected(wanted).await
+    }
+
+    /// Returns the file of a blob of the cluster. Gets the blob from its holders if this node lacks it.
+    pub(crate) async fn own_copy(&self, digest: &str) -> io::Result<PathBuf> {
+        let parsed = Digest::parse(digest).map_err(io::Error::other)?;
+        if self.blobs.claim(&parsed).is_none() {
+            let blob = Some(pb::ImageSelector { digest: digest.to_owned(), ..Default::default() });
+            let copied = self.client().get_blob_copy(pb::BlobCopyRequest { blob, node: self.node.clone() }).await;
+            copied.map_err(|status| io::Error::other(status.message().to_owned()))?;
+        }
+        Ok(self.blobs.path(&parsed))
     }
 
     /// Returns whether the managers store the subjects of manifests.

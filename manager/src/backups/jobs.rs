@@ -169,6 +169,26 @@ fn update_status(status: &mut pb::RepositoryStatus, job: &pb::BackupJob, result:
     }
 }
 
+/// Returns a job as its user sees it. A snapshot is done only when its targets also have a state that
+/// knows the volume, because `skep restore --from` needs both.
+pub(super) fn with_state_copies(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
+    let mut shown = job.clone();
+    if job.kind() != Kind::Snapshot || job.phase() != Phase::Done {
+        return shown;
+    }
+    let is_used = |name: &str| job.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.target_name() == name);
+    for target in state.backup_targets().filter(|it| it.is_active() && is_used(&it.name)) {
+        let copy = target.state.clone().unwrap_or_default();
+        if copy.tried_index < job.counter {
+            return job.in_phase(Phase::Running);
+        }
+        if !copy.error.is_empty() {
+            shown.notices.push(format!("target {} may not bring the whole swarm back: {}", target.name, copy.error));
+        }
+    }
+    shown
+}
+
 fn short(text: &str) -> String {
     shorten(text, REASON_BYTES_MAX).into_owned()
 }

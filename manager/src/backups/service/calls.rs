@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use super::{BackupService, RpcResult};
 use crate::backups::choice::{self, is_visible, short_id};
 use crate::backups::coverage::{covered, uncovered, update_records};
-use crate::backups::jobs::{job_repository, new_job, put};
+use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::restore::RestoreDraft;
 use crate::backups::{SnapshotError, schedule, targets};
 use crate::caller::Caller;
@@ -103,7 +103,7 @@ impl BackupService {
         let job = state.backup_job(id).filter(|job| stacks.is_empty() || job.volumes.iter().all(sees));
         let job =
             job.ok_or_else(|| SnapshotError::Missing(format!("find backup job {id}: it may have ended long ago")))?;
-        Ok(pb::BackupJob { done_bytes: self.store.backup_link().done_bytes(id), ..shown(job.clone()) })
+        Ok(pb::BackupJob { done_bytes: self.store.backup_link().done_bytes(id), ..shown(with_state_copies(&state, job)) })
     }
 
     fn names(&self, call: &UserCall, selector: &pb::SnapshotSelector) -> Result<Vec<String>, SnapshotError> {

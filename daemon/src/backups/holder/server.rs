@@ -1,0 +1,168 @@
+//! Answers the calls of other nodes about the repositories that this node keeps.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use nix::sys::statvfs::statvfs;
+use skep_agent::executor::peer::secure_as_source;
+use skep_backup::{ContentId, RepoErrorKind, Storage, TARGET_MARKER, is_object_name};
+use skep_proto::model::NodeId;
+use skep_proto::pb::{self, HolderRight, TargetMethod};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+
+use super::{CONNECT_TIME_MAX, Holder, LINK_AGE_MAX, blocking_socket, receive, send};
+use crate::backups::{RepoResult, blocking, refused};
+
+/// Maximum number of open connections. Further orders wait.
+const LINKS_MAX: usize = 32;
+
+/// Delay before the stream of orders is opened again, and the same for a manager of an older version.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
+
+/// Backups leave this share of the disk to the applications, up to a size.
+const RESERVE_PERCENT: u64 = 15;
+const RESERVE_BYTES_MAX: u64 = 20 << 30;
+
+/// Returns how much of a disk must stay free. A prune needs its small files to make room, and the
+/// snapshots of a former holder must leave room for new ones.
+fn reserve_bytes(disk_bytes: u64, right: HolderRight, name: &str) -> u64 {
+    let reserve = (disk_bytes / 100 * RESERVE_PERCENT).min(RESERVE_BYTES_MAX);
+    match right {
+        HolderRight::Add => reserve + reserve / 2,
+        _ if name.contains("/data/") => reserve,
+        _ => reserve / 2,
+    }
+}
+
+fn is_allowed(order: &pb::HolderOrder, call: &pb::HolderCall) -> bool {
+    let is_inside = call.name.strip_prefix(&order.path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    let has_right = match (call.method(), order.right()) {
+        (TargetMethod::Get | TargetMethod::List, _) | (_, HolderRight::Write) => true,
+        (TargetMethod::Put, HolderRight::Add) => call.name.ends_with(&format!("/{}", ContentId::of(&call.data))),
+        _ => false,
+    };
+    is_object_name(&call.name) && is_inside && has_right
+}
+
+impl Holder {
+    pub(super) async fn follow_orders(self: &Arc<Self>) {
+        let mut sessions = self.sessions.clone();
+        loop {
+            sessions.mark_unchanged();
+            let following = async {
+                let is_old = self.follow().await.is_err_and(|status| status.code() == Code::Unimplemented);
+                sleep(if is_old { OLD_MANAGER_DELAY } else { RETRY_DELAY }).await;
+            };
+            tokio::select! {
+                () = following => {}
+                Ok(()) = sessions.changed() => {}
+            }
+        }
+    }
+
+    async fn follow(self: &Arc<Self>) -> Result<(), Status> {
+        let orders = self.leader()?.watch_holder_orders(pb::WatchHolderOrdersRequest {}).await?.into_inner();
+        let serving = orders.try_for_each_concurrent(LINKS_MAX, |order| async move {
+            let error = Arc::clone(self).serve(order).await.err();
+            tracing::debug!(?error, "the connection for a backup has ended");
+            Ok(())
+        });
+        serving.await
+    }
+
+    async fn serve(self: Arc<Self>, order: pb::HolderOrder) -> io::Result<()> {
+        let client = NodeId::from_bytes(&order.client).map_err(io::Error::other)?;
+        let address: SocketAddr = order.address.parse().map_err(io::Error::other)?;
+        let socket = blocking_socket(timeout(CONNECT_TIME_MAX, TcpStream::connect(address)).await??)?;
+        let answer_calls = move || -> io::Result<()> {
+            let mut stream = secure_as_source(socket, &self.identity(), client)?;
+            let opened = Instant::now();
+            while opened.elapsed() < 2 * LINK_AGE_MAX {
+                let call = receive(&mut stream)?;
+                send(&mut stream, &Handle::current().block_on(self.answer(&order, call)))?;
+            }
+            Ok(())
+        };
+        tokio::task::spawn_blocking(answer_calls).await?
+    }
+
+    pub(super) async fn answer(&self, order: &pb::HolderOrder, call: pb::HolderCall) -> pb::HolderAnswer {
+        self.execute(order, call).await.unwrap_or_else(|error| pb::HolderAnswer {
+            error: format!("node {}: {error}", order.holder_name),
+            is_missing: error.kind() == RepoErrorKind::NotFound,
+            ..Default::default()
+        })
+    }
+
+    async fn execute(&self, order: &pb::HolderOrder, call: pb::HolderCall) -> RepoResult<pb::HolderAnswer> {
+        if !is_allowed(order, &call) {
+            return Err(refused("the leader has not allowed this request"));
+        }
+        let _no_removal = self.removal.read().await;
+        let folder = self.folder();
+        let mut answer = pb::HolderAnswer::default();
+        match call.method() {
+            TargetMethod::Get => answer.data = folder.get(&call.name, call.end.map(|end| call.start..end)).await?,
+            TargetMethod::List => answer.objects = folder.list(&call.name).await?.into_iter().map(|it| (it.name, it.size)).collect(),
+            TargetMethod::Delete => folder.delete(&call.name).await?,
+            TargetMethod::Put => {
+                // With the marker, `skep restore --from` accepts this folder.
+                if folder.get(TARGET_MARKER, None).await.is_err() {
+                    folder.put(TARGET_MARKER, Bytes::new()).await?;
+                }
+                self.check_room(order.right(), &call).await?;
+                folder.put(&call.name, call.data).await?;
+            }
+        }
+        Ok(answer)
+    }
+
+    async fn check_room(&self, right: HolderRight, call: &pb::HolderCall) -> RepoResult<()> {
+        let dir = self.dir.clone();
+        let disk = blocking(move || statvfs(&dir).map_err(|error| refused(format!("failed to measure its disk: {error}")))).await?;
+        let reserve = reserve_bytes(disk.blocks().saturating_mul(disk.fragment_size()), right, &call.name);
+        let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+        if free.saturating_sub(call.data.len() as u64) < reserve {
+            return Err(refused(format!(
+                "its disk is too full, because backups leave {} MB to the applications; free space there, or add a node",
+                reserve / 1_000_000
+            )));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_gets_only_what_the_leader_has_allowed() {
+        use HolderRight::{Add, Read, Write};
+        use TargetMethod::{Delete, Get, List, Put};
+        let hashed = format!("c/db/index/{}", ContentId::of(b"x"));
+        let table = [
+            (Read, List, "c/db", true),
+            (Read, Get, "c/db2/config", false),
+            (Read, Put, hashed.as_str(), false),
+            (Add, Put, hashed.as_str(), true),
+            (Add, Put, "c/db/config", false),
+            (Add, Delete, hashed.as_str(), false),
+            (Write, Delete, "c/db/config", true),
+            (Write, Put, "c/db/../db2/config", false),
+        ];
+        for (right, method, name, expected) in table {
+            let order = pb::HolderOrder { path: "c/db".into(), right: right.into(), ..Default::default() };
+            let call = pb::HolderCall { method: method.into(), name: name.into(), data: "x".into(), ..Default::default() };
+            assert_eq!(is_allowed(&order, &call), expected, "{right:?} {method:?} {name}");
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! The steps of `skep restore --from`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use skep_manager::backups::{Losses, RestoredSwarm};
+use skep_manager::run::Manager;
+use skep_manager::store::{Change, ProposeError, Refusal, State, Store, Transaction};
+use skep_manager::sys::now;
+use skep_proto::model::{Availability, NodeId, NodeSpec};
+use skep_proto::pb::rescue_server::Rescue;
+use skep_proto::pb::restore_swarm_event::Event;
+use skep_proto::pb::{self, BackupTargetMode};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::archive::saved_at;
+use super::source::{SavedSwarm, images};
+use super::volumes::VolumeRescue;
+use super::{POLL_EVERY, RestoreEvents, ago, services};
+use crate::grpc::local::LocalService;
+use crate::grpc::status::membership_status;
+use crate::grpc::swarm::restore_options;
+use crate::membership::{RestoreOptions, refuse_living_managers};
+use crate::registry::ClusterRegistry;
+
+/// The restore fails if the manager has not decided about each node after this time.
+const SETTLE_TIME_MAX: Duration = Duration::from_secs(10 * 60);
+
+/// Maximum number of unsent events. The restore then waits for its client.
+const EVENTS_MAX: usize = 64;
+
+/// Makes a second restore wait for the first.
+static TURN: Mutex<()> = Mutex::const_new(());
+
+struct SwarmRestore {
+    local: LocalService,
+    request: pb::RestoreSwarmRequest,
+    options: RestoreOptions,
+    events: RestoreEvents,
+}
+
+#[tonic::async_trait]
+impl Rescue for LocalService {
+    type RestoreSwarmStream = ReceiverStream<Result<pb::RestoreSwarmEvent, Status>>;
+
+    async fn restore_swarm(&self, request: Request<pb::RestoreSwarmRequest>) -> Result<Response<Self::RestoreSwarmStream>, Status> {
+        let request = request.into_inner();
+        let options = restore_options(&request.options.clone().unwrap_or_default())?;
+        let (client, events) = mpsc::channel(EVENTS_MAX);
+        let restore = SwarmRestore { local: self.clone(), request, options, events: RestoreEvents(client.clone()) };
+        tokio::spawn(async move {
+            let _turn = TURN.lock().await;
+            let result = tokio::select! { result = restore.run() => result, () = client.closed() => return };
+            let done = pb::RestoreSwarmEvent { event: Some(Event::IsDone(true)) };
+            drop(client.send(result.map(|()| done).map_err(|error| membership_status(&error))).await);
+        });
+        Ok(Response::new(ReceiverStream::new(events)))
+    }
+}
+
+impl SwarmRestore {
+    async fn run(&self) -> anyhow::Result<()> {
+        let Self { local, request, events, .. } = self;
+        let saved = SavedSwarm::find(request).await.with_context(|| format!("restore from {}", request.location))?;
+        let image_gaps = self.restore_state(&saved).await?;
+        let stopped = "continue the restore: the manager has stopped; see `skep info`";
+        let store = self.store().await.context(stopped)?;
+        let (node, _) = local.membership.manager_gate().await.context(stopped)?;
+        let manager = ClusterRegistry::open(local, &http::HeaderMap::new()).await.context(stopped)?;
+        let target = self.own_target(&store.read(), &saved)?;
+        self.settle(&store, node).await?;
+        // The credentials of an interrupted restore may have expired.
+        write(&store, |state| with_secrets(state, &target, request)).await?;
+        let failures = VolumeRescue { store: &store, manager: &manager, request, events, target: &target, node }.run().await;
+        let mut losses = RestoredSwarm(&store.read()).losses(&failures);
+        losses.gaps.extend(image_gaps);
+        self.add_later_volumes(&saved, &store, &mut losses).await?;
+        if self.start_tasks(&store, node, &mut losses).await? {
+            let limit = Duration::from_millis(request.start_timeout_ms);
+            losses.gaps.extend(services::wait(&store, &manager, events, limit).await?);
+        }
+        let advice = self.advice(&store.read());
+        for notice in losses.notices.into_iter().chain(advice) {
+            events.send(Event::Notice(notice)).await;
+        }
+        for gap in losses.gaps {
+            events.send(Event::Gap(gap)).await;
+        }
+        Ok(())
+    }
+
+    async fn store(&self) -> Option<Store> {
+        self.local.membership.read_manager(|manager| manager.store().clone()).await
+    }
+
+    /// Brings the images and the state to this machine, unless it has them. Returns the gaps in the images.
+    async fn restore_state(&self, saved: &SavedSwarm) -> anyhow::Result<BTreeSet<String>> {
+        let blobs = self.local.runtime.images().cluster_blobs();
+        if let Some(store) = self.store().await {
+            self.own_target(&store.read(), saved)?;
+            self.check_survivors(&store.read())?;
+            self.events.step("state", "restored earlier".to_owned()).await;
+            let mut lacking = images(&store.read());
+            lacking.retain(|image| !image.holder_ids().any(|id| store.read().node(id).is_some_and(|it| it.has_contact())));
+            return saved.restore_images(&lacking, &blobs, &self.events).await.context("restore the images");
+        }
+        self.local.membership.require_free().await?;
+        let mut state = saved.state().await?;
+        self.check_survivors(&state)?;
+        if self.request.is_trial {
+            for name in Manager::separate_for_trial(&mut state)? {
+                let notice = format!("The trial leaves out service {name}, which would write to the shared storage of the original.");
+                self.events.send(Event::Notice(notice)).await;
+            }
+        } else if !self.options.force {
+            refuse_living_managers(&state).await?;
+        }
+        self.events.step("state", format!("swarm {}, saved {}", saved.target.prefix, ago(saved_at(&saved.states[0])))).await;
+        let gaps = saved.restore_images(&images(&state), &blobs, &self.events).await.context("restore the images")?;
+        let membership = self.local.membership.clone();
+        let options = RestoreOptions { availability: Availability::Pause, ..self.options };
+        // This step must not be cancelled halfway.
+        tokio::spawn(async move { membership.restore(options, state).await }).await??;
+        Ok(gaps)
+    }
+
+    fn check_survivors(&self, state: &State) -> anyhow::Result<()> {
+        for name in &self.request.surviving_nodes {
+            ensure!(state.nodes().any(|it| it.description.hostname == *name), "restore the swarm: it has no node {name}");
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the target, if this swarm is an earlier restore of the same kind from it.
+    fn own_target(&self, state: &State, saved: &SavedSwarm) -> anyhow::Result<String> {
+        let mut targets = state.backup_targets();
+        let found = targets.find(|it| it.location == saved.target.location && it.prefix == saved.target.prefix);
+        let is_too_new = |it: &pb::StateCopy| (1..it.saved_at).contains(&self.request.before);
+        let what = match found.filter(|target| !target.is_active()) {
+            None => "is already part of a swarm",
+            Some(it) if it.mode() == BackupTargetMode::Trial && !self.request.is_trial => "has a trial of it",
+            Some(it) if it.mode() != BackupTargetMode::Trial && self.request.is_trial => "has a real restore of it",
+            Some(it) if it.state.as_ref().is_some_and(is_too_new) => "has a later state of it",
+            Some(it) => return Ok(it.name.clone()),
+        };
+        bail!("restore the swarm: this node {what}; use another machine, or run `skep swarm leave --force` first")
+    }
+
+    /// Gives the nodes that still run their time to connect, because their data is newer than any snapshot.
+    async fn settle(&self, store: &Store, own: NodeId) -> anyhow::Result<()> {
+        self.events.step("nodes", "waiting for those that have survived".to_owned()).await;
+        let is_settled = || {
+            let state = store.read();
+            state.node(own).is_some_and(|node| node.has_contact()) && RestoredSwarm(&state).is_settled(now())
+        };
+        let settling = async {
+            while store.barrier().await.is_err() || !is_settled() {
+                sleep(POLL_EVERY).await;
+            }
+        };
+        let settled = timeout(SETTLE_TIME_MAX, settling).await;
+        settled.ok().context("continue the restore: this node is not ready, or not the leader; see `skep node ls`")?;
+        let lost = store.read().nodes().filter(|node| !node.has_contact()).count();
+        let ready = store.read().nodes().count().saturating_sub(lost);
+        self.events.step("nodes", format!("{ready} ready, {lost} down")).await;
+        Ok(())
+    }
+
+    async fn add_later_volumes(&self, saved: &SavedSwarm, store: &Store, losses: &mut Losses) -> anyhow::Result<()> {
+        // The original of a trial goes on, and an older state is meant to lack newer volumes.
+        if self.request.before > 0 || self.request.is_trial {
+            return Ok(());
+        }
+        let known: BTreeSet<String> = store.read().volume_backups().map(|it| it.name.clone()).collect();
+        for path in saved.later_volumes(&known).await.context("list the snapshots")? {
+            losses.would_start_empty = true;
+            losses.gaps.insert(format!("the volume in {path} is newer than the last saved state; get its files with restic"));
+        }
+        Ok(())
+    }
+
+    /// Ends the pause of this node, unless a service would then start empty. Returns whether tasks can start.
+    async fn start_tasks(&self, store: &Store, own: NodeId, losses: &mut Losses) -> anyhow::Result<bool> {
+        let paused = |state: &State| state.node(own).filter(|it| it.spec.availability == Availability::Pause).cloned();
+        if losses.would_start_empty && paused(&store.read()).is_some() {
+            losses.gaps.insert(format!(
+                "this node stays paused, because a service would start without its data; to accept that, run `skep node \
+                 update --availability active {own}`"
+            ));
+            return Ok(false);
+        }
+        let plan = |state: &State| {
+            let mut changes = RestoredSwarm(state).release_empty_copies(&self.request.surviving_nodes);
+            changes.extend(paused(state).map(|node| {
+                let spec = NodeSpec { availability: self.options.availability, ..node.spec.clone() };
+                Change::SetNodeSpec { node: own, if_version: node.meta.version, spec }
+            }));
+            changes
+        };
+        write(store, plan).await.map(|()| true)
+    }
+
+    fn advice(&self, state: &State) -> Vec<String> {
+        let mut advice = Vec::new();
+        if state.cluster().is_some_and(|cluster| cluster.lock.key.is_some()) {
+            advice.push("Autolock is on. Store the output of `skep swarm unlock-key` before this daemon restarts.".to_owned());
+        }
+        if self.request.is_trial {
+            advice.push("This trial writes to no target, and sends no notifications. End it with `skep swarm leave --force`.".to_owned());
+            return advice;
+        }
+        if state.nodes().any(|node| !node.has_contact()) {
+            advice.push("Add nodes with `skep swarm join-token`, and remove the lost ones with `skep node rm --force`.".to_owned());
+        }
+        let resume = |name: &str| {
+            format!("WARNING: target {name} is read-only and gets NO BACKUPS until you run `skep backup-target resume {name}`.")
+        };
+        advice.extend(state.backup_targets().filter(|it| !it.is_active()).map(|it| resume(&it.name)));
+        advice
+    }
+}
+
+fn with_secrets(state: &State, name: &str, request: &pb::RestoreSwarmRequest) -> Vec<Change> {
+    let outdated = state.backup_target(name).filter(|it| it.secrets != request.secrets);
+    let renewed = outdated.map(|it| pb::BackupTarget { secrets: request.secrets.clone(), ..it.clone() });
+    renewed.map(pb::backup_record::Record::Target).map(Change::put_backup).into_iter().collect()
+}
+
+/// Stores the changes that `plan` returns. Plans again if an object has changed meanwhile.
+async fn write(store: &Store, plan: impl Fn(&State) -> Vec<Change>) -> anyhow::Result<()> {
+    loop {
+        let changes = plan(&store.read());
+        if changes.is_empty() {
+            return Ok(());
+        }
+        match store.propose(Transaction { changes, at: now() }).await {
+            Err(ProposeError::Refused(Refusal::Stale { .. })) => sleep(POLL_EVERY).await,
+            result => return Ok(result.map(drop)?),
+        }
+    }
+}

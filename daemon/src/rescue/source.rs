@@ -1,0 +1,195 @@
+//! Finds a swarm in a target, and reads its state and its images. Nothing here writes to the target.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, PipeReader, Read};
+use std::sync::Arc;
+
+use anyhow::{Context, bail, ensure};
+use skep_backup::{ContentId, Meter, RepoErrorKind, Repository, SnapshotInfo, Storage};
+use skep_image::Digest;
+use skep_image::blobs::BlobStore;
+use skep_image::registry::PooledWebClient;
+use skep_manager::store::State;
+use skep_proto::model::ObjectKind;
+use skep_proto::pb;
+use tokio::time::sleep;
+
+use super::archive::{self, STATE_FILE, blob_file, saved_at};
+use super::{POLL_EVERY, RestoreEvents, ago};
+use crate::backups::{direct_storage, repository_key};
+
+/// The backups of one swarm.
+pub(super) struct SavedSwarm {
+    /// The location, the secrets and the prefix.
+    pub(super) target: pb::BackupTarget,
+    /// The saved states, the newest first. There is at least one.
+    pub(super) states: Vec<SnapshotInfo>,
+    storage: Arc<dyn Storage>,
+    repository: Repository,
+    /// The names of the repositories of its volumes.
+    volumes: Vec<String>,
+    has_damaged_state: bool,
+}
+
+impl SavedSwarm {
+    /// Returns the only swarm that fits the request.
+    pub(super) async fn find(request: &pb::RestoreSwarmRequest) -> anyhow::Result<Self> {
+        let mut found = Self::all(request).await?;
+        let describe = |it: &Self| format!("{} (saved by {} {})", it.target.prefix, it.states[0].hostname, ago(saved_at(&it.states[0])));
+        let list = found.iter().map(describe).collect::<Vec<_>>().join(", ");
+        found.retain(|it| it.target.prefix.starts_with(&request.swarm));
+        ensure!(found.len() == 1, "choose one of its swarms with --swarm ID: {list}");
+        let mut swarm = found.remove(0);
+        if request.before > 0 {
+            let oldest = ago(swarm.states.iter().map(saved_at).min().unwrap_or(0));
+            swarm.states.retain(|it| saved_at(it) <= request.before);
+            ensure!(!swarm.states.is_empty(), "its oldest state was saved {oldest}; give a later time");
+        } else if swarm.has_damaged_state {
+            bail!("a state is damaged, which may be the newest; add `--before 0s` to take the newest of the others");
+        }
+        Ok(swarm)
+    }
+
+    /// Returns the swarms that the key opens.
+    async fn all(request: &pb::RestoreSwarmRequest) -> anyhow::Result<Vec<Self>> {
+        let place = pb::BackupTarget { location: request.location.clone(), secrets: request.secrets.clone(), ..Default::default() };
+        ensure!(!place.is_nodes(), "copy the folder DATA/backups of a surviving node to this machine, and give its path");
+        let key = request.secrets.clone().unwrap_or_default().recovery_key;
+        let storage = direct_storage(&place, Arc::new(PooledWebClient::default()))?;
+        let paths = Repository::find(Arc::clone(&storage), "").await?;
+        let mut found = Vec::new();
+        let mut refusal = "it has no backup of a swarm; give the location that `skep backup-target add` got".to_owned();
+        for path in &paths {
+            let target = pb::BackupTarget { prefix: path.split('/').next().unwrap_or_default().to_owned(), ..place.clone() };
+            if *path != target.state_path() {
+                continue;
+            }
+            let repository = match Repository::with_password(Arc::clone(&storage), path, &key).await {
+                Err(error) if error.kind() == RepoErrorKind::WrongKey => {
+                    refusal = "the recovery key is wrong; use the key with which this target was added".to_owned();
+                    continue;
+                }
+                opened => opened?,
+            };
+            let list = repository.snapshots().await?;
+            let states = archive::newest_first(list.snapshots);
+            let folder = target.repository_path("");
+            let volumes = paths.iter().filter_map(|path| Some(path.strip_prefix(&folder)?.to_owned())).collect();
+            let has_damaged_state = !list.damaged.is_empty();
+            if !states.is_empty() {
+                found.push(Self { target, states, storage: Arc::clone(&storage), repository, volumes, has_damaged_state });
+            }
+        }
+        ensure!(!found.is_empty(), "{refusal}");
+        Ok(found)
+    }
+
+    /// Returns the newest state. Its target has the location and the credentials of this restore.
+    pub(super) async fn state(&self) -> anyhow::Result<State> {
+        let newest = &self.states[0];
+        let decode = |mut input: PipeReader| {
+            let mut bytes = Vec::new();
+            input.read_to_end(&mut bytes)?;
+            archive::decode(&bytes)
+        };
+        let read = self.read(newest.id, STATE_FILE, &Meter::default(), decode).await;
+        let mut state = read.with_context(|| format!("read the state of {} (--before selects an older one)", ago(saved_at(newest))))?;
+        let stored = archive::tag(newest, "target").and_then(|name| state.backup_target(name));
+        let stored = stored.context("read the state: it does not know this target")?.clone();
+        // The other nodes stay a target, beside the folder that was copied from one of them.
+        let name = if stored.is_nodes() { format!("{}-copy", stored.name) } else { stored.name.clone() };
+        let copy = pb::StateCopy { saved_at: saved_at(newest), index: state.index(), ..Default::default() };
+        let pb::BackupTarget { location, secrets, .. } = self.target.clone();
+        state.set_backup_target(pb::BackupTarget { name, location, secrets, state: Some(copy), ..stored });
+        Ok(state)
+    }
+
+    /// Passes a file of a snapshot to `take`, which runs on a thread.
+    async fn read<T: Send + 'static>(
+        &self,
+        snapshot: ContentId,
+        name: &str,
+        meter: &Meter,
+        take: impl FnOnce(PipeReader) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let (input, output) = io::pipe()?;
+        let taking = tokio::task::spawn_blocking(move || take(input));
+        let read = self.repository.read_file(snapshot, name, Box::new(output), meter).await;
+        match (read, taking.await?) {
+            // The pipe has broken because of the other error.
+            (Err(error), Err(cause)) if error.kind() == RepoErrorKind::Local => Err(cause),
+            (Err(error), _) => Err(error.into()),
+            (Ok(()), taken) => taken,
+        }
+    }
+
+    /// Stores the blobs of these images on this node. Returns a sentence for each incomplete image.
+    pub(super) async fn restore_images(&self, images: &[pb::ImageContent], blobs: &BlobStore, events: &RestoreEvents) -> anyhow::Result<BTreeSet<String>> {
+        let mut sizes = BTreeMap::<String, u64>::new();
+        for image in images {
+            sizes.extend(image.parts.clone().unwrap_or_default().blobs);
+        }
+        let total_bytes: u64 = sizes.values().sum();
+        let mut done_bytes = 0;
+        let mut gaps = BTreeSet::new();
+        for (digest, size) in sizes {
+            let meter = Meter::default();
+            let show = async {
+                loop {
+                    events.download("images", done_bytes + meter.bytes(), total_bytes).await;
+                    sleep(POLL_EVERY).await;
+                }
+            };
+            let is_stored = tokio::select! { stored = self.restore_blob(&digest, size, blobs, &meter) => stored?, never = show => never };
+            for image in images.iter().filter(|image| !is_stored && image.has_blob(&digest)) {
+                gaps.insert(format!("the target has no intact copy of image {}; deploy or push it again", image.repository));
+            }
+            done_bytes += size;
+        }
+        events.step("images", format!("{} restored", images.len().saturating_sub(gaps.len()))).await;
+        Ok(gaps)
+    }
+
+    /// Returns false if no state has the blob. A state lacks it if its holders were away at that time.
+    async fn restore_blob(&self, text: &str, size: u64, blobs: &BlobStore, meter: &Meter) -> anyhow::Result<bool> {
+        let digest = Digest::parse(text)?;
+        if blobs.claim(&digest) == Some(size) {
+            return Ok(true);
+        }
+        blobs.check_room(size)?;
+        for state in &self.states {
+            let store = blobs.clone();
+            let digest = digest.clone();
+            let write = move |input: PipeReader| Ok(store.write(&digest, input)?);
+            let Err(error) = self.read(state.id, &blob_file(text), meter, write).await else { return Ok(true) };
+            match error.downcast_ref::<skep_backup::RepoError>().map(skep_backup::RepoError::kind) {
+                Some(RepoErrorKind::NotFound) => {}
+                Some(RepoErrorKind::Damaged) => break,
+                None if matches!(error.downcast_ref(), Some(skep_image::ImageError::WrongDigest { .. })) => break,
+                _ => return Err(error),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the repositories that are not among `known`, and have a snapshot after the newest state.
+    pub(super) async fn later_volumes(&self, known: &BTreeSet<String>) -> anyhow::Result<Vec<String>> {
+        let mut later = Vec::new();
+        for name in &self.volumes {
+            if known.contains(name) {
+                continue;
+            }
+            let path = self.target.repository_path(name);
+            let repository = Repository::new(Arc::clone(&self.storage), &path, repository_key(&self.target, &path).await?);
+            if repository.snapshots().await?.snapshots.iter().any(|it| it.time > self.states[0].time) {
+                later.push(path);
+            }
+        }
+        Ok(later)
+    }
+}
+
+/// Returns the images that the cluster stores.
+pub(super) fn images(state: &State) -> Vec<pb::ImageContent> {
+    state.objects(ObjectKind::Image).filter_map(|object| object.spec.content.image().cloned()).collect()
+}

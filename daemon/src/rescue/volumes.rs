@@ -1,0 +1,100 @@
+//! Restores the volumes of the lost nodes, with the same calls as `skep volume snapshot restore`.
+
+use std::collections::BTreeMap;
+
+use skep_manager::backups::RestoredSwarm;
+use skep_manager::store::Store;
+use skep_proto::model::NodeId;
+use skep_proto::pb;
+use skep_proto::pb::backups_client::BackupsClient;
+use skep_proto::pb::restore_swarm_event::Event;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::{POLL_EVERY, RestoreEvents, ago};
+use crate::registry::ClusterRegistry;
+
+pub(super) struct VolumeRescue<'a> {
+    pub(super) store: &'a Store,
+    pub(super) manager: &'a ClusterRegistry,
+    pub(super) request: &'a pb::RestoreSwarmRequest,
+    pub(super) events: &'a RestoreEvents,
+    pub(super) target: &'a str,
+    pub(super) node: NodeId,
+}
+
+impl VolumeRescue<'_> {
+    /// Returns the reason for each record whose restore has failed. A volume without snapshots has none.
+    pub(super) async fn run(&self) -> BTreeMap<String, String> {
+        let mut failures = BTreeMap::new();
+        let lost = RestoredSwarm(&self.store.read()).lost_volumes();
+        for volume in lost {
+            // One job restores all volumes of a task.
+            let is_back = self.store.read().volume_backup(&volume.name).is_none_or(|it| it.node != volume.node);
+            if !is_back && let Err(status) = self.restore(&volume).await {
+                failures.insert(volume.name, status.message().to_owned());
+            }
+        }
+        failures
+    }
+
+    fn client(&self) -> BackupsClient<ClusterRegistry> {
+        BackupsClient::new(self.manager.clone())
+    }
+
+    async fn restore(&self, volume: &pb::VolumeBackup) -> Result<(), Status> {
+        if self.request.surviving_nodes.contains(&volume.node_name) {
+            return Err(Status::aborted("that node has not joined yet; run the command of `skep swarm join-token worker` there"));
+        }
+        let mut selector = pb::SnapshotSelector { volume: volume.name.clone(), target: self.target.to_owned(), ..Default::default() };
+        let mut found = self.client().list_snapshots(selector.clone()).await?.into_inner();
+        let own = volume.status(self.target).map_or(0, |status| status.saved_at);
+        let is_preferred = |it: &pb::RepositoryStatus| it.holder.is_empty() && it.saved_at > own;
+        if found.snapshots.is_empty() || volume.repositories.iter().any(is_preferred) {
+            // The volume may use only other targets, or this one was out of order.
+            let everywhere = pb::SnapshotSelector { target: String::new(), ..selector.clone() };
+            let all = self.client().list_snapshots(everywhere).await?.into_inner();
+            let newest = all.snapshots.iter().max_by_key(|it| (it.order(), it.target == self.target));
+            selector.target = newest.map(|it| it.target.clone()).unwrap_or_default();
+            found = all;
+        }
+        let before = self.request.before;
+        found.snapshots.retain(|it| it.target == selector.target && (before == 0 || it.created_at <= before));
+        let Some(newest) = found.snapshots.iter().max_by_key(|it| (it.files > 0, it.order())) else {
+            return found.errors.pop().map_or(Ok(()), |error| Err(Status::aborted(error)));
+        };
+        if before > 0 {
+            selector.snapshot.clone_from(&newest.id);
+        }
+        let place = RestoredSwarm(&self.store.read()).place_for(volume, self.node);
+        let to = place.ok_or_else(|| Status::aborted("each node has another copy with this name; join a further node"))?;
+        let request = pb::RestoreSnapshotRequest { snapshot: Some(selector), to: to.to_string(), ignores_placement: true, ..Default::default() };
+        for job in self.client().restore_snapshot(request).await?.into_inner().jobs {
+            self.follow(job, &found.snapshots).await?;
+        }
+        for error in found.errors {
+            self.events.send(Event::Notice(format!("WARNING: a newer snapshot may exist: {error}"))).await;
+        }
+        Ok(())
+    }
+
+    async fn follow(&self, mut job: pb::BackupJob, snapshots: &[pb::VolumeSnapshot]) -> Result<(), Status> {
+        let subject = format!("volume {}", job.volumes.iter().map(|it| it.volume.as_str()).collect::<Vec<_>>().join(", "));
+        let is_used = |id: &str| job.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.snapshot == id);
+        let age = snapshots.iter().find(|it| is_used(&it.id)).map_or_else(|| "just now".to_owned(), |it| ago(it.created_at));
+        while !job.has_ended() {
+            self.events.download(&subject, job.done_bytes, job.total_bytes).await;
+            sleep(POLL_EVERY).await;
+            job = self.client().get_backup_job(pb::GetBackupJobRequest { id: job.id }).await?.into_inner();
+        }
+        if !job.error.is_empty() {
+            self.events.step(&subject, "failed".to_owned()).await;
+            return Err(Status::aborted(job.error));
+        }
+        self.events.step(&subject, format!("restored on {}, saved {age}", job.node_name)).await;
+        for notice in job.notices {
+            self.events.send(Event::Notice(notice)).await;
+        }
+        Ok(())
+    }
+}
