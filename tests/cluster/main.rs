@@ -14,6 +14,7 @@ mod daily;
 mod dashboard;
 mod data;
 mod data_identity;
+mod disasters;
 mod docker_swarm;
 mod docker_tools;
 mod dual_stack;

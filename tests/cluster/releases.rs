@@ -6,6 +6,7 @@
 
 mod clients;
 pub(crate) mod images;
+mod losses;
 mod project;
 
 use std::sync::mpsc::channel;

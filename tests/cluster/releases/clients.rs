@@ -1,5 +1,6 @@
 //! Clients that write and read notes through each node. They never repeat a request.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -29,6 +30,7 @@ struct Record {
     is_over: AtomicBool,
     requests: AtomicU64,
     failures: Mutex<Vec<String>>,
+    acknowledged: Mutex<BTreeSet<u64>>,
 }
 
 pub(super) struct Clients {
@@ -66,7 +68,10 @@ fn use_application(node: SocketAddr, record: &Record) -> u64 {
     while !record.is_over.load(Relaxed) {
         for (line, body) in [("POST /notes", "two words"), ("GET /notes", "")] {
             let number = record.requests.fetch_add(1, Relaxed);
-            if let Err(error) = request(node, line, body) {
+            let answer = request(node, line, body);
+            let json = answer.as_ref().ok().and_then(|(_, text)| text.parse::<serde_json::Value>().ok());
+            record.acknowledged.lock().unwrap().extend(json.and_then(|it| it["id"].as_u64()));
+            if let Err(error) = answer {
                 record.failures.lock().unwrap().push(format!("request {number}, {line} at {node}: {error}"));
             }
             thread::sleep(PAUSE);
@@ -93,6 +98,11 @@ impl Clients {
 
     pub(super) fn requests(&self) -> u64 {
         self.record.requests.load(Relaxed)
+    }
+
+    /// Returns the ids of the notes that the application has stored so far.
+    pub(super) fn acknowledged(&self) -> BTreeSet<u64> {
+        self.record.acknowledged.lock().unwrap().clone()
     }
 
     pub(super) fn failures(&self) -> Vec<String> {

@@ -1,0 +1,201 @@
+//! Tests `skep restore --from`. `releases/losses.rs` does so with a real application under load.
+
+pub(crate) mod bucket;
+mod holders;
+mod pauses;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use self::bucket::Bucket;
+use crate::support::swarm::{Swarm, statuses};
+use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for, wait_for_value};
+
+/// The keys of a service that notes the rows, the secret and the sent file with which it starts.
+const DATABASE: &str = "image: tools, stop_grace_period: 1ms, command: [sh, -c, \
+    '[ -e /d/rows ] || echo new >/d/rows; echo $$(cat /d/rows /run/secrets/word /sent) >>/d/starts; exec sleep 999']";
+
+const QUICK: &str = "update_config: {monitor: 1ms}, restart_policy: {delay: 1ms}";
+
+pub(crate) fn skep(machine: &Machine, line: &str) -> CommandResult {
+    machine.skep_during_election(&line.split_whitespace().collect::<Vec<_>>())
+}
+
+pub(crate) fn restore(machine: &Machine, access: &str) -> CommandResult {
+    let line = format!("restore --timeout 3m --advertise-addr {} --from {access}", machine.address);
+    let result = CommandResult::of(machine.skep_command(&[]).args(line.split(' ')).output().unwrap());
+    println!("{}{}", result.out, result.err);
+    result
+}
+
+#[track_caller]
+fn assert_has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}
+
+/// Deploys the stack `shop`. Each service has a name, the source of its data, and keys for `deploy`.
+fn deploy(machine: &Machine, services: &[(&str, &str, &str)]) {
+    let mut text = "secrets: {word: {file: word}}\nx-rare: &rare {x-skep: {backup: {schedule: '@yearly'}}}\n\
+                    volumes: {data: *rare, each: *rare, cache: {x-skep: {backup: false}}}\nservices:\n"
+        .to_owned();
+    for (name, source, keys) in services {
+        let mounts = format!("secrets: [word], volumes: ['{source}:/d', './sent:/sent:ro']");
+        text += &format!("  {name}: {{{DATABASE}, {mounts}, deploy: {{{QUICK}, {keys}}}}}\n");
+    }
+    for (name, content) in [("compose.yaml", text.as_str()), ("word", "secret\n"), ("sent", "file\n")] {
+        fs::write(machine.scratch(name), content).unwrap();
+    }
+    machine.import_busybox("tools");
+    skep(machine, &format!("stack deploy -c {} shop", machine.scratch("compose.yaml").display())).ok();
+}
+
+fn file(machine: &Machine, volume: &str, name: &str) -> PathBuf {
+    machine.data_dir().join("volumes").join(volume).join("_data").join(name)
+}
+
+fn starts(machine: &Machine, volume: &str) -> String {
+    fs::read_to_string(file(machine, volume, "starts")).unwrap_or_default()
+}
+
+/// Returns the index of a machine on which a service has started with the volume.
+fn home(machines: &[Machine], volume: &str) -> usize {
+    wait_for("a start", SOON, || machines.iter().position(|it| !starts(it, volume).is_empty()))
+}
+
+/// Gives a volume these rows, and takes a snapshot of it. Returns its id.
+fn save(manager: &Machine, machine: &Machine, volume: &str, rows: &str) -> String {
+    home(std::slice::from_ref(machine), volume);
+    fs::write(file(machine, volume, "rows"), format!("{rows}\n")).unwrap();
+    let early = ["once a service has files in it", "no service has files", "try again"];
+    let create = format!("volume snapshot create -q {volume}");
+    wait_for("a snapshot", SOON, || skep(manager, &create).ok_unless(&early)).trim().to_owned()
+}
+
+#[track_caller]
+fn wait_for_rows(machine: &Machine, volume: &str, rows: &str) {
+    let last = || starts(machine, volume).lines().last().map(str::to_owned);
+    wait_for_value("the last start", Some(format!("{rows} secret file")), last);
+}
+
+/// Returns a swarm of one node with a target in `dir`, and the arguments that give access to it.
+fn single(network: &TestNetwork, dir: &Path) -> (Machine, String) {
+    let machine = network.machine();
+    machine.init();
+    fs::write(dir.join("key"), "the key of the tests").unwrap();
+    let access = format!("{0}/target --key-file {0}/key", dir.display());
+    skep(&machine, &format!("backup-target add safe {access}")).ok();
+    (machine, access)
+}
+
+#[test]
+fn one_command_brings_a_lost_swarm_back_from_a_bucket() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = Swarm::new(1, 2);
+    let Some(bucket) = Bucket::start(&swarm.network) else { return };
+    let manager = &swarm.machines[0];
+    skep(manager, &format!("backup-target add safe {}", bucket.access())).ok();
+    skep(manager, "swarm update --autolock").ok();
+    deploy(manager, &[("db", "data", "")]);
+    save(manager, &swarm.machines[home(&swarm.machines, "shop_data")], "shop_data", "good");
+    swarm.machines.iter_mut().for_each(Machine::lose_power);
+    swarm.machines.clear();
+
+    let new = swarm.network.machine();
+    let result = restore(&new, &bucket.access());
+    assert_has(&result.err, "skep swarm unlock-key");
+    result.ok();
+    assert_eq!(starts(&new, "shop_data"), "new secret file\ngood secret file\n");
+    assert_has(&skep(&new, "problems").out, "backup-target resume safe");
+    assert_has(&skep(&new, "volume snapshot create shop_data").refused(1), "read-only");
+    skep(&new, "backup-target resume safe").ok();
+    save(&new, &new, "shop_data", "later");
+}
+
+#[test]
+fn restore_names_what_it_lacks_and_can_be_repeated() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let dir = tempfile::tempdir().unwrap();
+    let (mut old, access) = single(&network, dir.path());
+    skep(&old, "node update --label-add disk=ssd m1").ok();
+    let bound = "placement: {constraints: [node.labels.disk==ssd]}";
+    deploy(&old, &[("cache", "cache", ""), ("db", "data", bound), ("agent", "each", "mode: global")]);
+    home(std::slice::from_ref(&old), "shop_cache");
+    save(&old, &old, "shop_each", "global");
+    save(&old, &old, "shop_data", "good");
+    old.lose_power();
+    drop(old);
+
+    let mut new = network.machine();
+    let line = format!("restore --advertise-addr {} --from {access}", new.address);
+    let mut interrupted = new.skep_command(&[]).args(line.split(' ')).spawn().unwrap();
+    wait_for("the restored state", SOON, || statuses(&new).pop());
+    new.kill_daemon();
+    assert!(!interrupted.wait().unwrap().success());
+    new.start();
+    let result = restore(&new, &access);
+    assert_eq!(result.code, 1);
+    assert_has(&result.err, "service shop_db needs a node like m1");
+    assert_has(&result.err, "skep service start-empty shop_cache");
+    assert_eq!(starts(&new, "shop_cache"), "");
+
+    fs::write(file(&new, "shop_data", "rows"), "newer\n").unwrap();
+    skep(&new, "node update --label-add disk=ssd m2").ok();
+    skep(&new, "service start-empty shop_cache").ok();
+    restore(&new, &access).ok();
+    wait_for_rows(&new, "shop_data", "newer");
+    wait_for_rows(&new, "shop_each", "global");
+}
+
+#[test]
+fn trial_leaves_the_living_swarm_and_its_target_alone() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let dir = tempfile::tempdir().unwrap();
+    let (living, access) = single(&network, dir.path());
+    deploy(&living, &[("db", "data", "")]);
+    save(&living, &living, "shop_data", "good");
+    let new = network.machine();
+    assert_has(&restore(&new, &access).err, "--trial");
+
+    // The living swarm writes to the original, so only a copy can show the writes of the trial.
+    let run = |script: &str| CommandResult::of(Command::new("sh").args(["-c", script]).current_dir(&dir).output().unwrap());
+    wait_for("a copy", SOON, || (run("rm -rf copy; cp -a target copy && diff -r target copy").code == 0).then_some(()));
+    let listing = || run("find copy -printf '%p %T@\\n' | sort").ok();
+    let before = listing();
+    restore(&new, &format!("{0}/copy --key-file {0}/key --trial", dir.path().display())).ok();
+    wait_for_rows(&new, "shop_data", "good");
+    assert_has(&skep(&new, "backup-target resume safe").refused(1), "trial");
+    skep(&new, "volume snapshot check").ok();
+    assert_eq!(listing(), before);
+    assert_ne!(skep(&new, "swarm ca").ok(), skep(&living, "swarm ca").ok());
+    assert_eq!(living.column(&["node", "ls"], "{{.Hostname}} {{.ManagerStatus}}"), ["m1 Leader"]);
+    assert_eq!(starts(&living, "shop_data"), "new secret file\n");
+}
+
+#[test]
+fn restore_does_not_guess_between_swarms_in_one_target() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let dir = tempfile::tempdir().unwrap();
+    let (first, access) = single(&network, dir.path());
+    let (second, _) = single(&network, dir.path());
+    for machine in [&first, &second] {
+        let saved = || machine.column(&["backup-target", "ls"], "{{.StateSaved}}").pop().filter(|it| it != "never");
+        wait_for("the saved state", SOON, saved);
+    }
+    let new = network.machine();
+    let refusal = restore(&new, &format!("{access} --trial")).refused(1);
+    let id = refusal.split(" (saved by m2").next().unwrap().rsplit(' ').next().unwrap();
+    restore(&new, &format!("{access} --trial --swarm {id}")).ok();
+    assert_eq!(new.column(&["node", "ls"], "{{.Hostname}}"), ["m2", "m3"]);
+}
