@@ -166,7 +166,8 @@ fn trial_leaves_the_living_swarm_and_its_target_alone() {
     assert_has(&restore(&new, &access).err, "--trial");
 
     // The living swarm writes to the original, so only a copy can show the writes of the trial.
-    let run = |script: &str| CommandResult::of(Command::new("sh").args(["-c", script]).current_dir(&dir).output().unwrap());
+    let run =
+        |script: &str| CommandResult::of(Command::new("sh").args(["-c", script]).current_dir(&dir).output().unwrap());
     wait_for("a copy", SOON, || (run("rm -rf copy; cp -a target copy && diff -r target copy").code == 0).then_some(()));
     let listing = || run("find copy -printf '%p %T@\\n' | sort").ok();
     let before = listing();

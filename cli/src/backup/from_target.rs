@@ -47,7 +47,11 @@ pub(super) struct FromTargetFlags {
 }
 
 impl FromTargetFlags {
-    async fn request(&self, key_file: Option<&Path>, options: pb::RestoreOptions) -> anyhow::Result<pb::RestoreSwarmRequest> {
+    async fn request(
+        &self,
+        key_file: Option<&Path>,
+        options: pb::RestoreOptions,
+    ) -> anyhow::Result<pb::RestoreSwarmRequest> {
         let (location, mut secrets) = self.access.resolve(self.from.as_deref().unwrap_or_default())?;
         let before = self.before.as_deref().map(|text| since(text, now(), &zone())).transpose()?;
         secrets.recovery_key = match key_file {
@@ -68,7 +72,12 @@ impl FromTargetFlags {
 }
 
 /// Restores the swarm, and fails unless all of it is back.
-pub(super) async fn run(daemon: &Daemon, flags: &FromTargetFlags, key_file: Option<&Path>, options: pb::RestoreOptions) -> anyhow::Result<Exit> {
+pub(super) async fn run(
+    daemon: &Daemon,
+    flags: &FromTargetFlags,
+    key_file: Option<&Path>,
+    options: pb::RestoreOptions,
+) -> anyhow::Result<Exit> {
     let request = flags.request(key_file, options).await?;
     let mut events = RescueClient::new(daemon.channel()).restore_swarm(request).await?.into_inner();
     let mut screen = Screen::new(progress_output());

@@ -85,7 +85,9 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
     let listed = daemon.backups().list_backup_targets(pb::ListBackupTargetsRequest {}).await;
     for target in listed.into_iter().flat_map(|reply| reply.into_inner().targets) {
         let name = target.name;
-        print_to_stderr(&format!("WARNING: target {name} gets no backups until you run `skep backup-target resume {name}`."))?;
+        print_to_stderr(&format!(
+            "WARNING: target {name} gets no backups until you run `skep backup-target resume {name}`."
+        ))?;
     }
     Ok(Exit::Done)
 }

@@ -144,7 +144,9 @@ impl Machine {
             autolock_task: None,
             keeper_task,
             targets,
-            backup_task: AbortOnDropHandle::new(tokio::spawn(async move { tokio::join!(backups.run(), holder.run()); })),
+            backup_task: AbortOnDropHandle::new(tokio::spawn(async move {
+                tokio::join!(backups.run(), holder.run());
+            })),
         }))
     }
 

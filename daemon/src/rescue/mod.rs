@@ -41,7 +41,8 @@ impl RestoreEvents {
 
     async fn download(&self, subject: &str, done_bytes: u64, total_bytes: u64) {
         let text = "restoring".to_owned();
-        self.send(Event::Step(pb::RestoreSwarmStep { subject: subject.to_owned(), text, done_bytes, total_bytes })).await;
+        self.send(Event::Step(pb::RestoreSwarmStep { subject: subject.to_owned(), text, done_bytes, total_bytes }))
+            .await;
     }
 }
 

@@ -47,7 +47,10 @@ struct SwarmRestore {
 impl Rescue for LocalService {
     type RestoreSwarmStream = ReceiverStream<Result<pb::RestoreSwarmEvent, Status>>;
 
-    async fn restore_swarm(&self, request: Request<pb::RestoreSwarmRequest>) -> Result<Response<Self::RestoreSwarmStream>, Status> {
+    async fn restore_swarm(
+        &self,
+        request: Request<pb::RestoreSwarmRequest>,
+    ) -> Result<Response<Self::RestoreSwarmStream>, Status> {
         let request = request.into_inner();
         let options = restore_options(&request.options.clone().unwrap_or_default())?;
         let (client, events) = mpsc::channel(EVENTS_MAX);
@@ -75,7 +78,8 @@ impl SwarmRestore {
         self.settle(&store, node).await?;
         // The credentials of an interrupted restore may have expired.
         write(&store, |state| with_secrets(state, &target, request)).await?;
-        let failures = VolumeRescue { store: &store, manager: &manager, request, events, target: &target, node }.run().await;
+        let failures =
+            VolumeRescue { store: &store, manager: &manager, request, events, target: &target, node }.run().await;
         let mut losses = RestoredSwarm(&store.read()).losses(&failures);
         losses.gaps.extend(image_gaps);
         self.add_later_volumes(&saved, &store, &mut losses).await?;
@@ -105,7 +109,8 @@ impl SwarmRestore {
             self.check_survivors(&store.read())?;
             self.events.step("state", "restored earlier".to_owned()).await;
             let mut lacking = images(&store.read());
-            lacking.retain(|image| !image.holder_ids().any(|id| store.read().node(id).is_some_and(|it| it.has_contact())));
+            lacking
+                .retain(|image| !image.holder_ids().any(|id| store.read().node(id).is_some_and(|it| it.has_contact())));
             return saved.restore_images(&lacking, &blobs, &self.events).await.context("restore the images");
         }
         self.local.membership.require_free().await?;
@@ -113,13 +118,17 @@ impl SwarmRestore {
         self.check_survivors(&state)?;
         if self.request.is_trial {
             for name in Manager::separate_for_trial(&mut state)? {
-                let notice = format!("The trial leaves out service {name}, which would write to the shared storage of the original.");
+                let notice = format!(
+                    "The trial leaves out service {name}, which would write to the shared storage of the original."
+                );
                 self.events.send(Event::Notice(notice)).await;
             }
         } else if !self.options.force {
             refuse_living_managers(&state).await?;
         }
-        self.events.step("state", format!("swarm {}, saved {}", saved.target.prefix, ago(saved_at(&saved.states[0])))).await;
+        self.events
+            .step("state", format!("swarm {}, saved {}", saved.target.prefix, ago(saved_at(&saved.states[0]))))
+            .await;
         let gaps = saved.restore_images(&images(&state), &blobs, &self.events).await.context("restore the images")?;
         let membership = self.local.membership.clone();
         let options = RestoreOptions { availability: Availability::Pause, ..self.options };
@@ -130,7 +139,10 @@ impl SwarmRestore {
 
     fn check_survivors(&self, state: &State) -> anyhow::Result<()> {
         for name in &self.request.surviving_nodes {
-            ensure!(state.nodes().any(|it| it.description.hostname == *name), "restore the swarm: it has no node {name}");
+            ensure!(
+                state.nodes().any(|it| it.description.hostname == *name),
+                "restore the swarm: it has no node {name}"
+            );
         }
         Ok(())
     }
@@ -178,7 +190,9 @@ impl SwarmRestore {
         let known: BTreeSet<String> = store.read().volume_backups().map(|it| it.name.clone()).collect();
         for path in saved.later_volumes(&known).await.context("list the snapshots")? {
             losses.would_start_empty = true;
-            losses.gaps.insert(format!("the volume in {path} is newer than the last saved state; get its files with restic"));
+            losses
+                .gaps
+                .insert(format!("the volume in {path} is newer than the last saved state; get its files with restic"));
         }
         Ok(())
     }
@@ -207,17 +221,27 @@ impl SwarmRestore {
     fn advice(&self, state: &State) -> Vec<String> {
         let mut advice = Vec::new();
         if state.cluster().is_some_and(|cluster| cluster.lock.key.is_some()) {
-            advice.push("Autolock is on. Store the output of `skep swarm unlock-key` before this daemon restarts.".to_owned());
+            advice.push(
+                "Autolock is on. Store the output of `skep swarm unlock-key` before this daemon restarts.".to_owned(),
+            );
         }
         if self.request.is_trial {
-            advice.push("This trial writes to no target, and sends no notifications. End it with `skep swarm leave --force`.".to_owned());
+            advice.push(
+                "This trial writes to no target, and sends no notifications. End it with `skep swarm leave --force`."
+                    .to_owned(),
+            );
             return advice;
         }
         if state.nodes().any(|node| !node.has_contact()) {
-            advice.push("Add nodes with `skep swarm join-token`, and remove the lost ones with `skep node rm --force`.".to_owned());
+            advice.push(
+                "Add nodes with `skep swarm join-token`, and remove the lost ones with `skep node rm --force`."
+                    .to_owned(),
+            );
         }
         let resume = |name: &str| {
-            format!("WARNING: target {name} is read-only and gets NO BACKUPS until you run `skep backup-target resume {name}`.")
+            format!(
+                "WARNING: target {name} is read-only and gets NO BACKUPS until you run `skep backup-target resume {name}`."
+            )
         };
         advice.extend(state.backup_targets().filter(|it| !it.is_active()).map(|it| resume(&it.name)));
         advice

@@ -44,7 +44,8 @@ const DAY_MS: u64 = 24 * 3_600_000;
 pub(crate) async fn run(local: Arc<LocalService>) {
     let mut loops = BTreeMap::new();
     loop {
-        let leading = local.membership.read_manager(|it| it.leads().then(|| (it.store().in_term(it.term()), it.term())));
+        let leading =
+            local.membership.read_manager(|it| it.leads().then(|| (it.store().in_term(it.term()), it.term())));
         let mut earlier = std::mem::take(&mut loops);
         if let Some((store, term)) = leading.await.flatten() {
             let targets: Vec<_> = store.read().backup_targets().filter(|it| it.is_active()).cloned().collect();
@@ -111,7 +112,9 @@ impl StateSaver {
             sleep(LOOK_EVERY).await;
             let state = self.store.read();
             let snapshots = || {
-                state.backup_jobs().filter(|it| it.kind() == pb::BackupJobKind::Snapshot && it.counter > copy.tried_index)
+                state
+                    .backup_jobs()
+                    .filter(|it| it.kind() == pb::BackupJobKind::Snapshot && it.counter > copy.tried_index)
             };
             let may_compare = begun.elapsed() >= SPACING_MIN || snapshots().next().is_some();
             let is_new = may_compare && std::mem::replace(&mut compared, state.index()) != state.index();
@@ -167,7 +170,12 @@ impl StateSaver {
         Ok(())
     }
 
-    async fn write(&self, repository: &Repository, state: &EncodedState, registry: &ClusterRegistry) -> Result<ContentId, RepoError> {
+    async fn write(
+        &self,
+        repository: &Repository,
+        state: &EncodedState,
+        registry: &ClusterRegistry,
+    ) -> Result<ContentId, RepoError> {
         let config = self.local.membership.config();
         let mut files = vec![NamedFile::bytes(STATE_FILE.to_owned(), state.bytes.clone())];
         files.extend(state.blobs.keys().map(|digest| blob(registry.clone(), digest.clone())));
@@ -206,7 +214,8 @@ async fn tidy(repository: &Repository, newest: ContentId, copy: &mut pb::StateCo
     if copy.checked_at == 0 {
         copy.checked_at = copy.saved_at;
     } else if copy.checked_at.abs_diff(copy.saved_at) >= DAY_MS {
-        let options = CheckOptions { part: u32::try_from(copy.saved_at / DAY_MS)?, parts: CHECK_PARTS, record_damage: true };
+        let options =
+            CheckOptions { part: u32::try_from(copy.saved_at / DAY_MS)?, parts: CHECK_PARTS, record_damage: true };
         let checked = repository.check(options, &Meter::default()).await;
         repository.prune(&[newest], Duration::from_millis(DAY_MS), &Meter::default()).await?;
         checked.map_err(|error| anyhow!("the daily check has failed: {error}"))?;

@@ -19,7 +19,12 @@ const STABLE_TIME: Duration = Duration::from_secs(5);
 const STUCK_TIME: Duration = Duration::from_secs(20);
 
 /// Returns a sentence for each service that does not run after `limit`.
-pub(super) async fn wait(store: &Store, manager: &ClusterRegistry, events: &RestoreEvents, limit: Duration) -> Result<Vec<String>, Status> {
+pub(super) async fn wait(
+    store: &Store,
+    manager: &ClusterRegistry,
+    events: &RestoreEvents,
+    limit: Duration,
+) -> Result<Vec<String>, Status> {
     let begun = Instant::now();
     let mut placed_at = begun;
     // For each service that runs: its tasks, and since when they do.
@@ -41,8 +46,12 @@ pub(super) async fn wait(store: &Store, manager: &ClusterRegistry, events: &Rest
                 }
                 running.insert(name.clone(), (progress.slots, since));
             } else {
-                is_stuck |= progress.ended > progress.done || progress.slots.iter().any(|it| it.state() == TaskState::Pending);
-                gaps.push(format!("service {name} runs {serving} of {} tasks; see `skep service ps --no-trunc {name}`", progress.desired));
+                is_stuck |=
+                    progress.ended > progress.done || progress.slots.iter().any(|it| it.state() == TaskState::Pending);
+                gaps.push(format!(
+                    "service {name} runs {serving} of {} tasks; see `skep service ps --no-trunc {name}`",
+                    progress.desired
+                ));
             }
         }
         events.step("services", format!("{} of {} run", running.len(), names.len())).await;
@@ -57,5 +66,10 @@ pub(super) async fn wait(store: &Store, manager: &ClusterRegistry, events: &Rest
 }
 
 fn names(store: &Store) -> Vec<String> {
-    store.read().services().filter(|it| !it.removing && !it.spec.mode.is_job()).map(|it| it.spec.name.to_string()).collect()
+    store
+        .read()
+        .services()
+        .filter(|it| !it.removing && !it.spec.mode.is_job())
+        .map(|it| it.spec.name.to_string())
+        .collect()
 }

@@ -35,7 +35,9 @@ impl SavedSwarm {
     /// Returns the only swarm that fits the request.
     pub(super) async fn find(request: &pb::RestoreSwarmRequest) -> anyhow::Result<Self> {
         let mut found = Self::all(request).await?;
-        let describe = |it: &Self| format!("{} (saved by {} {})", it.target.prefix, it.states[0].hostname, ago(saved_at(&it.states[0])));
+        let describe = |it: &Self| {
+            format!("{} (saved by {} {})", it.target.prefix, it.states[0].hostname, ago(saved_at(&it.states[0])))
+        };
         let list = found.iter().map(describe).collect::<Vec<_>>().join(", ");
         found.retain(|it| it.target.prefix.starts_with(&request.swarm));
         ensure!(found.len() == 1, "choose one of its swarms with --swarm ID: {list}");
@@ -52,15 +54,23 @@ impl SavedSwarm {
 
     /// Returns the swarms that the key opens.
     async fn all(request: &pb::RestoreSwarmRequest) -> anyhow::Result<Vec<Self>> {
-        let place = pb::BackupTarget { location: request.location.clone(), secrets: request.secrets.clone(), ..Default::default() };
-        ensure!(!place.is_nodes(), "copy the folder DATA/backups of a surviving node to this machine, and give its path");
+        let place = pb::BackupTarget {
+            location: request.location.clone(),
+            secrets: request.secrets.clone(),
+            ..Default::default()
+        };
+        ensure!(
+            !place.is_nodes(),
+            "copy the folder DATA/backups of a surviving node to this machine, and give its path"
+        );
         let key = request.secrets.clone().unwrap_or_default().recovery_key;
         let storage = direct_storage(&place, Arc::new(PooledWebClient::default()))?;
         let paths = Repository::find(Arc::clone(&storage), "").await?;
         let mut found = Vec::new();
         let mut refusal = "it has no backup of a swarm; give the location that `skep backup-target add` got".to_owned();
         for path in &paths {
-            let target = pb::BackupTarget { prefix: path.split('/').next().unwrap_or_default().to_owned(), ..place.clone() };
+            let target =
+                pb::BackupTarget { prefix: path.split('/').next().unwrap_or_default().to_owned(), ..place.clone() };
             if *path != target.state_path() {
                 continue;
             }
@@ -77,7 +87,14 @@ impl SavedSwarm {
             let volumes = paths.iter().filter_map(|path| Some(path.strip_prefix(&folder)?.to_owned())).collect();
             let has_damaged_state = !list.damaged.is_empty();
             if !states.is_empty() {
-                found.push(Self { target, states, storage: Arc::clone(&storage), repository, volumes, has_damaged_state });
+                found.push(Self {
+                    target,
+                    states,
+                    storage: Arc::clone(&storage),
+                    repository,
+                    volumes,
+                    has_damaged_state,
+                });
             }
         }
         ensure!(!found.is_empty(), "{refusal}");
@@ -93,7 +110,8 @@ impl SavedSwarm {
             archive::decode(&bytes)
         };
         let read = self.read(newest.id, STATE_FILE, &Meter::default(), decode).await;
-        let mut state = read.with_context(|| format!("read the state of {} (--before selects an older one)", ago(saved_at(newest))))?;
+        let mut state = read
+            .with_context(|| format!("read the state of {} (--before selects an older one)", ago(saved_at(newest))))?;
         let stored = archive::tag(newest, "target").and_then(|name| state.backup_target(name));
         let stored = stored.context("read the state: it does not know this target")?.clone();
         // The other nodes stay a target, beside the folder that was copied from one of them.
@@ -124,7 +142,12 @@ impl SavedSwarm {
     }
 
     /// Stores the blobs of these images on this node. Returns a sentence for each incomplete image.
-    pub(super) async fn restore_images(&self, images: &[pb::ImageContent], blobs: &BlobStore, events: &RestoreEvents) -> anyhow::Result<BTreeSet<String>> {
+    pub(super) async fn restore_images(
+        &self,
+        images: &[pb::ImageContent],
+        blobs: &BlobStore,
+        events: &RestoreEvents,
+    ) -> anyhow::Result<BTreeSet<String>> {
         let mut sizes = BTreeMap::<String, u64>::new();
         for image in images {
             sizes.extend(image.parts.clone().unwrap_or_default().blobs);
@@ -142,7 +165,10 @@ impl SavedSwarm {
             };
             let is_stored = tokio::select! { stored = self.restore_blob(&digest, size, blobs, &meter) => stored?, never = show => never };
             for image in images.iter().filter(|image| !is_stored && image.has_blob(&digest)) {
-                gaps.insert(format!("the target has no intact copy of image {}; deploy or push it again", image.repository));
+                gaps.insert(format!(
+                    "the target has no intact copy of image {}; deploy or push it again",
+                    image.repository
+                ));
             }
             done_bytes += size;
         }
@@ -180,7 +206,8 @@ impl SavedSwarm {
                 continue;
             }
             let path = self.target.repository_path(name);
-            let repository = Repository::new(Arc::clone(&self.storage), &path, repository_key(&self.target, &path).await?);
+            let repository =
+                Repository::new(Arc::clone(&self.storage), &path, repository_key(&self.target, &path).await?);
             if repository.snapshots().await?.snapshots.iter().any(|it| it.time > self.states[0].time) {
                 later.push(path);
             }

@@ -44,9 +44,12 @@ impl VolumeRescue<'_> {
 
     async fn restore(&self, volume: &pb::VolumeBackup) -> Result<(), Status> {
         if self.request.surviving_nodes.contains(&volume.node_name) {
-            return Err(Status::aborted("that node has not joined yet; run the command of `skep swarm join-token worker` there"));
+            return Err(Status::aborted(
+                "that node has not joined yet; run the command of `skep swarm join-token worker` there",
+            ));
         }
-        let mut selector = pb::SnapshotSelector { volume: volume.name.clone(), target: self.target.to_owned(), ..Default::default() };
+        let mut selector =
+            pb::SnapshotSelector { volume: volume.name.clone(), target: self.target.to_owned(), ..Default::default() };
         let mut found = self.client().list_snapshots(selector.clone()).await?.into_inner();
         let own = volume.status(self.target).map_or(0, |status| status.saved_at);
         let is_preferred = |it: &pb::RepositoryStatus| it.holder.is_empty() && it.saved_at > own;
@@ -67,8 +70,14 @@ impl VolumeRescue<'_> {
             selector.snapshot.clone_from(&newest.id);
         }
         let place = RestoredSwarm(&self.store.read()).place_for(volume, self.node);
-        let to = place.ok_or_else(|| Status::aborted("each node has another copy with this name; join a further node"))?;
-        let request = pb::RestoreSnapshotRequest { snapshot: Some(selector), to: to.to_string(), ignores_placement: true, ..Default::default() };
+        let to =
+            place.ok_or_else(|| Status::aborted("each node has another copy with this name; join a further node"))?;
+        let request = pb::RestoreSnapshotRequest {
+            snapshot: Some(selector),
+            to: to.to_string(),
+            ignores_placement: true,
+            ..Default::default()
+        };
         for job in self.client().restore_snapshot(request).await?.into_inner().jobs {
             self.follow(job, &found.snapshots).await?;
         }
@@ -79,9 +88,11 @@ impl VolumeRescue<'_> {
     }
 
     async fn follow(&self, mut job: pb::BackupJob, snapshots: &[pb::VolumeSnapshot]) -> Result<(), Status> {
-        let subject = format!("volume {}", job.volumes.iter().map(|it| it.volume.as_str()).collect::<Vec<_>>().join(", "));
+        let subject =
+            format!("volume {}", job.volumes.iter().map(|it| it.volume.as_str()).collect::<Vec<_>>().join(", "));
         let is_used = |id: &str| job.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.snapshot == id);
-        let age = snapshots.iter().find(|it| is_used(&it.id)).map_or_else(|| "just now".to_owned(), |it| ago(it.created_at));
+        let age =
+            snapshots.iter().find(|it| is_used(&it.id)).map_or_else(|| "just now".to_owned(), |it| ago(it.created_at));
         while !job.has_ended() {
             self.events.download(&subject, job.done_bytes, job.total_bytes).await;
             sleep(POLL_EVERY).await;

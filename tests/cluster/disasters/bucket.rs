@@ -23,7 +23,11 @@ impl Bucket {
         assert!(Command::new(format!("{ROOT}/tests/tools/prepare")).arg("minio").status().unwrap().success());
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("data/backups")).unwrap();
-        fs::write(dir.path().join("aws"), "[default]\naws_access_key_id = tester\naws_secret_access_key = test-secret\n").unwrap();
+        fs::write(
+            dir.path().join("aws"),
+            "[default]\naws_access_key_id = tester\naws_secret_access_key = test-secret\n",
+        )
+        .unwrap();
         fs::write(dir.path().join("key"), "the key of the tests\n").unwrap();
         let program = format!("{ROOT}/target/tools/bin/minio");
         let mut command = network.command(&[&program, "server", "--quiet", "--address", ADDRESS]);
@@ -32,7 +36,9 @@ impl Bucket {
         command.envs([("MINIO_ROOT_USER", "tester"), ("MINIO_ROOT_PASSWORD", "test-secret")]);
         let bucket = Self { server: command.spawn().unwrap(), dir };
         let health = format!("http://{ADDRESS}/minio/health/cluster");
-        wait_for("MinIO", SOON, || network.run(&["curl", "-sf", "--noproxy", "*", &health]).status.success().then_some(()));
+        wait_for("MinIO", SOON, || {
+            network.run(&["curl", "-sf", "--noproxy", "*", &health]).status.success().then_some(())
+        });
         Some(bucket)
     }
 

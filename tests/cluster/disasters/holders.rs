@@ -55,7 +55,8 @@ fn removed_holder_is_replaced_at_once() {
     workers.sort_by_key(holds_volumes);
     workers[1].lose_power();
     skep(manager, &format!("node rm --force {}", workers[1].hostname)).ok();
-    let listed = || Some(skep(manager, "volume snapshot ls -q shop_data")).filter(|it| it.code == 0 && !it.out.is_empty());
+    let listed =
+        || Some(skep(manager, "volume snapshot ls -q shop_data")).filter(|it| it.code == 0 && !it.out.is_empty());
     wait_for("a new snapshot", SOON, listed);
     assert!(holds_volumes(&workers[0]));
 }
@@ -71,7 +72,8 @@ fn snapshot_fails_without_a_second_node_or_room_there() {
     skep(&manager, "backup-target add peers nodes").ok();
     deploy(&manager, &[("db", "data", "")]);
     let fails_with = |part: &str| {
-        let create = || Some(skep(&manager, "volume snapshot create shop_data").refused(1)).filter(|it| it.contains(part));
+        let create =
+            || Some(skep(&manager, "volume snapshot create shop_data").refused(1)).filter(|it| it.contains(part));
         wait_for(part, SOON, create);
     };
     fails_with("no other node");

@@ -69,7 +69,8 @@ impl HeldStorage {
             let listener = address.and_then(|it| listen(it.ip())).and_then(TcpListener::from_std).map_err(failed)?;
             let port = listener.local_addr().map_err(failed)?.port();
             self.order(port).await?;
-            let silent = |_| Err(io::Error::other(format!("it does not reach port {port}/tcp here; check the firewall")));
+            let silent =
+                |_| Err(io::Error::other(format!("it does not reach port {port}/tcp here; check the firewall")));
             let accepted = timeout(CONNECT_TIME_MAX, listener.accept()).await.unwrap_or_else(silent);
             accepted.and_then(|(socket, _)| blocking_socket(socket)).map_err(failed)?
         };

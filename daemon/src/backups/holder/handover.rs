@@ -94,7 +94,9 @@ impl Holder {
         let Some(duty) = self.duty(path).await else { return Ok(()) };
         let own = objects(&self.folder(), path).await?;
         let is_spare = match own.last() {
-            Some((section, _)) if *section == SECTIONS.len() - 1 => !duty.is_stray && self.copy(path, &own, &duty.successor).await?,
+            Some((section, _)) if *section == SECTIONS.len() - 1 => {
+                !duty.is_stray && self.copy(path, &own, &duty.successor).await?
+            }
             _ => true,
         };
         if !is_spare {

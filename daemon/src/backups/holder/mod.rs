@@ -53,7 +53,13 @@ pub(crate) struct Holder {
 
 impl Holder {
     pub(crate) fn new(data_dir: &Path, view: watch::Receiver<AgentView>, sessions: Sessions) -> Arc<Self> {
-        Arc::new(Self { dir: data_dir.join("backups"), view, sessions, port: Mutex::default(), removal: RwLock::default() })
+        Arc::new(Self {
+            dir: data_dir.join("backups"),
+            view,
+            sessions,
+            port: Mutex::default(),
+            removal: RwLock::default(),
+        })
     }
 
     /// Serves other nodes until the future is dropped.
@@ -71,7 +77,9 @@ impl Holder {
 
     fn leader(&self) -> Result<BackupHoldersClient<Channel>, Status> {
         let channel = self.sessions.borrow().1.clone();
-        channel.map(BackupHoldersClient::new).ok_or_else(|| Status::unavailable("this node has no contact with a leader"))
+        channel
+            .map(BackupHoldersClient::new)
+            .ok_or_else(|| Status::unavailable("this node has no contact with a leader"))
     }
 }
 

@@ -111,7 +111,9 @@ impl Holder {
         let mut answer = pb::HolderAnswer::default();
         match call.method() {
             TargetMethod::Get => answer.data = folder.get(&call.name, call.end.map(|end| call.start..end)).await?,
-            TargetMethod::List => answer.objects = folder.list(&call.name).await?.into_iter().map(|it| (it.name, it.size)).collect(),
+            TargetMethod::List => {
+                answer.objects = folder.list(&call.name).await?.into_iter().map(|it| (it.name, it.size)).collect()
+            }
             TargetMethod::Delete => folder.delete(&call.name).await?,
             TargetMethod::Put => {
                 // With the marker, `skep restore --from` accepts this folder.
@@ -127,7 +129,9 @@ impl Holder {
 
     async fn check_room(&self, right: HolderRight, call: &pb::HolderCall) -> RepoResult<()> {
         let dir = self.dir.clone();
-        let disk = blocking(move || statvfs(&dir).map_err(|error| refused(format!("failed to measure its disk: {error}")))).await?;
+        let disk =
+            blocking(move || statvfs(&dir).map_err(|error| refused(format!("failed to measure its disk: {error}"))))
+                .await?;
         let reserve = reserve_bytes(disk.blocks().saturating_mul(disk.fragment_size()), right, &call.name);
         let free = disk.blocks_available().saturating_mul(disk.fragment_size());
         if free.saturating_sub(call.data.len() as u64) < reserve {
@@ -161,7 +165,8 @@ mod tests {
         ];
         for (right, method, name, expected) in table {
             let order = pb::HolderOrder { path: "c/db".into(), right: right.into(), ..Default::default() };
-            let call = pb::HolderCall { method: method.into(), name: name.into(), data: "x".into(), ..Default::default() };
+            let call =
+                pb::HolderCall { method: method.into(), name: name.into(), data: "x".into(), ..Default::default() };
             assert_eq!(is_allowed(&order, &call), expected, "{right:?} {method:?} {name}");
         }
     }

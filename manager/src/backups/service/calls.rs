@@ -103,7 +103,10 @@ impl BackupService {
         let job = state.backup_job(id).filter(|job| stacks.is_empty() || job.volumes.iter().all(sees));
         let job =
             job.ok_or_else(|| SnapshotError::Missing(format!("find backup job {id}: it may have ended long ago")))?;
-        Ok(pb::BackupJob { done_bytes: self.store.backup_link().done_bytes(id), ..shown(with_state_copies(&state, job)) })
+        Ok(pb::BackupJob {
+            done_bytes: self.store.backup_link().done_bytes(id),
+            ..shown(with_state_copies(&state, job))
+        })
     }
 
     fn names(&self, call: &UserCall, selector: &pb::SnapshotSelector) -> Result<Vec<String>, SnapshotError> {
