@@ -1,9 +1,10 @@
 //! Examines whether this machine can run a node. It needs no running daemon, and changes nothing
 //! except that the kernel loads the modules that a daemon would use.
 
-use std::io::ErrorKind;
-use std::net::{Ipv4Addr, TcpListener};
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use nix::sys::statfs::{self, FsType};
@@ -71,7 +72,7 @@ pub fn examine(file: Option<&Path>) -> anyhow::Result<Vec<MachineCheck>> {
             ("configuration", Vec::new()),
             ("data directory", disk_problems(&options.data_dir).context("examine the data directory")?),
             ("addresses", address_problems(&options).context("examine the addresses")?),
-            ("edge", edge_problems(&options.run_dir)),
+            ("edge", edge_problems()),
         ]),
         Err(cause) => all.push(("configuration", vec![error(format!("failed to {cause:#}"))])),
     }
@@ -200,14 +201,25 @@ fn address_problems(options: &DaemonOptions) -> anyhow::Result<Vec<MachineProble
 }
 
 /// Examines the default ports. Only a running daemon knows the ports of its swarm.
-fn edge_problems(run_dir: &Path) -> Vec<MachineProblem> {
-    let has_edge = run_dir.join("edge").exists();
+fn edge_problems() -> Vec<MachineProblem> {
+    let has_edge = is_taken(80) && is_edge(80).unwrap_or(false);
     let taken = [80, 443].into_iter().filter(|port| !has_edge && is_taken(*port)).map(|port| {
         format!("another program uses the port {port}/tcp; stop it, or use `skep swarm update --edge-ports`")
     });
     let firewall = FirewallRules::read();
     let closed = [80, 443, PEER_PORT].into_iter().filter_map(|port| firewall.obstacle(port));
     taken.chain(closed).map(|why| warning(format!("routes would not work, because {why}"))).collect()
+}
+
+/// Returns whether the program on a port of this machine answers like an edge.
+fn is_edge(port: u16) -> io::Result<bool> {
+    let limit = Duration::from_secs(2);
+    let mut stream = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), limit)?;
+    stream.set_read_timeout(Some(limit))?;
+    write!(stream, "GET {} HTTP/1.0\r\n\r\n", skep_edge::PING_PATH)?;
+    let mut answer = String::new();
+    stream.take(1024).read_to_string(&mut answer)?;
+    Ok(answer.trim_end().ends_with("\r\n\r\nok"))
 }
 
 fn is_taken(port: u16) -> bool {

@@ -18,11 +18,11 @@ pub(crate) struct FirewallRules {
 }
 
 impl FirewallRules {
-    /// Runs the programs, which blocks for up to six seconds.
+    /// Runs the programs, which blocks for up to twenty seconds.
     pub(crate) fn read() -> Self {
         let ask = |words: &[&str]| {
             let output = Command::new("timeout")
-                .arg("3")
+                .arg("10")
                 .args(words)
                 .env("LC_ALL", "C")
                 .env("LANGUAGE", "C")

@@ -171,7 +171,7 @@ groups:
       - alert: SkepStateNotSaved
         expr: >-
           max without (instance) (
-            skep_backup_state_failed == 1 or skep_backup_state_last_success_timestamp_seconds == 0)
+            skep_backup_state_failed == 1 or time() - skep_backup_state_last_success_timestamp_seconds > 3 * 3600)
         for: 10m
         labels: {severity: critical}
         annotations:

@@ -182,8 +182,8 @@ fn taken_and_closed_ports_of_the_edge_are_named() {
     let [manager, worker] = &swarm.machines[..] else { unreachable!() };
     manager.import_busybox("box");
     let other_program = listen(Path::new(&format!("/proc/{}/ns/net", worker.pid())), 443);
-    let check = CommandResult::of(worker.run(&[SKEP, "system", "check", "--config", "/dev/null"])).out;
-    assert!(check.contains("uses the port 443/tcp"), "{check}");
+    let check = || CommandResult::of(worker.run(&[SKEP, "system", "check", "--config", "/dev/null"])).out;
+    assert!(check().contains("uses the port 443/tcp"), "{}", check());
     let flags = "--name web --constraint node.role==manager --http shop.test:80";
     skep(manager, &format!("{CREATE} {flags} box busybox httpd -f")).ok();
     see(manager, "The edge of node m2 does not work");
@@ -205,6 +205,8 @@ fn taken_and_closed_ports_of_the_edge_are_named() {
     ]);
     expect(worker, "skep_edge_requests_total", &["web", "4xx"], 1.0);
     expect(worker, "skep_edge_request_duration_seconds_count", &["web"], 1.0);
+
+    assert!(!check().contains("uses the port 443/tcp"), "{}", check());
 
     let rules = "table inet own { chain input { type filter hook input priority 0; tcp dport 2374 drop; }; }";
     CommandResult::of(worker.run(&["nft", rules])).ok();

@@ -13,7 +13,7 @@ const COLUMNS: [&str; 8] = ["Volume", "Node", "Target", "State", "Last snapshot"
 
 pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let (targets, volumes) = tokio::try_join!(view.backup_targets(), view.volume_backups())?;
-    if targets.is_empty() {
+    if targets.is_empty() && volumes.is_empty() {
         return Ok(WebPage::new("Backups", empty("no volume gets snapshots; begin with `skep backup-target add`")));
     }
     let all = volumes.iter().flat_map(|volume| volume.repositories.iter().map(move |status| (volume, status)));

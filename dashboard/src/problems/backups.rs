@@ -8,6 +8,9 @@ use crate::html::{Tone, duration, encode, quote};
 /// The first copy of the managers' state is missing after this time.
 const FIRST_COPY_MS: u64 = 300_000;
 
+/// The leader saves the state at least once an hour. After this time, it has missed two copies.
+const COPY_AGE_MAX_MS: u64 = 3 * 3_600_000;
+
 pub(super) fn of_target(target: &pb::BackupTarget, now: u64) -> Option<Finding> {
     let name = &target.name;
     let state = target.state.clone().unwrap_or_default();
@@ -29,8 +32,11 @@ pub(super) fn of_target(target: &pb::BackupTarget, now: u64) -> Option<Finding> 
             let reason = format!("{}; {}", state.error, newest("copy", state.saved_at, now));
             Some(unsaved.because(&reason, "remove the cause; the leader tries again by itself"))
         }
-        BackupTargetMode::Active => (state.saved_at == 0 && now > target.created_at + FIRST_COPY_MS)
-            .then(|| unsaved.because("the first copy is not finished", "check the speed of the target")),
+        BackupTargetMode::Active => {
+            let due =
+                if state.saved_at == 0 { target.created_at + FIRST_COPY_MS } else { state.saved_at + COPY_AGE_MAX_MS };
+            (now > due).then(|| unsaved.because(&newest("copy", state.saved_at, now), "check the speed of the target"))
+        }
     }
 }
 
@@ -84,7 +90,7 @@ mod tests {
     #[test]
     fn each_failure_of_a_wanted_backup_is_one_problem() {
         type Edit = fn(&mut pb::RepositoryStatus, &mut pb::BackupTarget);
-        let cases: [(Edit, &str); 8] = [
+        let cases: [(Edit, &str); 9] = [
             (|_, _| {}, ""),
             (|it, _| it.error = "full".into(), "snapshot/db/s3 Warning"),
             (|it, _| it.overdue_at = 9, "snapshot/db/s3 Bad"),
@@ -92,11 +98,12 @@ mod tests {
             (|it, _| (it.error, it.wanted_since) = ("full".into(), 0), ""),
             (|it, target| (it.overdue_at, target.mode) = (9, BackupTargetMode::ReadOnly.into()), "target/s3 Bad"),
             (|_, target| target.state.as_mut().unwrap().error = "full".into(), "target/s3/state Bad"),
+            (|_, target| target.state.as_mut().unwrap().saved_at = 1, "target/s3/state Bad"),
             (|_, target| target.state = None, "target/s3/state Bad"),
         ];
-        let now = FIRST_COPY_MS * 2;
+        let now = COPY_AGE_MAX_MS * 2;
         for (edit, expected) in cases {
-            let state = Some(pb::StateCopy { saved_at: 1, ..Default::default() });
+            let state = Some(pb::StateCopy { saved_at: now, ..Default::default() });
             let mut target = pb::BackupTarget { name: "s3".into(), state, ..Default::default() };
             let mut status = pb::RepositoryStatus {
                 target: "s3".into(),

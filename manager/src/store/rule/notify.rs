@@ -52,3 +52,46 @@ impl ApplyContext<'_> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::{Cluster, Moment};
+
+    use super::*;
+    use crate::fixture::World;
+    use crate::store::fixture::transaction;
+    use crate::store::{ChangedObjects, StateBuilder, Store};
+
+    const URL: &str = "http://chat.test/a";
+
+    fn set_url(url: &str) -> Vec<Change> {
+        vec![Change::notify(pb::NotifyState { url: url.to_owned(), ..Default::default() })]
+    }
+
+    fn state_with_webhook() -> State {
+        let mut world = World::new(0);
+        world.create_cluster(5);
+        world.apply(set_url(URL));
+        world.state
+    }
+
+    #[test]
+    fn write_from_an_older_state_is_refused() {
+        let mut state = state_with_webhook();
+        let results = state.apply(99, vec![transaction(1, set_url(""))], &mut ChangedObjects::default());
+        assert!(matches!(results[..], [Err(Refusal::Stale { .. })]));
+    }
+
+    #[test]
+    fn restored_state_keeps_the_webhook_unless_it_is_a_trial() {
+        let (store, _) = Store::new();
+        store.install(state_with_webhook());
+        let mut builder = StateBuilder::default();
+        store.snapshot().for_each(|chunk| builder.add(chunk.unwrap()).unwrap());
+        let mut copy = builder.finish(9);
+        assert_eq!(copy.notify().url, URL);
+        let fresh = Cluster::clone(copy.cluster().unwrap());
+        copy.separate(fresh, Moment(1)).unwrap();
+        assert_eq!(copy.notify().url, "");
+    }
+}
