@@ -137,6 +137,19 @@ fn taken_port_is_refused_with_a_way_out() {
 }
 
 #[test]
+fn route_without_a_port_fails_until_it_gets_one() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 0);
+    let manager = &swarm.machines[0];
+    skep(manager, &format!("import {} bare", manager.scratch("app.tar").display())).ok();
+    assert_has(&skep(manager, &format!("{CREATE} --name web --http a.test bare /app")).refused(1), "write HOST:PORT");
+    skep(manager, "service update --http-add a.test:80 web").ok();
+    assert_eq!(get(&swarm, 0, "https://a.test"), "/");
+}
+
+#[test]
 fn route_is_not_ready_while_a_firewall_separates_the_edges() {
     if !can_run() {
         return;

@@ -11,7 +11,7 @@ use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Pro
 use super::{ApiError, lookup};
 use crate::feature;
 use crate::limits::{ALIASES_MAX, DNS_NAME_LEN_MAX, SERVICE_NETWORKS_MAX};
-use crate::store::{Refusal, State};
+use crate::store::{Refusal, State, is_ready};
 
 /// The reason why the networks or ports of a service are refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,9 +73,6 @@ pub(crate) fn resolve_with(
         }
         attachment.network = id.to_string();
     }
-    if needs_new_interface(state, spec) {
-        spec.task.force_update = spec.task.force_update.wrapping_add(1);
-    }
     spec.ports.iter().try_for_each(|port| match broken_port_rule(state, spec, port) {
         None => Ok(()),
         Some(rule) => {
@@ -85,15 +82,22 @@ pub(crate) fn resolve_with(
     })
 }
 
-/// Returns whether a service gets its first route while its tasks are only on internal networks. The edge
-/// cannot reach such tasks, so they must be replaced.
-fn needs_new_interface(state: &State, spec: &ServiceSpec) -> bool {
+/// Lets a change of routes replace the tasks in two cases. The edge cannot reach tasks that were started
+/// only on internal networks. And tasks that all fail may do so because of the old route.
+pub(crate) fn renew_tasks_for_routes(state: &State, spec: &mut ServiceSpec) {
+    let Some(live) = state.service_by_name(spec.name.as_str()).filter(|it| it.spec.routes != spec.routes) else {
+        return;
+    };
     let is_internal =
         |it: &NetworkAttachment| it.overlay().and_then(|id| state.network(id)).is_some_and(|it| it.1.is_internal);
     let is_closed =
         spec.ports.is_empty() && !spec.task.networks.is_empty() && spec.task.networks.iter().all(is_internal);
-    let live = state.service_by_name(spec.name.as_str());
-    is_closed && !spec.routes.is_empty() && live.is_some_and(|live| live.spec.routes.is_empty())
+    let current = || state.tasks_of(live.id).filter(|task| live.revision_of(task) == Some(live.current()));
+    let all_fail = current().any(|task| task.status.state.is_failure()) && !current().any(is_ready);
+    let is_needed = if live.spec.routes.is_empty() { is_closed } else { all_fail };
+    if is_needed && live.spec.task == spec.task {
+        spec.task.force_update = spec.task.force_update.wrapping_add(1);
+    }
 }
 
 /// Validates one network attachment without using the cluster state. `count` is the service's

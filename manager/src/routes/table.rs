@@ -1,6 +1,5 @@
 //! Computes the route table from the state.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::stack::stack_of;
@@ -26,6 +25,10 @@ pub(super) fn serving_tasks<'a>(state: &'a State, service: &Service) -> Vec<(&'a
     if up.is_empty() { down } else { up }
 }
 
+fn is_changed_in(service: &Service, revision: &pb::StackRevision) -> bool {
+    service.history.changed_at.is_some_and(|at| at.0 >= revision.created_at)
+}
+
 /// Returns the routes that services have given up in an unfinished deploy, and that their stack keeps.
 fn passing_routes(state: &State) -> Vec<RouteOffer<'_>> {
     let mut offers = Vec::new();
@@ -34,7 +37,7 @@ fn passing_routes(state: &State) -> Vec<RouteOffer<'_>> {
             continue;
         };
         let services = || state.services_of_stack(&object.spec.name).filter(|service| !service.removing);
-        for service in services().filter(|it| it.history.changed_at.is_some_and(|at| at.0 >= revision.created_at)) {
+        for service in services().filter(|it| is_changed_in(it, revision)) {
             let Some(spec) = service.previous_spec.as_deref().filter(|it| it.routes != service.spec.routes) else {
                 continue;
             };
@@ -52,12 +55,12 @@ pub(crate) fn chosen_routes(state: &State) -> BTreeMap<String, RouteOffer<'_>> {
     let rank = |offer: &RouteOffer<'_>| {
         let service = offer.service;
         let is_current = std::ptr::eq(offer.spec, &service.spec);
-        // A service that waits for its turn has its old program. Of two such services, the one that is
-        // still unchanged has had the route before.
-        let stack = stack_of(&service.spec.labels).and_then(|name| state.stack(name));
-        let is_settled = stack.is_none_or(|(_, stack)| stack.jobs_before_update_of(service.id).is_none());
-        let changed_at = Reverse(service.history.changed_at.filter(|_| !is_settled));
-        (state.tasks_of(service.id).any(is_ready), is_settled, is_current, changed_at, service.meta.created_at)
+        let stack = stack_of(&service.spec.labels).and_then(|name| state.stack(name)).map(|(_, stack)| stack);
+        let awaited =
+            stack.filter(|it| it.jobs_before_update_of(service.id).is_some()).and_then(|it| it.revisions.last());
+        // A service can get the route before its turn, while it still has its old program.
+        let is_early = awaited.is_some_and(|revision| is_changed_in(service, revision));
+        (!is_early, state.tasks_of(service.id).any(is_ready), is_current, awaited.is_none(), service.meta.created_at)
     };
     let current = state.routes().map(|(service, route)| RouteOffer { service, spec: &service.spec, route });
     let mut chosen = BTreeMap::new();

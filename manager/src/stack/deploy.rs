@@ -16,7 +16,7 @@ use super::objects::{KINDS, ObjectNames};
 use super::progress::stored_progress;
 use super::steps::current_run;
 use crate::api::changes::login_change;
-use crate::api::network::check_attachment;
+use crate::api::network::{check_attachment, renew_tasks_for_routes};
 use crate::api::service_progress::check_external_volumes;
 use crate::api::{ApiError, validate};
 use crate::feature;
@@ -178,6 +178,7 @@ impl StackDraft<'_> {
         keep_scaled_replicas(live.map(|live| &live.spec), &mut spec);
         validate::service(&spec)?;
         self.resolve_objects(&mut spec, names)?;
+        renew_tasks_for_routes(self.state, &mut spec);
         check_external_volumes(self.state, &spec)?;
         validate::hostnames(&spec, self.state.nodes().map(AsRef::as_ref))?;
         Ok(spec)

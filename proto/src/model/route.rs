@@ -174,6 +174,10 @@ impl pb::HttpRoute {
         let is_valid = RouteTls::try_from(self.tls).is_ok_and(|tls| (tls == RouteTls::Secret) == has_secret);
         require(is_valid, "a route", &self.key(), "its tls must be either auto, internal, off or a secret")?;
         self.hosts().try_for_each(|host| {
+            let is_too_wide =
+                self.tls() != RouteTls::Off && host.strip_prefix("*.").is_some_and(|it| !it.contains('.'));
+            let rule = "clients accept no certificate for it; write a wildcard such as *.shop.localhost, or tls=off";
+            require(!is_too_wide, "the host of a route", host, rule)?;
             let needs_dns = self.tls() == RouteTls::Auto && host.starts_with('*') && !is_private_name(host);
             let rule = "Skep cannot order a certificate for a wildcard; bring one with `tls: {secret: NAME}` or \
                         tls-secret=NAME";

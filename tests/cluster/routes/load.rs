@@ -149,5 +149,5 @@ fn new_route_works_on_five_nodes_when_its_command_returns() {
         (0..5).for_each(|node| assert_eq!(get(&swarm, node, &format!("https://n{number}.test")), "/"));
     }
     times.sort();
-    println!("a new route with its certificate: median {:.0?}, longest {:.0?}", times[10], times[20]);
+    println!("a new route with its certificate: median {:.1?}, longest {:.1?}", times[10], times[20]);
 }

@@ -78,7 +78,8 @@ pub(super) async fn create(
 pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let zeros = request.zeros();
     let forgotten = request.spec.as_mut().map_or(Ok(Vec::new()), |spec| specs::complete_update(store, spec, zeros))?;
-    let spec = check_spec(store, request.spec, "update service request")?;
+    let mut spec = check_spec(store, request.spec, "update service request")?;
+    network::renew_tasks_for_routes(&store.read(), &mut spec);
     let (service, name, scale) = {
         let state = store.read();
         let service = lookup::service(&state, &request.r#ref)?;

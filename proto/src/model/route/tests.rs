@@ -9,7 +9,7 @@ fn route_is_printed_in_a_form_that_reads_back() {
         ("a.example:3000/api/,strip-path", "a.example:3000/api,strip-path=true"),
         ("host=a.example,port=80,path=/,tls=off,max_body=1k", "a.example:80,tls=off,max-body=1024"),
         ("*.a.example,tls-secret=pem,timeout=5m", "*.a.example,tls-secret=pem,timeout=5m0s"),
-        ("*.localhost,allow=10.0.0.0/8,allow=::1", "*.localhost,allow=10.0.0.0/8,allow=::1"),
+        ("*.a.localhost,allow=10.0.0.0/8,allow=::1", "*.a.localhost,allow=10.0.0.0/8,allow=::1"),
         (r#"a.example,"header=Vary: a, ""b""""#, r#"a.example,header="Vary:a, ""b""""#),
         ("a.example,forward-auth=http://auth:9000/v?a=b", "a.example,forward-auth=auth:9000/v?a=b"),
     ] {
@@ -31,6 +31,7 @@ fn invalid_route_is_refused_with_advice() {
         ("a.example/api/*", "without patterns"),
         ("a.example/a/../b", "without patterns"),
         ("a.example,b.example", "its own route"),
+        ("*.localhost", "*.shop.localhost"),
         ("*.a.example", "tls-secret=NAME"),
         ("a.example,tls=off,tls-secret=pem", "either auto"),
         ("a.example,basic-auth=", "is empty"),
