@@ -79,28 +79,33 @@ impl Converter<'_> {
             let field = backup_key(&declaration.fields()?)?;
             let (Some(text), Some((volume, _))) = (policy(field)?, self.declared.volumes.get(key)) else { continue };
             let specs = services.iter_mut().filter_map(|service| service.spec.as_mut());
-            let mut writers: Vec<_> = specs.filter(|spec| !labels_for(spec, volume).is_empty()).collect();
+            let writers: Vec<_> = specs.filter(|spec| !labels_for(spec, volume).is_empty()).collect();
             if writers.is_empty() {
-                self.remarks
-                    .notice(field.place, format!("{key:?} gets no snapshots: no service of the stack writes to it"));
-            } else if text.contains("tar_command=") {
-                let runner = field.fields()?.get("service");
-                if runner.is_set() {
-                    let name = self.known_service(&runner.text()?, runner)?;
-                    writers.retain(|spec| spec.name == name);
-                }
-                if writers.len() != 1 {
-                    return Err(
-                        runner.error("must name the service that writes to the volume and runs \"tar_command\"")
-                    );
-                }
+                self.remarks.notice(field.place, format!("{key:?} gets no snapshots: no service of the stack writes to it"));
+                continue;
             }
+            let common = text.split_once("tar_command=").map(|(common, _)| common.trim_end_matches("; "));
+            let names: Vec<String> = writers.iter().map(|spec| spec.name.clone()).collect();
+            let runner = common.map(|_| self.runner(field, &names)).transpose()?;
             for spec in writers {
+                let own = common.filter(|_| runner.as_ref() != Some(&spec.name)).unwrap_or(&text);
                 for label in labels_for(spec, volume) {
-                    spec.labels.entry(label).or_insert_with(|| text.clone());
+                    spec.labels.entry(label).or_insert_with(|| own.to_owned());
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns the writer that runs the command of a policy.
+    fn runner(&self, policy: Field<'_>, writers: &[String]) -> Result<String> {
+        let field = policy.fields()?.get("service");
+        let name = match writers {
+            _ if field.is_set() => Some(self.known_service(&field.text()?, field)?),
+            [only] => Some(only.clone()),
+            _ => None,
+        };
+        name.filter(|name| writers.contains(name))
+            .ok_or_else(|| field.error("must name the service that writes to the volume and runs \"tar_command\""))
     }
 }

@@ -1,5 +1,6 @@
 //! Tests that read whole projects from files in memory.
 
+mod backup;
 mod input;
 mod keys;
 mod loading;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
 use skep_backup::Meter;
 use skep_engine::container::{ContainerState, Containers};
@@ -16,6 +17,9 @@ const TURN: &str = "skep.kept.turn";
 
 /// The name of a replaced copy has at most this many characters of the name of its volume.
 const NAME_CHARS_MAX: usize = 200;
+
+/// How often a restore that may not fit measures the disk, which running tasks need too.
+const MEASURE_EVERY: Duration = Duration::from_millis(20);
 
 /// Returns the anonymous volumes of the slot and the path in these labels, ordered by their turns.
 pub(super) fn anonymous_volumes(volumes: &Volumes, labels: &BTreeMap<String, String>) -> Vec<(u64, Volume)> {
@@ -114,18 +118,25 @@ impl BackupWorker {
             let begin =
                 move || Ok((volumes.begin_restore(&name).map_err(local)?, volumes.room_bytes().map_err(local)?));
             let (Some(directory), free) = blocking(begin).await? else { continue };
-            if place.size_bytes > free {
-                let [needed, free] = [place.size_bytes, free].map(|bytes| bytes / 1_000_000);
-                return Err(refused(format!(
-                    "it needs {needed} MB, but node {} has only {free} MB free",
-                    job.node_name
-                )));
-            }
             let repository = self.targets.open(job, &copy.order.backup, &place).await?;
-            repository.restore(place.snapshot.parse()?, &directory, meter).await?;
+            let snapshot = place.snapshot.parse()?;
+            tokio::select! {
+                restored = repository.restore(snapshot, &directory, meter) => restored?,
+                // Files with holes may fit although their size is too large.
+                () = self.until_room_below(free / 2), if place.size_bytes > free => {
+                    let [needed, free] = [place.size_bytes, free].map(|bytes| bytes / 1_000_000);
+                    return Err(refused(format!("it needs {needed} MB, but node {} has {free} MB free", job.node_name)));
+                }
+            }
             blocking(move || copy.complete()).await?;
         }
         Ok(())
+    }
+
+    async fn until_room_below(&self, bytes: u64) {
+        while self.containers.volumes().room_bytes().is_ok_and(|free| free > bytes) {
+            tokio::time::sleep(MEASURE_EVERY).await;
+        }
     }
 
     /// Gives the copies the names of their volumes.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
-use skep_proto::model::data::{image_volume_path, is_path, source_text};
+use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::data_mark::DataId;
 use skep_proto::model::mount::VolumeOptions;
 use skep_proto::model::{DataKind, Moment, MountKind, NodeId, ServiceId, ServiceSpec, Slot};
@@ -197,19 +197,24 @@ pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
 /// mounts that ask for them.
 pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> Vec<String> {
     let mut notices = Vec::new();
-    for (mount, path) in DataView::of_spec(state, id, spec).written_targets() {
+    let written = DataView::of_spec(state, id, spec).written_targets().map(|(mount, path)| (mount.source, path));
+    let filesystem = |path: &str| volume_at(spec, path).and_then(|it| it.driver_options.get("type"));
+    let mounts = spec.task.container.mounts.iter().filter(|it| !it.read_only);
+    let on_servers = mounts.filter(|it| filesystem(&it.target).is_some_and(|kind| is_shared_filesystem(kind)));
+    for (source, path) in written.chain(on_servers.map(|it| (it.source.clone(), it.target.as_str()))) {
         let policy = policy_at(spec, path);
         let is_asked = policy.mode != CaptureMode::Off && !policy_text(&spec.labels, path).is_empty();
         if !is_asked && state.backup_targets().next().is_none() {
             continue;
         }
-        let subject = source_text(&mount.source);
+        let subject = source_text(&source);
         let targets: Vec<_> = state.backup_targets().filter(|it| policy.uses(&it.name)).collect();
         let active: Vec<&str> = targets.iter().filter(|it| it.is_active()).map(|it| it.name.as_str()).collect();
-        let is_shared = state.data_holders(&mount.source).any(|(_, kind)| kind == DataKind::Shared);
+        let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
         let obstacles = [
             (policy.mode == CaptureMode::Off, "its backup is turned off"),
-            (is_shared || !is_plain_volume(spec, &mount.source, path), "only volumes without mount options get them"),
+            (is_path(&source), "it is a host path (put the data into a named volume)"),
+            (is_shared || !is_plain_volume(spec, &source, path), "it has mount options"),
             (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
             (active.is_empty(), "its targets are read-only (see `skep backup-target resume --help`)"),
         ];
@@ -231,5 +236,5 @@ pub(super) fn uncovered(state: &State) -> Option<String> {
         spec.is_some_and(|spec| claim.is_shared || !is_plain_volume(spec, &claim.source, &claim.target))
     };
     let names = bound_data(state.claims().iter().map(|it| &**it).filter(lacks)).join(", ");
-    (!names.is_empty()).then(|| format!("only volumes without mount options get snapshots, so these get NONE: {names}"))
+    (!names.is_empty()).then(|| format!("host paths and volumes with mount options get NO snapshots: {names}"))
 }

@@ -26,6 +26,8 @@ mod run;
 mod schedule;
 mod service;
 mod targets;
+#[cfg(test)]
+pub(crate) mod tests;
 
 pub(crate) use coverage::plan_notices;
 pub use holders::{former_holders, state_holder, state_lacks_holder};

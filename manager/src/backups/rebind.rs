@@ -22,14 +22,20 @@ pub(super) fn rebound<'a>(state: &'a State, node: NodeId, volume: &pb::BackupJob
     state.claims().on_source(&volume.source).filter(|it| it.node == node || follows(it)).collect()
 }
 
-/// Returns the other claims of the rebound slots whose data is not on the node of the job.
-pub(super) fn left_behind<'a>(state: &'a State, job: &pb::BackupJob) -> Vec<&'a DataClaim> {
+/// Returns the claims of the rebound slots on local data that the job does not restore.
+pub(super) fn other_data<'a>(state: &'a State, job: &pb::BackupJob) -> Vec<&'a DataClaim> {
     let claims = job.volumes.iter().flat_map(|volume| rebound(state, job.node_id(), volume));
     let users = claims.filter(|it| it.left > 0 || state.claimant(it).is_some());
     let slots: BTreeSet<_> = users.map(|claim| (&claim.service, claim.slot)).collect();
     let mut all: Vec<_> = slots.into_iter().flat_map(|(service, slot)| state.claims().of_slot(service, slot)).collect();
     all.retain(|it| state.claimant(it).is_some() && state.is_binding(it) && !it.is_shared);
     all.retain(|it| job.volumes.iter().all(|volume| volume.source != it.source));
+    all
+}
+
+/// Returns the part of [`other_data`] that is not on the node of the job.
+pub(super) fn left_behind<'a>(state: &'a State, job: &pb::BackupJob) -> Vec<&'a DataClaim> {
+    let mut all = other_data(state, job);
     all.retain(|it| !state.nodes_with_data(it).contains(&job.node_id()));
     all
 }

@@ -89,7 +89,7 @@ fn due_job(state: &State, group: &[Member<'_>], now: Moment, seed: &mut Seed) ->
             }
             // A time in the future comes from a leader with a wrong clock.
             let unchecked = now.0.abs_diff(status.checked_at.max(status.wanted_since));
-            if status.saved_at > 0
+            if status.saved_at > 0 && status.tried_at > 0 && status.failures == 0
                 && Duration::from_millis(unchecked) >= CHECK_PERIOD
                 && let Ok(mut job) = check_job(state, record, &status.target, now, seed)
             {

@@ -60,6 +60,13 @@ fn scheduler_finishes_its_work_despite_any_interruption() {
 }
 
 #[test]
+fn snapshot_begins_despite_any_interruption() {
+    Trial::new("backups", |bed| crate::backups::run(bed.store(), bed.stop()))
+        .given(|world| crate::backups::tests::add_database(world, ""))
+        .run(|bed| bed.store.read().backup_jobs_on(node_id(1)).count() == 1);
+}
+
+#[test]
 fn move_of_a_volume_advances_despite_any_interruption() {
     use skep_proto::model::{DataKind, MovePhase, VolumeMove, VolumeMoveId};
 

@@ -1,0 +1,207 @@
+//! Tests the decisions about snapshots and restores, with nodes that only report.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_proto::model::backup_policy::POLICY_LABEL;
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
+use skep_proto::model::{DataKind, Mount, NodeState, Slot};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
+
+use super::restore::RestoreDraft;
+use super::{SnapshotError, jobs, may_use, schedule};
+use crate::fixture::{World, node_id, replicated};
+use crate::store::{Change, DataClaim, DataView};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// The records of the volumes `db` and `db2`.
+const NAMES: [&str; 2] = ["db-0000000000000001", "db2-0000000000000002"];
+
+fn report_volume(world: &mut World, node: u32, name: &str, id: u64) -> DataMark {
+    let mark = DataMark { id: DataId::new(id), generation: 0, content: DataContent::Filled };
+    world.edit_node(node, |node| {
+        node.description.data.volumes.insert(name.to_owned(), DataKind::Local);
+        node.description.data.marks.sources.insert(name.to_owned(), mark);
+    });
+    mark
+}
+
+/// Adds a target, and a service without replicas that has left files in two volumes of node 1.
+pub(crate) fn add_database(world: &mut World, policy: &str) {
+    world.create_cluster(2);
+    let target = pb::BackupTarget { name: "safe".into(), location: "/safe".into(), prefix: "c".into(), ..Default::default() };
+    world.apply(vec![Change::put_backup(Record::Target(target))]);
+    let mut spec = replicated(0);
+    spec.labels.insert(POLICY_LABEL.to_owned(), policy.to_owned());
+    let mounts = ["db", "db2"].map(|name| Mount { source: name.into(), target: format!("/{name}"), ..Mount::default() });
+    spec.task.container.mounts = mounts.to_vec();
+    let service = world.create(spec.clone());
+    for (id, mount) in (1..).zip(mounts) {
+        let mark = report_volume(world, 1, &mount.source, id);
+        let view = DataView::of_spec(&world.state, service, &spec);
+        let claim = DataClaim { mark, ..view.new_claim(&mount.source, &mount.target, Slot::Replica(1), node_id(1)) };
+        world.apply(vec![Change::SetDataClaims(vec![claim])]);
+    }
+}
+
+fn database(policy: &str) -> World {
+    let mut world = World::new(2);
+    add_database(&mut world, policy);
+    world
+}
+
+/// Lets the leader decide, and returns the active jobs.
+fn lead(world: &mut World) -> Vec<pb::BackupJob> {
+    for _ in 0..6 {
+        let seed = world.seed();
+        let mut steps = jobs::advance(&world.state, world.now, &BTreeSet::new());
+        if steps.is_empty() {
+            steps = schedule::plan(&world.state, world.now, seed);
+        }
+        steps.into_iter().for_each(|changes| world.apply(changes));
+    }
+    world.state.backup_jobs().filter(|job| job.is_active()).cloned().collect()
+}
+
+fn finish(world: &mut World, job: pb::BackupJob) {
+    let node = job.node_id();
+    let report = pb::BackupJobReport { id: job.id.clone(), phase: job.phase, result: Some(job), done_bytes: 0 };
+    let changes = jobs::after_report(&world.state, node, &report, world.now);
+    world.apply(changes);
+}
+
+/// Ends the jobs that are due with this error, and returns them.
+fn work(world: &mut World, error: &str) -> Vec<pb::BackupJob> {
+    let due = lead(world);
+    due.iter().for_each(|job| finish(world, pb::BackupJob { error: error.to_owned(), ..job.clone() }));
+    due
+}
+
+/// Plans the restore of `db`. The target lists these pairs of a position in [`NAMES`] and a counter.
+fn restore(world: &mut World, listed: &[(usize, u64)]) -> Result<pb::BackupJob, SnapshotError> {
+    let snapshot = |&(volume, counter): &(usize, u64)| pb::VolumeSnapshot {
+        id: format!("{volume}{counter}"),
+        backup: NAMES[volume].to_owned(),
+        partners: vec![NAMES[1 - volume].to_owned()],
+        target: "safe".to_owned(),
+        // The clock has gone back between the snapshots.
+        created_at: 100 - counter,
+        counter,
+        files: 1,
+        ..Default::default()
+    };
+    let found = pb::VolumeSnapshots { snapshots: listed.iter().map(snapshot).collect(), ..Default::default() };
+    let seed = world.seed();
+    let request = pb::RestoreSnapshotRequest::default();
+    RestoreDraft { state: &world.state, request: &request, found: &found, now: world.now }.plan(&[NAMES[0].into()], seed)
+}
+
+#[test]
+fn volumes_of_a_task_get_one_job_at_once_and_then_on_schedule() {
+    let mut world = database("");
+    assert_eq!(work(&mut world, "").iter().map(|job| job.volumes.len()).collect::<Vec<_>>(), [2]);
+    assert!(lead(&mut world).is_empty());
+    world.wait(HOUR);
+    assert_eq!(lead(&mut world).len(), 1);
+}
+
+#[test]
+fn failed_snapshot_is_repeated_ever_more_rarely() {
+    let mut world = database("schedule=@yearly");
+    let mut attempts = 0;
+    for _ in 0..240 {
+        attempts += work(&mut world, "full").len();
+        world.wait(Duration::from_secs(15));
+    }
+    assert_eq!(attempts, 5);
+}
+
+#[test]
+fn snapshots_continue_after_the_clock_went_back() {
+    let mut world = database("");
+    work(&mut world, "");
+    world.now = world.now - 10 * HOUR;
+    assert_eq!(lead(&mut world).len(), 1);
+}
+
+#[test]
+fn each_day_reads_the_next_part_of_the_stored_data() {
+    let mut world = database("schedule=@yearly");
+    work(&mut world, "");
+    for part in [1, 2] {
+        world.wait(24 * HOUR);
+        for name in NAMES {
+            let job = work(&mut world, "").remove(0);
+            let volume = &job.volumes[0];
+            assert_eq!((job.kind(), volume.backup.as_str(), volume.repositories[0].check_part), (Kind::Check, name, part));
+        }
+    }
+}
+
+#[test]
+fn other_data_with_the_same_name_gets_no_job() {
+    let mut world = database("");
+    report_volume(&mut world, 1, "db", 9);
+    assert!(lead(&mut world).is_empty());
+    assert!(world.state.volume_backup(NAMES[0]).unwrap().repositories[0].error.contains("no longer on node n1"));
+}
+
+#[test]
+fn node_writes_only_to_the_repositories_of_its_active_job() {
+    let mut world = database("");
+    lead(&mut world);
+    let own = format!("c/volumes/{}", NAMES[0]);
+    let writes = |world: &World, node, path: &str| may_use(&world.state, node_id(node), "safe", path, true);
+    assert!(writes(&world, 1, &format!("{own}/config")));
+    for path in ["c/writer", "c/cluster/config", &format!("{own}0/config"), &format!("{own}/../x")] {
+        assert!(!writes(&world, 1, path), "{path}");
+    }
+    assert!(!writes(&world, 2, &own));
+    world.set_node_state(1, NodeState::Down);
+    lead(&mut world);
+    assert!(!writes(&world, 1, &own));
+}
+
+#[test]
+fn restore_takes_the_newest_moment_that_all_volumes_have() {
+    let mut world = database("");
+    lead(&mut world);
+    let job = restore(&mut world, &[(0, 1), (1, 1), (0, 2), (1, 2), (0, 3)]).unwrap();
+    assert_eq!(job.volumes.iter().map(|it| it.repositories[0].snapshot.as_str()).collect::<Vec<_>>(), ["02", "12"]);
+}
+
+#[test]
+fn partial_listing_does_not_choose_an_older_snapshot() {
+    let mut world = database("");
+    work(&mut world, "");
+    assert!(restore(&mut world, &[(0, 1), (1, 1)]).unwrap_err().to_string().contains("the newest one cannot be read"));
+}
+
+#[test]
+fn slot_gets_all_restored_volumes_or_none_if_the_new_node_fails() {
+    for last in [Phase::Running, Phase::Installing, Phase::Binding, Phase::Done] {
+        let mut world = database("");
+        world.set_node_state(1, NodeState::Down);
+        lead(&mut world);
+        let job = restore(&mut world, &[(0, 1), (1, 1)]).unwrap();
+        world.apply(jobs::put(job));
+        for phase in [Phase::Running, Phase::Installing].into_iter().filter(|phase| *phase < last) {
+            let mut job = lead(&mut world).remove(0);
+            assert_eq!(job.phase(), phase);
+            job.volumes.iter_mut().zip(11..).for_each(|(volume, id)| volume.data_id = id);
+            finish(&mut world, job);
+        }
+        report_volume(&mut world, 2, "db", 11);
+        if last == Phase::Done {
+            report_volume(&mut world, 2, "db2", 12);
+        }
+        lead(&mut world);
+        world.set_node_state(2, NodeState::Down);
+        assert!(lead(&mut world).is_empty());
+        let expected: [u64; 2] = if last == Phase::Done { [11, 12] } else { [1, 2] };
+        assert_eq!(world.state.claims().iter().map(|it| it.mark.id.unwrap().get()).collect::<Vec<_>>(), expected);
+        assert_eq!(NAMES.map(|name| world.state.volume_backup(name).unwrap().data_id), expected);
+    }
+}
