@@ -79,6 +79,7 @@ impl Volumes {
         if let Some(volume) = self.inner.state.lock().volumes.get_mut(name) {
             volume.record = Arc::new(record);
         }
+        self.inner.changes.send_replace(());
         Ok(())
     }
 
