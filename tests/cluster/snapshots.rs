@@ -129,13 +129,47 @@ fn new_volume_with_the_same_name_displaces_no_snapshot() {
     let good = save_good_rows(&machine, &machine);
     skep(&machine, "stack rm --volumes shop").ok();
     deploy(&machine, DATABASE, "'data:/d'", "keep: {last: 1}").ok();
-    snapshot(&machine, "shop_data");
-    let new = snapshot(&machine, "shop_data");
-    assert_eq!(machine.column(&["volume", "snapshot", "ls"], "{{.ID}}"), [good.clone(), new]);
+    let first = snapshot(&machine, "shop_data");
+    let second = snapshot(&machine, "shop_data");
+    let listed = machine.column(&["volume", "snapshot", "ls"], "{{.ID}}");
+    assert_eq!([&good, &first, &second].map(|id| listed.contains(id)), [true, false, true]);
 
     assert_has(&skep(&machine, "volume snapshot restore shop_data").refused(1), "several copies");
     skep(&machine, &format!("volume snapshot restore shop_data {good}")).ok();
     wait_for_start(&machine, "good");
+}
+
+#[test]
+fn scheduled_snapshots_displace_none_of_a_user() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    deploy(&machine, DATABASE, "'data:/d'", "").ok();
+    let good = save_good_rows(&machine, &machine);
+    machine
+        .skep(&["service", "update", "--label-add", "skep.backup./d=schedule=@every 1s; keep=last:1", "shop_db"])
+        .ok();
+    let list = || skep(&machine, "volume snapshot ls -q").out;
+    let later =
+        wait_for("a later snapshot", SOON, || list().lines().last().filter(|id| *id != good).map(str::to_owned));
+    let left = wait_for("its expiry", SOON, || Some(list()).filter(|ids| !ids.is_empty() && !ids.contains(&later)));
+    assert_has(&left, &good);
+}
+
+#[test]
+fn host_path_is_a_problem_until_it_is_excluded() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    assert_has(&deploy(&machine, DATABASE, "'./rows:/d'", "").err, "gets NO snapshots, because it is a host path");
+    let is_named = || skep(&machine, "problems -q").out.contains("unprotected/");
+    wait_for_value("the problem", true, is_named);
+    deploy(&machine, DATABASE, "{type: bind, source: ./rows, target: /d, x-skep: {backup: false}}", "").ok();
+    assert!(!is_named());
 }
 
 #[test]

@@ -81,7 +81,8 @@ impl Converter<'_> {
             let specs = services.iter_mut().filter_map(|service| service.spec.as_mut());
             let writers: Vec<_> = specs.filter(|spec| !labels_for(spec, volume).is_empty()).collect();
             if writers.is_empty() {
-                self.remarks.notice(field.place, format!("{key:?} gets no snapshots: no service of the stack writes to it"));
+                self.remarks
+                    .notice(field.place, format!("{key:?} gets no snapshots: no service of the stack writes to it"));
                 continue;
             }
             let common = text.split_once("tar_command=").map(|(common, _)| common.trim_end_matches("; "));

@@ -6,10 +6,16 @@ use skep_backup::SnapshotInfo;
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 
+/// The tag of a snapshot that a user has asked for.
+pub(super) const MANUAL: &str = "manual";
+
 /// Returns the tags of the snapshot that a job takes of one of its volumes.
 pub(super) fn tags(job: &pb::BackupJob, volume: &pb::BackupJobVolume) -> Vec<String> {
     let mut tags = vec![format!("epoch={}", job.epoch), format!("counter={}", job.counter)];
     tags.extend(job.volumes.iter().filter(|it| it.backup != volume.backup).map(|it| format!("with={}", it.backup)));
+    if !job.is_scheduled {
+        tags.push(MANUAL.to_owned());
+    }
     tags
 }
 

@@ -14,7 +14,7 @@ use skep_proto::model::data::image_volume_path;
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 
-use super::listing::{describe, tags};
+use super::listing::{MANUAL, describe, tags};
 use super::pause::WriterPause;
 use super::restore::anonymous_volumes;
 use super::{BackupWorker, RepoResult, blocking, command, local, refused};
@@ -54,11 +54,15 @@ fn with_remedy(error: RepoError) -> RepoError {
     refused(format!("{error}; {remedy}, or set tar_command or `mode: live` in x-skep.backup"))
 }
 
-/// Forgets the snapshots that no rule keeps.
+/// Forgets the snapshots that no rule keeps. Scheduled ones do not displace those of users.
 async fn expire(repository: &Repository, keep: Retention, newest: ContentId) -> RepoResult<()> {
-    let snapshots: Vec<_> = repository.snapshots().await?.snapshots.iter().map(describe).collect();
-    let mut expired =
-        keep.expired(&snapshots).iter().map(|it| it.id.parse()).collect::<RepoResult<Vec<ContentId>>>()?;
+    let all = repository.snapshots().await?.snapshots;
+    let mut expired: Vec<ContentId> = Vec::new();
+    for is_manual in [false, true] {
+        let alike: Vec<_> =
+            all.iter().filter(|it| it.tags.iter().any(|tag| tag == MANUAL) == is_manual).map(describe).collect();
+        expired.extend(keep.expired(&alike).iter().filter_map(|it| it.id.parse::<ContentId>().ok()));
+    }
     expired.retain(|id| *id != newest);
     if expired.is_empty() { Ok(()) } else { repository.forget(&expired).await }
 }

@@ -1,5 +1,6 @@
 //! The problems of snapshots and of their targets.
 
+use skep_proto::model::data::source_text;
 use skep_proto::pb::{self, BackupTargetMode};
 
 use super::Finding;
@@ -42,6 +43,9 @@ pub(super) fn of_target(target: &pb::BackupTarget, now: u64) -> Option<Finding> 
 
 /// Returns the problems of a volume. A read-only target is one problem for all of its volumes.
 pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget], now: u64) -> Vec<Finding> {
+    if volume.name.is_empty() {
+        return vec![unprotected(volume)];
+    }
     let mut found = Vec::new();
     let subject = format!("volume {} on {}", volume.volume, volume.node_name);
     let command =
@@ -69,6 +73,14 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
         found.push(problem("snapshot", tone, title).because(&reason, &command("create")).passing(may_pass));
     }
     found
+}
+
+fn unprotected(data: &pb::VolumeBackup) -> Finding {
+    let title = format!("The data in {} has no backup", source_text(&data.source));
+    Finding::new(format!("unprotected/{}/{}", data.stack, data.source), Tone::Warning, title, "/ui/backups").because(
+        "host paths and volumes with mount options get no snapshots",
+        "put the data into a named volume, or accept this with `x-skep: {backup: false}` on its mount",
+    )
 }
 
 pub(crate) fn is_overdue(status: &pb::RepositoryStatus, now: u64) -> bool {

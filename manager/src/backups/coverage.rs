@@ -228,13 +228,29 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> 
     notices
 }
 
-/// Returns a warning about the data of services that cannot get snapshots.
-pub(super) fn uncovered(state: &State) -> Option<String> {
+/// Returns the claims on files that cannot get snapshots, and that no user has excluded.
+fn uncovered(state: &State) -> Vec<&DataClaim> {
     let lacks = |claim: &&DataClaim| {
         let spec = state.claimant(claim).map(|service| &service.spec);
         let spec = spec.filter(|spec| claim.is_filled() && policy_at(spec, &claim.target).mode != CaptureMode::Off);
         spec.is_some_and(|spec| claim.is_shared || !is_plain_volume(spec, &claim.source, &claim.target))
     };
-    let names = bound_data(state.claims().iter().map(|it| &**it).filter(lacks)).join(", ");
+    state.claims().iter().map(|it| &**it).filter(lacks).collect()
+}
+
+/// Returns a warning that names the data without snapshots.
+pub(super) fn uncovered_warning(state: &State) -> Option<String> {
+    let names = bound_data(uncovered(state)).join(", ");
     (!names.is_empty()).then(|| format!("host paths and volumes with mount options get NO snapshots: {names}"))
+}
+
+/// Returns a record without a name for each source on the disk of a node that cannot get snapshots.
+pub(super) fn uncovered_records(state: &State) -> Vec<pb::VolumeBackup> {
+    let claims = if state.backup_targets().next().is_some() { uncovered(state) } else { Vec::new() };
+    let sources: BTreeSet<_> =
+        claims.iter().filter(|it| !it.is_shared).map(|it| (it.source.clone(), it.stack.clone())).collect();
+    sources
+        .into_iter()
+        .map(|(source, stack)| pb::VolumeBackup { volume: source.clone(), source, stack, ..Default::default() })
+        .collect()
 }

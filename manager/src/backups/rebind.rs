@@ -62,6 +62,12 @@ pub(super) fn stopping(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
         let claims = rebound(state, job.node_id(), volume).into_iter();
         let nodes: BTreeSet<NodeId> =
             claims.flat_map(|it| state.nodes_with_data(it).into_iter().chain([it.node])).collect();
+        let others = nodes.iter().filter(|id| **id != job.node_id()).filter_map(|id| state.node(*id));
+        for node in
+            others.filter(|node| node.has_contact() && node.description.data.volumes.contains_key(&volume.source))
+        {
+            next.notices.push(format!("node {} keeps its copy of volume {}", node.description.hostname, volume.volume));
+        }
         volume.former_nodes = nodes.into_iter().map(NodeId::to_bytes).collect();
     }
     next
@@ -151,7 +157,11 @@ fn records_after(state: &State, job: &pb::BackupJob, volume: &pb::BackupJobVolum
         is_replaced: false,
         ..own.clone()
     };
-    own.repositories.iter_mut().for_each(|status| status.tried_at = 0);
+    for status in &mut own.repositories {
+        status.tried_at = 0;
+        status.failures = 0;
+        status.error.clear();
+    }
     let ids: BTreeSet<&u64> = volume.replaced_ids.iter().chain([&volume.data_id]).collect();
     let others = ids.into_iter().filter_map(|id| state.backup_of_data(DataId::new(*id)?));
     let replaced = others.filter(|it| it.name != volume.backup).map(|it| pb::VolumeBackup {

@@ -102,8 +102,10 @@ impl RestoreDraft<'_> {
         self.add_moment(&mut job, first)?;
         self.add_lost_data(&mut job)?;
         let stays = |it: &&DataClaim| it.is_filled() && state.nodes_with_data(it).contains(&node.id);
-        let staying: BTreeSet<String> = other_data(state, &job).into_iter().filter(stays).map(|it| source_text(&it.source)).collect();
-        job.notices.extend(staying.iter().map(|it| format!("{it} is not in this snapshot, and keeps its present files")));
+        let staying: BTreeSet<String> =
+            other_data(state, &job).into_iter().filter(stays).map(|it| source_text(&it.source)).collect();
+        job.notices
+            .extend(staying.iter().map(|it| format!("{it} is not in this snapshot, and keeps its present files")));
         let claims = job.volumes.iter().flat_map(|volume| rebound(state, node.id, volume));
         let mut names = BTreeSet::new();
         for service in claims.filter_map(|claim| state.claimant(claim)) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::backup_policy::BackupPolicy;
+use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
 use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, Task};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind};
@@ -21,6 +21,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// The first snapshot waits this long for a starting task, which may still create its database.
 const START_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// The first command on new or restored data waits this long, because the database may not answer yet.
+const COMMAND_DELAY: Duration = Duration::from_secs(20);
 
 /// Time between two checks of a repository.
 const CHECK_PERIOD: Duration = Duration::from_secs(24 * 3_600);
@@ -73,8 +76,13 @@ fn wanted(record: &pb::VolumeBackup) -> impl Iterator<Item = &pb::RepositoryStat
 /// Returns whether a copy is in a passing state in which a snapshot would fail or be useless.
 fn must_wait(state: &State, (copy, record): Member<'_>, now: Moment) -> bool {
     let starts = |task: &Task| task.is_live() && task.holds_resources() && task.status.running_since.is_none();
+    let is_young = |task: &Task| task.is_live() && now.since(task.meta.created_at) < COMMAND_DELAY;
+    let tasks = || state.claimant(copy.claim).into_iter().flat_map(|it| state.slot(it.id, copy.claim.slot));
     let is_new = record.saved_at().is_none() && now.since(Moment(record.protected_since)) < START_TIME_MAX;
-    (is_new && state.claimant(copy.claim).is_some_and(|it| state.slot(it.id, copy.claim.slot).any(starts)))
+    let is_first_command =
+        matches!(copy.policy.mode, CaptureMode::Command(_)) && wanted(record).all(|it| it.tried_at == 0);
+    (is_new && tasks().any(starts))
+        || (is_first_command && tasks().any(is_young))
         || state.node(copy.claim.node).is_some_and(|node| node.status.state == NodeState::Unknown)
         || state.volume_moves().any(|it| it.holds_users() && it.volumes.contains(&record.source))
 }
@@ -89,7 +97,9 @@ fn due_job(state: &State, group: &[Member<'_>], now: Moment, seed: &mut Seed) ->
             }
             // A time in the future comes from a leader with a wrong clock.
             let unchecked = now.0.abs_diff(status.checked_at.max(status.wanted_since));
-            if status.saved_at > 0 && status.tried_at > 0 && status.failures == 0
+            if status.saved_at > 0
+                && status.tried_at > 0
+                && status.failures == 0
                 && Duration::from_millis(unchecked) >= CHECK_PERIOD
                 && let Ok(mut job) = check_job(state, record, &status.target, now, seed)
             {
@@ -221,7 +231,10 @@ pub(super) fn check_job(
     let own = NodeId::from_bytes(&record.node).ok().and_then(|id| state.node(id));
     let node = own.into_iter().chain(state.managers()).find(|node| Node::has_contact(node));
     let node = node.ok_or_else(|| refused("no node is ready; try again"))?;
-    let is_meant = |name: &str| if target.is_empty() { record.status(name).is_some() } else { target == name };
+    // A record has no status if its target was removed and added again.
+    let is_meant = |name: &str| {
+        if target.is_empty() { record.repositories.is_empty() || record.status(name).is_some() } else { target == name }
+    };
     let targets = state.backup_targets().filter(|it| is_meant(&it.name));
     let volume = pb::BackupJobVolume {
         backup: record.name.clone(),

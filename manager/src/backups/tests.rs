@@ -31,11 +31,13 @@ fn report_volume(world: &mut World, node: u32, name: &str, id: u64) -> DataMark 
 /// Adds a target, and a service without replicas that has left files in two volumes of node 1.
 pub(crate) fn add_database(world: &mut World, policy: &str) {
     world.create_cluster(2);
-    let target = pb::BackupTarget { name: "safe".into(), location: "/safe".into(), prefix: "c".into(), ..Default::default() };
+    let target =
+        pb::BackupTarget { name: "safe".into(), location: "/safe".into(), prefix: "c".into(), ..Default::default() };
     world.apply(vec![Change::put_backup(Record::Target(target))]);
     let mut spec = replicated(0);
     spec.labels.insert(POLICY_LABEL.to_owned(), policy.to_owned());
-    let mounts = ["db", "db2"].map(|name| Mount { source: name.into(), target: format!("/{name}"), ..Mount::default() });
+    let mounts =
+        ["db", "db2"].map(|name| Mount { source: name.into(), target: format!("/{name}"), ..Mount::default() });
     spec.task.container.mounts = mounts.to_vec();
     let service = world.create(spec.clone());
     for (id, mount) in (1..).zip(mounts) {
@@ -95,7 +97,8 @@ fn restore(world: &mut World, listed: &[(usize, u64)]) -> Result<pb::BackupJob, 
     let found = pb::VolumeSnapshots { snapshots: listed.iter().map(snapshot).collect(), ..Default::default() };
     let seed = world.seed();
     let request = pb::RestoreSnapshotRequest::default();
-    RestoreDraft { state: &world.state, request: &request, found: &found, now: world.now }.plan(&[NAMES[0].into()], seed)
+    RestoreDraft { state: &world.state, request: &request, found: &found, now: world.now }
+        .plan(&[NAMES[0].into()], seed)
 }
 
 #[test]
@@ -135,7 +138,10 @@ fn each_day_reads_the_next_part_of_the_stored_data() {
         for name in NAMES {
             let job = work(&mut world, "").remove(0);
             let volume = &job.volumes[0];
-            assert_eq!((job.kind(), volume.backup.as_str(), volume.repositories[0].check_part), (Kind::Check, name, part));
+            assert_eq!(
+                (job.kind(), volume.backup.as_str(), volume.repositories[0].check_part),
+                (Kind::Check, name, part)
+            );
         }
     }
 }

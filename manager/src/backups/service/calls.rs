@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use super::{BackupService, RpcResult};
 use crate::backups::choice::{self, is_visible, short_id};
-use crate::backups::coverage::{covered, uncovered, update_records};
+use crate::backups::coverage::{covered, uncovered_records, uncovered_warning, update_records};
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::restore::RestoreDraft;
 use crate::backups::{SnapshotError, schedule, targets};
@@ -182,7 +182,7 @@ impl Backups for BackupService {
         if target.is_nodes() && self.store.read().nodes().count() < 2 {
             warnings.push("the swarm has one node, so all snapshots fail until a second one joins".to_owned());
         }
-        warnings.extend(uncovered(&self.store.read()));
+        warnings.extend(uncovered_warning(&self.store.read()));
         self.write(|state| Ok(targets::storing(state, &target))).await?;
         Ok(Response::new(pb::AddedBackupTarget { is_new, warnings }))
     }
@@ -226,6 +226,7 @@ impl Backups for BackupService {
                 status.overdue_at = schedule::overdue_at(status, &copy.policy).0;
             }
         }
+        volumes.extend(uncovered_records(&state).into_iter().filter(|it| is_visible(call.stacks(), it)));
         Ok(Response::new(pb::VolumeBackups { volumes }))
     }
 
@@ -260,12 +261,13 @@ impl Backups for BackupService {
             let state = self.store.read();
             let records = choice::records(&state, &selector, call.stacks())?;
             let is_meant = |it: &pb::RepositoryStatus| selector.target.is_empty() || it.target == selector.target;
-            for record in records.into_iter().filter(|record| record.repositories.iter().any(is_meant)) {
+            let is_only = records.len() == 1;
+            for record in records.into_iter().filter(|it| is_only || it.repositories.iter().any(is_meant)) {
                 jobs.push(schedule::check_job(&state, record, &selector.target, sys::now(), &mut sys::seed())?);
             }
         }
         if jobs.is_empty() {
-            return Err(SnapshotError::Missing("check the snapshots: there are none".to_owned()).into());
+            return Err(SnapshotError::Missing("check the snapshots: the managers know of none".to_owned()).into());
         }
         self.start(jobs).await
     }
