@@ -19,7 +19,7 @@ pub(crate) use self::id::random;
 pub use self::key::{RepositoryKey, new_recovery_key};
 pub(crate) use self::node::{TreeNode, TreeNodeKind, Xattr};
 pub(crate) use self::pack::{
-    Blob, BlobKey, BlobKind, IndexFile, IndexedBlob, IndexedPack, PackBuilder, decompress, is_zero,
+    Blob, BlobKey, BlobKind, IndexFile, IndexedBlob, IndexedPack, PIECE_BYTES_MAX, PackBuilder, decompress, is_zero,
 };
 pub(crate) use self::text::JsonTime;
 pub(crate) use self::tree::{DEPTH_MAX, ROOT_NAME, TreeBuilder, each_node};

@@ -15,7 +15,7 @@ use crate::error::{RepoError, Result};
 
 const ZSTD_LEVEL: i32 = 1;
 /// A larger piece counts as damaged. The pieces of restic have up to 8 MiB.
-const PIECE_BYTES_MAX: u32 = 16 << 20;
+pub(crate) const PIECE_BYTES_MAX: u32 = 16 << 20;
 /// The bits in the first byte of an entry in a pack's header.
 const TREE_BIT: u8 = 1;
 const COMPRESSED_BIT: u8 = 2;

@@ -1,6 +1,7 @@
 //! Finds blobs in their packs, and reads them with few requests.
 
 use std::collections::{HashMap, VecDeque};
+use std::mem::take;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
@@ -11,7 +12,7 @@ use super::RepoFiles;
 use super::files::{REQUESTS, Section};
 use super::inventory::{IndexFaults, Inventory};
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::format::{BlobKey, BlobKind, ContentId, DEPTH_MAX, TreeNode, decompress, each_node};
+use crate::format::{BlobKey, BlobKind, ContentId, DEPTH_MAX, PIECE_BYTES_MAX, TreeNode, decompress, each_node};
 use crate::job::parallel;
 
 /// One request covers neighbours in a pack, up to this gap and this length.
@@ -32,6 +33,11 @@ pub(super) struct BlobPlace {
 }
 
 impl BlobPlace {
+    /// Returns an upper limit for the length of the piece.
+    fn piece_bytes(&self) -> usize {
+        self.uncompressed_length.map_or(self.length, NonZeroU32::get).min(PIECE_BYTES_MAX) as usize
+    }
+
     fn range(&self) -> Range<u64> {
         u64::from(self.offset)..u64::from(self.offset) + u64::from(self.length)
     }
@@ -107,8 +113,7 @@ impl<'a> BlobReader<'a> {
 
     /// Returns about how much memory a piece needs.
     pub(crate) fn piece_bytes(&self, id: ContentId) -> Result<u64> {
-        let place = self.places[self.find(BlobKind::Data, id)?];
-        Ok(place.uncompressed_length.map_or(place.length, NonZeroU32::get).into())
+        Ok(self.places[self.find(BlobKind::Data, id)?].piece_bytes() as u64)
     }
 
     /// Calls `visit` for each entry of a tree that lies at this depth.
@@ -129,34 +134,53 @@ impl<'a> BlobReader<'a> {
         each_node(id, bytes, length, visit)
     }
 
-    /// Returns verified pieces of files.
-    pub(crate) fn pieces(&self, ids: impl Iterator<Item = ContentId>) -> Result<HashMap<ContentId, Bytes>> {
+    /// Returns verified pieces of files. They lie in `buffer`, because the allocator is slow to reuse the
+    /// memory of threads that have ended.
+    pub(crate) fn pieces<'b>(
+        &self,
+        ids: impl Iterator<Item = ContentId>,
+        buffer: &'b mut Vec<u8>,
+    ) -> Result<HashMap<ContentId, &'b [u8]>> {
         let wanted = ids.map(|id| Ok((id, self.places[self.find(BlobKind::Data, id)?])));
         let mut wanted = wanted.collect::<Result<Vec<_>>>()?;
         wanted.sort_unstable_by_key(|(_, place)| (place.pack, place.offset));
         wanted.dedup_by_key(|(id, _)| *id);
         let window = |place: &BlobPlace| (place.pack, place.range().start / REQUEST_BYTES_MAX);
-        let requests: Vec<_> = wanted
-            .chunk_by(|(_, a), (_, b)| window(a) == window(b) && b.range().start <= a.range().end + GAP_BYTES_MAX)
-            .collect();
+        let is_near =
+            |a: &BlobPlace, b: &BlobPlace| window(a) == window(b) && b.range().start <= a.range().end + GAP_BYTES_MAX;
+        let total = |pieces: &[(ContentId, BlobPlace)]| pieces.iter().map(|(_, place)| place.piece_bytes()).sum();
+        buffer.resize(total(&wanted), 0);
+        let mut rest = &mut buffer[..];
+        let mut requests = Vec::new();
+        for request in wanted.chunk_by(|(_, a), (_, b)| is_near(a, b)) {
+            requests.push((request, Mutex::new(rest.split_off_mut(..total(request)).unwrap_or_default())));
+        }
         let mut pieces = HashMap::new();
         for batch in requests.chunks(2 * REQUESTS) {
-            for found in parallel(batch, REQUESTS, |request| self.neighbours(request)) {
+            for found in parallel(batch, REQUESTS, |(request, room)| self.neighbours(request, take(&mut *room.lock())))
+            {
                 pieces.extend(found?);
             }
         }
         Ok(pieces)
     }
 
-    fn neighbours(&self, wanted: &[(ContentId, BlobPlace)]) -> Result<Vec<(ContentId, Bytes)>> {
+    fn neighbours<'b>(
+        &self,
+        wanted: &[(ContentId, BlobPlace)],
+        mut room: &'b mut [u8],
+    ) -> Result<Vec<(ContentId, &'b [u8])>> {
         let first = &wanted[0].1;
         let bytes = self.read(first, first.range().start..wanted[wanted.len() - 1].1.range().end)?;
-        let extract = |&(id, place): &(ContentId, BlobPlace)| {
-            let piece = cut(&bytes, place.offset - first.offset, place.length)
-                .and_then(|sealed| self.decode(id, &place, sealed));
-            Ok((id, piece.map_or_else(|| self.piece(id), Ok)?))
-        };
-        wanted.iter().map(extract).collect()
+        let mut pieces = Vec::new();
+        for &(id, place) in wanted {
+            let sealed = cut(&bytes, place.offset - first.offset, place.length);
+            let piece = sealed.and_then(|sealed| self.decode(id, &place, sealed)).map_or_else(|| self.piece(id), Ok)?;
+            let copy = room.split_off_mut(..piece.len()).ok_or_else(|| RepoError::damaged("the index"))?;
+            copy.copy_from_slice(&piece);
+            pieces.push((id, &*copy));
+        }
+        Ok(pieces)
     }
 
     pub(super) fn piece(&self, id: ContentId) -> Result<Bytes> {

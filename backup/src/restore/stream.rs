@@ -13,7 +13,7 @@ use crate::repository::{BlobReader, RepoFiles, SnapshotFile};
 use crate::storage::StoredObject;
 
 /// The pieces for this many bytes of waiting work are fetched together.
-const WINDOW_BYTES: u64 = 16 << 20;
+const WINDOW_BYTES: u64 = 12 << 20;
 /// About the memory of one waiting step.
 const STEP_BYTES: u64 = 512;
 
@@ -88,8 +88,15 @@ impl<'a> SnapshotReader<'a> {
 
     /// Gives `root` and all that is below it to `sink`.
     pub(super) fn send(&self, root: TreeNode, sink: &mut dyn RestoreSink) -> Result<()> {
-        let mut stream =
-            EntryStream { reader: self, sink, steps: Vec::new(), bytes: 0, open: Vec::new(), linked: BTreeMap::new() };
+        let mut stream = EntryStream {
+            reader: self,
+            sink,
+            steps: Vec::new(),
+            bytes: 0,
+            buffer: Vec::new(),
+            open: Vec::new(),
+            linked: BTreeMap::new(),
+        };
         stream.add(root, ".".into(), 1)?;
         stream.deliver()
     }
@@ -111,6 +118,7 @@ struct EntryStream<'a> {
     steps: Vec<RestoreStep>,
     /// The memory that `steps` will need.
     bytes: u64,
+    buffer: Vec<u8>,
     /// The entries that the sink has begun, and how many bytes it has got for each.
     open: Vec<(RestoredEntry, u64)>,
     /// The first path of each file that has several names.
@@ -167,7 +175,7 @@ impl EntryStream<'_> {
     fn deliver(&mut self) -> Result<()> {
         let job = self.reader.job;
         let ids = self.steps.iter().filter_map(|step| if let RestoreStep::Piece(id) = step { Some(*id) } else { None });
-        let pieces = self.reader.blobs.pieces(ids)?;
+        let pieces = self.reader.blobs.pieces(ids, &mut self.buffer)?;
         let failed = |entry: &RestoredEntry, error| RepoError::file("write", &entry.path, error);
         self.bytes = 0;
         for step in self.steps.drain(..) {
@@ -179,7 +187,7 @@ impl EntryStream<'_> {
                 }
                 RestoreStep::Piece(id) => {
                     let (entry, written) = self.open.last_mut().expect("a piece follows the begin of its file");
-                    let piece = &pieces[&id];
+                    let piece = pieces[&id];
                     if piece.len() as u64 > entry.node.size - *written {
                         return Err(self.reader.damaged());
                     }

@@ -47,6 +47,9 @@ impl S3Credentials {
         let text = decode(file);
         let settings = match serde_json::from_str(&text) {
             Ok(json) => json_settings(&json),
+            Err(error) if text.lines().any(|line| line.trim_start().starts_with('{')) => {
+                return Err(RepoError::invalid(format!("the credentials are no valid JSON: {error}")));
+            }
             Err(_) => csv_settings(&text).map_or_else(|| profile_settings(&text, profile), Ok)?,
         };
         Self::from_settings(&settings)
@@ -217,6 +220,7 @@ mod tests {
     #[test]
     fn unclear_files_are_refused_without_their_values() {
         for (text, profile, expected) in [
+            (r#"{"AccessKeyId": "hidden",}"#, None, "no valid JSON"),
             ("ID:hidden", None, "lack AWS_ACCESS_KEY_ID"),
             ("Access key ID,Secret access key\na,hidden\nb,hidden", None, "several values"),
             ("[a]\naccess_key=hidden\n[b]\naccess_key=hidden", None, "one of: a, b"),
