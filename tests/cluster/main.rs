@@ -54,6 +54,7 @@ mod rights;
 mod rollbacks;
 mod routes;
 mod services;
+mod snapshot_databases;
 mod snapshots;
 mod ssh;
 mod stack_sources;
