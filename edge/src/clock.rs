@@ -1,16 +1,16 @@
 //! A point in time that threads share without a lock.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use rustix::time::{ClockId, clock_gettime};
-
-/// Returns the time since boot. The clock is cheap, and advances every few milliseconds.
+/// Returns the time since the first call.
 pub(crate) fn uptime() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::MonotonicCoarse)).unwrap_or_default()
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed()
 }
 
-/// A result of [`uptime`]. The default is the time of the boot.
+/// A result of [`uptime`].
 #[derive(Default)]
 pub(crate) struct SharedTime(AtomicU64);
 

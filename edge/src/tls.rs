@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::error::Error;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use parking_lot::RwLock;
 use ring::digest::{SHA256, digest};
@@ -17,6 +17,9 @@ use crate::{ChallengeAnswer, EdgeConfig, EdgeError, PEER_NAME, PeerTls, PemIdent
 
 /// The protocol with which a certificate authority asks for the answer to TLS-ALPN-01.
 pub(crate) const ACME_PROTOCOL: &[u8] = b"acme-tls/1";
+
+/// The certificate for handshakes without a name. Balancers send none, and check no certificate.
+static UNNAMED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| self_signed("unnamed.invalid", None).ok());
 
 type TlsResult<T> = Result<T, Box<dyn Error>>;
 
@@ -48,11 +51,14 @@ fn parse_chain(text: &str) -> TlsResult<Vec<CertificateDer<'static>>> {
     Ok(chain.ok().filter(|chain| !chain.is_empty()).ok_or("it has no certificate in PEM format")?)
 }
 
-fn challenge_certificate(host: &str, key_authorization: &str) -> TlsResult<Arc<CertifiedKey>> {
+/// Creates a certificate. With a key authorization, it is the answer to TLS-ALPN-01.
+fn self_signed(host: &str, key_authorization: Option<&str>) -> TlsResult<Arc<CertifiedKey>> {
     let key = rcgen::KeyPair::generate()?;
     let mut params = rcgen::CertificateParams::new([host.to_owned()])?;
-    let proof = digest(&SHA256, key_authorization.as_bytes());
-    params.custom_extensions.push(rcgen::CustomExtension::new_acme_identifier(proof.as_ref()));
+    if let Some(text) = key_authorization {
+        let proof = digest(&SHA256, text.as_bytes());
+        params.custom_extensions.push(rcgen::CustomExtension::new_acme_identifier(proof.as_ref()));
+    }
     let chain = vec![params.self_signed(&key)?.der().clone()];
     let key = sign::any_supported_type(&PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;
     Ok(Arc::new(CertifiedKey::new(chain, key)))
@@ -101,7 +107,7 @@ impl SiteCertificates {
         let mut challenges = HashMap::new();
         for challenge in &config.challenges {
             let ChallengeAnswer::TlsAlpn { host, key_authorization } = challenge else { continue };
-            match challenge_certificate(host, key_authorization) {
+            match self_signed(host, Some(key_authorization)) {
                 Ok(key) => drop(challenges.insert(canonical_host(host), key)),
                 Err(error) => problems.push(unusable(host, &*error)),
             }
@@ -115,6 +121,7 @@ impl SiteCertificates {
             .with_no_client_auth()
             .with_cert_resolver(self);
         config.alpn_protocols = [ACME_PROTOCOL, b"h2", b"http/1.1", b"http/1.0"].map(<[u8]>::to_vec).into();
+        config.ignore_client_order = true;
         config.ticketer = Ticketer::new()?;
         Ok(Arc::new(config))
     }
@@ -122,7 +129,7 @@ impl SiteCertificates {
 
 impl ResolvesServerCert for SiteCertificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let host = canonical_host(hello.server_name()?);
+        let Some(host) = hello.server_name().map(canonical_host) else { return UNNAMED.clone() };
         if hello.alpn().is_some_and(|mut protocols| protocols.any(|protocol| protocol == ACME_PROTOCOL)) {
             return self.challenges.read().get(&host).cloned();
         }

@@ -101,6 +101,17 @@ async fn only_the_protocol_of_acme_gets_the_certificate_with_the_proof() {
 }
 
 #[tokio::test]
+async fn balancer_needs_no_name_in_the_handshake() {
+    let (node, _program) = TestNode::with(|_| {}).await;
+    let mut config = trusting(&SITE).with_no_client_auth();
+    config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate));
+    config.enable_sni = false;
+    let mut stream = connect_tls(node.config.listen[&PortRole::Https], HOST, config).await.unwrap();
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: shop.test\r\n\r\n").await.unwrap();
+    assert_eq!(read_until(&mut stream, "\r\n").await, "HTTP/1.1 200 OK\r\n");
+}
+
+#[tokio::test]
 async fn port_for_edges_needs_a_trusted_certificate_with_their_name() {
     let (node, program) = TestNode::with(|it| it.peer_tls.as_mut().unwrap().roots.push_str(&SITE.chain)).await;
     let presenting = |it: &PemIdentity| {
