@@ -47,7 +47,7 @@ fn packages_work_under_systemd() {
 
 #[test]
 #[ignore = "takes minutes; `tests/run --all` runs it"]
-fn machine_is_added_and_upgraded_through_ssh() {
+fn machine_is_added_through_ssh_and_upgraded() {
     let Some(files) = VmFiles::find() else { return };
     let Some(disk) = files.disk("systemd") else { return };
     let skep = stripped("strip", env!("CARGO_BIN_EXE_skep"));

@@ -14,7 +14,6 @@ use super::login::{Login, on_machine, parse_machine, with_result};
 use super::nodes::{self, KnownNode, SSH_LABEL, until};
 use crate::connect::Daemon;
 use crate::error::{all, split_results};
-use crate::exit::Exit;
 use crate::format::units::parse_duration;
 use crate::host::DaemonHost;
 use crate::json::{id_text, meta_id};
