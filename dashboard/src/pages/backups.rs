@@ -20,7 +20,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let found = all.filter(|(volume, status)| view.query.matches(&[&volume.volume, &volume.node_name, &status.target]));
     let body = html! {
         (problems::list(problems::of_backups(&targets, &volumes)))
-        (table(["Target", "Location", "State", "Swarm saved"], targets.iter().map(target_row)))
+        (table(["Target", "Location", "State", "Swarm saved"], targets.iter().map(|it| target_row(it, &volumes))))
         h2 { "Volumes" }
         (view.query.listing(COLUMNS, found, |(volume, status)| row(volume, status)))
     };
@@ -40,10 +40,13 @@ fn time_or_never(at_ms: u64) -> Markup {
     if at_ms == 0 { "never".render() } else { time(at_ms) }
 }
 
-fn target_row(target: &pb::BackupTarget) -> [Markup; 4] {
+fn target_row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> [Markup; 4] {
     let copy = target.state.clone().unwrap_or_default();
+    let mut statuses = volumes.iter().filter_map(|volume| volume.status(&target.name));
+    let has_failures = statuses.any(|it| it.wanted_since > 0 && !(it.error.is_empty() && it.check_error.is_empty()));
     let state = match copy.error.as_str() {
         _ if !target.is_active() => Badge(Tone::Warning, "Read-only"),
+        "" if has_failures => Badge(Tone::Warning, "Has failures"),
         "" => Badge(Tone::Good, "Active"),
         _ => Badge(Tone::Bad, "Failed"),
     };

@@ -71,6 +71,11 @@ pub(crate) async fn of_swarm(
             view.volume_backups(),
             view.routes(pb::ListRoutesRequest::default())
         )?;
+        // The nodes of the original swarm are down in each trial restore.
+        if targets.iter().any(|target| target.mode() == pb::BackupTargetMode::Trial) {
+            found
+                .retain(|problem| !nodes.iter().any(|node| problem.id.strip_prefix("node/") == Some(node.id.as_str())));
+        }
         found.extend(of_routes(&routes, now_ms()));
         found.extend(of_backups(&targets, &volumes));
     }

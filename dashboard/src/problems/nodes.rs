@@ -39,7 +39,10 @@ pub(crate) fn of_node(node: &NodeSummary) -> Option<Finding> {
     if node.status.state() != NodeState::Ready {
         let age = duration(now_ms().saturating_sub(node.status.since));
         let reason = format!("{}; the managers reported this {age} ago", node.status.message);
-        let advice = format!("check the machine at {}, its network and its daemon", node.status.address);
+        let advice = format!(
+            "check the machine at {}, its network and its daemon; if it is gone, see `skep node rm`",
+            node.status.address
+        );
         let what = format!("is {}", state.1.to_lowercase());
         let lost = problem("", state.0, &what).passing(node.status.state() != NodeState::Down);
         return state.0.is_problem().then(|| lost.because(reason.trim_start_matches("; "), &advice));
