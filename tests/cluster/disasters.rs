@@ -6,7 +6,7 @@ mod pauses;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use self::bucket::Bucket;
 use crate::support::swarm::{Swarm, statuses};
@@ -133,7 +133,8 @@ fn restore_names_what_it_lacks_and_can_be_repeated() {
 
     let mut new = network.machine();
     let line = format!("restore --advertise-addr {} --from {access}", new.address);
-    let mut interrupted = new.skep_command(&[]).args(line.split(' ')).spawn().unwrap();
+    let mut interrupted =
+        new.skep_command(&[]).args(line.split(' ')).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     wait_for("the restored state", SOON, || statuses(&new).pop());
     new.kill_daemon();
     assert!(!interrupted.wait().unwrap().success());
@@ -161,6 +162,7 @@ fn trial_leaves_the_living_swarm_and_its_target_alone() {
     let dir = tempfile::tempdir().unwrap();
     let (living, access) = single(&network, dir.path());
     deploy(&living, &[("db", "data", "")]);
+    skep(&living, "service create --name idle --mount source=unused,target=/d tools sleep 999").ok();
     save(&living, &living, "shop_data", "good");
     let new = network.machine();
     assert_has(&restore(&new, &access).err, "--trial");
@@ -179,6 +181,16 @@ fn trial_leaves_the_living_swarm_and_its_target_alone() {
     assert_ne!(skep(&new, "swarm ca").ok(), skep(&living, "swarm ca").ok());
     assert_eq!(living.column(&["node", "ls"], "{{.Hostname}} {{.ManagerStatus}}"), ["m1 Leader"]);
     assert_eq!(starts(&living, "shop_data"), "new secret file\n");
+
+    // The machine must not remember that its trial has given up the living data.
+    skep(&new, "swarm leave --force").ok();
+    let file = dir.path().join("state.skepbak");
+    let arguments = format!("--key-file {}/key {}", dir.path().display(), file.display());
+    skep(&living, &format!("backup {arguments}")).ok();
+    skep(&new, &format!("restore --force --advertise-addr {} {arguments}", new.address)).ok();
+    living.wait_until_ready(&new);
+    skep(&new, "service update --force --timeout 1m shop_db").ok();
+    wait_for_rows(&living, "shop_data", "good");
 }
 
 #[test]

@@ -25,7 +25,7 @@ const START_TIME_DEFAULT: Duration = Duration::from_secs(10 * 60);
 #[derive(Args, Clone, Debug)]
 pub(super) struct FromTargetFlags {
     /// Restore the state, the images and the volumes from this backup target: a URL or a folder
-    #[arg(long, value_name = "TARGET", conflicts_with = "file")]
+    #[arg(long, value_name = "TARGET", required_unless_present = "file", conflicts_with = "file")]
     from: Option<String>,
     #[command(flatten)]
     access: CredentialFlags,

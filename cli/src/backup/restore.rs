@@ -42,7 +42,7 @@ pub(crate) struct RestoreFlags {
     #[command(flatten)]
     target: FromTargetFlags,
     /// Path of a file from `skep backup`, which has only the state of the managers
-    #[arg(value_name = "FILE", required_unless_present = "from", conflicts_with_all = ["credentials", "profile"])]
+    #[arg(value_name = "FILE", conflicts_with_all = ["credentials", "profile"])]
     file: Option<PathBuf>,
 }
 

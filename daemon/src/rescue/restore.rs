@@ -152,7 +152,11 @@ impl SwarmRestore {
         let mut targets = state.backup_targets();
         let found = targets.find(|it| it.location == saved.target.location && it.prefix == saved.target.prefix);
         let is_too_new = |it: &pb::StateCopy| (1..it.saved_at).contains(&self.request.before);
-        let what = match found.filter(|target| !target.is_active()) {
+        let what = match found {
+            Some(it) if it.is_active() => bail!(
+                "restore the swarm: it runs on this node, and writes to this target; restore single volumes with \
+                 `skep volume snapshot restore`, or use another machine"
+            ),
             None => "is already part of a swarm",
             Some(it) if it.mode() == BackupTargetMode::Trial && !self.request.is_trial => "has a trial of it",
             Some(it) if it.mode() != BackupTargetMode::Trial && self.request.is_trial => "has a real restore of it",
@@ -208,7 +212,7 @@ impl SwarmRestore {
             return Ok(false);
         }
         let plan = |state: &State| {
-            let mut changes = RestoredSwarm(state).release_empty_copies(&self.request.surviving_nodes);
+            let mut changes = RestoredSwarm(state).release_empty_copies(own, &self.request.surviving_nodes);
             changes.extend(paused(state).map(|node| {
                 let spec = NodeSpec { availability: self.options.availability, ..node.spec.clone() };
                 Change::SetNodeSpec { node: own, if_version: node.meta.version, spec }

@@ -148,6 +148,9 @@ impl SavedSwarm {
         blobs: &BlobStore,
         events: &RestoreEvents,
     ) -> anyhow::Result<BTreeSet<String>> {
+        if images.is_empty() {
+            return Ok(BTreeSet::new());
+        }
         let mut sizes = BTreeMap::<String, u64>::new();
         for image in images {
             sizes.extend(image.parts.clone().unwrap_or_default().blobs);

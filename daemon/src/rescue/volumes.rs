@@ -82,7 +82,7 @@ impl VolumeRescue<'_> {
             self.follow(job, &found.snapshots).await?;
         }
         for error in found.errors {
-            self.events.send(Event::Notice(format!("WARNING: a newer snapshot may exist: {error}"))).await;
+            self.events.send(Event::Gap(format!("a snapshot that may be newer than the restored one ({error})"))).await;
         }
         Ok(())
     }
@@ -100,9 +100,15 @@ impl VolumeRescue<'_> {
         }
         if !job.error.is_empty() {
             self.events.step(&subject, "failed".to_owned()).await;
-            return Err(Status::aborted(job.error));
+            return Err(Status::aborted(format!(
+                "{}; `skep volume snapshot restore` can take another snapshot",
+                job.error
+            )));
         }
         self.events.step(&subject, format!("restored on {}, saved {age}", job.node_name)).await;
+        let snapshots = || job.volumes.iter().flat_map(|it| &it.repositories).filter_map(|it| it.snapshot.get(..8));
+        // The step has told the age of the snapshots.
+        job.notices.retain(|notice| !snapshots().any(|id| notice.contains(id)));
         for notice in job.notices {
             self.events.send(Event::Notice(notice)).await;
         }

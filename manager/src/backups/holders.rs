@@ -26,9 +26,10 @@ const FORMER_MAX: usize = 16;
 /// Returns the node for the next snapshot of data on `data_node`. The current holder stays while it can.
 pub(crate) fn choose(state: &State, data_node: NodeId, current: &[u8], failures: u32) -> Result<NodeId, String> {
     let is_willing = |node: &Node| node.spec.labels.get(HOLDER_LABEL).is_none_or(|value| value != "false");
-    let mut usable: Vec<_> =
-        state.nodes().filter(|it| it.id != data_node && it.has_contact() && is_willing(it)).collect();
     let current = NodeId::from_bytes(current).ok();
+    // The holder needs a moment to connect to a new leader.
+    let is_up = |node: &Node| node.has_contact() || (Some(node.id) == current && node.status.state != NodeState::Down);
+    let mut usable: Vec<_> = state.nodes().filter(|it| it.id != data_node && is_up(it) && is_willing(it)).collect();
     usable.sort_by_key(|it| {
         (it.spec.availability == Availability::Drain, Some(it.id) != current, it.id.bits() ^ data_node.bits())
     });

@@ -57,14 +57,19 @@ impl<'a> RestoredSwarm<'a> {
         free.max_by_key(|node| (users().all(|it| it.spec.task.placement.allows(node)), node.id == own)).map(|it| it.id)
     }
 
-    /// Returns the changes that free the slots whose lost directories had no files.
+    /// Returns the changes that give new directories to the slots whose lost ones had no files.
     #[must_use]
-    pub fn release_empty_copies(self, surviving: &[String]) -> Vec<Change> {
+    pub fn release_empty_copies(self, own: NodeId, surviving: &[String]) -> Vec<Change> {
         let mut claims = Vec::new();
         let mut tasks = BTreeMap::new();
         for (claim, service) in self.lost_claims().filter(|(claim, _)| !surviving.contains(&claim.hostname)) {
-            if is_empty(claim) && matches!(claim.slot, Slot::Replica(_)) {
-                claims.push(DataClaim { node: DataClaim::ANY_NODE, mark: DataMark::default(), ..claim.clone() });
+            let fitting = self.0.nodes().filter(|node| node.has_contact() && service.spec.task.placement.allows(node));
+            if is_empty(claim)
+                && matches!(claim.slot, Slot::Replica(_))
+                && let Some(node) = fitting.max_by_key(|node| node.id == own)
+            {
+                let hostname = node.description.hostname.clone();
+                claims.push(DataClaim { node: node.id, hostname, mark: DataMark::default(), ..claim.clone() });
                 let is_left = |task: &&Task| task.is_live() && task.node == Some(claim.node);
                 tasks.extend(self.0.slot(service.id, claim.slot).filter(is_left).map(|it| (it.id, it.meta.version)));
             }

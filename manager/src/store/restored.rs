@@ -59,6 +59,7 @@ impl State {
         for mut node in self.nodes().map(|node| Node::clone(node)).collect::<Vec<_>>() {
             node.manager = None;
             node.status.state = NodeState::Down;
+            node.status.since = now;
             node.status.message = "it belongs to the original of this trial".to_owned();
             // Without any text, the node would count as one that has never connected.
             node.status.address = "unknown".to_owned();

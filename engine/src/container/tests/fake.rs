@@ -51,6 +51,8 @@ pub(super) struct WorldState {
     pub(super) failures: BTreeMap<&'static str, u32>,
     /// Exit codes for the next calls of `exec`. If this list is empty, the program never ends.
     pub(super) exec_codes: Vec<i32>,
+    /// Whether a hold has suspended the containers.
+    pub(super) is_held: bool,
     /// Generation of the current daemon, incremented on each crash. Calls from earlier generations
     /// hang.
     daemon: u32,
@@ -343,7 +345,7 @@ impl MachineAccess for FakeMachine {
     }
 
     fn was_held_within(&self, _: &ContainerId, _: Duration) -> bool {
-        false
+        self.world.state.lock().is_held
     }
 
     async fn unpause(&self, id: &ContainerId) -> Result<(), RuntimeError> {

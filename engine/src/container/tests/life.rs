@@ -328,6 +328,19 @@ async fn container_becomes_unhealthy_if_its_health_checks_time_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn health_check_that_fails_during_a_hold_does_not_count() {
+    let bed = TestBed::new(1);
+    let containers = bed.open().await;
+    let check = HealthCheck { test: HealthTest::Command(vec!["check".into()]), ..HealthCheck::default() };
+    run(&containers, "x1", ContainerConfig { health: Some(check), ..config("sleep") }).await;
+    for (is_held, expected) in [(true, HealthStatus::Starting), (false, HealthStatus::Unhealthy)] {
+        bed.world.state.lock().is_held = is_held;
+        tokio::time::sleep(Duration::from_secs(600)).await;
+        assert_eq!(containers.get("x1").unwrap().health.unwrap().status, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn daemon_restart_does_not_restore_an_old_health_status() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;

@@ -5,6 +5,7 @@
 
 use skep_proto::model::NodeId;
 use skep_proto::model::data_mark::CopyEvents;
+use skep_proto::pb::BackupTargetMode;
 
 use super::super::state::State;
 use super::DataClaim;
@@ -24,6 +25,10 @@ impl State {
 
     /// Returns the copies of a node's sources that users have given up, and that no slot uses.
     pub(super) fn given_up_copies(&self, node: NodeId) -> CopyEvents {
+        // The machine of a trial may join the original later, whose slots still use these copies.
+        if self.backup_targets().any(|target| target.mode() == BackupTargetMode::Trial) {
+            return CopyEvents::new();
+        }
         let sources = self.node(node).into_iter().flat_map(|node| node.description.data.marks.sources.keys());
         let others = sources.flat_map(|source| self.claims.of_replicas(source));
         let given_up = |claim: &DataClaim| {
