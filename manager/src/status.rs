@@ -157,6 +157,7 @@ impl From<ApiError> for Status {
             | ApiError::SingleWriters { .. }
             | ApiError::LiveSingleWriters { .. }
             | ApiError::NodeHasData { .. }
+            | ApiError::NodeHasSnapshots { .. }
             | ApiError::RemoveManager { .. }
             | ApiError::RemoveVoter { .. }
             | ApiError::Replaced { .. }

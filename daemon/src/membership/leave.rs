@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::join::{gets_session, withdraw_unfinished_join};
 use super::machine::Machine;
 use super::state::{Active, MembershipState, NOT_IN_A_SWARM, SharedState};
+use crate::backups::Holder;
 use crate::gate::Gate;
 
 /// Time limit for a demoted manager to become a worker. The node needs a new certificate, and the
@@ -75,7 +76,10 @@ pub(super) async fn leave(machine: &Machine, shared: &SharedState, force: bool) 
                 _ if force => None,
                 Some(_) if must_leave => Some(demotion_pending()),
                 Some(manager) => Some(leave_refusal(&manager.group())),
-                None => data.as_ref().map(|data| data_refusal(data, &machine.config.hostname)),
+                None => data
+                    .as_ref()
+                    .map(|data| data_refusal(data, &machine.config.hostname))
+                    .or_else(|| holder_refusal(machine, &active)),
             };
             if let Some(refusal) = refusal {
                 active.cancel_join = CancellationToken::new();
@@ -131,6 +135,15 @@ fn data_refusal(data: &str, hostname: &str) -> anyhow::Error {
         "leave the swarm: this node has {data}; move the volumes first with `skep node update --availability drain \
          --move-volumes {hostname}` on a manager, or use --force to leave anyway, which keeps the files on this machine"
     )
+}
+
+fn holder_refusal(machine: &Machine, active: &Active) -> Option<anyhow::Error> {
+    Holder::has_volumes(&machine.config.data_dir, active.identity.cluster.to_string()).then(|| {
+        anyhow!(
+            "leave the swarm: this node keeps the snapshots of other nodes; drain it and wait until it has passed them \
+             on, or use --force, after which the swarm cannot restore them"
+        )
+    })
 }
 
 /// If this manager was demoted, waits until it has become a worker and returns true. The wait

@@ -141,6 +141,17 @@ pub enum ApiError {
         /// The sources and their services.
         data: String,
     },
+    /// The node keeps snapshots for the backup target `nodes`.
+    #[doc(hidden)]
+    #[error(
+        "remove node {name}: it keeps the snapshots of volume {volume}; start and drain it, or use --force, which loses them"
+    )]
+    NodeHasSnapshots {
+        /// Hostname of the node.
+        name: String,
+        /// One of the volumes.
+        volume: String,
+    },
     /// The node is a manager. Removing a manager requires `force`, and the manager must be down.
     #[error(
         "remove node {node}: it is a manager; demote it first with `skep node demote`; if its machine is lost, wait \

@@ -51,7 +51,7 @@ pub fn check_removal(state: &State, node: &Node, force: bool) -> Result<(), ApiE
         (false, false) => Err(ApiError::NotDown { node: node.id, state: node.status.state }),
         (true, false) if count > 0 => Err(ApiError::SingleWriters { node: node.id, count }),
         (false, true) if count > 0 => Err(ApiError::LiveSingleWriters { node: node.id, count }),
-        (true, false) => check_data(state, node),
+        (true, false) => check_data(state, node).and_then(|()| check_snapshots(state, node)),
         _ => Ok(()),
     }
 }
@@ -60,6 +60,13 @@ pub fn check_removal(state: &State, node: &Node, force: bool) -> Result<(), ApiE
 fn check_data(state: &State, node: &Node) -> Result<(), ApiError> {
     let data = bound_data(state.claims_bound_to(node.id).into_iter().filter(|claim| claim.is_filled())).join(", ");
     if data.is_empty() { Ok(()) } else { Err(ApiError::NodeHasData { name: node.description.hostname.clone(), data }) }
+}
+
+/// Refuses to remove the holder of a volume's snapshots, unless it has left and cannot pass them on.
+fn check_snapshots(state: &State, node: &Node) -> Result<(), ApiError> {
+    let held = state.volume_backups().find(|it| it.repositories.iter().any(|it| it.holder == node.id.to_bytes()));
+    let Some(record) = held.filter(|_| !node.has_left()) else { return Ok(()) };
+    Err(ApiError::NodeHasSnapshots { name: node.description.hostname.clone(), volume: record.volume.clone() })
 }
 
 /// Returns whether the task may still be running and is a single writer (must never run twice).

@@ -53,7 +53,10 @@ fn removed_holder_is_replaced_at_once() {
     deploy(manager, &[("db", "data", "placement: {constraints: [node.role==manager]}")]);
     save(manager, manager, "shop_data", "good");
     workers.sort_by_key(holds_volumes);
+    assert_has(&skep(&workers[1], "swarm leave").refused(1), "keeps the snapshots");
     workers[1].lose_power();
+    let remove = format!("node rm {}", workers[1].hostname);
+    wait_for("the refusal", SOON, || skep(manager, &remove).refused(1).find("keeps the snapshots"));
     skep(manager, &format!("node rm --force {}", workers[1].hostname)).ok();
     let listed =
         || Some(skep(manager, "volume snapshot ls -q shop_data")).filter(|it| it.code == 0 && !it.out.is_empty());

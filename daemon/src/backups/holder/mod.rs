@@ -23,12 +23,16 @@ use prost::Message;
 use skep_agent::AgentView;
 use skep_agent::identity::Identity;
 use skep_backup::FolderStorage;
+use skep_proto::pb::BackupTarget;
 use skep_proto::pb::backup_holders_client::BackupHoldersClient;
 use tokio::sync::{Mutex, RwLock, watch};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::targets::Sessions;
+
+/// The folder of the repositories in the data directory.
+const HELD_DIR: &str = "backups";
 
 /// A client uses a connection for new calls for this long. The holder allows twice this time.
 const LINK_AGE_MAX: Duration = Duration::from_secs(40);
@@ -54,12 +58,18 @@ pub(crate) struct Holder {
 impl Holder {
     pub(crate) fn new(data_dir: &Path, view: watch::Receiver<AgentView>, sessions: Sessions) -> Arc<Self> {
         Arc::new(Self {
-            dir: data_dir.join("backups"),
+            dir: data_dir.join(HELD_DIR),
             view,
             sessions,
             port: Mutex::default(),
             removal: RwLock::default(),
         })
+    }
+
+    /// Returns whether this machine keeps repositories of volumes for the swarm with this prefix.
+    pub(crate) fn has_volumes(data_dir: &Path, prefix: String) -> bool {
+        let volumes = BackupTarget { prefix, ..Default::default() }.repository_path("");
+        data_dir.join(HELD_DIR).join(volumes).read_dir().is_ok_and(|mut all| all.next().is_some())
     }
 
     /// Serves other nodes until the future is dropped.
