@@ -253,6 +253,39 @@ fn archive_of_a_command_counts_only_if_the_command_succeeds() {
 }
 
 #[test]
+fn corrected_command_ends_the_one_that_hangs() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    deploy(&machine, DATABASE, "'data:/d'", "tar_command: 'echo yes >/d/hangs; exec sleep 999'").ok();
+    wait_for("a job", SOON, || (skep(&machine, "volume snapshot create -d shop_data").code == 0).then_some(()));
+    wait_for_value("the command", "yes", || read(&machine, "shop_data", "hangs"));
+    deploy(&machine, DATABASE, "'data:/d'", "tar_command: 'tar -C /d -c .'").ok();
+    skep(&machine, "volume snapshot create --timeout 60s shop_data").ok();
+}
+
+#[test]
+fn two_swarms_in_one_target_keep_their_own_snapshots() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let first = single(&network);
+    deploy(&first, DATABASE, "'data:/d'", "keep: 1").ok();
+    let good = save_good_rows(&first, &first);
+    let second = network.machine();
+    second.init();
+    second.import_busybox("tools");
+    skep(&second, &format!("backup-target add safe {}", first.scratch("safe").display())).ok();
+    deploy(&second, DATABASE, "'data:/d'", "keep: 1").ok();
+    snapshot(&second, "shop_data");
+    assert!(!skep(&second, "volume snapshot ls").ok().contains(&good));
+    assert_has(&skep(&first, &format!("volume snapshot export shop_data {good}")).ok(), "good");
+}
+
+#[test]
 fn volume_of_the_image_is_restored_for_its_slot() {
     if !can_run() {
         return;

@@ -92,6 +92,11 @@ fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Op
     let host = &job.node_name;
     let has_other_data =
         |it: &pb::BackupJobVolume| state.volume_backup(&it.backup).is_none_or(|record| record.data_id != it.data_id);
+    // A command that hangs must not block the one that corrects it.
+    let has_old_command = |it: &pb::BackupJobVolume| {
+        let labels = state.service_by_name(&it.service).map(|service| &service.spec.labels);
+        it.policy.contains("tar_command=") && labels.is_some_and(|all| all.values().all(|text| *text != it.policy))
+    };
     if !job.error.is_empty() {
         Some(job.error.clone())
     } else if job.epoch != epoch(state) {
@@ -100,6 +105,8 @@ fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Op
         Some(format!("node {host} is down or was removed"))
     } else if job.kind() == Kind::Snapshot && job.volumes.iter().any(has_other_data) {
         Some("the volume was restored meanwhile".to_owned())
+    } else if job.volumes.iter().any(has_old_command) {
+        Some("its settings were changed meanwhile".to_owned())
     } else {
         silent.contains(&job.id).then(|| format!("node {host} does not answer; start its daemon, or upgrade it"))
     }
