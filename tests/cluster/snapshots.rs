@@ -330,3 +330,19 @@ fn deployer_reaches_only_the_snapshots_of_its_stacks() {
     assert_has(&run(&own, "export shop_data").ok(), "good");
     assert_has(&skep(&machine, "audit").ok(), "export of snapshot");
 }
+
+#[test]
+fn swarm_does_not_write_to_a_target_that_another_one_has_taken_over() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    deploy(&machine, DATABASE, "'data:/d'", "").ok();
+    save_good_rows(&machine, &machine);
+    let folder = machine.scratch("safe").join(&machine.column(&["backup-target", "ls"], "{{.Folder}}")[0]);
+    fs::write(folder.join("writer"), "another").unwrap();
+    assert_has(&skep(&machine, "volume snapshot create shop_data").refused(1), "has taken it over");
+    skep(&machine, "backup-target resume safe").ok();
+    snapshot(&machine, "shop_data");
+}
