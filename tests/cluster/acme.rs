@@ -115,7 +115,7 @@ fn next_leader_fetches_the_certificate_that_the_ca_has_signed() {
 }
 
 #[test]
-#[ignore = "takes about two minutes"]
+#[ignore = "takes about a minute"]
 fn leader_dies_at_each_step_and_there_is_one_certificate() {
     if can_run() {
         order_with_dying_leaders("/dir /sign-me-up /order-plz /authZ /chalZ /my-order /finalize-order /certZ");
@@ -167,7 +167,7 @@ fn advice_of_the_ca_renews_a_certificate_under_load() {
 }
 
 #[test]
-#[ignore = "takes about five minutes"]
+#[ignore = "takes up to seven minutes"]
 fn certificates_of_two_minutes_renew_under_load() {
     if can_run() {
         renew_under_load(4, false);

@@ -64,6 +64,7 @@ fn check(response: Response<Bytes>) -> Result<Response<Bytes>, OrderFailure> {
         }
         (StatusCode::SERVICE_UNAVAILABLE, Some(wait)) => Err(OrderFailure::Limited { reason, wait, is_for_all: true }),
         _ if status.is_client_error() && problem.is_some() => Ok(response),
+        (StatusCode::NOT_FOUND, _) => Err(OrderFailure::Temporary(reason + "; check --acme-directory")),
         _ => Err(OrderFailure::Temporary(reason)),
     }
 }
@@ -89,6 +90,7 @@ pub(super) fn problem_text(problem: &Problem) -> String {
     let hint = match kind(problem) {
         "externalAccountRequired" => "; set --acme-eab",
         "invalidContact" | "unsupportedContact" => "; correct --acme-email",
+        "rejectedIdentifier" => "; for a private name, use `tls: internal`",
         "invalidProfile" => "; correct --acme-profile",
         _ => "",
     };
