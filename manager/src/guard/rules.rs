@@ -31,6 +31,7 @@ pub(super) struct CallRule {
 }
 
 /// Returns the rule of an RPC, or `None` if no token may call it.
+#[expect(clippy::too_many_lines, reason = "one table, with a row for each call")]
 pub(super) fn rule(path: &str) -> Option<CallRule> {
     macro_rules! filter {
         (_) => {

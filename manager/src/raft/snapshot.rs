@@ -42,6 +42,7 @@ pub(super) struct SnapshotHeader {
 
 /// Content of one frame.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "nearly all frames are chunks, and only one exists at a time")]
 pub(super) enum Frame {
     /// The first frame. It contains the index, the term, and the members of the Raft group.
     Metadata(SnapshotMetadata),
