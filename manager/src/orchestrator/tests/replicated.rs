@@ -82,7 +82,7 @@ fn ended_tasks_are_deleted_when_their_slot_is_removed() {
         world.report(task, TaskState::Failed);
         world.settle(service);
     }
-    assert_eq!(world.live_slots(service), []);
+    assert_eq!(world.live_slots(service), [0_u32; 0]);
     // The new spec resets the restart counters, so all four slots can get a new task. The service
     // needs only two tasks now, so the other two slots are deleted.
     world.update(service, scale(2));

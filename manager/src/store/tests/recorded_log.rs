@@ -165,6 +165,39 @@ fn identity_change(state: &State, draw: u64) -> Change {
     Change::SetNodeStatus { node: node.id, status: node.status.clone(), description }
 }
 
+/// Returns a change of a certificate, a backup target, the notifications or a route in feature level
+/// 5. Some are stale, or name a host that is taken.
+fn site_change(state: &State, draw: u64) -> Change {
+    let name = format!("site{}.test", draw % 3);
+    let staleness = u64::from(draw.is_multiple_of(7));
+    let is_removed = draw.is_multiple_of(11);
+    match (draw % 5, state.services().filter(|it| !it.removing).nth(usize::from(draw.is_multiple_of(2)))) {
+        (0 | 1, Some(service)) => {
+            let mut spec = Box::new(service.spec.clone());
+            spec.routes = vec![pb::HttpRoute { host: name, port: 80, ..Default::default() }];
+            Change::UpdateService { service: service.id, if_version: service.meta.version, spec }
+        }
+        (2, _) => {
+            let version = state.backup_target(&name).map_or(0, |it| it.version) + staleness;
+            let target = pb::BackupTarget { name, version, created_at: draw, ..Default::default() };
+            let record = Some(pb::backup_record::Record::Target(target));
+            Change::SetBackupRecord(Box::new(pb::BackupRecord { record, is_removed }))
+        }
+        (3, _) => {
+            let version = state.notify.0.version + staleness;
+            Change::notify(pb::NotifyState { version, url: name, ..Default::default() })
+        }
+        _ => {
+            let version = state.certificates.hosts.get(&name).map_or(0, |it| it.version) + staleness;
+            Change::certificates(pb::CertificateUpdate {
+                issuers: Some(pb::CertificateIssuers { blocked_until: draw, ..state.certificates.issuers.clone() }),
+                hosts: vec![pb::HostRecord { host: name.clone(), version, advice_at: draw, ..Default::default() }],
+                removed: if is_removed { vec![name] } else { Vec::new() },
+            })
+        }
+    }
+}
+
 /// Creates a log with random changes that are allowed at this feature level.
 fn record(level: FeatureLevel) -> Vec<u8> {
     let mut world = World::new(0);
@@ -183,6 +216,7 @@ fn record(level: FeatureLevel) -> Vec<u8> {
             _ if level >= crate::feature::DATA_IDENTITY && index % 9 == 0 => {
                 identity_changes(&state, index / 9 * 7_919)
             }
+            _ if level >= crate::feature::ROUTES && index % 11 == 0 => vec![site_change(&state, index / 11 / 2)],
             _ if index % 3 == 0 => vec![random().change(&state), random().change(&state)],
             _ => vec![random().change(&state)],
         };
