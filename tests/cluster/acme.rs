@@ -213,6 +213,18 @@ fn token_may_retry_only_the_hosts_of_its_stack() {
 }
 
 #[test]
+fn ca_with_an_unknown_root_is_not_trusted() {
+    if can_run() {
+        let Swarm { network, machines, .. } = &Swarm::new(1, 0);
+        let _pebble = Pebble::start(network, machines);
+        skep(&machines[0], "swarm update --acme-root=").ok();
+        route(&machines[0], SHOP).ok();
+        let error = machines[0].skep(&["route", "retry", SHOP]).refused(1);
+        assert!(error.contains("not trusted") && error.contains("--acme-root"), "{error}");
+    }
+}
+
+#[test]
 fn closed_http_port_leads_to_the_tls_challenge() {
     if !can_run() {
         return;
@@ -264,6 +276,7 @@ fn wildcard_follows_the_usable_versions_of_its_secret() {
     assert!(route(machine, "example.com,tls-secret=site").refused(1).contains("only for *.example.com"));
     route(machine, "*.example.com,tls-secret=site").ok();
     assert!(machine.skep(&["secret", "update", "site", &other]).refused(1).contains("only for other.test"));
+    skep(machine, &format!("service update --http-add {SHOP}:80/admin web")).ok();
     curl(network, machine, &first, &[PING]).ok();
     machine.skep(&["secret", "update", "site", &second]).ok();
     wait_for_https(network, machines, &second);

@@ -59,8 +59,12 @@ pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<(
             && filters.is_exact("state", &word(entry.state().as_str_name()))
     });
     flags.show_whole(&Listing { columns: &COLUMNS, rows: entries.iter().map(row).collect(), id_field: "Route" })?;
+    let mut shown = std::collections::BTreeSet::new();
     for entry in entries.iter().filter(|_| flags.is_table()) {
-        problems(entry).iter().try_for_each(|problem| print_to_stderr(&format!("{}: {problem}", entry.url)))?;
+        // The paths of a host share their certificate.
+        for problem in problems(entry).into_iter().filter(|it| *it == entry.message || shown.insert(it.clone())) {
+            print_to_stderr(&format!("{}: {problem}", entry.url))?;
+        }
     }
     Ok(())
 }

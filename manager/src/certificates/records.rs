@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rcgen::KeyPair;
-use skep_proto::model::route::is_private_name;
+use skep_proto::model::route::{is_private_name, wildcard_of};
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, Object, ObjectKind};
 use skep_proto::pb::{
     AcmeAttempts, CertificateSource, CertificateUpdate, CertificateWithKey, HostRecord, RouteTls, StoredCertificate,
@@ -28,11 +29,43 @@ const UNUSED_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 const NOTICE_MS: u64 = 21 * 24 * 3600 * 1000;
 
 /// The source of a certificate that a route asks for.
-#[derive(Clone)]
 enum Wish {
     Automatic,
     Internal,
     Secret(Arc<Object>),
+}
+
+/// Returns the wish of each host with TLS.
+fn wishes(state: &State, now: Moment) -> BTreeMap<String, Wish> {
+    let secret = |name: &str| state.object_by_name(ObjectKind::Secret, name).cloned().map(Wish::Secret);
+    let mut brought = BTreeMap::new();
+    for (service, route) in state.routes().filter(|(_, route)| route.tls() == RouteTls::Secret) {
+        brought.insert((stack_of(&service.spec.labels), route.host.clone()), route.tls_secret.as_str());
+    }
+    let mut wishes = BTreeMap::new();
+    for (service, route) in state.routes() {
+        for host in route.hosts() {
+            // A new route below the stack's own wildcard must not change the certificate of its host.
+            let inherited = || {
+                let name = brought.get(&(stack_of(&service.spec.labels), wildcard_of(host)?))?;
+                let own = state.certificates.hosts.get(host).and_then(|record| record.acme.as_ref());
+                secret(name).filter(|_| own.is_none_or(|certificate| certificate.not_after <= now.0))
+            };
+            let wish = match route.tls() {
+                RouteTls::Auto => inherited().or(Some(Wish::Automatic)),
+                RouteTls::Internal => Some(Wish::Internal),
+                RouteTls::Secret => secret(&route.tls_secret),
+                RouteTls::Off => None,
+            };
+            let Some(wish) = wish else { continue };
+            // If the routes of a host disagree, a named secret wins, and the internal CA loses.
+            let known = wishes.entry(host.to_owned()).or_insert(Wish::Internal);
+            if matches!(known, Wish::Internal) || route.tls() == RouteTls::Secret {
+                *known = wish;
+            }
+        }
+    }
+    wishes
 }
 
 /// A copy of the relevant state, so that no signature is computed under the store's lock.
@@ -46,25 +79,7 @@ pub(super) struct RecordPlanner {
 
 impl RecordPlanner {
     pub(super) fn new(state: &State, now: Moment, new_key: fn() -> Result<KeyPair, rcgen::Error>) -> Self {
-        let mut wishes = BTreeMap::new();
-        for (_, route) in state.routes() {
-            let wish = match route.tls() {
-                RouteTls::Auto => Some(Wish::Automatic),
-                RouteTls::Internal => Some(Wish::Internal),
-                RouteTls::Secret => {
-                    state.object_by_name(ObjectKind::Secret, &route.tls_secret).cloned().map(Wish::Secret)
-                }
-                RouteTls::Off => None,
-            };
-            let Some(wish) = wish else { continue };
-            for host in route.hosts() {
-                // If the routes of a host disagree, a secret wins, and the internal CA loses.
-                let known = wishes.entry(host.to_owned()).or_insert(Wish::Internal);
-                if matches!((&*known, &wish), (Wish::Internal, _) | (_, Wish::Secret(_))) {
-                    *known = wish.clone();
-                }
-            }
-        }
+        let wishes = wishes(state, now);
         let table = Arc::clone(&state.certificates);
         Self { choice: AcmeChoice::of(&table.issuers), table, wishes, now, new_key }
     }

@@ -41,12 +41,18 @@ impl HttpClient for AcmeTransport {
             let server = head.uri.authority().map(ToString::to_string).unwrap_or_default();
             let Ok(body) = body.collect().await;
             let sent = web.send(Request::from_parts(head, body.to_bytes()), &options).await;
-            let sent =
-                sent.map_err(|error| OrderFailure::Temporary(format!("cannot reach the CA at {server}: {error}")));
+            let sent = sent.map_err(|error| unreachable(&server, &error));
             let (parts, body) = sent.and_then(check).map_err(|failure| Error::Other(Box::new(failure)))?.into_parts();
             Ok(BytesResponse { parts, body: Box::new(body) })
         })
     }
+}
+
+/// The client's advice for an unknown root helps only one manager, so the flag takes its place.
+fn unreachable(server: &str, error: &std::io::Error) -> OrderFailure {
+    let file = format!("as /etc/skep/certs.d/{server}/ca.crt");
+    let reason = error.to_string().replace(&file, "with `skep swarm update --acme-root FILE`");
+    OrderFailure::Temporary(format!("cannot reach the CA at {server}: {reason}"))
 }
 
 /// Lets successes and the problems of a single request pass.
