@@ -242,12 +242,15 @@ impl SwarmRestore {
                     .to_owned(),
             );
         }
-        let resume = |name: &str| {
-            format!(
-                "WARNING: target {name} is read-only and gets NO BACKUPS until you run `skep backup-target resume {name}`."
-            )
-        };
-        advice.extend(state.backup_targets().filter(|it| !it.is_active()).map(|it| resume(&it.name)));
+        for target in state.backup_targets().filter(|it| !it.is_active()) {
+            let name = &target.name;
+            advice.push(match target.is_copy_of_nodes() {
+                true => format!("When all volumes have new snapshots, run `skep backup-target rm {name}`."),
+                false => format!(
+                    "WARNING: target {name} is read-only and gets NO BACKUPS until you run `skep backup-target resume {name}`."
+                ),
+            });
+        }
         advice
     }
 }

@@ -116,9 +116,10 @@ impl SavedSwarm {
         let stored = stored.context("read the state: it does not know this target")?.clone();
         // The other nodes stay a target, beside the folder that was copied from one of them.
         let name = if stored.is_nodes() { format!("{}-copy", stored.name) } else { stored.name.clone() };
+        let writer = if stored.is_nodes() { String::new() } else { stored.writer.clone() };
         let copy = pb::StateCopy { saved_at: saved_at(newest), index: state.index(), ..Default::default() };
         let pb::BackupTarget { location, secrets, .. } = self.target.clone();
-        state.set_backup_target(pb::BackupTarget { name, location, secrets, state: Some(copy), ..stored });
+        state.set_backup_target(pb::BackupTarget { name, writer, location, secrets, state: Some(copy), ..stored });
         Ok(state)
     }
 

@@ -24,6 +24,7 @@ pub(super) fn of_target(target: &pb::BackupTarget, now: u64) -> Option<Finding> 
             let advice = "keep no new data here; restore without `--trial` to replace the original swarm";
             Some(Finding { tone: Tone::Warning, ..trial }.because("this swarm is a trial restore", advice))
         }
+        BackupTargetMode::ReadOnly if target.is_copy_of_nodes() => None,
         BackupTargetMode::ReadOnly => {
             let advice = format!("if the former swarm is gone, run `skep backup-target resume {}`", quote(name));
             let reason = "this swarm was restored, and saves nothing there";

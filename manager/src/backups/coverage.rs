@@ -90,7 +90,8 @@ impl CoveredCopy<'_> {
         }
         let node = self.node(state).unwrap_or(self.claim.node);
         let mut wanted: BTreeSet<&String> = self.policy.targets.iter().collect();
-        wanted.extend(state.backup_targets().map(|it| &it.name).filter(|name| self.policy.uses(name)));
+        let targets = state.backup_targets().filter(|it| !it.is_copy_of_nodes());
+        wanted.extend(targets.map(|it| &it.name).filter(|name| self.policy.uses(name)));
         want(&mut record, &wanted, now);
         for status in &mut record.repositories {
             // The snapshots on a removed holder are out of reach.
@@ -208,7 +209,7 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> 
             continue;
         }
         let subject = source_text(&source);
-        let targets: Vec<_> = state.backup_targets().filter(|it| policy.uses(&it.name)).collect();
+        let targets: Vec<_> = state.backup_targets().filter(|it| policy.uses(&it.name) && !it.is_copy_of_nodes()).collect();
         let active: Vec<&str> = targets.iter().filter(|it| it.is_active()).map(|it| it.name.as_str()).collect();
         let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
         let obstacles = [

@@ -69,6 +69,10 @@ pub(super) fn resumed(state: &State, name: &str, mut seed: Seed) -> Result<pb::B
         let reason = "this swarm is a trial, which must not write to the backups of the real one";
         return Err(SnapshotError::Refused(format!("resume backup target {name}: {reason}")));
     }
+    if stored.is_copy_of_nodes() {
+        let reason = "it is only the folder from which the swarm was restored; remove it when all data is back";
+        return Err(SnapshotError::Refused(format!("resume backup target {name}: {reason}")));
+    }
     let writer = if stored.is_active() { stored.writer.clone() } else { format!("{:032x}", seed.draw()) };
     Ok(pb::BackupTarget { mode: BackupTargetMode::Active.into(), writer, ..stored.clone() })
 }

@@ -35,6 +35,12 @@ impl pb::BackupTarget {
         self.mode == i32::from(pb::BackupTargetMode::Active)
     }
 
+    /// Returns whether the target is the folder of a holder, from which the swarm was restored. It has no writer.
+    #[must_use]
+    pub fn is_copy_of_nodes(&self) -> bool {
+        self.is_folder() && !self.is_active() && self.writer.is_empty()
+    }
+
     /// Returns the folder of a volume's repository.
     #[must_use]
     pub fn repository_path(&self, backup: &str) -> String {

@@ -104,4 +104,9 @@ fn folder_of_a_holder_brings_back_the_only_manager() {
     skep(worker, "swarm leave --force").ok();
     restore(worker, &access).ok();
     wait_for_rows(worker, "shop_data", "good");
+    let holder = swarm.network.machine();
+    holder.join(worker);
+    skep(worker, "backup-target resume peers").ok();
+    save(worker, worker, "shop_data", "later");
+    skep(worker, "backup-target rm peers-copy").ok();
 }
