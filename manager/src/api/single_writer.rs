@@ -64,7 +64,9 @@ fn check_data(state: &State, node: &Node) -> Result<(), ApiError> {
 
 /// Refuses to remove the holder of a volume's snapshots, unless it has left and cannot pass them on.
 fn check_snapshots(state: &State, node: &Node) -> Result<(), ApiError> {
-    let held = state.volume_backups().find(|it| it.repositories.iter().any(|it| it.holder == node.id.to_bytes()));
+    let id = node.id.to_bytes();
+    let mut records = state.volume_backups();
+    let held = records.find(|it| it.repositories.iter().any(|it| it.holder == id || it.former_holders.contains(&id)));
     let Some(record) = held.filter(|_| !node.has_left()) else { return Ok(()) };
     Err(ApiError::NodeHasSnapshots { name: node.description.hostname.clone(), volume: record.volume.clone() })
 }

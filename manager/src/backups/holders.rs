@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use skep_proto::model::{Availability, Moment, Node, NodeId, NodeState};
+use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, HolderRight};
 
 use super::may_use;
-use crate::store::State;
+use crate::store::{Change, State};
 
 /// A node on which this label is `false` keeps no backups.
 const HOLDER_LABEL: &str = "skep.backups";
@@ -114,6 +115,25 @@ pub(super) fn duty(state: &State, node: NodeId, path: &str) -> pb::HolderDuty {
         })
     };
     find().unwrap_or_default()
+}
+
+/// Returns the change that forgets a former holder of a volume's repository.
+pub(super) fn after_handover(state: &State, node: NodeId, path: &str) -> Option<Change> {
+    let stored = state.volume_backup(path.rsplit('/').next()?)?;
+    let mut record = stored.clone();
+    for status in &mut record.repositories {
+        status.former_holders.retain(|id| *id != node.to_bytes());
+    }
+    (record != *stored).then(|| Change::put_backup(Record::Volume(record)))
+}
+
+/// Shows a repository as failing while its holder is down, because no snapshot can be restored then.
+pub(super) fn show_outage(state: &State, status: &mut pb::RepositoryStatus) {
+    let holder = NodeId::from_bytes(&status.holder).ok().and_then(|id| state.node(id));
+    if let Some(holder) = holder.filter(|it| it.status.state == NodeState::Down && status.error.is_empty()) {
+        status.error = format!("node {}, which keeps the snapshots, is down", holder.description.hostname);
+        status.failures = 1;
+    }
 }
 
 #[cfg(test)]

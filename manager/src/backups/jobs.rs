@@ -149,6 +149,9 @@ fn update_status(status: &mut pb::RepositoryStatus, job: &pb::BackupJob, result:
     let error = if result.error.is_empty() { job.error.clone() } else { result.error.clone() };
     match job.kind() {
         Kind::Snapshot if error.is_empty() => {
+            if status.holder != result.holder {
+                status.check_error.clear();
+            }
             *status = pb::RepositoryStatus {
                 tried_at: now.0,
                 failures: 0,

@@ -110,3 +110,30 @@ fn folder_of_a_holder_brings_back_the_only_manager() {
     save(worker, worker, "shop_data", "later");
     skep(worker, "backup-target rm peers-copy").ok();
 }
+
+#[test]
+fn former_holder_may_go_when_it_has_passed_its_snapshots_on() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = Swarm::new(1, 2);
+    let (managers, workers) = swarm.machines.split_at_mut(1);
+    let manager = &managers[0];
+    skep(manager, "backup-target add peers nodes").ok();
+    deploy(manager, &[("db", "data", "placement: {constraints: [node.role==manager]}")]);
+    let early = save(manager, manager, "shop_data", "early");
+    workers.sort_by_key(holds_volumes);
+    let former = &mut workers[1];
+    former.lose_power();
+    wait_for("the problem", SOON, || skep(manager, "problems").out.find("which keeps the snapshots, is down"));
+    save(manager, manager, "shop_data", "late");
+    let remove = format!("node rm {}", former.hostname);
+    assert_has(&skep(manager, &remove).refused(1), "keeps the snapshots");
+
+    former.start();
+    let is_done = || !holds_volumes(former) && !former.data_dir().join("backups/trash").exists();
+    wait_for("the handover", SOON * 2, || is_done().then_some(()));
+    former.lose_power();
+    wait_for("the removal", SOON, || (skep(manager, &remove).code == 0).then_some(()));
+    assert_has(&skep(manager, "volume snapshot ls -q shop_data").ok(), &early);
+}

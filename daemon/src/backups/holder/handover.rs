@@ -108,14 +108,22 @@ impl Holder {
         }
         let repository = self.dir.join(path);
         let trash = self.dir.join(TRASH);
-        let discard = move || -> io::Result<()> {
-            if !is_locked(&repository) {
-                fs::create_dir_all(&trash)?;
-                fs::rename(&repository, trash.join(uuid::Uuid::new_v4().to_string()))?;
+        let discard = move || -> io::Result<bool> {
+            if is_locked(&repository) {
+                return Ok(false);
             }
-            Ok(())
+            fs::create_dir_all(&trash)?;
+            fs::rename(&repository, trash.join(uuid::Uuid::new_v4().to_string())).map(|()| true)
         };
-        blocking(move || discard().map_err(|error| refused(format!("failed to remove the old copy: {error}")))).await
+        let failed = |error: io::Error| refused(format!("failed to remove the old copy: {error}"));
+        if blocking(move || discard().map_err(failed)).await?
+            && let Ok(mut leader) = self.leader()
+        {
+            // If the report is lost, the removal of this node needs --force.
+            let request = pb::HolderRequest { path: path.to_owned(), ..Default::default() };
+            drop(timeout(CONNECT_TIME_MAX, leader.end_handover(request)).await);
+        }
+        Ok(())
     }
 
     /// Sends the objects that the successor lacks. Returns whether it then lists all of them.

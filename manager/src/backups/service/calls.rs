@@ -17,7 +17,7 @@ use crate::backups::choice::{self, is_visible, short_id};
 use crate::backups::coverage::{covered, uncovered_records, uncovered_warning, update_records};
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::restore::RestoreDraft;
-use crate::backups::{SnapshotError, schedule, targets};
+use crate::backups::{SnapshotError, holders, schedule, targets};
 use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::store::run::review::unreviewed;
@@ -223,6 +223,7 @@ impl Backups for BackupService {
             record.labels.clear();
             let Some(copy) = DataId::new(record.data_id).and_then(|id| copies.get(&id)) else { continue };
             for status in record.repositories.iter_mut().filter(|status| status.wanted_since > 0) {
+                holders::show_outage(&state, status);
                 status.overdue_at = schedule::overdue_at(status, &copy.policy).0;
             }
         }

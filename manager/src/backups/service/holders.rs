@@ -74,6 +74,13 @@ impl BackupHolders for BackupService {
         Ok(Response::new(order))
     }
 
+    async fn end_handover(&self, request: Request<pb::HolderRequest>) -> RpcResult<pb::BackupReportReply> {
+        let node = self.calling_node(&request)?;
+        let path = request.into_inner().path;
+        self.write(|state| Ok(Vec::from_iter(holders::after_handover(state, node, &path)))).await?;
+        Ok(Response::new(pb::BackupReportReply {}))
+    }
+
     async fn get_holder_duty(&self, request: Request<pb::HolderRequest>) -> RpcResult<pb::HolderDuty> {
         let node = self.calling_node(&request)?;
         // A former leader may not know that the node is the holder again.
