@@ -212,3 +212,27 @@ fn restore_does_not_guess_between_swarms_in_one_target() {
     restore(&new, &format!("{access} --trial --swarm {id}")).ok();
     assert_eq!(new.column(&["node", "ls"], "{{.Hostname}}"), ["m2", "m3"]);
 }
+
+#[test]
+fn restore_does_not_pass_over_newer_data_in_another_target() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let dir = tempfile::tempdir().unwrap();
+    let (mut old, access) = single(&network, dir.path());
+    skep(&old, &format!("backup-target add second {}/second", dir.path().display())).ok();
+    deploy(&old, &[("db", "data", "")]);
+    save(&old, &old, "shop_data", "early");
+    fs::write(file(&old, "shop_data", "rows"), "late\n").unwrap();
+    skep(&old, "volume snapshot create --target second").ok();
+    old.lose_power();
+
+    let mut new = network.machine();
+    restore(&new, &access).ok();
+    wait_for_rows(&new, "shop_data", "late");
+    skep(&new, "backup-target resume second").ok();
+    skep(&new, "volume snapshot create --target second").ok();
+    new.lose_power();
+    assert_has(&restore(&network.machine(), &access).refused(1), "target second has a newer state");
+}

@@ -81,11 +81,15 @@ pub(super) fn saved_at(snapshot: &SnapshotInfo) -> u64 {
     u64::try_from(snapshot.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns Skep's own snapshots, the newest first. The order depends on no clock.
+/// Returns the epoch and the Raft index of a snapshot. They order it, whatever the clocks say.
+pub(super) fn position(snapshot: &SnapshotInfo) -> Option<(u64, u64)> {
+    Some((tag(snapshot, "epoch")?.parse().ok()?, tag(snapshot, "index")?.parse().ok()?))
+}
+
+/// Returns Skep's own snapshots, the newest first.
 pub(super) fn newest_first(mut all: Vec<SnapshotInfo>) -> Vec<SnapshotInfo> {
-    let number = |it: &SnapshotInfo, key: &str| tag(it, key)?.parse::<u64>().ok();
-    all.retain(|it| number(it, "index").is_some());
-    all.sort_by_cached_key(|it| Reverse((number(it, "epoch"), number(it, "index"))));
+    all.retain(|it| position(it).is_some());
+    all.sort_by_cached_key(|it| Reverse(position(it)));
     all
 }
 
@@ -117,7 +121,7 @@ mod tests {
     #[test]
     fn state_from_the_future_is_not_the_newest() {
         let all = [snapshot(0, 900, 999_999), snapshot(7, 10, 1), snapshot(7, 9, 2)];
-        assert_eq!(newest_first(all.to_vec()), [1, 2, 0].map(|position| all[position].clone()));
+        assert_eq!(newest_first(all.to_vec()), [1, 2, 0].map(|place| all[place].clone()));
     }
 
     #[test]

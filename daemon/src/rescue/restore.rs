@@ -78,8 +78,9 @@ impl SwarmRestore {
         self.settle(&store, node).await?;
         // The credentials of an interrupted restore may have expired.
         write(&store, |state| with_secrets(state, &target, request)).await?;
+        let others = &self.other_sources(&saved, &store).await;
         let failures =
-            VolumeRescue { store: &store, manager: &manager, request, events, target: &target, node }.run().await;
+            VolumeRescue { store: &store, manager: &manager, request, events, target: &target, others, node }.run().await;
         let mut losses = RestoredSwarm(&store.read()).losses(&failures);
         losses.gaps.extend(image_gaps);
         self.add_later_volumes(&saved, &store, &mut losses).await?;
@@ -126,6 +127,9 @@ impl SwarmRestore {
         } else if !self.options.force {
             refuse_living_managers(&state).await?;
         }
+        if self.wants_newest() {
+            saved.refuse_outdated(&state).await?;
+        }
         self.events
             .step("state", format!("swarm {}, saved {}", saved.target.prefix, ago(saved_at(&saved.states[0]))))
             .await;
@@ -135,6 +139,29 @@ impl SwarmRestore {
         // This step must not be cancelled halfway.
         tokio::spawn(async move { membership.restore(options, state).await }).await??;
         Ok(gaps)
+    }
+
+    /// A trial tests one target while its original goes on, and `--before` asks for older data.
+    fn wants_newest(&self) -> bool {
+        self.request.before == 0 && !self.request.is_trial
+    }
+
+    /// Returns the names of the other targets that may have newer snapshots.
+    async fn other_sources(&self, saved: &SavedSwarm, store: &Store) -> Vec<String> {
+        if !self.wants_newest() {
+            return Vec::new();
+        }
+        let mut names: Vec<String> = store.read().backup_targets().filter(|it| it.is_nodes()).map(|it| it.name.clone()).collect();
+        let targets = saved.other_targets(&store.read());
+        for target in targets {
+            if SavedSwarm::open(&target).await.is_some() {
+                names.push(target.name);
+            } else {
+                let notice = format!("WARNING: target {} cannot be read, and may have newer data.", target.name);
+                self.events.send(Event::Notice(notice)).await;
+            }
+        }
+        names
     }
 
     fn check_survivors(&self, state: &State) -> anyhow::Result<()> {
@@ -187,8 +214,7 @@ impl SwarmRestore {
     }
 
     async fn add_later_volumes(&self, saved: &SavedSwarm, store: &Store, losses: &mut Losses) -> anyhow::Result<()> {
-        // The original of a trial goes on, and an older state is meant to lack newer volumes.
-        if self.request.before > 0 || self.request.is_trial {
+        if !self.wants_newest() {
             return Ok(());
         }
         let known: BTreeSet<String> = store.read().volume_backups().map(|it| it.name.clone()).collect();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, PipeReader, Read};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use skep_backup::{ContentId, Meter, RepoErrorKind, Repository, SnapshotInfo, Storage};
@@ -12,11 +13,14 @@ use skep_image::registry::PooledWebClient;
 use skep_manager::store::State;
 use skep_proto::model::ObjectKind;
 use skep_proto::pb;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::archive::{self, STATE_FILE, blob_file, saved_at};
 use super::{POLL_EVERY, RestoreEvents, ago};
 use crate::backups::{direct_storage, repository_key};
+
+/// After this time, a restore goes on without another target, which may have burnt down too.
+const OTHER_TARGET_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The backups of one swarm.
 pub(super) struct SavedSwarm {
@@ -101,8 +105,44 @@ impl SavedSwarm {
         Ok(found)
     }
 
-    /// Returns the newest state. Its target has the location and the credentials of this restore.
-    pub(super) async fn state(&self) -> anyhow::Result<State> {
+    /// Opens another target of the swarm. Returns `None` if it does not answer in time, or has no state.
+    pub(super) async fn open(target: &pb::BackupTarget) -> Option<Self> {
+        let storage = direct_storage(target, Arc::new(PooledWebClient::default())).ok()?;
+        let path = target.state_path();
+        let repository = Repository::new(Arc::clone(&storage), &path, repository_key(target, &path).await.ok()?);
+        let list = timeout(OTHER_TARGET_TIME_MAX, repository.snapshots()).await.ok()?.ok()?;
+        let states = Some(archive::newest_first(list.snapshots)).filter(|states| !states.is_empty())?;
+        let has_damaged_state = !list.damaged.is_empty();
+        Some(Self { target: target.clone(), states, storage, repository, volumes: Vec::new(), has_damaged_state })
+    }
+
+    /// Returns the other buckets and folders of a state.
+    pub(super) fn other_targets(&self, state: &State) -> Vec<pb::BackupTarget> {
+        state.backup_targets().filter(|it| !it.is_nodes() && it.location != self.target.location).cloned().collect()
+    }
+
+    /// Fails if another target has changes that this one lacks.
+    pub(super) async fn refuse_outdated(&self, state: &State) -> anyhow::Result<()> {
+        for target in self.other_targets(state) {
+            let Some(other) = Self::open(&target).await else { continue };
+            if archive::position(&other.states[0]) <= archive::position(&self.states[0]) {
+                continue;
+            }
+            let own = self.stored_state().await?.backup_fingerprint();
+            if other.stored_state().await.is_ok_and(|it| it.backup_fingerprint() != own) {
+                bail!(
+                    "restore the swarm: target {} has a newer state, saved {}; restore from {}, or add `--before 0s` to \
+                     take the older one",
+                    target.name,
+                    ago(saved_at(&other.states[0])),
+                    target.location
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn stored_state(&self) -> anyhow::Result<State> {
         let newest = &self.states[0];
         let decode = |mut input: PipeReader| {
             let mut bytes = Vec::new();
@@ -110,8 +150,13 @@ impl SavedSwarm {
             archive::decode(&bytes)
         };
         let read = self.read(newest.id, STATE_FILE, &Meter::default(), decode).await;
-        let mut state = read
-            .with_context(|| format!("read the state of {} (--before selects an older one)", ago(saved_at(newest))))?;
+        read.with_context(|| format!("read the state of {} (--before selects an older one)", ago(saved_at(newest))))
+    }
+
+    /// Returns the newest state. Its target has the location and the credentials of this restore.
+    pub(super) async fn state(&self) -> anyhow::Result<State> {
+        let newest = &self.states[0];
+        let mut state = self.stored_state().await?;
         let stored = archive::tag(newest, "target").and_then(|name| state.backup_target(name));
         let stored = stored.context("read the state: it does not know this target")?.clone();
         // The other nodes stay a target, beside the folder that was copied from one of them.

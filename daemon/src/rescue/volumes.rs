@@ -20,6 +20,8 @@ pub(super) struct VolumeRescue<'a> {
     pub(super) request: &'a pb::RestoreSwarmRequest,
     pub(super) events: &'a RestoreEvents,
     pub(super) target: &'a str,
+    /// The targets whose snapshots count if they are newer.
+    pub(super) others: &'a [String],
     pub(super) node: NodeId,
 }
 
@@ -42,33 +44,39 @@ impl VolumeRescue<'_> {
         BackupsClient::new(self.manager.clone())
     }
 
+    async fn list(&self, volume: &pb::VolumeBackup, target: &str) -> Result<pb::VolumeSnapshots, Status> {
+        let selector = pb::SnapshotSelector { volume: volume.name.clone(), target: target.to_owned(), ..Default::default() };
+        let mut found = self.client().list_snapshots(selector).await?.into_inner();
+        found.snapshots.retain(|it| self.request.before == 0 || it.created_at <= self.request.before);
+        Ok(found)
+    }
+
+    /// Returns the snapshots among which the restore chooses.
+    async fn snapshots(&self, volume: &pb::VolumeBackup) -> Result<pb::VolumeSnapshots, Status> {
+        let mut found = self.list(volume, self.target).await?;
+        for other in self.others {
+            found.snapshots.extend(self.list(volume, other).await?.snapshots);
+        }
+        let uses_only_others = volume.status(self.target).is_none_or(|status| status.wanted_since == 0);
+        if found.snapshots.is_empty() && uses_only_others { self.list(volume, "").await } else { Ok(found) }
+    }
+
     async fn restore(&self, volume: &pb::VolumeBackup) -> Result<(), Status> {
         if self.request.surviving_nodes.contains(&volume.node_name) {
             return Err(Status::aborted(
                 "that node has not joined yet; run the command of `skep swarm join-token worker` there",
             ));
         }
-        let mut selector =
-            pb::SnapshotSelector { volume: volume.name.clone(), target: self.target.to_owned(), ..Default::default() };
-        let mut found = self.client().list_snapshots(selector.clone()).await?.into_inner();
-        let own = volume.status(self.target).map_or(0, |status| status.saved_at);
-        let is_preferred = |it: &pb::RepositoryStatus| it.holder.is_empty() && it.saved_at > own;
-        if found.snapshots.is_empty() || volume.repositories.iter().any(is_preferred) {
-            // The volume may use only other targets, or this one was out of order.
-            let everywhere = pb::SnapshotSelector { target: String::new(), ..selector.clone() };
-            let all = self.client().list_snapshots(everywhere).await?.into_inner();
-            let newest = all.snapshots.iter().max_by_key(|it| (it.order(), it.target == self.target));
-            selector.target = newest.map(|it| it.target.clone()).unwrap_or_default();
-            found = all;
-        }
-        let before = self.request.before;
-        found.snapshots.retain(|it| it.target == selector.target && (before == 0 || it.created_at <= before));
-        let Some(newest) = found.snapshots.iter().max_by_key(|it| (it.files > 0, it.order())) else {
+        let mut found = self.snapshots(volume).await?;
+        let Some(newest) = found.snapshots.iter().max_by_key(|it| (it.files > 0, it.order(), it.target == self.target)) else {
             return found.errors.pop().map_or(Ok(()), |error| Err(Status::aborted(error)));
         };
-        if before > 0 {
-            selector.snapshot.clone_from(&newest.id);
-        }
+        let selector = pb::SnapshotSelector {
+            volume: volume.name.clone(),
+            target: newest.target.clone(),
+            snapshot: if self.request.before > 0 { newest.id.clone() } else { String::new() },
+            ..Default::default()
+        };
         let place = RestoredSwarm(&self.store.read()).place_for(volume, self.node);
         let to =
             place.ok_or_else(|| Status::aborted("each node has another copy with this name; join a further node"))?;
@@ -92,7 +100,7 @@ impl VolumeRescue<'_> {
             format!("volume {}", job.volumes.iter().map(|it| it.volume.as_str()).collect::<Vec<_>>().join(", "));
         let is_used = |id: &str| job.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.snapshot == id);
         let age =
-            snapshots.iter().find(|it| is_used(&it.id)).map_or_else(|| "just now".to_owned(), |it| ago(it.created_at));
+            snapshots.iter().find(|it| is_used(&it.id)).map_or_else(|| "just now".to_owned(), |it| format!("{} in {}", ago(it.created_at), it.target));
         while !job.has_ended() {
             self.events.download(&subject, job.done_bytes, job.total_bytes).await;
             sleep(POLL_EVERY).await;
