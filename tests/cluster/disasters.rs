@@ -132,6 +132,10 @@ fn restore_names_what_it_lacks_and_can_be_repeated() {
     drop(old);
 
     let mut new = network.machine();
+    skep(&new, "volume create shop_cache").ok();
+    fs::write(file(&new, "shop_cache", "rows"), "of a trial").unwrap();
+    assert_has(&restore(&new, &access).refused(1), "skep volume rm shop_cache");
+    skep(&new, "volume rm shop_cache").ok();
     let line = format!("restore --advertise-addr {} --from {access}", new.address);
     let mut interrupted =
         new.skep_command(&[]).args(line.split(' ')).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();

@@ -80,7 +80,9 @@ impl SwarmRestore {
         write(&store, |state| with_secrets(state, &target, request)).await?;
         let others = &self.other_sources(&saved, &store).await;
         let failures =
-            VolumeRescue { store: &store, manager: &manager, request, events, target: &target, others, node }.run().await;
+            VolumeRescue { store: &store, manager: &manager, request, events, target: &target, others, node }
+                .run()
+                .await;
         let mut losses = RestoredSwarm(&store.read()).losses(&failures);
         losses.gaps.extend(image_gaps);
         self.add_later_volumes(&saved, &store, &mut losses).await?;
@@ -127,6 +129,13 @@ impl SwarmRestore {
         } else if !self.options.force {
             refuse_living_managers(&state).await?;
         }
+        let machine = self.local.membership.description().await?;
+        let leftovers = RestoredSwarm(&state).leftovers(&machine.data.marks).join(" ");
+        ensure!(
+            leftovers.is_empty() || self.request.is_trial,
+            "restore the swarm: services would start on other files of this machine, such as those of a trial; use \
+             another machine, or delete them with `skep volume rm {leftovers}`"
+        );
         if self.wants_newest() {
             saved.refuse_outdated(&state).await?;
         }
@@ -151,7 +160,8 @@ impl SwarmRestore {
         if !self.wants_newest() {
             return Vec::new();
         }
-        let mut names: Vec<String> = store.read().backup_targets().filter(|it| it.is_nodes()).map(|it| it.name.clone()).collect();
+        let mut names: Vec<String> =
+            store.read().backup_targets().filter(|it| it.is_nodes()).map(|it| it.name.clone()).collect();
         let targets = saved.other_targets(&store.read());
         for target in targets {
             if SavedSwarm::open(&target).await.is_some() {

@@ -45,7 +45,8 @@ impl VolumeRescue<'_> {
     }
 
     async fn list(&self, volume: &pb::VolumeBackup, target: &str) -> Result<pb::VolumeSnapshots, Status> {
-        let selector = pb::SnapshotSelector { volume: volume.name.clone(), target: target.to_owned(), ..Default::default() };
+        let selector =
+            pb::SnapshotSelector { volume: volume.name.clone(), target: target.to_owned(), ..Default::default() };
         let mut found = self.client().list_snapshots(selector).await?.into_inner();
         found.snapshots.retain(|it| self.request.before == 0 || it.created_at <= self.request.before);
         Ok(found)
@@ -68,7 +69,8 @@ impl VolumeRescue<'_> {
             ));
         }
         let mut found = self.snapshots(volume).await?;
-        let Some(newest) = found.snapshots.iter().max_by_key(|it| (it.files > 0, it.order(), it.target == self.target)) else {
+        let Some(newest) = found.snapshots.iter().max_by_key(|it| (it.files > 0, it.order(), it.target == self.target))
+        else {
             return found.errors.pop().map_or(Ok(()), |error| Err(Status::aborted(error)));
         };
         let selector = pb::SnapshotSelector {
@@ -99,8 +101,10 @@ impl VolumeRescue<'_> {
         let subject =
             format!("volume {}", job.volumes.iter().map(|it| it.volume.as_str()).collect::<Vec<_>>().join(", "));
         let is_used = |id: &str| job.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.snapshot == id);
-        let age =
-            snapshots.iter().find(|it| is_used(&it.id)).map_or_else(|| "just now".to_owned(), |it| format!("{} in {}", ago(it.created_at), it.target));
+        let age = snapshots
+            .iter()
+            .find(|it| is_used(&it.id))
+            .map_or_else(|| "just now".to_owned(), |it| format!("{} in {}", ago(it.created_at), it.target));
         while !job.has_ended() {
             self.events.download(&subject, job.done_bytes, job.total_bytes).await;
             sleep(POLL_EVERY).await;

@@ -209,7 +209,8 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> 
             continue;
         }
         let subject = source_text(&source);
-        let targets: Vec<_> = state.backup_targets().filter(|it| policy.uses(&it.name) && !it.is_copy_of_nodes()).collect();
+        let targets: Vec<_> =
+            state.backup_targets().filter(|it| policy.uses(&it.name) && !it.is_copy_of_nodes()).collect();
         let active: Vec<&str> = targets.iter().filter(|it| it.is_active()).map(|it| it.name.as_str()).collect();
         let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
         let obstacles = [

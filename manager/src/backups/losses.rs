@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{is_path, source_text};
-use skep_proto::model::data_mark::DataMark;
+use skep_proto::model::data_mark::{DataContent, DataMark, DataMarks};
 use skep_proto::model::{DesiredState, Moment, NodeId, NodeState, Service, Slot, Task};
 use skep_proto::pb;
 
@@ -43,6 +43,20 @@ impl<'a> RestoredSwarm<'a> {
         let mut seen = BTreeSet::new();
         let records = claims.into_iter().filter_map(|claim| self.record(claim));
         records.filter(|it| it.protected_since > 0 && seen.insert(it.data_id)).cloned().collect()
+    }
+
+    /// Returns the volumes of a machine that a service would take for new, empty ones, such as the
+    /// caches of an earlier trial.
+    #[must_use]
+    pub fn leftovers(self, machine: &DataMarks) -> Vec<String> {
+        let is_leftover = |source: &str, mark: &DataMark| {
+            let claims = || self.0.claims().on_source(source).filter(|it| self.0.claimant(it).is_some());
+            mark.content != DataContent::Empty
+                && !is_path(source)
+                && claims().next().is_some()
+                && claims().all(|it| it.mark.id != mark.id && is_dispensable(self.0, it))
+        };
+        machine.sources.iter().filter(|(source, mark)| is_leftover(source, mark)).map(|it| it.0.clone()).collect()
     }
 
     /// Returns a ready node without another copy of this name. The constraints of the users come first.
