@@ -88,7 +88,7 @@ impl SiteTable {
                 let routes = table.hosts.entry(canonical_host(host)).or_insert_with(|| Vec::with_capacity(1));
                 routes.push((prefix, Arc::new(SiteRoute { journal: Arc::clone(&journal), https_port, action })));
             };
-            add(&route.host, PathPrefix::new(&route.path, route.strip_path), action);
+            add(&route.host, PathPrefix::of(route), action);
             for other in &route.redirect_from {
                 add(other, PathPrefix::new("", false), RouteAction::RedirectTo(canonical_host(&route.host)));
             }
@@ -119,7 +119,7 @@ impl SiteTable {
         directory: &UpstreamDirectory,
         previous: &Self,
     ) -> Result<Box<RouteRules>, String> {
-        let prefix = PathPrefix::new(&route.path, route.strip_path);
+        let prefix = PathPrefix::of(route);
         let stripped_prefix = prefix.is_stripped.then(|| prefix.text.parse()).transpose();
         let headers = route.headers.iter().map(|(name, value)| {
             added_header(name, value).ok_or_else(|| format!("the header {name:?} cannot be set to this value"))
