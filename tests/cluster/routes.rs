@@ -93,7 +93,10 @@ fn rules_for_access_follow_deploys_and_rollbacks() {
     assert_eq!(passwords(), ["401", "/"]);
     skep(manager, "stack rollback shop").ok();
     assert_eq!(passwords(), ["/", "401"]);
+    assert_has(&skep(manager, "service update --http-add a.test:80 shop_web").refused(1), "would lose a rule");
     assert_has(&skep(manager, "secret rm shop_users").refused(1), "in use");
+    let opened = skep(manager, "service update --http-rm a.test --http-add a.test shop_web");
+    assert_has(&opened.err, "a.test is no longer protected by basic-auth");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use skep_manager::api::routes::access_rules;
 use skep_proto::model::ServiceSpec;
 use skep_proto::model::route::{ROUTES_LABEL, plain_host};
 use skep_proto::pb;
@@ -46,6 +47,14 @@ impl RouteEdits {
                 exists,
                 "remove the route {text}: service {} has no such HOST/PATH; see `skep route ls`",
                 spec.name
+            );
+        }
+        for old in spec.routes.iter().filter(|old| !keys.contains(&old.key())) {
+            let key = old.key();
+            let Some(kept) = added.iter().find(|new| new.key() == key).map(access_rules) else { continue };
+            ensure!(
+                access_rules(old).iter().all(|rule| kept.contains(rule)),
+                "replace the route {old}: it would lose a rule for access; repeat its options, or also give --http-rm {key}"
             );
         }
         keys.extend(added.iter().map(pb::HttpRoute::key));

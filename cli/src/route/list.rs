@@ -2,6 +2,7 @@
 
 use anyhow::anyhow;
 use serde_json::{Value, json};
+use skep_manager::api::routes::access_rules;
 use skep_proto::model::Moment;
 use skep_proto::pb::{self, CertificateState};
 
@@ -13,11 +14,12 @@ use crate::json::time;
 use crate::list::{InspectFlags, ListFlags, NullFields};
 use crate::output::{now, print_to_stderr};
 
-const COLUMNS: [Column; 5] = [
+const COLUMNS: [Column; 6] = [
     Column { header: "URL", field: "URL" },
     Column { header: "SERVICE", field: "Service" },
     Column { header: "TASKS", field: "Tasks" },
     Column { header: "STATE", field: "State" },
+    Column { header: "ACCESS", field: "Access" },
     Column { header: "CERTIFICATE", field: "Certificate" },
 ];
 
@@ -76,6 +78,7 @@ fn row(entry: &pb::RouteEntry) -> Row {
         }
         state => word(state.as_str_name()),
     });
+    let rules = entry.route.as_ref().map(access_rules).unwrap_or_default().join(",");
     Row::new(json!({
         "Route": entry.route.as_ref().map(pb::HttpRoute::key),
         "URL": entry.url,
@@ -83,6 +86,7 @@ fn row(entry: &pb::RouteEntry) -> Row {
         "Stack": entry.stack,
         "Tasks": entry.ready_tasks,
         "State": word(entry.state().as_str_name()),
+        "Access": if rules.is_empty() { "public" } else { rules.as_str() },
         "Certificate": certificate.as_deref().unwrap_or("none"),
         "Error": problems(entry).join("; "),
     }))

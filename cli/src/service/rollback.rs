@@ -48,7 +48,7 @@ pub(crate) struct UpdateActionFlags {
 pub(super) async fn run(daemon: &Daemon, flags: &RollbackFlags) -> anyhow::Result<Exit> {
     let request =
         pb::RollbackServiceRequest { r#ref: flags.service.clone(), version: 0, to_spec_version: flags.to.unwrap_or(0) };
-    let service = required(daemon.control().rollback_service(request).await?.into_inner())?;
+    let service = super::update::accepted(daemon.control().rollback_service(request).await?.into_inner())?;
     print(&format!("{}\n", flags.service))?;
     converge(daemon, &service, &flags.wait).await
 }

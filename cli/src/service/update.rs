@@ -252,7 +252,7 @@ async fn change_with_login(
     }
 }
 
-fn accepted(reply: pb::ServiceReply) -> anyhow::Result<pb::Service> {
+pub(super) fn accepted(reply: pb::ServiceReply) -> anyhow::Result<pb::Service> {
     for warning in &reply.warnings {
         print_to_stderr(&format!("WARNING: {warning}"))?;
     }

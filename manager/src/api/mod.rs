@@ -28,6 +28,8 @@ pub mod lookup;
 pub mod network;
 pub mod node_progress;
 pub mod rollout;
+#[doc(hidden)]
+pub mod routes;
 pub mod service;
 pub mod service_progress;
 pub mod single_writer;

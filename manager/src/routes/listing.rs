@@ -130,7 +130,9 @@ impl<'a> RouteListing<'a> {
                 continue;
             };
             for fault in report.faults.iter().filter(|fault| subjects.contains(&fault.subject.as_str())) {
-                let message = format!("on node {name}, {}", fault.message);
+                let is_auth = !fault.subject.is_empty() && fault.subject != key;
+                let part = if is_auth { format!("forward auth at {} fails: ", fault.subject) } else { String::new() };
+                let message = format!("{part}on node {name}, {}", fault.message);
                 if !fault.is_temporary {
                     return Some((RouteState::Failed, message));
                 }

@@ -287,6 +287,7 @@ impl<'a> StackDraft<'a> {
     /// argument `ended` is the outcome to record for the previous revision.
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
+        self.announce_lost_rules();
         self.add_data_notices();
         self.put_in_order(&revision);
         let history = self.history();

@@ -6,6 +6,7 @@ use skep_proto::model::{ObjectId, ObjectKind, Service};
 use skep_proto::pb::{self, StackAction};
 
 use super::draft::StackDraft;
+use crate::api::routes::lost_rules;
 use crate::store::{Change, check_route_overlap};
 
 impl StackDraft<'_> {
@@ -30,9 +31,20 @@ impl StackDraft<'_> {
         }
     }
 
-    /// Returns the names of the services that take over a route of `live`.
+    /// Adds a notice for each route that loses a rule for access.
+    pub(super) fn announce_lost_rules(&mut self) {
+        let after: Vec<_> = self.wanted.values().map(|(_, spec)| spec).collect();
+        let lost: Vec<_> = self.live.values().map(|it| (it.spec.name.to_string(), lost_rules(&it.spec, &after))).collect();
+        for (service, notices) in lost {
+            notices.iter().for_each(|notice| self.notice_for(&service, notice));
+        }
+    }
+
+    /// Returns the names of the services that will have a route which `live` serves or approves until then.
     pub(super) fn takers_of_routes(&self, live: &Service) -> Vec<&str> {
-        let keys: BTreeSet<String> = live.spec.routes.iter().map(pb::HttpRoute::key).collect();
+        let asks_it = |route: &&pb::HttpRoute| route.auth_service().is_some_and(|it| it.service.eq_ignore_ascii_case(live.spec.name.as_str()));
+        let approved = self.live.values().flat_map(|it| &it.spec.routes).filter(asks_it);
+        let keys: BTreeSet<String> = approved.chain(&live.spec.routes).map(pb::HttpRoute::key).collect();
         let specs = self.wanted.values().map(|(_, spec)| spec);
         let takers = specs.filter(|spec| spec.routes.iter().any(|route| keys.contains(&route.key())));
         takers.map(|spec| spec.name.as_str()).collect()

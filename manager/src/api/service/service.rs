@@ -19,7 +19,7 @@ use crate::api::rollout;
 use crate::api::service_progress::{
     JobCount, can_have_warnings, check_external_volumes, count_tasks, service_progress, warnings,
 };
-use crate::api::{ApiError, lookup, network, validate};
+use crate::api::{ApiError, lookup, network, routes, validate};
 use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
 use crate::sys;
@@ -77,6 +77,7 @@ pub(super) async fn create(
 
 pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let zeros = request.zeros();
+    let kept = request.spec.as_mut().and_then(|spec| routes::keep_omitted(&store.read(), spec, zeros));
     let forgotten = request.spec.as_mut().map_or(Ok(Vec::new()), |spec| specs::complete_update(store, spec, zeros))?;
     let mut spec = check_spec(store, request.spec, "update service request")?;
     network::renew_tasks_for_routes(&store.read(), &mut spec);
@@ -93,7 +94,7 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
     }
     let login = login_change(service, &spec, request.registry_login)?;
     let (claims, conflicts) = admit(store, (service, &spec), request.deployed_with.as_ref())?;
-    let idle = [spec.ineffective_warnings(), forgotten, conflicts].concat();
+    let idle = [spec.ineffective_warnings(), forgotten, Vec::from_iter(kept), conflicts].concat();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
     let changes = [change].into_iter().chain(login).chain(claims).collect();
@@ -101,7 +102,7 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
     let reply = reply(store, service)?;
     let state = store.read();
     let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
-    Ok(pb::ServiceReply { warnings: [idle, warnings].concat(), ..reply })
+    Ok(pb::ServiceReply { warnings: [idle, warnings, routes::just_lost_rules(&state, name.as_str())].concat(), ..reply })
 }
 
 /// Checks what a spec does to data. Outside a deploy, a spec that mounts none needs no lock on the state.
@@ -188,6 +189,14 @@ pub(super) fn reply(store: &Store, id: ServiceId) -> Result<pb::ServiceReply, Ap
 }
 
 pub(super) async fn rollback(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+    let mut reply = restore_spec(store, request).await?;
+    if let Some(spec) = reply.service.as_ref().and_then(|service| service.spec.as_ref()) {
+        reply.warnings.extend(routes::just_lost_rules(&store.read(), &spec.name));
+    }
+    Ok(reply)
+}
+
+async fn restore_spec(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
     if request.version == 0 {
         return change_rollout(store, &request.r#ref, |state, service| rollout::checked_rollback(state, service, to))

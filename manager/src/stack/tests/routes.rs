@@ -96,6 +96,14 @@ fn route_that_moves_to_a_waiting_service_is_served_at_all_times() {
 }
 
 #[test]
+fn renamed_service_for_forward_auth_stays_while_the_old_route_asks_it() {
+    let mut world = world();
+    world.deploy(&request(vec![service("auth", "1"), routed("web", "1", "a.test,forward-auth=auth:80")]));
+    world.deploy(&request(vec![service("login", "1"), routed("front", "slow", "a.test,forward-auth=login:80")]));
+    assert_eq!(world.running_images(), ["auth=1", "login=1", "web=1"]);
+}
+
+#[test]
 fn only_outdated_tasks_keep_the_earlier_port() {
     for (image, earlier) in [("1", vec![]), ("2", vec![80])] {
         let mut world = shop();
