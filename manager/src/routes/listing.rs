@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::model::route::plain_host;
+use skep_proto::model::route::{plain_host, wildcard_of};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, Node, NodeState, Service};
 use skep_proto::pb::{self, RouteState, RouteTls};
@@ -55,7 +55,7 @@ impl<'a> RouteListing<'a> {
         let absence = self.absence().unwrap_or_default();
         let entry = |(service, route): (&Service, &pb::HttpRoute)| {
             let (state, message) =
-                self.obstacle(service, route).unwrap_or_else(|| (RouteState::Ready, absence.clone()));
+                self.obstacle(service, route).unwrap_or_else(|| (RouteState::Ready, self.hidden_wildcard(route).unwrap_or_else(|| absence.clone())));
             let hosts = route.hosts().filter(|_| route.tls() != RouteTls::Off);
             pb::RouteEntry {
                 route: Some(route.clone()),
@@ -70,6 +70,13 @@ impl<'a> RouteListing<'a> {
             }
         };
         selected(self.state, words).into_iter().map(entry).collect()
+    }
+
+    /// Returns a warning if a route for one path takes its whole host away from a wildcard.
+    fn hidden_wildcard(&self, route: &pb::HttpRoute) -> Option<String> {
+        let host = &route.host;
+        let wildcard = wildcard_of(host).filter(|it| self.chosen.contains_key(it) && !self.chosen.contains_key(host))?;
+        Some(format!("{wildcard} does not apply to {host}, whose other paths get 404; add a route for {host} without a path"))
     }
 
     /// Returns a warning if a node that accepts clients gets no changes, although its edge may run.
