@@ -90,7 +90,7 @@ pub(super) fn choose_port(number: u32, exposed: &[u16]) -> Result<u16, String> {
 pub(super) fn wrong_port(port: u16, listening: &BTreeSet<u16>) -> String {
     format!(
         "the route leads to port {port}, but the task accepts clients on {}; write the right one as HOST:PORT, or let \
-         the program listen on 0.0.0.0:{port}",
+         the program listen on 0.0.0.0:{port} and not only on 127.0.0.1",
         ports_text(listening)
     )
 }
