@@ -52,7 +52,11 @@ pub(crate) async fn announce(
         if entry.state() == RouteState::Pending && Instant::now() >= deadline {
             return Err(timed_out(format!("failed to serve {} in time: {}", entry.url, entry.message)));
         }
-        bail!("serve {}: {}; nothing was rolled back", entry.url, entry.message);
+        let undo = match owner {
+            RouteOwner::Service(name) => format!("skep service rollback {name}"),
+            RouteOwner::Stack(name) => format!("skep stack rollback {name}"),
+        };
+        bail!("serve {}: {}; the change stays in force, and `{undo}` undoes an update", entry.url, entry.message);
     }
     let mut warnings = BTreeSet::new();
     for entry in &entries {

@@ -89,6 +89,13 @@ impl Converter<'_> {
         Ok(secret.data.clone())
     }
 
+    /// Returns whether the file has the content of a secret with this key or this name in the cluster.
+    pub(super) fn creates_secret(&self, word: &str) -> bool {
+        let mut own =
+            self.declared.objects.iter().filter(|(_, it)| matches!(it.spec.content, Some(Content::Secret(_))));
+        own.any(|((_, key), it)| key == word || it.spec.name == word)
+    }
+
     /// Returns whether the stack uses an object that it does not create.
     pub(super) fn is_external(&self, section: &str, key: &str) -> bool {
         let declaration = self.declared.objects.get(&(section.to_owned(), key.to_owned()));

@@ -1,9 +1,10 @@
 //! Converts the key `x-skep.http`: one route or a list of routes, each a text or a mapping.
 
+use skep_proto::model::route::ROUTES_LABEL;
 use skep_proto::pb;
 
 use super::stack::{Converter, memory_of};
-use crate::field::Field;
+use crate::field::{Field, Fields};
 use crate::remark::Result;
 
 /// The keys of the long form that have one value, as in the flag `--http`.
@@ -37,6 +38,25 @@ impl Converter<'_> {
         }
         Ok(routes)
     }
+
+    /// Checks the label with which the `docker` command sets routes. It cannot follow a secret of the file,
+    /// whose name changes with its content.
+    pub(super) fn check_routes_label(&mut self, service: &Fields<'_>, labels: Field<'_>) -> Result<()> {
+        if service.get("labels").pairs()?.contains_key(ROUTES_LABEL) {
+            let message = format!("the label {ROUTES_LABEL} has no effect on containers; move it to \"deploy.labels\"");
+            self.remarks.notice(service.get("labels").place, message);
+        }
+        let mut spec = pb::ServiceSpec { labels: labels.pairs()?, ..Default::default() };
+        spec.complete_routes().map_err(|error| labels.place.error(format!("failed to {error}")))?;
+        if let Some(name) = spec.routes.iter().flat_map(|route| route.secrets()).find(|name| self.creates_secret(name))
+        {
+            let advice = "write the route in `x-skep: {http: ...}`, or make the secret external";
+            return Err(labels
+                .place
+                .error(format!("the label {ROUTES_LABEL} cannot use the file's secret {name}; {advice}")));
+        }
+        Ok(())
+    }
 }
 
 fn long_form(item: Field<'_>) -> Result<pb::HttpRoute> {
@@ -60,6 +80,9 @@ fn long_form(item: Field<'_>) -> Result<pb::HttpRoute> {
         inner.finish()?;
     }
     fields.finish()?;
+    if let Some((_, field)) = item.entries()?.into_iter().find(|(_, field)| field.is_null()) {
+        return Err(field.error("is empty; give it a value, or remove it"));
+    }
     for (key, field) in options {
         let value = field.required_text()?;
         route.set_option(key, &value).map_err(|advice| field.error(format!("cannot be {value:?}: {advice}")))?;

@@ -245,6 +245,7 @@ impl<'a> Converter<'a> {
         extension::apply(self, service.get("x-skep"), (&mut spec, &mut task))?;
         spec.routes = self.routes(service.get("x-skep").fields()?.get("http"), service.get("expose"))?;
         super::backup::apply(service, &mut spec)?;
+        self.check_routes_label(service, deploy.get("labels"))?;
         spec.task = Some(task);
         let dependencies = self.dependencies(service)?;
         // Only mark the key as read. It is converted later, after all services.

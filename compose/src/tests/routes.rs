@@ -29,11 +29,20 @@ fn mistake_in_a_route_is_refused_instead_of_opening_the_site() {
         ("'${EMPTY}'", "is missing or empty"),
         ("{host: a, basic_auth: '${EMPTY}'}", "is missing or empty"),
         ("{host: a, allow: '${EMPTY}'}", "10.0.0.0/8"),
+        ("{host: a, basic_auth: null}", "is empty"),
         ("{host: a, allow: []}", "empty list"),
         ("{host: a, basic_aut: users}", "write \"basic_auth\""),
         ("{host: a, basic_auth: other}", "is not declared"),
     ] {
         let error = routes(&format!("x-skep: {{http: {value}}}")).unwrap_err();
         assert!(error.contains(advice), "{value}: {error}");
+    }
+}
+
+#[test]
+fn label_can_use_only_external_secrets() {
+    for (name, is_valid) in [("users", false), ("shop_users", false), ("pem", true)] {
+        let result = routes(&format!("deploy: {{labels: {{skep.http: 'a,basic-auth={name}'}}}}"));
+        assert_eq!(result.is_ok(), is_valid, "{result:?}");
     }
 }

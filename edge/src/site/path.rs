@@ -17,7 +17,12 @@ pub(super) struct PathPrefix {
 impl PathPrefix {
     pub(super) fn new(path: &str, is_stripped: bool) -> Self {
         let text = path.trim_end_matches('/').to_owned();
-        Self { decoded: percent_decode_str(&text).collect(), is_stripped: is_stripped && !text.is_empty(), is_guarded: false, text }
+        Self {
+            decoded: percent_decode_str(&text).collect(),
+            is_stripped: is_stripped && !text.is_empty(),
+            is_guarded: false,
+            text,
+        }
     }
 
     /// Returns the prefix of a route.
@@ -50,7 +55,8 @@ pub(super) fn choose<'a, T>(routes: &'a [(PathPrefix, T)], path: &str) -> Result
     if routes[0].0.text.is_empty() || !(path.contains(['%', '\\', ';']) || path.contains("/.") || path.contains("//")) {
         return Ok(route);
     }
-    let is_same = |path: &[u8]| routes.iter().position(|(prefix, _)| is_below(path, &prefix.decoded)) == chosen && !evades(path);
+    let is_same =
+        |path: &[u8]| routes.iter().position(|(prefix, _)| is_below(path, &prefix.decoded)) == chosen && !evades(path);
     // Programs differ: some decode a path before they split it, and some afterwards.
     let decoded: Vec<u8> = percent_decode_str(path).collect();
     let decoded_first = decoded.split(|byte| matches!(byte, b'/' | b'\\')).map(<[u8]>::to_vec);
@@ -92,7 +98,8 @@ mod tests {
     fn route_of(path: &str) -> Result<&'static str, EdgeRefusal> {
         let routes = ["/admin", "/api/", "/"].map(|prefix| {
             let basic_auth = (prefix == "/admin").then(Default::default);
-            let route = EdgeRoute { path: prefix.into(), strip_path: prefix == "/api/", basic_auth, ..Default::default() };
+            let route =
+                EdgeRoute { path: prefix.into(), strip_path: prefix == "/api/", basic_auth, ..Default::default() };
             (PathPrefix::of(&route), prefix)
         });
         choose(&routes, path).map(|route| route.1)

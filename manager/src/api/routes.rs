@@ -17,7 +17,11 @@ pub(crate) fn keep_omitted(state: &State, spec: &mut pb::ServiceSpec, zeros: Zer
 /// Returns the names of the rules for access that a route has.
 #[must_use]
 pub fn access_rules(route: &pb::HttpRoute) -> Vec<&'static str> {
-    let rules = [("allow", route.allow.len()), ("basic-auth", route.basic_auth.len()), ("forward-auth", route.forward_auth.len())];
+    let rules = [
+        ("allow", route.allow.len()),
+        ("basic-auth", route.basic_auth.len()),
+        ("forward-auth", route.forward_auth.len()),
+    ];
     rules.into_iter().filter(|(_, length)| *length > 0).map(|(name, _)| name).collect()
 }
 
@@ -26,9 +30,11 @@ pub(crate) fn lost_rules(before: &ServiceSpec, after: &[&ServiceSpec]) -> Vec<St
     let warning = |old: &pb::HttpRoute| {
         let mut lost = Some(access_rules(old)).filter(|rules| !rules.is_empty())?;
         let covers = |new: &&pb::HttpRoute| {
-            new.host == old.host && old.path.strip_prefix(&new.path).is_some_and(|it| it.is_empty() || it.starts_with('/'))
+            new.host == old.host
+                && old.path.strip_prefix(&new.path).is_some_and(|it| it.is_empty() || it.starts_with('/'))
         };
-        let kept = access_rules(after.iter().flat_map(|spec| &spec.routes).filter(covers).max_by_key(|it| it.path.len())?);
+        let kept =
+            access_rules(after.iter().flat_map(|spec| &spec.routes).filter(covers).max_by_key(|it| it.path.len())?);
         lost.retain(|rule| !kept.contains(rule));
         (!lost.is_empty()).then(|| format!("{} is no longer protected by {}", old.key(), lost.join(" and ")))
     };
@@ -53,7 +59,8 @@ mod tests {
     #[test]
     fn route_that_stays_reachable_without_its_rule_gets_a_warning() {
         let before = routed("a a/admin,basic-auth=x");
-        for (after, warns) in [("a a/admin", true), ("a", true), ("a/adm b", false), ("a a/admin,basic-auth=y", false)] {
+        for (after, warns) in [("a a/admin", true), ("a", true), ("a/adm b", false), ("a a/admin,basic-auth=y", false)]
+        {
             assert_eq!(!lost_rules(&before, &[&routed(after)]).is_empty(), warns, "{after}");
         }
     }

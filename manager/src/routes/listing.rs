@@ -54,8 +54,9 @@ impl<'a> RouteListing<'a> {
         let settings = self.state.edge_settings();
         let absence = self.absence().unwrap_or_default();
         let entry = |(service, route): (&Service, &pb::HttpRoute)| {
-            let (state, message) =
-                self.obstacle(service, route).unwrap_or_else(|| (RouteState::Ready, self.hidden_wildcard(route).unwrap_or_else(|| absence.clone())));
+            let (state, message) = self
+                .obstacle(service, route)
+                .unwrap_or_else(|| (RouteState::Ready, self.hidden_wildcard(route).unwrap_or_else(|| absence.clone())));
             let hosts = route.hosts().filter(|_| route.tls() != RouteTls::Off);
             pb::RouteEntry {
                 route: Some(route.clone()),
@@ -75,8 +76,11 @@ impl<'a> RouteListing<'a> {
     /// Returns a warning if a route for one path takes its whole host away from a wildcard.
     fn hidden_wildcard(&self, route: &pb::HttpRoute) -> Option<String> {
         let host = &route.host;
-        let wildcard = wildcard_of(host).filter(|it| self.chosen.contains_key(it) && !self.chosen.contains_key(host))?;
-        Some(format!("{wildcard} does not apply to {host}, whose other paths get 404; add a route for {host} without a path"))
+        let wildcard =
+            wildcard_of(host).filter(|it| self.chosen.contains_key(it) && !self.chosen.contains_key(host))?;
+        Some(format!(
+            "{wildcard} does not apply to {host}, whose other paths get 404; add a route for {host} without a path"
+        ))
     }
 
     /// Returns a warning if a node that accepts clients gets no changes, although its edge may run.

@@ -34,7 +34,8 @@ impl StackDraft<'_> {
     /// Adds a notice for each route that loses a rule for access.
     pub(super) fn announce_lost_rules(&mut self) {
         let after: Vec<_> = self.wanted.values().map(|(_, spec)| spec).collect();
-        let lost: Vec<_> = self.live.values().map(|it| (it.spec.name.to_string(), lost_rules(&it.spec, &after))).collect();
+        let lost: Vec<_> =
+            self.live.values().map(|it| (it.spec.name.to_string(), lost_rules(&it.spec, &after))).collect();
         for (service, notices) in lost {
             notices.iter().for_each(|notice| self.notice_for(&service, notice));
         }
@@ -42,7 +43,9 @@ impl StackDraft<'_> {
 
     /// Returns the names of the services that will have a route which `live` serves or approves until then.
     pub(super) fn takers_of_routes(&self, live: &Service) -> Vec<&str> {
-        let asks_it = |route: &&pb::HttpRoute| route.auth_service().is_some_and(|it| it.service.eq_ignore_ascii_case(live.spec.name.as_str()));
+        let asks_it = |route: &&pb::HttpRoute| {
+            route.auth_service().is_some_and(|it| it.service.eq_ignore_ascii_case(live.spec.name.as_str()))
+        };
         let approved = self.live.values().flat_map(|it| &it.spec.routes).filter(asks_it);
         let keys: BTreeSet<String> = approved.chain(&live.spec.routes).map(pb::HttpRoute::key).collect();
         let specs = self.wanted.values().map(|(_, spec)| spec);

@@ -102,7 +102,10 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
     let reply = reply(store, service)?;
     let state = store.read();
     let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
-    Ok(pb::ServiceReply { warnings: [idle, warnings, routes::just_lost_rules(&state, name.as_str())].concat(), ..reply })
+    Ok(pb::ServiceReply {
+        warnings: [idle, warnings, routes::just_lost_rules(&state, name.as_str())].concat(),
+        ..reply
+    })
 }
 
 /// Checks what a spec does to data. Outside a deploy, a spec that mounts none needs no lock on the state.
