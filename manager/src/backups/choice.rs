@@ -93,8 +93,11 @@ pub(super) fn snapshot<'s>(
     if is_default && all.iter().any(|it| is_current(&it.backup)) {
         all.retain(|it| is_current(&it.backup));
     }
-    let rank =
-        |it: &&pb::VolumeSnapshot| (!is_whole || moment(found, it).is_some(), it.files > 0, it.order(), it.created_at);
+    // An emptied spool must not take the database of its task back in time.
+    let rank = |it: &&'s pb::VolumeSnapshot| {
+        let parts = if is_whole { moment(found, it) } else { Some(vec![*it]) };
+        (parts.map(|parts| parts.iter().any(|part| part.files > 0)), it.order(), it.created_at)
+    };
     let Some(best) = all.iter().copied().max_by_key(rank) else {
         return Err(match found.errors.first() {
             Some(error) => SnapshotError::Refused(text(error)),
@@ -112,7 +115,12 @@ pub(super) fn snapshot<'s>(
     if all.iter().any(|it| it.backup != best.backup) || names.iter().any(|it| *it != best.backup && has_saved(it)) {
         return Err(ask("several copies with this name have snapshots"));
     }
-    if is_newest_missing(state, &selector.target, &all) {
+    // Only a run that has failed halfway may be skipped.
+    let is_unread = |it: &&pb::VolumeSnapshot| {
+        let is_skipped = is_whole && it.order() > best.order() && moment(found, it).is_none();
+        is_skipped && (!found.errors.is_empty() || it.partners != best.partners)
+    };
+    if is_newest_missing(state, &selector.target, &all) || all.iter().any(is_unread) {
         let cause = found.errors.first().map_or("the target does not list it", String::as_str);
         return Err(ask(&format!("the newest one cannot be read ({cause})")));
     }

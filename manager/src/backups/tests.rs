@@ -83,6 +83,10 @@ fn work(world: &mut World, error: &str) -> Vec<pb::BackupJob> {
 
 /// Plans the restore of `db`. The target lists these pairs of a position in [`NAMES`] and a counter.
 fn restore(world: &mut World, listed: &[(usize, u64)]) -> Result<pb::BackupJob, SnapshotError> {
+    restore_with(world, listed, |_| ())
+}
+
+fn restore_with(world: &mut World, listed: &[(usize, u64)], edit: fn(&mut [pb::VolumeSnapshot])) -> Result<pb::BackupJob, SnapshotError> {
     let snapshot = |&(volume, counter): &(usize, u64)| pb::VolumeSnapshot {
         id: format!("{volume}{counter}"),
         backup: NAMES[volume].to_owned(),
@@ -94,8 +98,9 @@ fn restore(world: &mut World, listed: &[(usize, u64)]) -> Result<pb::BackupJob, 
         files: 1,
         ..Default::default()
     };
-    let found = pb::VolumeSnapshots { snapshots: listed.iter().map(snapshot).collect(), ..Default::default() };
+    let mut found = pb::VolumeSnapshots { snapshots: listed.iter().map(snapshot).collect(), ..Default::default() };
     let seed = world.seed();
+    edit(&mut found.snapshots);
     let request = pb::RestoreSnapshotRequest::default();
     RestoreDraft { state: &world.state, request: &request, found: &found, now: world.now }
         .plan(&[NAMES[0].into()], seed)
@@ -176,6 +181,21 @@ fn restore_takes_the_newest_moment_that_all_volumes_have() {
     lead(&mut world);
     let job = restore(&mut world, &[(0, 1), (1, 1), (0, 2), (1, 2), (0, 3)]).unwrap();
     assert_eq!(job.volumes.iter().map(|it| it.repositories[0].snapshot.as_str()).collect::<Vec<_>>(), ["02", "12"]);
+}
+
+#[test]
+fn emptied_volume_does_not_take_its_partner_back_in_time() {
+    let mut world = database("");
+    lead(&mut world);
+    let job = restore_with(&mut world, &[(0, 1), (1, 1), (0, 2), (1, 2)], |all| all[2].files = 0).unwrap();
+    assert_eq!(job.volumes[1].repositories[0].snapshot, "12");
+}
+
+#[test]
+fn missing_partner_does_not_lead_to_a_snapshot_from_before_its_time() {
+    let mut world = database("");
+    lead(&mut world);
+    assert!(restore_with(&mut world, &[(0, 1), (0, 2)], |all| all[0].partners.clear()).is_err());
 }
 
 #[test]

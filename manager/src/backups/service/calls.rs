@@ -282,6 +282,7 @@ impl Backups for BackupService {
             let relatives = choice::relatives(&self.store.read(), &names, &found);
             let more = self.read(&relatives, &selector.target).await?;
             found.snapshots.extend(more.snapshots);
+            found.errors.extend(more.errors.into_iter().filter(|_| !found.snapshots.is_empty()));
         }
         let _turn = self.restoring.lock().await;
         let job = {
