@@ -134,7 +134,7 @@ fn new_volume_with_the_same_name_displaces_no_snapshot() {
     let listed = machine.column(&["volume", "snapshot", "ls"], "{{.ID}}");
     assert_eq!([&good, &first, &second].map(|id| listed.contains(id)), [true, false, true]);
 
-    assert_has(&skep(&machine, "volume snapshot restore shop_data").refused(1), "several copies");
+    assert_has(&skep(&machine, "volume snapshot restore shop_data").refused(1), &format!("{good} is the newest of an earlier copy"));
     skep(&machine, &format!("volume snapshot restore shop_data {good}")).ok();
     wait_for_start(&machine, "good");
 }

@@ -1,5 +1,6 @@
 //! `skep volume snapshot`: takes, lists, checks, exports and restores the snapshots of volumes.
 
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
@@ -100,9 +101,10 @@ pub(crate) struct SnapshotFlags {
     place: SnapshotPlaceFlags,
 }
 
-const COLUMNS: [Column; 8] = [
+const COLUMNS: [Column; 9] = [
     Column { header: "ID", field: "ID" },
     Column { header: "VOLUME", field: "Volume" },
+    Column { header: "COPY", field: "Copy" },
     Column { header: "NODE", field: "Node" },
     Column { header: "TARGET", field: "Target" },
     Column { header: "CREATED AT", field: "CreatedAt" },
@@ -147,7 +149,10 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
                 .snapshots
                 .iter()
                 .filter(|it| filters.is_prefix("id", &it.id) && filters.is_prefix("volume", &it.volume));
-            list.show_whole(&Listing { columns: &COLUMNS, rows: wanted.map(row).collect(), id_field: "ID" })?;
+            let records = client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await?.into_inner().volumes;
+            let current: BTreeSet<&String> = records.iter().filter(|it| it.protected_since > 0).map(|it| &it.name).collect();
+            let rows = wanted.map(|it| row(it, current.contains(&it.backup))).collect();
+            list.show_whole(&Listing { columns: &COLUMNS, rows, id_field: "ID" })?;
             all(found.errors.iter().map(|error| anyhow!("list the snapshots of {error}")).collect())?;
         }
         SnapshotCommand::Restore { snapshot: SnapshotFlags { volume, id, place }, to, name, wait: flags } => {
@@ -161,11 +166,12 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
     Ok(Exit::Done)
 }
 
-fn row(snapshot: &pb::VolumeSnapshot) -> Row {
+fn row(snapshot: &pb::VolumeSnapshot, is_current: bool) -> Row {
     let time = i64::try_from(snapshot.created_at).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     Row::new(json!({
         "ID": format!("{:.8}", snapshot.id),
         "Volume": snapshot.volume,
+        "Copy": if is_current { "current" } else { "earlier" },
         "Node": snapshot.node_name,
         "Target": snapshot.target,
         "CreatedAt": time.unwrap_or_default().to_zoned(zone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string(),

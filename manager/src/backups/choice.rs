@@ -8,6 +8,9 @@ use super::SnapshotError;
 use super::coverage::{covered, groups};
 use crate::store::State;
 
+/// Maximum number of copies that a message names.
+const NAMED_MAX: usize = 5;
+
 /// Returns the beginning of a snapshot's id, as restic shows it.
 pub(super) fn short_id(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
@@ -113,7 +116,7 @@ pub(super) fn snapshot<'s>(
     let has_saved =
         |name: &String| is_current(name) && state.volume_backup(name).is_some_and(|it| it.saved_at().is_some());
     if all.iter().any(|it| it.backup != best.backup) || names.iter().any(|it| *it != best.backup && has_saved(it)) {
-        return Err(ask("several copies with this name have snapshots"));
+        return Err(ask(&format!("several copies with this name have snapshots ({})", newest_of_each(state, &all))));
     }
     // Only a run that has failed halfway may be skipped.
     let is_unread = |it: &&pb::VolumeSnapshot| {
@@ -125,6 +128,18 @@ pub(super) fn snapshot<'s>(
         return Err(ask(&format!("the newest one cannot be read ({cause})")));
     }
     Ok(best)
+}
+
+/// Names the newest snapshot of each copy. The snapshots are in their order.
+fn newest_of_each(state: &State, snapshots: &[&pb::VolumeSnapshot]) -> String {
+    let mut seen = BTreeSet::new();
+    let mut texts = Vec::new();
+    for snapshot in snapshots.iter().rev().filter(|it| seen.insert(it.backup.clone())).take(NAMED_MAX) {
+        let is_current = state.volume_backup(&snapshot.backup).is_some_and(|it| it.protected_since > 0);
+        let copy = if is_current { "the current" } else { "an earlier" };
+        texts.push(format!("{} is the newest of {copy} copy on {}", short_id(&snapshot.id), snapshot.node_name));
+    }
+    texts.join(", ")
 }
 
 /// Returns whether the managers know a newer snapshot than these of one volume.
