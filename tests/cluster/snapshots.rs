@@ -134,7 +134,10 @@ fn new_volume_with_the_same_name_displaces_no_snapshot() {
     let listed = machine.column(&["volume", "snapshot", "ls"], "{{.ID}}");
     assert_eq!([&good, &first, &second].map(|id| listed.contains(id)), [true, false, true]);
 
-    assert_has(&skep(&machine, "volume snapshot restore shop_data").refused(1), &format!("{good} is the newest of an earlier copy"));
+    assert_has(
+        &skep(&machine, "volume snapshot restore shop_data").refused(1),
+        &format!("{good} is the newest of an earlier copy"),
+    );
     skep(&machine, &format!("volume snapshot restore shop_data {good}")).ok();
     wait_for_start(&machine, "good");
 }
@@ -235,6 +238,12 @@ fn damaged_data_is_found_and_never_restored() {
     }
     assert!(!archive.exists());
     assert_eq!(machine.container_pids(), tasks);
+
+    let damaged = machine.column(&["volume", "snapshot", "ls"], "{{.ID}}");
+    fs::write(file(&machine, "shop_data", "rows"), "later").unwrap();
+    snapshot(&machine, "shop_data");
+    skep(&machine, &format!("volume snapshot rm shop_data {}", damaged.join(" "))).ok();
+    skep(&machine, "volume snapshot check shop_data").ok();
 }
 
 #[test]
@@ -264,6 +273,27 @@ fn corrected_command_ends_the_one_that_hangs() {
     wait_for_value("the command", "yes", || read(&machine, "shop_data", "hangs"));
     deploy(&machine, DATABASE, "'data:/d'", "tar_command: 'tar -C /d -c .'").ok();
     skep(&machine, "volume snapshot create --timeout 60s shop_data").ok();
+}
+
+#[test]
+fn cancelled_restore_leaves_the_volume_as_it_is() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    let command = "tar_command: 'while [ -e /d/hang ]; do sleep 0.1; done; tar -C /d -c .'";
+    deploy(&machine, DATABASE, "'data:/d'", command).ok();
+    save_good_rows(&machine, &machine);
+    // The restore must wait for this snapshot.
+    fs::write(file(&machine, "shop_data", "hang"), "").unwrap();
+    fs::write(file(&machine, "shop_data", "rows"), "later").unwrap();
+    for verb in ["create -d", "restore -d", "restore --cancel"] {
+        skep(&machine, &format!("volume snapshot {verb} shop_data")).ok();
+    }
+    fs::remove_file(file(&machine, "shop_data", "hang")).unwrap();
+    snapshot(&machine, "shop_data");
+    assert_eq!(read(&machine, "shop_data", "rows"), "later");
 }
 
 #[test]

@@ -44,7 +44,7 @@ pub(super) async fn wait(
             Err(timed_out(format!("failed to finish within {waited}: work that has begun continues in the background")))
         }
         _ = tokio::signal::ctrl_c() => {
-            print("Work that has begun continues in the background.\n")?;
+            print("Work that has begun continues in the background. `skep volume snapshot restore --cancel VOLUME` ends a restore.\n")?;
             Err(silent())
         }
     }
@@ -91,6 +91,7 @@ fn verb(job: &pb::BackupJob) -> &'static str {
         Kind::Snapshot => "take a snapshot of",
         Kind::Check | Kind::Probe => "verify the snapshots of",
         Kind::Restore => "restore",
+        Kind::Remove => "remove snapshots of",
     }
 }
 
@@ -104,6 +105,7 @@ fn line(job: &pb::BackupJob) -> String {
     let mut step = match (job.phase(), job.kind()) {
         (Phase::Queued, _) => "queued".to_owned(),
         (Phase::Running, Kind::Restore) => format!("writing {} on {node}", decimal_size(job.total_bytes)),
+        (Phase::Running, Kind::Remove) => format!("deleting on {node}"),
         (Phase::Running, _) => format!("reading on {node}"),
         (Phase::Stopping, _) if !job.services.is_empty() => format!("stopping {}", job.services.join(", ")),
         (Phase::Stopping | Phase::Installing | Phase::Binding, _) => format!("installing on {node}"),

@@ -22,7 +22,7 @@ use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size};
 use crate::list::ListFlags;
-use crate::output::{Sink, now, progress_output_on, write, zone};
+use crate::output::{Sink, now, print, progress_output_on, write, zone};
 use crate::wait::WaitFlags;
 
 /// The subcommands of `volume snapshot`.
@@ -60,6 +60,20 @@ pub(crate) enum SnapshotCommand {
         /// Create a new volume with this name, and touch no service
         #[arg(long = "as", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
         name: Option<String>,
+        /// End a restore that has not replaced the volume yet
+        #[arg(long, conflicts_with_all = ["to", "name", "id"])]
+        cancel: bool,
+        #[command(flatten)]
+        wait: WaitFlags,
+    },
+    /// Delete snapshots, and the data that no other snapshot needs
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Name of the volume
+        volume: String,
+        /// Ids of its snapshots
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<String>,
         #[command(flatten)]
         wait: WaitFlags,
     },
@@ -150,12 +164,20 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
                 .iter()
                 .filter(|it| filters.is_prefix("id", &it.id) && filters.is_prefix("volume", &it.volume));
             let records = client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await?.into_inner().volumes;
-            let current: BTreeSet<&String> = records.iter().filter(|it| it.protected_since > 0).map(|it| &it.name).collect();
+            let current: BTreeSet<&String> =
+                records.iter().filter(|it| it.protected_since > 0).map(|it| &it.name).collect();
             let rows = wanted.map(|it| row(it, current.contains(&it.backup))).collect();
             list.show_whole(&Listing { columns: &COLUMNS, rows, id_field: "ID" })?;
             all(found.errors.iter().map(|error| anyhow!("list the snapshots of {error}")).collect())?;
         }
-        SnapshotCommand::Restore { snapshot: SnapshotFlags { volume, id, place }, to, name, wait: flags } => {
+        SnapshotCommand::Rm { volume, ids, wait: flags } => {
+            wait(daemon, client.remove_snapshots(pb::RemoveSnapshotsRequest { volume, ids }), &flags).await?;
+        }
+        SnapshotCommand::Restore { snapshot: SnapshotFlags { volume, place, .. }, cancel: true, .. } => {
+            client.cancel_restore(place.selector(Some(volume.clone()), None)).await?;
+            print(&format!("{volume}\n"))?;
+        }
+        SnapshotCommand::Restore { snapshot: SnapshotFlags { volume, id, place }, to, name, wait: flags, .. } => {
             let to = resolve_self(daemon, &to.unwrap_or_default()).await?;
             let snapshot = Some(place.selector(Some(volume), id));
             let request =

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use skep_backup::{Pause, RepoError, RepoErrorKind};
@@ -19,12 +19,18 @@ pub(super) struct WriterPause {
     containers: Containers,
     directories: Vec<PathBuf>,
     limit: Duration,
-    held: Mutex<Option<(Hold, Starts)>>,
+    held: Mutex<Option<(Hold, Starts, Instant)>>,
+    longest: Mutex<Duration>,
 }
 
 impl WriterPause {
     pub(super) fn new(containers: Containers, directories: Vec<PathBuf>, limit: Duration) -> Self {
-        Self { containers, directories, limit, held: Mutex::default() }
+        Self { containers, directories, limit, held: Mutex::default(), longest: Mutex::default() }
+    }
+
+    /// Returns the length of the longest pause so far.
+    pub(super) fn longest(&self) -> Duration {
+        *self.longest.lock()
     }
 
     fn writers(&self) -> Starts {
@@ -41,13 +47,15 @@ impl Pause for WriterPause {
         let writers = self.writers();
         let ids: Vec<String> = writers.iter().map(|(id, _)| id.clone()).collect();
         let hold = self.containers.hold(&ids, self.limit).await.map_err(local)?;
-        *self.held.lock() = Some((hold, writers));
+        *self.held.lock() = Some((hold, writers, Instant::now()));
         Ok(self.limit)
     }
 
     async fn thaw(&self) -> RepoResult<()> {
         let held = self.held.lock().take();
-        let Some((hold, before)) = held else { return Ok(()) };
+        let Some((hold, before, since)) = held else { return Ok(()) };
+        let longest = self.longest().max(since.elapsed().min(self.limit));
+        *self.longest.lock() = longest;
         let expired = |text: String| RepoError::new(RepoErrorKind::PauseExpired, text);
         blocking(move || hold.release().map_err(|error| expired(format!("failed to {error}")))).await?;
         if self.writers().is_subset(&before) {

@@ -49,6 +49,9 @@ fn with_remedy(error: RepoError) -> RepoError {
     let remedy = match error.kind() {
         RepoErrorKind::PauseExpired => "raise max_pause",
         RepoErrorKind::SpoolFull => "free some space",
+        RepoErrorKind::Damaged => {
+            return refused(format!("{error}; `skep volume snapshot rm` removes damaged snapshots"));
+        }
         _ => return error,
     };
     refused(format!("{error}; {remedy}, or set tar_command or `mode: live` in x-skep.backup"))
@@ -124,11 +127,11 @@ impl BackupWorker {
         if request.volumes.is_empty() {
             return Ok(());
         }
-        if !paused.is_empty() {
-            let pause: Arc<dyn Pause> = Arc::new(WriterPause::new(self.containers.clone(), paused, limit));
-            request.pause = Some(pause);
-        }
-        let report = capture(request, meter).await.map_err(with_remedy)?;
+        let pause = (!paused.is_empty()).then(|| Arc::new(WriterPause::new(self.containers.clone(), paused, limit)));
+        request.pause = pause.clone().map(|pause| -> Arc<dyn Pause> { pause });
+        let report = capture(request, meter).await;
+        job.pause_ms = pause.map_or(0, |pause| millis(pause.longest()));
+        let report = report.map_err(with_remedy)?;
         job.pause_ms = millis(report.pause);
         let results: Vec<_> = report.snapshots.into_iter().flatten().zip(repositories.concat()).collect();
         for (place, (result, repository)) in open_places(&mut job.volumes).into_iter().zip(results) {
@@ -142,6 +145,28 @@ impl BackupWorker {
                     }
                 }
                 Err(error) => place.error = error.to_string(),
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the snapshots that a user has named, and the data that no other one needs.
+    pub(super) async fn remove(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
+        let repositories = self.open_all(job).await.concat();
+        let backup = job.volumes.first().map(|it| it.backup.clone()).unwrap_or_default();
+        for (place, repository) in open_places(&mut job.volumes).into_iter().zip(repositories) {
+            let ids = place.removed.iter().map(|id| id.parse()).collect::<RepoResult<Vec<ContentId>>>()?;
+            repository.forget(&ids).await?;
+            let left = repository.snapshots().await?.snapshots;
+            let newest = left.iter().map(describe).max_by_key(pb::VolumeSnapshot::order).unwrap_or_default();
+            place.snapshot = newest.id;
+            place.saved_at = newest.created_at;
+            let left: Vec<ContentId> = left.iter().map(|it| it.id).collect();
+            if left.is_empty() {
+                let path = place.target.as_ref().map(|it| it.repository_path(&backup)).unwrap_or_default();
+                job.notices.push(format!("no snapshot is left; to free the space, delete {path} in the target"));
+            } else if let Err(error) = repository.prune(&left, Duration::ZERO, meter).await {
+                job.notices.push(format!("the space is not free yet: {error}"));
             }
         }
         Ok(())
@@ -173,7 +198,7 @@ async fn check_one(
     let is_active = place.target.as_ref().is_some_and(pb::BackupTarget::is_active);
     let parts = if place.check_part == 0 { 1 } else { CHECK_PARTS };
     let options = CheckOptions { part: place.check_part, parts, record_damage: is_active };
-    place.size_bytes = repository.check(options, meter).await?.bytes_read;
+    place.size_bytes = repository.check(options, meter).await.map_err(with_remedy)?.bytes_read;
     let listed: Vec<ContentId> = repository.snapshots().await?.snapshots.iter().map(|it| it.id).collect();
     // The last snapshot that restored managers know may have expired since.
     let last = place.snapshot.parse::<ContentId>().ok().filter(|_| is_active);

@@ -114,6 +114,7 @@ impl BackupWorker {
             Ok(Kind::Check) => self.check(job, meter).await,
             Ok(Kind::Restore) if job.phase() == Phase::Running => self.download(job, meter).await,
             Ok(Kind::Restore) => self.install(job).await,
+            Ok(Kind::Remove) => self.remove(job, meter).await,
             Ok(Kind::Probe) => self.probe(job).await,
             Err(_) => Err(refused("the node does not know this kind of job; upgrade it")),
         }

@@ -63,6 +63,19 @@ pub(super) fn relatives(state: &State, names: &[String], found: &pb::VolumeSnaps
     all.into_iter().filter(|name| !names.contains(name)).cloned().collect()
 }
 
+/// Lets each snapshot do without the missing partners that do not use its target.
+pub(super) fn drop_foreign_partners(state: &State, found: &mut pb::VolumeSnapshots) {
+    let listed: BTreeSet<_> = found.snapshots.iter().map(|it| (it.backup.clone(), it.order())).collect();
+    for snapshot in &mut found.snapshots {
+        let order = snapshot.order();
+        let target = &snapshot.target;
+        snapshot.partners.retain(|name| {
+            listed.contains(&(name.clone(), order))
+                || state.volume_backup(name).is_some_and(|it| it.repositories.is_empty() || it.status(target).is_some())
+        });
+    }
+}
+
 /// Returns a snapshot and those of its partners, or `None` if one is missing.
 pub(super) fn moment<'s>(
     found: &'s pb::VolumeSnapshots,

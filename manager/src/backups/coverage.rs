@@ -226,7 +226,9 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> 
         });
         let is_new = state.data_holders(&source).next().is_none() && state.claims().on_source(&source).next().is_none();
         if is_new && state.volume_backups().any(|it| it.source == source && it.saved_at().is_some()) {
-            notices.push(format!("{subject} starts empty; `skep volume snapshot restore {source}` brings its earlier data back"));
+            notices.push(format!(
+                "{subject} starts empty; `skep volume snapshot restore {source}` brings its earlier data back"
+            ));
         }
         let unknown = policy.targets.iter().filter(|name| state.backup_target(name).is_none());
         notices.extend(unknown.map(|name| format!("there is no backup target {name:?}")));

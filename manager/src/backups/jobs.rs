@@ -169,13 +169,18 @@ fn update_status(status: &mut pb::RepositoryStatus, job: &pb::BackupJob, result:
             status.tried_at = now.0;
             status.failures = status.failures.saturating_add(1);
             status.error = error;
+            status.pause_ms = job.pause_ms;
         }
         Kind::Check if status.saved_at > 0 => {
             status.checked_at = now.0;
             status.checks = status.checks.wrapping_add(1);
             status.check_error = error;
         }
-        Kind::Check | Kind::Restore | Kind::Probe => {}
+        Kind::Remove if error.is_empty() && result.snapshot != status.snapshot => {
+            status.snapshot.clone_from(&result.snapshot);
+            status.saved_at = result.saved_at.min(now.0);
+        }
+        Kind::Check | Kind::Restore | Kind::Probe | Kind::Remove => {}
     }
 }
 
@@ -216,6 +221,7 @@ pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobRe
             repository.snapshot = short(&done.snapshot);
             repository.error = short(&done.error);
             repository.size_bytes = done.size_bytes;
+            repository.saved_at = done.saved_at;
             repository.added_bytes = done.added_bytes;
         }
     }

@@ -21,6 +21,7 @@ mod holders;
 mod jobs;
 mod losses;
 mod rebind;
+mod removal;
 mod restore;
 mod run;
 mod schedule;

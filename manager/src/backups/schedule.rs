@@ -19,6 +19,12 @@ const NODE_JOBS_MAX: usize = 2;
 /// Delay after the first failure. It grows fourfold, because each attempt may pause the application.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
+/// After this many failures in a row, their cause is not a passing one.
+const FAILURES_LASTING: u32 = 3;
+
+/// Minimum time between two attempts, if they keep using up the longest allowed pause.
+const OVERRUN_DELAY: Duration = Duration::from_secs(24 * 3_600);
+
 /// The first snapshot waits this long for a starting task, which may still create its database.
 const START_TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -99,7 +105,7 @@ fn due_job(state: &State, group: &[Member<'_>], now: Moment, seed: &mut Seed) ->
             let unchecked = now.0.abs_diff(status.checked_at.max(status.wanted_since));
             if status.saved_at > 0
                 && status.tried_at > 0
-                && status.failures == 0
+                && !(1..FAILURES_LASTING).contains(&status.failures)
                 && Duration::from_millis(unchecked) >= CHECK_PERIOD
                 && let Ok(mut job) = check_job(state, record, &status.target, now, seed)
             {
@@ -123,11 +129,15 @@ fn due_job(state: &State, group: &[Member<'_>], now: Moment, seed: &mut Seed) ->
 
 fn is_due(status: &pb::RepositoryStatus, policy: &BackupPolicy, now: Moment) -> bool {
     let tried_at = Moment(status.tried_at);
+    let is_overrun = status.failures > 0
+        && policy.mode == CaptureMode::Pause
+        && Duration::from_millis(status.pause_ms) >= policy.max_pause * 9 / 10;
+    let rests = is_overrun && status.failures >= FAILURES_LASTING && now < tried_at + OVERRUN_DELAY;
     let retry = status.failures.checked_sub(1).map(|count| RETRY_DELAY * 4_u32.pow(count.min(4)));
     status.tried_at == 0
         || tried_at > now + RETRY_DELAY
-        || policy.next_after(tried_at) <= now
-        || retry.is_some_and(|delay| tried_at + delay <= now)
+        || (!rests && policy.next_after(tried_at) <= now)
+        || retry.is_some_and(|delay| !is_overrun && tried_at + delay <= now)
 }
 
 /// Returns the time at which a repository has missed two runs.

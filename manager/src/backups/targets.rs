@@ -1,5 +1,7 @@
 //! Checks the requests that add, resume and remove targets.
 
+use std::collections::BTreeSet;
+
 use skep_proto::model::{Moment, Seed, ServiceName};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
@@ -97,6 +99,7 @@ pub(super) fn storing(state: &State, target: &pb::BackupTarget) -> Vec<Change> {
 /// Returns the changes that forget a target.
 pub(super) fn removal(state: &State, request: &pb::BackupTargetRequest) -> Result<Vec<Change>, SnapshotError> {
     let name = &request.name;
+    let mut lacking = BTreeSet::<(bool, String)>::new();
     let mut changes = vec![Change::remove_backup(Record::Target(find(state, name)?.without_secrets()))];
     for record in state.volume_backups().filter(|it| it.status(name).is_some()) {
         let mut record = record.clone();
@@ -104,12 +107,17 @@ pub(super) fn removal(state: &State, request: &pb::BackupTargetRequest) -> Resul
         let takes_over =
             |it: &pb::RepositoryStatus| it.saved_at > 0 && (it.wanted_since > 0 || record.protected_since == 0);
         if !request.force && !record.repositories.iter().any(takes_over) {
-            return Err(SnapshotError::Refused(format!(
-                "remove backup target {name}: volume {} has snapshots in no other target; add one first, or use --force",
-                record.volume
-            )));
+            let copy = if record.protected_since == 0 { "an earlier copy of " } else { "" };
+            lacking.insert((record.protected_since == 0, format!("{copy}volume {}", record.volume)));
         }
         changes.push(Change::put_backup(Record::Volume(record)));
     }
-    Ok(changes)
+    if lacking.is_empty() {
+        return Ok(changes);
+    }
+    let names: Vec<String> = lacking.into_iter().map(|(_, name)| name).collect();
+    Err(SnapshotError::Refused(format!(
+        "remove backup target {name} without --force: the managers know snapshots in no other target for {}",
+        names.join(", ")
+    )))
 }

@@ -86,7 +86,11 @@ fn restore(world: &mut World, listed: &[(usize, u64)]) -> Result<pb::BackupJob, 
     restore_with(world, listed, |_| ())
 }
 
-fn restore_with(world: &mut World, listed: &[(usize, u64)], edit: fn(&mut [pb::VolumeSnapshot])) -> Result<pb::BackupJob, SnapshotError> {
+fn restore_with(
+    world: &mut World,
+    listed: &[(usize, u64)],
+    edit: fn(&mut [pb::VolumeSnapshot]),
+) -> Result<pb::BackupJob, SnapshotError> {
     let snapshot = |&(volume, counter): &(usize, u64)| pb::VolumeSnapshot {
         id: format!("{volume}{counter}"),
         backup: NAMES[volume].to_owned(),
@@ -124,6 +128,20 @@ fn failed_snapshot_is_repeated_ever_more_rarely() {
         world.wait(Duration::from_secs(15));
     }
     assert_eq!(attempts, 5);
+}
+
+#[test]
+fn pause_that_is_too_long_is_not_repeated_each_hour() {
+    let mut world = database("");
+    let mut attempts = 0;
+    for _ in 0..600 {
+        for job in lead(&mut world) {
+            finish(&mut world, pb::BackupJob { error: "slow".to_owned(), pause_ms: 10_000, ..job });
+            attempts += 1;
+        }
+        world.wait(Duration::from_secs(60));
+    }
+    assert_eq!(attempts, 3);
 }
 
 #[test]

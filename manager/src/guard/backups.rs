@@ -49,6 +49,12 @@ pub(super) fn describe(state: &State, change: &pb::BackupRecord) -> Option<Audit
     }
 }
 
+pub(super) fn backup_job(scope: &Scope<'_>, job: &mut pb::BackupJob) -> Decision {
+    scope.censor(job.volumes.iter_mut().flat_map(|it| &mut it.repositories).map(|it| &mut it.error));
+    scope.censor(job.notices.iter_mut().chain([&mut job.error]));
+    Ok(Passage::Edited)
+}
+
 pub(super) fn volume_backups(scope: &Scope<'_>, reply: &mut pb::VolumeBackups) -> Decision {
     scope.censor(reply.volumes.iter_mut().flat_map(|it| &mut it.repositories).map(|it| &mut it.error));
     Ok(Passage::Edited)

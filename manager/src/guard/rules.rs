@@ -94,9 +94,11 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Volumes/RemoveClusterVolume" | "Volumes/RestoreClusterVolume" => Deploy, _, _;
         // These calls find only the volumes of the caller's stacks (`backups/choice.rs`).
         "Backups/ListVolumeBackups" => View, _, volume_backups;
-        "Backups/ListBackupTargets" | "Backups/ListSnapshots" | "Backups/GetBackupJob" => View, _, _;
+        "Backups/ListBackupTargets" | "Backups/ListSnapshots" => View, _, _;
+        "Backups/GetBackupJob" => View, _, backup_job;
         "Backups/CreateSnapshots" | "Backups/CheckSnapshots" => Operate, _, _;
-        "Backups/RestoreSnapshot" | "Backups/ExportSnapshot" => Deploy, _, _;
+        "Backups/RestoreSnapshot" | "Backups/ExportSnapshot" | "Backups/CancelRestore" => Deploy, _, _;
+        "Backups/RemoveSnapshots" => Admin, _, _;
         "Backups/AddBackupTarget" | "Backups/RemoveBackupTarget" | "Backups/ResumeBackupTarget" => Admin, _, _;
         "ClusterImages/ListClusterImages" => Deploy, repository, listed_image;
         "ClusterImages/RemoveClusterImage" | "ClusterImages/PushImage" => Deploy, repository, _;

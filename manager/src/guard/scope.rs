@@ -14,7 +14,7 @@ use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
 
 use super::GuardError;
-pub(super) use super::backups::volume_backups;
+pub(super) use super::backups::{backup_job, volume_backups};
 use super::changes::with_scale_of;
 use super::hide::{HIDDEN, hide_service, hide_task};
 pub(super) use super::images::{listed_image, repository, shared_image};

@@ -33,14 +33,14 @@ const CALLS: [(&str, &str); 5] = [
         "CreateService RemoveService CreateObject UpdateObject AddObjectVersion RemoveObject GetStackPlan \
          DeployStack DeployCompose RemoveStack RebindData Local/ResolveImage Local/CheckRegistryLogin \
          ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage Local/ListImageVolumes \
-         RemoveClusterVolume RestoreClusterVolume ListStackVolumes RestoreSnapshot ExportSnapshot",
+         RemoveClusterVolume RestoreClusterVolume ListStackVolumes RestoreSnapshot ExportSnapshot CancelRestore",
     ),
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel CreateOneOff"),
     (
         "admin",
         "SetNotifyUrl UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup SetEdgeSettings \
          RotateRoot UpdateAcme WatchRotation Abandon MoveVolumes CancelVolumeMoves GetNetworkReport CreateApiToken \
-         ListApiTokens RemoveApiToken ListAudit AddBackupTarget RemoveBackupTarget ResumeBackupTarget",
+         ListApiTokens RemoveApiToken ListAudit AddBackupTarget RemoveBackupTarget ResumeBackupTarget RemoveSnapshots",
     ),
 ];
 

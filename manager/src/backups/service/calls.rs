@@ -16,6 +16,7 @@ use super::{BackupService, RpcResult};
 use crate::backups::choice::{self, is_visible, short_id};
 use crate::backups::coverage::{covered, uncovered_records, uncovered_warning, update_records};
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
+use crate::backups::removal::{cancellation, removal_jobs};
 use crate::backups::restore::RestoreDraft;
 use crate::backups::{SnapshotError, holders, schedule, targets};
 use crate::caller::Caller;
@@ -287,10 +288,26 @@ impl Backups for BackupService {
         let _turn = self.restoring.lock().await;
         let job = {
             let state = self.store.read();
+            choice::drop_foreign_partners(&state, &mut found);
             RestoreDraft { state: &state, request: &request, found: &found, now: sys::now() }
                 .plan(&names, sys::seed())?
         };
         self.start(vec![job]).await
+    }
+
+    async fn cancel_restore(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::CancelRestoreReply> {
+        let (call, selector) = self.admit(request)?;
+        let names = self.own_names(&call, &selector, "restore")?;
+        self.write(|state| cancellation(state, &names, sys::now())).await?;
+        Ok(Response::new(pb::CancelRestoreReply {}))
+    }
+
+    async fn remove_snapshots(&self, request: Request<pb::RemoveSnapshotsRequest>) -> RpcResult<pb::BackupJobs> {
+        let (call, pb::RemoveSnapshotsRequest { volume, ids }) = self.admit(request)?;
+        let names = self.own_names(&call, &pb::SnapshotSelector { volume, ..Default::default() }, "remove")?;
+        let found = self.read(&names, "").await?;
+        let jobs = removal_jobs(&self.store.read(), &ids, &found, sys::now(), sys::seed())?;
+        self.start(jobs).await
     }
 
     async fn export_snapshot(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<Self::ExportSnapshotStream> {
