@@ -67,6 +67,7 @@ mod tasks;
 mod tokens;
 mod traces;
 mod traefik;
+mod tutorial;
 mod updates;
 #[path = "../upgrade/mod.rs"]
 mod upgrade;

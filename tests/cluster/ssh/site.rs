@@ -59,7 +59,7 @@ pub(crate) struct SshSite {
     pub(crate) servers: Vec<SshMachine>,
     pub(crate) operator: SshMachine,
     pub(crate) shared: tempfile::TempDir,
-    _network: TestNetwork,
+    pub(crate) network: TestNetwork,
 }
 
 impl SshSite {
@@ -73,6 +73,6 @@ impl SshSite {
         let servers = (0..servers).map(|_| SshMachine::boot(&network, shared.path())).collect();
         let operator = SshMachine::boot(&network, shared.path());
         operator.sh("ln -s /in/skep /usr/local/sbin/skep").ok();
-        Self { servers, operator, shared, _network: network }
+        Self { servers, operator, shared, network }
     }
 }

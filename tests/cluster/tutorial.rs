@@ -1,0 +1,26 @@
+//! Runs the commands of `docs/tutorial.md` on bare machines, and compares their output with the page.
+
+use std::process::Command;
+
+use crate::disasters::bucket::Bucket;
+use crate::releases::images;
+use crate::ssh::site::SshSite;
+use crate::support::{CommandResult, can_run};
+
+#[test]
+#[ignore = "takes several minutes"]
+fn commands_of_the_tutorial_print_what_it_shows() {
+    if !can_run() {
+        return;
+    }
+    images::prepare();
+    let site = SshSite::new(3);
+    let Some(bucket) = Bucket::start(&site.network) else {
+        return;
+    };
+    let mut prepare = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/tutorial/prepare"));
+    prepare.arg(site.shared.path()).args(bucket.access().split(' '));
+    CommandResult::of(prepare.output().unwrap()).ok();
+    site.operator.sh("/in/tutorial/surroundings").ok();
+    site.operator.sh("/in/tutorial/follow /in/tutorial.md").ok();
+}
