@@ -34,7 +34,7 @@ pub enum CaptureSource {
         stream: Content,
         /// The directory. It gives owners and modes to the folders that the archive lacks.
         volume: PathBuf,
-        /// The relative path at which the archive is unpacked.
+        /// The relative path at which the archive is unpacked. Files outside it are read from `volume`.
         below: PathBuf,
     },
     /// Single files. Their content never reaches the local disk.

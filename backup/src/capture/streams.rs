@@ -14,13 +14,15 @@ use super::NamedFile;
 use super::catalog::{CatalogWriter, FileVersion};
 use super::scratch::{ScratchFile, WorkFolder, scratch_error};
 use super::upload::{LARGE_PIECE_BYTES, SMALL_PIECE_BYTES, Uploader, piece_bytes, too_deep};
-use super::walk::node_of;
+use super::walk::{WalkStep, node_of, walk};
 use crate::error::{RepoError, Result};
 use crate::format::{DEPTH_MAX, JsonTime, ROOT_NAME, TreeNode, TreeNodeKind, Xattr, is_zero};
 
 /// No filesystem could restore a longer name.
 const NAME_BYTES_MAX: usize = 255;
 const TAR_BLOCK: usize = 512;
+/// An archive is refused if fewer of its files exist in the volume. It is then a dump, or has a wrong root.
+const FOUND_PERCENT_MIN: u64 = 25;
 
 pub(super) fn store_files(uploader: &mut Uploader, work: &WorkFolder, files: Vec<NamedFile>) -> Result<()> {
     let mut catalog = CatalogWriter::new(work)?;
@@ -64,9 +66,12 @@ pub(super) fn store_tar(
     let mut reader = TarReader { uploader, sorter: EntrySorter::new(work, &folder)?, below, position: 0 };
     if !reader.read(&mut BufReader::new(stream), &place).map_err(failed)? {
         return Err(RepoError::invalid(format!(
-            "the tar archive has none of the files in {}, so it cannot replace them; its paths must start in that folder",
+            "the tar archive has few or none of the files in {}, so it cannot replace them; its paths must start in that folder",
             place.display()
         )));
+    }
+    if reader.below != Path::new("") {
+        reader.add_surroundings(volume)?;
     }
     reader.sorter.store(reader.uploader).map_err(scratch_error)
 }
@@ -82,8 +87,8 @@ struct TarReader<'a> {
 impl TarReader<'_> {
     /// Reads the whole archive. Returns whether it looks like a copy of the directory `place`.
     fn read(&mut self, input: &mut dyn BufRead, place: &Path) -> io::Result<bool> {
-        let is_empty = fs::read_dir(place).is_ok_and(|mut entries| entries.next().is_none());
-        let mut resembles = false;
+        let mut files = 0;
+        let mut found = 0;
         // The parser's own error would print the data.
         let mut first = Vec::new();
         input.take(TAR_BLOCK as u64).read_to_end(&mut first)?;
@@ -95,8 +100,10 @@ impl TarReader<'_> {
             let mut entry = entry?;
             if entry.header().entry_type() != EntryType::XGlobalHeader {
                 let path = relative(&entry.path_bytes())?;
-                resembles =
-                    resembles || path.iter().next().map_or(is_empty, |top| place.join(top).symlink_metadata().is_ok());
+                if !entry.header().entry_type().is_dir() {
+                    files += 1;
+                    found += u64::from(place.join(&path).symlink_metadata().is_ok());
+                }
                 self.add(&mut entry, &self.below.join(path))?;
             }
         }
@@ -111,7 +118,30 @@ impl TarReader<'_> {
             zeros += length;
             input.consume(length);
         }
-        if zeros < TAR_BLOCK { Err(io::Error::other("it is empty or ends early")) } else { Ok(resembles) }
+        if zeros < TAR_BLOCK {
+            return Err(io::Error::other("it is empty or ends early"));
+        }
+        Ok(if files == 0 { !has_files(place)? } else { found * 100 >= files * FOUND_PERCENT_MIN })
+    }
+
+    /// Adds the entries of the volume that lie outside the archive's folder, without a pause.
+    fn add_surroundings(&mut self, volume: &Path) -> Result<()> {
+        walk(volume, &mut |step| {
+            let WalkStep::Entry(entry) = step else { return Ok(()) };
+            let path = entry.path.strip_prefix(volume).map_err(io::Error::other)?;
+            if path.starts_with(&self.below) {
+                return Ok(());
+            }
+            let mut node = entry.node()?;
+            if entry.metadata.is_file() {
+                self.position = self.position.saturating_add(entry.metadata.len());
+                let piece_bytes = piece_bytes(self.position);
+                self.uploader
+                    .store_file(&entry.open()?, &entry.metadata, piece_bytes, &|_| Ok(()))?
+                    .move_into(&mut node);
+            }
+            self.sorter.add(path, &node)
+        })
     }
 
     fn add(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<()> {
@@ -129,6 +159,15 @@ impl TarReader<'_> {
         }
         self.sorter.add(path, &node)
     }
+}
+
+fn has_files(directory: &Path) -> Result<bool> {
+    let mut has_files = false;
+    walk(directory, &mut |step| {
+        has_files |= matches!(step, WalkStep::Entry(entry) if !entry.metadata.is_dir());
+        Ok(())
+    })?;
+    Ok(has_files)
 }
 
 fn tar_node(entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<TreeNode> {

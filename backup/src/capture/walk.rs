@@ -30,6 +30,7 @@ pub(super) enum WalkStep<'a> {
 
 pub(super) struct FoundEntry<'a> {
     name: &'a [u8],
+    pub(super) path: &'a Path,
     handle: File,
     pub(super) metadata: Metadata,
 }
@@ -44,7 +45,7 @@ pub(super) fn walk(root: &Path, visit: &mut Visit<'_>) -> Result<()> {
 }
 
 fn descend(name: &[u8], handle: File, path: &Path, depth: usize, visit: &mut Visit<'_>) -> io::Result<()> {
-    let entry = FoundEntry { name, metadata: handle.metadata()?, handle };
+    let entry = FoundEntry { name, path, metadata: handle.metadata()?, handle };
     if kind_of(&entry.metadata) != TreeNodeKind::Socket {
         visit(WalkStep::Entry(&entry))?;
     }

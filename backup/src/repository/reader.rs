@@ -4,6 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::mem::take;
 use std::num::NonZeroU32;
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -20,6 +21,8 @@ const GAP_BYTES_MAX: u64 = 256 << 10;
 const REQUEST_BYTES_MAX: u64 = 2 << 20;
 /// The number of cached packs of trees. The oldest one makes room.
 const CACHED_PACKS: usize = 12;
+/// A restore that has begun fails only after a longer outage, because it would have to start again.
+const OUTAGE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// One copy of a blob. The index needs these 32 bytes of memory for each.
 #[derive(Clone, Copy)]
@@ -207,9 +210,14 @@ impl<'a> BlobReader<'a> {
 
     /// Returns a part of the pack of `place`. A missing pack has no bytes.
     fn read(&self, place: &BlobPlace, range: Range<u64>) -> Result<Bytes> {
-        match self.files.get(Section::Data, self.pack(place).id, Some(range)) {
-            Err(error) if error.is_loss() => Ok(Bytes::new()),
-            result => result,
+        let start = Instant::now();
+        loop {
+            match self.files.get(Section::Data, self.pack(place).id, Some(range.clone())) {
+                Err(error) if error.is_loss() => return Ok(Bytes::new()),
+                // The storage has already waited between its own attempts.
+                Err(error) if error.kind() == RepoErrorKind::Unreachable && start.elapsed() < OUTAGE_MAX => {}
+                result => return result,
+            }
         }
     }
 

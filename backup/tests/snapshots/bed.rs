@@ -28,6 +28,8 @@ pub(crate) enum Fault {
     /// A write or a read changes one byte, and a list lacks its first object. All report success.
     Lie,
     Hang,
+    /// The call fails in a way that is retried.
+    Disconnect,
 }
 
 type FaultRule = Box<dyn FnMut(&str, &str) -> Option<Fault> + Send>;
@@ -47,6 +49,7 @@ impl FaultyStorage {
             Some(Fault::Lie) => call(true).await,
             Some(Fault::Refuse) => Err(refused),
             Some(Fault::LoseAnswer) => call(false).await.and(Err(refused)),
+            Some(Fault::Disconnect) => Err(RepoError::new(RepoErrorKind::Unreachable, "injected outage")),
             Some(Fault::Hang) => std::future::pending().await,
         }
     }

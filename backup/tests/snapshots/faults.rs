@@ -122,6 +122,15 @@ async fn restore_is_right_or_fails() {
 }
 
 #[tokio::test]
+async fn running_restore_outlasts_the_usual_retries() {
+    let bed = Bed::new().await;
+    let id = history(&bed).await[1].0;
+    let mut outage = 0..5;
+    bed.set_faults(move |_, name| (name.contains("data/") && outage.next().is_some()).then_some(Fault::Disconnect));
+    bed.assert_is_current(id).await;
+}
+
+#[tokio::test]
 async fn prune_notices_any_snapshot_that_the_list_lacks() {
     let bed = Bed::new().await;
     let older = history(&bed).await[0].0;

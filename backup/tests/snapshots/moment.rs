@@ -98,7 +98,7 @@ for _ in sys.stdin:
 }
 
 #[tokio::test]
-async fn unchanged_file_is_not_opened_again() {
+async fn unchanged_file_is_not_read_again() {
     use rustix::fs::inotify;
     if lacks(&["root"]) {
         return;

@@ -29,9 +29,10 @@ async fn archive_gives_the_same_snapshot_as_its_directory() {
 }
 
 #[tokio::test]
-async fn folders_that_an_archive_lacks_are_like_those_of_the_volume() {
+async fn volume_completes_the_archive_of_a_subfolder() {
     let bed = Bed::new().await;
     bed.sh("mkdir -p data/pg/base; chmod 710 data/pg; cd data/pg; truncate -s 1M base/1; echo x >> base/1; touch -d @5 base/1");
+    bed.sh("mkdir data/pg2; echo x | tee data/notes data/pg2/file");
     let tar = output(&bed, "tar -C data/pg --sparse -c base/1");
     bed.assert_is_current(from_tar(&bed, tar, "pg").await.unwrap().id).await;
 }
@@ -39,7 +40,7 @@ async fn folders_that_an_archive_lacks_are_like_those_of_the_volume() {
 #[tokio::test]
 async fn wrong_archives_give_no_snapshot() {
     let bed = Bed::new().await;
-    bed.sh("echo x > data/a; echo y > data/b; ln -s . data/link");
+    bed.sh("echo x > data/a; echo y > data/b; ln -s . data/link; mkdir data/data");
     for (command, expected) in [
         ("true", "ends early"),
         ("tar -C data -c a b | head -c 1024", "ends early"),

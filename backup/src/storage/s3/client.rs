@@ -140,8 +140,10 @@ fn explain(host: &str, call: &S3Request, response: &Response<Bytes>) -> RepoErro
         (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch") => (Refused, "the credentials are wrong"),
         (_, "ExpiredToken" | "InvalidToken") => (Refused, "use credentials that do not expire"),
         (_, "AuthorizationQueryParametersError" | "PermanentRedirect" | "InvalidRegion") => (Refused, &*set_region),
-        (507, _) => (Refused, "the target is full"),
-        _ if code.contains("Quota") => (Refused, "the target is full"),
+        _ if status == 507 || code.contains("Quota") => {
+            (Refused, "the target is full, so add space or raise its quota")
+        }
+        (400, _) if body.to_lowercase().contains("content-md5") => (Refused, "use a bucket without Object Lock"),
         (401 | 403, _) => (Refused, "check the credentials, their rights, and the clocks"),
         (408 | 429 | 500.., _) | (_, "RequestTimeout") => (Unreachable, "the server is busy or broken"),
         _ => (Refused, "check that the URL names the S3 port of the server and a bucket"),
@@ -168,6 +170,7 @@ mod tests {
             (403, "<Code>InvalidAccessKeyId</Code><Message>SECRET</Message>", Refused, "credentials are wrong"),
             (400, "<Code>AuthorizationQueryParametersError</Code><Region>eu-west-1</Region>", Refused, "=eu-west-1"),
             (507, "<Code>XMinioStorageFull</Code>", Refused, "is full"),
+            (400, "<Message>Content-MD5 is required</Message>", Refused, "Object Lock"),
             (503, "<Code>GET /?key=SECRET</Code>", Unreachable, "busy"),
         ] {
             let response = Response::builder().status(status).body(Bytes::from(body)).unwrap();
