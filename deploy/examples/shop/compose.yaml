@@ -1,4 +1,4 @@
-# A web shop with a database. docs/stacks.md explains it.
+# A web shop with a database. Each replica has its own volume.
 # Both programs are the web server of busybox, so the example needs only one small image.
 
 x-server: &server
