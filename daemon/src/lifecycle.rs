@@ -354,7 +354,7 @@ pub fn halt_node(data_dir: &Path, run_dir: &Path) -> anyhow::Result<usize> {
         bail!("stop the containers: their daemon (process {pid}) would start them again; stop it first");
     }
     let _run_lock = data_dir::lock_run_dir(run_dir)?;
-    skep_edge::kill(run_dir);
+    skep_edge::halt(run_dir);
     // Each container needs two file descriptors.
     skep_runtime::raise_open_files();
     Ok(with_scratch_recorded(data_dir, || skep_engine::container::halt(data_dir, run_dir))?)

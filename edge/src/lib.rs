@@ -24,7 +24,7 @@ pub use config::{
     Upstream, UpstreamTask,
 };
 pub use error::EdgeError;
-pub use process::{EDGE_WORD, Edge, check_port, kill, main};
+pub use process::{EDGE_WORD, Edge, check_port, halt, kill, main};
 pub use report::{AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, ServiceCounters};
 pub use site::PING_PATH;
 pub use tls::check_identity;

@@ -190,6 +190,7 @@ impl RuntimeExecutor {
             exited,
         );
         self.networks.close_ports(task);
+        Box::pin(self.networks.withdraw_from_edge(task)).await;
         self.look_after_exit(task, Some(&exit)).await;
         Exited { error: self.supervisor.ended(task).or(exit.error), ..exit }
     }

@@ -179,7 +179,8 @@ fn add_item(config: &mut EdgeConfig, item: &Item) {
 fn edge_route(route: &pb::HttpRoute, served: &pb::ServedRoute) -> EdgeRoute {
     let auth = route.auth_service().map(|auth| AuthService {
         upstream: auth.address.to_owned(),
-        host: auth.address.to_owned(),
+        // Many servers refuse a host with the underscore of a stack's service.
+        host: auth.address.replace('_', "-"),
         path: auth.path.to_owned(),
     });
     EdgeRoute {

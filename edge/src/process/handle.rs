@@ -132,6 +132,18 @@ pub fn kill(run_dir: &Path) {
     let _ = fs::remove_dir_all(dir);
 }
 
+/// Does the same as [`kill`], but first gives the open requests ten seconds.
+pub fn halt(run_dir: &Path) {
+    let dir = run_dir.join(FOLDER);
+    retire_all(&dir, STOP_GRACE);
+    let begun = std::time::Instant::now();
+    let runs = |it: &EdgeGeneration| it.ask::<EdgeCounters>(&EdgeCommand::Counters).is_ok_and(|it| it.is_some());
+    while begun.elapsed() < STOP_GRACE && EdgeGeneration::list(&dir).unwrap_or_default().iter().any(runs) {
+        std::thread::sleep(DRAIN_INTERVAL_MAX);
+    }
+    kill(run_dir);
+}
+
 fn retire_all(dir: &Path, grace: Duration) {
     for generation in EdgeGeneration::list(dir).unwrap_or_default() {
         match generation.ask::<()>(&EdgeCommand::Retire(grace)) {

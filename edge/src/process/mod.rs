@@ -22,6 +22,6 @@ mod watcher;
 mod wire;
 mod worker;
 
-pub use handle::{Edge, kill};
+pub use handle::{Edge, halt, kill};
 pub use ports::check_port;
 pub use watcher::{EDGE_WORD, main};

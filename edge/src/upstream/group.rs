@@ -153,10 +153,14 @@ impl TaskGroup {
                 continue;
             }
             let health = target.health.lock();
-            if affinity.is_some_and(|it| [it.task, it.node].contains(&target.tag)) && !health.is_lost(now) {
+            let is_unreachable = target.link().health.lock().is_avoided(now);
+            if affinity.is_some_and(|it| [it.task, it.node].contains(&target.tag))
+                && !health.is_lost(now)
+                && !is_unreachable
+            {
                 return Some(Arc::clone(target));
             }
-            let rank = (target.link().health.lock().is_avoided(now), health.is_avoided(now), *tasks == 0);
+            let rank = (is_unreachable, health.is_avoided(now), *tasks == 0);
             usable.push((rank, u64::from(*tasks).max(1), target));
         }
         let best = usable.iter().map(|(rank, ..)| *rank).min()?;

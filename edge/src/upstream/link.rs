@@ -13,6 +13,7 @@ use hyper::body::{Body, Incoming};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use rustix::net::sockopt;
 use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -41,6 +42,13 @@ pub(crate) const WINDOW_MAX: u32 = (1 << 31) - 1;
 
 /// Further requests between two edges wait.
 pub(crate) const PEER_STREAMS_MAX: u32 = 100_000;
+
+/// Further requests to a task get another HTTP/2 connection. Servers should permit so many streams
+/// (RFC 9113, section 6.5.2), and many permit few more.
+const TASK_STREAMS_MAX: usize = 100;
+
+/// A silent connection is probed at this interval, so that a WebSocket to a lost node ends.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Programs close idle connections after two seconds or more. The edge must be the first to close
 /// them, because a POST that crosses the close cannot be repeated.
@@ -78,7 +86,7 @@ pub(super) struct UpstreamLink {
     is_http2: bool,
     /// Each connection has the time of its last use.
     idle: Mutex<Vec<(http1::SendRequest<UploadReader>, Duration)>>,
-    shared: Mutex<Option<http2::SendRequest<UploadReader>>>,
+    shared: Mutex<Vec<SharedSender>>,
     connecting: tokio::sync::Mutex<()>,
     /// Counts only the attempts to connect that got no answer at all.
     pub(super) health: Mutex<TargetHealth>,
@@ -88,7 +96,14 @@ pub(super) struct UpstreamLink {
 /// A connection that can take a request.
 pub(super) enum LinkSender {
     Http1(http1::SendRequest<UploadReader>),
-    Http2(http2::SendRequest<UploadReader>),
+    Http2(SharedSender),
+}
+
+/// An HTTP/2 connection. The link holds one clone, and each open request to a task holds another.
+#[derive(Clone)]
+pub(super) struct SharedSender {
+    sender: http2::SendRequest<UploadReader>,
+    clones: Arc<()>,
 }
 
 impl UpstreamLink {
@@ -120,7 +135,10 @@ impl UpstreamLink {
     }
 
     fn shared_sender(&self) -> Option<LinkSender> {
-        self.shared.lock().clone().filter(|sender| !sender.is_closed()).map(LinkSender::Http2)
+        let mut shared = self.shared.lock();
+        shared.retain(|it| !it.sender.is_closed());
+        let has_room = |it: &&SharedSender| self.tls.is_some() || Arc::strong_count(&it.clones) <= TASK_STREAMS_MAX;
+        shared.iter().find(has_room).cloned().map(LinkSender::Http2)
     }
 
     fn idle_sender(&self) -> Option<LinkSender> {
@@ -157,13 +175,19 @@ impl UpstreamLink {
         }
         let (sender, connection) = builder.handshake(self.open().await.ok()?).await.ok()?;
         tokio::spawn(connection);
-        *self.shared.lock() = Some(sender.clone());
+        let sender = SharedSender { sender, clones: Arc::default() };
+        self.shared.lock().push(sender.clone());
         Some(LinkSender::Http2(sender))
     }
 
     async fn open(&self) -> io::Result<TokioIo<Box<dyn ByteStream>>> {
         let stream = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
+        if self.tls.is_some() {
+            sockopt::set_socket_keepalive(&stream, true)?;
+            sockopt::set_tcp_keepidle(&stream, PROBE_INTERVAL)?;
+            sockopt::set_tcp_keepintvl(&stream, PROBE_INTERVAL)?;
+        }
         Ok(TokioIo::new(match self.tls.clone() {
             Some(tls) => Box::new(TlsConnector::from(tls).connect(peer_name(), stream).await?),
             None => Box::new(TaskStream(stream)),
@@ -184,7 +208,7 @@ impl UpstreamLink {
     /// Lets the next request open a new connection. Open requests continue.
     pub(super) fn close_all(&self) {
         self.idle.lock().clear();
-        self.shared.lock().take();
+        self.shared.lock().clear();
     }
 }
 
@@ -205,7 +229,7 @@ impl LinkSender {
         };
         let result = match self {
             Self::Http1(sender) => sender.try_send_request(with_hop(head.to_http1(body))).await,
-            Self::Http2(sender) => sender.try_send_request(with_hop(head.to_http2(body))).await,
+            Self::Http2(shared) => shared.sender.try_send_request(with_hop(head.to_http2(body))).await,
         };
         match result {
             Ok(it) if it.status() == StatusCode::SWITCHING_PROTOCOLS && head.upgrade.is_none() => {

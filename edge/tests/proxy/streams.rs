@@ -101,6 +101,23 @@ async fn grpc_streams_trailers_and_errors_without_a_body_pass() {
 }
 
 #[tokio::test]
+async fn task_gets_more_streams_than_one_of_its_connections_permits() {
+    let mut program = TestProgram::start("a");
+    program.task.h2c = true;
+    let node = TestNode::start(&[&program]).await;
+    let mut open = Vec::new();
+    // The program permits 200.
+    for _ in 0..3 {
+        let mut client = node.http2().await;
+        for _ in 0..80 {
+            let (parts, body) = streamed();
+            open.push((parts, soon(client.send_request(post("/grpc", body))).await.unwrap(), client.clone()));
+        }
+    }
+    assert!(open.iter().all(|(_, response, _)| response.status() == 200));
+}
+
+#[tokio::test]
 async fn response_without_a_body_keeps_its_length() {
     let program = TestProgram::manual("a");
     for node in &TestNode::two_hops(&[&program]).await {

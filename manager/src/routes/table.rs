@@ -7,6 +7,7 @@ use skep_proto::model::{Mode, Node, NodeState, ObjectKind, Service, ServiceSpec,
 use skep_proto::pb;
 use skep_proto::pb::edge_item::Item;
 
+use crate::api::routes::access_rules;
 use crate::store::{RouteTable, State, is_ready};
 
 /// A route of a service. `spec` is its current spec, or the previous one.
@@ -77,12 +78,41 @@ fn port_in(spec: &ServiceSpec, route: &pb::HttpRoute) -> pb::TaskPort {
     pb::TaskPort { number: spec.port_of(route), h2c: route.h2c }
 }
 
-/// Returns the port of a route in the last spec under which an outdated task was up to date.
-fn earlier_port(service: &Service, task: &Task, key: &str) -> Option<pb::TaskPort> {
-    let revision = service.revision_of(task).filter(|it| it.task.container != service.spec.task.container)?;
+/// Returns the last spec under which an outdated task was up to date.
+fn earlier_spec<'a>(service: &'a Service, task: &Task) -> Option<&'a ServiceSpec> {
+    let revision =
+        service.revision_of(task).filter(|_| task.holds_resources() && task.spec_version != service.spec_version);
+    let revision = revision.filter(|it| it.task.container != service.spec.task.container)?;
     let past = service.history.past.iter().rev().map(|record| &record.spec);
-    let spec = service.previous_spec.as_deref().into_iter().chain(past).find(|spec| spec.task == revision.task)?;
+    service.previous_spec.as_deref().into_iter().chain(past).find(|spec| spec.task == revision.task)
+}
+
+fn earlier_port(service: &Service, task: &Task, key: &str) -> Option<pb::TaskPort> {
+    let spec = earlier_spec(service, task)?;
     spec.routes.iter().find(|route| route.key() == key).map(|route| port_in(spec, route))
+}
+
+/// Returns each route with the offer that has its tasks. A route whose rule for access was dropped stays
+/// while its requests could reach a program that was deployed with the rule.
+fn served_routes(state: &State) -> BTreeMap<String, (&pb::HttpRoute, RouteOffer<'_>)> {
+    let chosen = chosen_routes(state);
+    let mut served: BTreeMap<_, _> = chosen.iter().map(|(key, offer)| (key.clone(), (offer.route, *offer))).collect();
+    let is_up =
+        |task: &&Task| task.node.and_then(|id| state.node(id)).is_some_and(|it| it.status.state != NodeState::Down);
+    for service in state.routed_services() {
+        let specs = state.tasks_of(service.id).filter(is_up).filter_map(|task| earlier_spec(service, task));
+        for old in specs.flat_map(|spec| &spec.routes) {
+            let key = old.key();
+            let parents = key.rmatch_indices('/').map(|(end, _)| &key[..end]);
+            let offer = [key.as_str()].into_iter().chain(parents).find_map(|key| chosen.get(key));
+            if let Some(offer) = offer.filter(|it| it.service.id == service.id)
+                && access_rules(old).iter().any(|rule| !access_rules(offer.route).contains(rule))
+            {
+                served.insert(key, (old, *offer));
+            }
+        }
+    }
+    served
 }
 
 /// Returns whether no task of the service is expected.
@@ -101,8 +131,7 @@ fn target(state: &State, key: String, service: &Service, port: pb::TaskPort) -> 
     for (_, node) in serving_tasks(state, service) {
         *target.nodes.entry(node.status.number.into()).or_default() += 1;
     }
-    for task in state.tasks_of(service.id).filter(|it| it.holds_resources() && it.spec_version != service.spec_version)
-    {
+    for task in state.tasks_of(service.id) {
         if let Some(earlier) = earlier_port(service, task, &target.key).filter(|earlier| *earlier != port) {
             target.earlier_ports.insert(task.id.to_string(), earlier);
         }
@@ -121,13 +150,13 @@ pub(crate) fn items(state: &State, identity: impl FnOnce() -> pb::EdgeIdentity) 
     if state.routed_services().next().is_none() {
         return items;
     }
-    for (key, RouteOffer { service, spec, route }) in chosen_routes(state) {
+    for (key, (route, RouteOffer { service, spec, route: current })) in served_routes(state) {
         let secret = state.object_by_name(ObjectKind::Secret, &route.basic_auth).and_then(|it| it.data_of(None));
         let users = String::from_utf8_lossy(secret.unwrap_or_default()).into_owned();
         let served = pb::ServedRoute { route: Some(route.clone()), service: spec.name.to_string(), users };
         let [route_key, target_key] = item_keys(&key);
         items.insert(route_key, Item::Route(Box::new(served)));
-        items.insert(target_key, target(state, key, service, port_in(spec, route)));
+        items.insert(target_key, target(state, key, service, port_in(spec, current)));
         if let Some(auth) = route.auth_service()
             && let Some(service) = state.service_by_name(auth.service)
         {

@@ -113,3 +113,19 @@ fn only_outdated_tasks_keep_the_earlier_port() {
         assert_eq!(target.earlier_ports.values().map(|port| port.number).collect::<Vec<u32>>(), earlier);
     }
 }
+
+#[test]
+fn dropped_rule_for_access_stays_until_the_old_program_has_stopped() {
+    for routes in ["a.test", "a.test a.test/admin"] {
+        let is_guarded = |world: &World| {
+            let table = items(&world.state, pb::EdgeIdentity::default);
+            matches!(table.get("route a.test/admin"), Some(Item::Route(it)) if it.route.iter().all(|it| !it.allow.is_empty()))
+        };
+        let mut world = world();
+        world.deploy(&request(vec![routed("web", "1", "a.test a.test/admin,allow=::1")]));
+        world.begin_deploy(&request(vec![routed("web", "2", routes)]));
+        assert!(is_guarded(&world), "{routes}");
+        world.run_stack(40);
+        assert!(!is_guarded(&world), "{routes}");
+    }
+}

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use super::peers::PeerCheck;
 use super::{EdgeState, NodeNetworks, ReceivedRoutes};
 use crate::network::edge_config::RoutedTasks;
+use crate::task_container::task_id;
 
 /// Interval at which the loop tries taken ports again, and checks that the edge runs.
 const CHECK_PERIOD: Duration = Duration::from_secs(2);
@@ -65,6 +66,11 @@ impl NodeNetworks {
 
     async fn supervise(self) {
         let edge = &self.0.edge;
+        for info in self.0.runtime.list() {
+            if let Some(task) = task_id(&info).filter(|_| info.exit.is_some()) {
+                self.withdraw_from_edge(task).await;
+            }
+        }
         let mut tasks = RoutedTasks::new();
         let mut check = PeerCheck::default();
         let mut may_run = true;

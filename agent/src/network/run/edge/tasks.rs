@@ -133,6 +133,13 @@ impl NodeNetworks {
         Err("the program has ended".to_owned())
     }
 
+    /// Takes a task whose program has ended out of the edge. This needs no table from a leader.
+    pub(crate) async fn withdraw_from_edge(&self, task: TaskId) {
+        if self.has_routes() == Some(true) {
+            self.drain_routes(task, PAUSE.max).await;
+        }
+    }
+
     /// Gives a task no new requests, and waits at most `grace` until its open ones have ended.
     pub(in crate::network::run) async fn drain_routes(&self, task: TaskId, grace: Duration) {
         self.0.edge.set_ready(task, None);
