@@ -19,6 +19,7 @@ use crate::list::collect;
 const SHORT_ID_LEN: usize = 12;
 
 /// The way to the container that a command names.
+#[expect(clippy::large_enum_variant, reason = "a command has only one")]
 pub(super) enum ContainerRoute {
     Local,
     Tunnel(TaskTunnel),
