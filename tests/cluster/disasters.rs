@@ -240,3 +240,30 @@ fn restore_does_not_pass_over_newer_data_in_another_target() {
     new.lose_power();
     assert_has(&restore(&network.machine(), &access).refused(1), "target second has a newer state");
 }
+
+#[test]
+fn restore_to_an_earlier_time_holds_for_each_volume_of_a_task() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let dir = tempfile::tempdir().unwrap();
+    let (old, access) = single(&network, dir.path());
+    old.import_busybox("tools");
+    let mounts = "--mount source=a,target=/a --mount source=b,target=/b --label skep.backup./b=mode=live";
+    skep(&old, &format!("service create --name db {mounts} tools sleep 999")).ok();
+    let save_all = |rows: &str| {
+        for volume in ["a", "b"] {
+            fs::write(file(&old, volume, "starts"), "once").unwrap();
+            save(&old, &old, volume, rows);
+        }
+    };
+    save_all("good");
+    let now = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let limit = now() + 1;
+    wait_for("a later second", SOON, || (now() > limit).then_some(()));
+    save_all("damaged");
+    let new = network.machine();
+    restore(&new, &format!("{access} --trial --before {limit}")).ok();
+    assert_eq!(["a", "b"].map(|volume| fs::read_to_string(file(&new, volume, "rows")).unwrap()), ["good\n"; 2]);
+}

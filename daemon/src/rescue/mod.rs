@@ -10,6 +10,7 @@
 //! `archive.rs` defines the content of the repository, and `source.rs` finds it in a target.
 
 mod archive;
+mod remembering;
 mod restore;
 mod save;
 mod services;

@@ -224,15 +224,15 @@ impl SwarmRestore {
     }
 
     async fn add_later_volumes(&self, saved: &SavedSwarm, store: &Store, losses: &mut Losses) -> anyhow::Result<()> {
-        if !self.wants_newest() {
-            return Ok(());
-        }
         let known: BTreeSet<String> = store.read().volume_backups().map(|it| it.name.clone()).collect();
         for path in saved.later_volumes(&known).await.context("list the snapshots")? {
-            losses.would_start_empty = true;
-            losses
-                .gaps
-                .insert(format!("the volume in {path} is newer than the last saved state; get its files with restic"));
+            let fact = format!("volume in {path} is newer than the restored state; get its files with restic");
+            if self.wants_newest() {
+                losses.would_start_empty = true;
+                losses.gaps.insert(format!("the {fact}"));
+            } else {
+                losses.notices.insert(format!("The {fact}."));
+            }
         }
         Ok(())
     }

@@ -40,6 +40,9 @@ const RETRY_DELAY: DoublingDelay = DoublingDelay { first: Duration::from_secs(5)
 const CHECK_PARTS: u32 = 30;
 const DAY_MS: u64 = 24 * 3_600_000;
 
+/// An error with this beginning stays until the next check.
+const CHECK_FAILED: &str = "it has accepted the newest state, but the daily check has failed: ";
+
 /// Runs one loop for each active target while this node leads, so that a slow target delays no other.
 pub(crate) async fn run(local: Arc<LocalService>) {
     let mut loops = BTreeMap::new();
@@ -76,11 +79,13 @@ impl StateSaver {
 
     async fn run(self) {
         let mut failures = 0;
+        // The failures after which the target lacks the state itself, and not only an image or a good check.
+        let mut misses = 0;
         while let Some(target) = self.target() {
             let mut copy = target.state.clone().unwrap_or_default();
             copy.tried_index = self.store.read().index();
             let fingerprint = self.store.read().backup_fingerprint();
-            if let Err(error) = self.save(&target, &mut copy, failures).await {
+            if let Err(error) = self.save(&target, &mut copy, misses).await {
                 copy.error = format!("{error:#}");
                 copy.failing_since = if copy.failing_since == 0 { now().0 } else { copy.failing_since };
                 failures += 1;
@@ -90,6 +95,7 @@ impl StateSaver {
                 copy.failing_since = 0;
                 failures = 0;
             }
+            misses = if copy.index >= copy.tried_index { 0 } else { misses + 1 };
             while let Err(error) = self.record(&copy).await {
                 if !matches!(error, ProposeError::Refused(Refusal::Stale { .. })) {
                     sleep(SPACING_MIN).await;
@@ -108,7 +114,9 @@ impl StateSaver {
     async fn until_due(&self, target: &pb::BackupTarget, copy: &pb::StateCopy, fingerprint: u64, failures: u32) {
         let begun = Instant::now();
         let mut compared = copy.tried_index;
-        while begun.elapsed() < failures.checked_sub(1).map_or(SPACING_MAX, |count| RETRY_DELAY.nth(count)) {
+        let is_saved = copy.index >= copy.tried_index;
+        let retry = if is_saved { DoublingDelay { max: SPACING_MAX, ..RETRY_DELAY } } else { RETRY_DELAY };
+        while begun.elapsed() < failures.checked_sub(1).map_or(SPACING_MAX, |count| retry.nth(count)) {
             sleep(LOOK_EVERY).await;
             let state = self.store.read();
             let snapshots = || {
@@ -120,7 +128,7 @@ impl StateSaver {
             let is_new = may_compare && std::mem::replace(&mut compared, state.index()) != state.index();
             if snapshots().any(|job| !job.is_scheduled)
                 || (is_new && state.backup_fingerprint() != fingerprint)
-                || (failures == 0 && target.is_nodes() && state_lacks_holder(&state, copy, now()))
+                || (is_saved && target.is_nodes() && state_lacks_holder(&state, copy, now()))
             {
                 return;
             }
@@ -217,9 +225,11 @@ async fn tidy(repository: &Repository, newest: ContentId, copy: &mut pb::StateCo
         let options =
             CheckOptions { part: u32::try_from(copy.saved_at / DAY_MS)?, parts: CHECK_PARTS, record_damage: true };
         let checked = repository.check(options, &Meter::default()).await;
-        repository.prune(&[newest], Duration::from_millis(DAY_MS), &Meter::default()).await?;
-        checked.map_err(|error| anyhow!("the daily check has failed: {error}"))?;
+        let pruned = repository.prune(&[newest], Duration::from_millis(DAY_MS), &Meter::default()).await;
         copy.checked_at = copy.saved_at;
+        checked.and(pruned).map_err(|error| anyhow!("{CHECK_FAILED}{error}"))?;
+    } else {
+        ensure!(!copy.error.starts_with(CHECK_FAILED), "{}", copy.error);
     }
     Ok(())
 }

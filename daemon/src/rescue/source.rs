@@ -16,11 +16,15 @@ use skep_proto::pb;
 use tokio::time::{sleep, timeout};
 
 use super::archive::{self, STATE_FILE, blob_file, saved_at};
+use super::remembering::remembering;
 use super::{POLL_EVERY, RestoreEvents, ago};
 use crate::backups::{direct_storage, repository_key};
 
 /// After this time, a restore goes on without another target, which may have burnt down too.
 const OTHER_TARGET_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// The length of a whole id. With one, a restore lists only that folder.
+const SWARM_ID_CHARS: usize = 25;
 
 /// The backups of one swarm.
 pub(super) struct SavedSwarm {
@@ -40,7 +44,13 @@ impl SavedSwarm {
     pub(super) async fn find(request: &pb::RestoreSwarmRequest) -> anyhow::Result<Self> {
         let mut found = Self::all(request).await?;
         let describe = |it: &Self| {
-            format!("{} (saved by {} {})", it.target.prefix, it.states[0].hostname, ago(saved_at(&it.states[0])))
+            format!(
+                "{} (saved by {} {}, volumes: {})",
+                it.target.prefix,
+                it.states[0].hostname,
+                ago(saved_at(&it.states[0])),
+                it.volumes.len()
+            )
         };
         let list = found.iter().map(describe).collect::<Vec<_>>().join(", ");
         found.retain(|it| it.target.prefix.starts_with(&request.swarm));
@@ -69,7 +79,14 @@ impl SavedSwarm {
         );
         let key = request.secrets.clone().unwrap_or_default().recovery_key;
         let storage = direct_storage(&place, Arc::new(PooledWebClient::default()))?;
-        let paths = Repository::find(Arc::clone(&storage), "").await?;
+        let folder = if request.swarm.len() == SWARM_ID_CHARS { request.swarm.as_str() } else { "" };
+        let paths = match Repository::find(Arc::clone(&storage), folder).await {
+            Err(error) if folder.is_empty() => {
+                bail!("{error} (if the target has many other files, name the folder of the swarm with --swarm)")
+            }
+            listed => listed?,
+        };
+        let storage = remembering(storage);
         let mut found = Vec::new();
         let mut refusal = "it has no backup of a swarm; give the location that `skep backup-target add` got".to_owned();
         for path in &paths {

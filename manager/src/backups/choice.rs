@@ -42,6 +42,10 @@ pub(super) fn records<'a>(
         let place = if node.is_empty() { String::new() } else { format!(" on node {node}") };
         let advice = match visible().find(|it| it.volume == format!("{}_{volume}", it.stack)) {
             Some(meant) => format!("its full name may be {}", meant.volume),
+            None if visible().next().is_none() => {
+                "a volume gets them once a service has files in it; those of a lost swarm need `skep restore --from`"
+                    .to_owned()
+            }
             None => "a volume gets them once a service has files in it; see `skep volume snapshot ls`".to_owned(),
         };
         return Err(SnapshotError::Missing(format!("find snapshots of volume {volume}{place}: {advice}")));

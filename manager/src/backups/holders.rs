@@ -100,7 +100,7 @@ pub(super) fn duty(state: &State, node: NodeId, path: &str) -> pb::HolderDuty {
     let find = || {
         let target = state.backup_targets().find(|it| it.is_nodes() && it.is_active())?;
         let (holder, former) = if path == target.state_path() {
-            target.state.as_ref().filter(|it| it.error.is_empty())?.holders.split_first()?
+            target.state.as_ref()?.holders.split_first()?
         } else {
             let status = state.volume_backup(path.strip_prefix(&target.repository_path(""))?)?.status(&target.name)?;
             (&status.holder, status.former_holders.as_slice())

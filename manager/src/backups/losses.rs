@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::data::{is_path, source_text};
+use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::{DataContent, DataMark, DataMarks};
 use skep_proto::model::{DesiredState, Moment, NodeId, NodeState, Service, Slot, Task};
 use skep_proto::pb;
@@ -111,8 +111,9 @@ impl<'a> RestoredSwarm<'a> {
         }
         let unused = state.volume_backups().filter(|it| it.protected_since == 0 && !it.is_replaced);
         for record in unused.filter(|it| it.saved_at().is_some() && !self.is_back(it)) {
+            let name = if image_volume_path(&record.source).is_some() { " --as NAME" } else { "" };
             losses.notices.insert(format!(
-                "Volume {0} was no longer backed up, but has older snapshots: `skep volume snapshot restore {0}`.",
+                "Volume {0} was no longer backed up, but has older snapshots: `skep volume snapshot restore {0}{name}`.",
                 record.volume
             ));
         }

@@ -147,6 +147,10 @@ impl RestoreDraft<'_> {
                 job.notices.push(format!("{source} starts empty, because its backup is turned off"));
                 continue;
             }
+            // The restore of a whole swarm chooses the time and the target of each moment itself.
+            if self.request.ignores_placement {
+                continue;
+            }
             let record = claim.mark.id.and_then(|id| state.backup_of_data(id));
             let selector = pb::SnapshotSelector { volume: claim.source.clone(), ..Default::default() };
             let names = Vec::from_iter(record.map(|it| it.name.clone()));
