@@ -22,6 +22,9 @@ const SOON: DoublingDelay = DoublingDelay { first: Duration::from_secs(2), max: 
 /// for the moment at which the name is corrected.
 const LATER: DoublingDelay = DoublingDelay { first: Duration::from_secs(1800), max: Duration::from_secs(24 * 3600) };
 
+/// The first delay if only the CA misses the name. It may have asked a name server that lags.
+const DNS_DELAY: Duration = Duration::from_secs(300);
+
 /// Let's Encrypt permits so many failed validations of a name in an hour. At the limit, each
 /// further one must wait for its share of an hour.
 const REFUSALS_MAX: u8 = 5;
@@ -51,6 +54,12 @@ pub(super) fn after_check(attempts: &mut AcmeAttempts, check: &NameCheck, now: M
     if check.reach > attempts.reach() {
         attempts.next_try_at = now.0;
         attempts.failures = attempts.failures.min(1);
+        attempts.failing_since = now.0;
+    } else if let Some(last) = attempts.refused_at.last().filter(|_| check.error != attempts.check_error) {
+        // Behind NAT, a correction shows only as another address. A CDN changes its addresses all
+        // the time, so this pause must grow, too.
+        let pause = LATER.first.max(now.since(Moment(attempts.failing_since)) / 8);
+        attempts.next_try_at = attempts.next_try_at.min((Moment(*last) + pause).0);
     }
     attempts.set_reach(check.reach);
     attempts.check_error.clone_from(&check.error);
@@ -77,6 +86,7 @@ pub(super) fn after_failure(
     }
     let can_continue = matches!(failure, OrderFailure::Temporary(_) | OrderFailure::Limited { .. });
     record.order.take_if(|order| !can_continue || now.since(Moment(order.started_at)) > LATER.max);
+    attempts.refused_at.retain(|at| now.since(Moment(*at)) < HOUR);
     if is_unproven {
         count_refusal(attempts, now);
         attempts.uses_tls = !attempts.uses_tls;
@@ -86,7 +96,8 @@ pub(super) fn after_failure(
     }
     let mut delay = match failure {
         OrderFailure::Unproven(_) | OrderFailure::Rejected(_) => {
-            LATER.after(now.since(Moment(attempts.failing_since))).max(LATER.first)
+            let first = if is_unproven && check.reach == NameReach::Here { DNS_DELAY } else { LATER.first };
+            LATER.after(now.since(Moment(attempts.failing_since))).max(first)
         }
         _ => SOON.nth(attempts.failures),
     };
@@ -120,7 +131,6 @@ pub(super) fn share_failure(
 }
 
 fn count_refusal(attempts: &mut AcmeAttempts, now: Moment) {
-    attempts.refused_at.retain(|at| now.since(Moment(*at)) < HOUR);
     attempts.refused_at.push(now.0);
     if attempts.refused_at.len() >= usize::from(REFUSALS_MAX) {
         attempts.blocked_until = (now + HOUR / u32::from(REFUSALS_MAX)).0;

@@ -47,9 +47,12 @@ fn wishes(state: &State, now: Moment) -> BTreeMap<String, Wish> {
         for host in route.hosts() {
             // A new route below the stack's own wildcard must not change the certificate of its host.
             let inherited = || {
-                let name = brought.get(&(stack_of(&service.spec.labels), wildcard_of(host)?))?;
+                let wildcard = wildcard_of(host)?;
+                let parent = state.certificates.hosts.get(&wildcard).and_then(|record| record.secret.as_ref());
                 let own = state.certificates.hosts.get(host).and_then(|record| record.acme.as_ref());
-                secret(name).filter(|_| own.is_none_or(|certificate| certificate.not_after <= now.0))
+                let is_valid = |certificate: &StoredCertificate| now.0 < certificate.not_after;
+                let name = brought.get(&(stack_of(&service.spec.labels), wildcard))?;
+                secret(name).filter(|_| parent.is_none_or(is_valid) && !own.is_some_and(is_valid))
             };
             let wish = match route.tls() {
                 RouteTls::Auto => inherited().or(Some(Wish::Automatic)),

@@ -24,7 +24,7 @@ const FIRST_ADVICE_MAX: Duration = Duration::from_secs(6 * 3600);
 pub(super) enum Errand {
     FirstOrder,
     Renewal,
-    /// An order after a failed one.
+    /// An order for a name that may be dead.
     Retry,
     /// The question when to renew.
     Advice,
@@ -51,7 +51,11 @@ pub(super) fn next_call(
     let due = current.map_or(0, |certificate| certificate.renew_at);
     let (at, errand) = match &record.attempts {
         _ if record.advice_at < due => (record.advice_at, Errand::Advice),
-        Some(attempts) => (due.max(attempts.next_try_at).max(attempts.blocked_until), Errand::Retry),
+        Some(attempts) => {
+            let is_alive = current.is_some() && attempts.refused_at.is_empty();
+            let errand = if is_alive { Errand::Renewal } else { Errand::Retry };
+            (due.max(attempts.next_try_at).max(attempts.blocked_until), errand)
+        }
         None if current.is_some() => (due, Errand::Renewal),
         None => (due, Errand::FirstOrder),
     };

@@ -64,11 +64,17 @@ impl CertificateTable {
         trusted.or(record.internal.as_ref())
     }
 
+    /// Returns whether a certificate is from a former CA, such as a staging server that no client trusts.
+    fn is_foreign(&self, certificate: &StoredCertificate) -> bool {
+        let chosen = self.issuers.acme.as_ref().map_or(ACME_OFF, |acme| acme.directory.as_str());
+        chosen != ACME_OFF && certificate.origin.split(' ').next() != Some(chosen)
+    }
+
     /// Returns a status with only the reason why ACME gives no certificate, and its times.
     fn acme_failure(&self, record: &HostRecord, now: Moment) -> CertificateStatus {
         // A failed order does not count while its fallback is under way.
         let attempts = record.attempts.clone().filter(|attempts| attempts.failures > 0).unwrap_or_default();
-        let is_due = record.acme.as_ref().is_none_or(|certificate| certificate.renew_at <= now.0);
+        let is_due = record.acme.as_ref().is_none_or(|it| it.renew_at <= now.0 || self.is_foreign(it));
         if self.issuers.acme.as_ref().is_some_and(|acme| acme.directory == ACME_OFF) {
             let error = if is_due { "ACME is off; choose a CA with `skep swarm update --acme-directory`" } else { "" };
             return CertificateStatus { error: error.to_owned(), ..Default::default() };
@@ -95,6 +101,9 @@ impl CertificateTable {
         };
         status.set_state(match (certificate, status.error.is_empty()) {
             (Some(certificate), _) if certificate.not_after <= now.0 => CertificateState::Expired,
+            (Some(old), true) if record.source() == CertificateSource::Acme && self.is_foreign(old) => {
+                CertificateState::Pending
+            }
             (Some(_), true) => CertificateState::Valid,
             (Some(_), false) => CertificateState::Late,
             (None, true) => CertificateState::Pending,

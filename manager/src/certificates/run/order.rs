@@ -82,7 +82,11 @@ impl HostErrand {
             if stored.email == email {
                 return Ok(account);
             }
-            account.update_contacts(&contact).await?;
+            // An address that the CA refuses must not stop the renewals.
+            if let Err(error) = account.update_contacts(&contact).await {
+                tracing::warn!(error = error.to_string(), "the CA has not accepted --acme-email");
+                return Ok(account);
+            }
             (account, stored.key)
         } else {
             let binding = ExternalAccountKey::new(external_account.clone(), &self.choice.external_key);

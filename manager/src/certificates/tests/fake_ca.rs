@@ -23,6 +23,8 @@ pub(super) enum Pointing {
     Here,
     Elsewhere,
     BehindNat,
+    BehindOtherNat,
+    OnlyForLeader,
     OnlyTls,
 }
 
@@ -64,7 +66,7 @@ impl WebClient for FakeCa {
                 let found = all.into_iter().find(|it| request.uri().path().ends_with(&it.token));
                 (200, 0, json!(found.unwrap_or_default().key_authorization))
             }
-            "203.0.113.7" => return Box::pin(std::future::pending()),
+            "203.0.113.7" | "203.0.113.8" => return Box::pin(std::future::pending()),
             _ => self.answer(&request),
         };
         let mut response = Response::builder().status(status).header("replay-nonce", "nonce");
@@ -80,8 +82,11 @@ impl WebClient for FakeCa {
     }
 
     fn look_up(&self, host: &str) -> WebFuture<Vec<IpAddr>> {
-        let is_here = self.state.lock().pointing == Pointing::Here && !host.starts_with("dead");
-        let address: [u8; 4] = if is_here { [192, 0, 2, 1] } else { [203, 0, 113, 7] };
+        let address: [u8; 4] = match self.state.lock().pointing {
+            Pointing::Here | Pointing::OnlyForLeader if !host.starts_with("dead") => [192, 0, 2, 1],
+            Pointing::BehindOtherNat => [203, 0, 113, 8],
+            _ => [203, 0, 113, 7],
+        };
         Box::pin(async move { Ok(vec![IpAddr::from(address)]) })
     }
 }
@@ -149,7 +154,7 @@ impl FakeCa {
                 let served = self.store.read().acme_challenges();
                 let is_proven = served.iter().any(|it| it.token == token && it.uses_tls == uses_tls)
                     && !name["value"].as_str().unwrap().starts_with("dead")
-                    && ca.pointing != Pointing::Elsewhere
+                    && !matches!(ca.pointing, Pointing::Elsewhere | Pointing::OnlyForLeader)
                     && (uses_tls || ca.pointing != Pointing::OnlyTls);
                 order.status = if is_proven { "ready" } else { "invalid" };
                 return challenge(step);

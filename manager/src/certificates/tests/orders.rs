@@ -160,6 +160,24 @@ async fn corrected_name_gets_its_certificate_within_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn ca_that_sees_a_correction_late_is_asked_again_within_minutes() {
+    let shop = Shop::start(pointing(Pointing::Elsewhere));
+    sleep(HOUR * 6).await;
+    shop.ca.lock().pointing = Pointing::OnlyForLeader;
+    sleep(MINUTE * 2).await;
+    shop.ca.lock().pointing = Pointing::Here;
+    shop.expect(CertificateState::Valid, MINUTE * 6).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_to_an_address_behind_nat_is_noticed() {
+    let shop = Shop::start(pointing(Pointing::Elsewhere));
+    sleep(HOUR * 6).await;
+    shop.ca.lock().pointing = Pointing::BehindOtherNat;
+    shop.expect(CertificateState::Valid, MINUTE * 2).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn name_that_only_the_ca_reaches_is_tried_at_growing_intervals() {
     let shop = Shop::start(pointing(Pointing::Elsewhere));
     sleep(HOUR * 40).await;
@@ -268,7 +286,9 @@ async fn other_directory_replaces_the_certificate_without_a_gap() {
     let shop = Shop::certified(FakeCaState::default()).await;
     let old = shop.status().serial;
     shop.write(|state| choose(state, "https://other.test/directory"));
-    shop.stays_valid(MINUTE).await;
+    sleep(SECOND).await;
+    assert_eq!((shop.status().state(), &shop.status().serial), (CertificateState::Pending, &old));
+    shop.expect(CertificateState::Valid, MINUTE).await;
     assert_ne!(shop.status().serial, old);
 }
 
