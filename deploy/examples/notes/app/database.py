@@ -18,7 +18,11 @@ def connect():
 @contextmanager
 def transaction():
     """Yields a cursor, and commits at the end. Replaces a connection that has broken."""
-    if connect().closed:
+    connection = connect()
+    try:
+        # Only a query shows whether the database has restarted since the last one.
+        connection.cursor().execute("SELECT 1")
+    except psycopg2.Error:
         connect.cache_clear()
     with connect() as connection, connection.cursor() as cursor:
         yield cursor
