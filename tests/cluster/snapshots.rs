@@ -297,6 +297,18 @@ fn cancelled_restore_leaves_the_volume_as_it_is() {
 }
 
 #[test]
+fn settings_without_a_target_are_a_problem() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    skep(&machine, "backup-target rm safe").ok();
+    assert_has(&deploy(&machine, DATABASE, "'data:/d'", "").err, "it has no target");
+    wait_for_value("the problem", true, || skep(&machine, "problems").out.contains("the swarm has no target"));
+}
+
+#[test]
 fn two_swarms_in_one_target_keep_their_own_snapshots() {
     if !can_run() {
         return;

@@ -45,7 +45,7 @@ pub(super) fn of_target(target: &pb::BackupTarget, now: u64) -> Option<Finding> 
 /// Returns the problems of a volume. A read-only target is one problem for all of its volumes.
 pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget], now: u64) -> Vec<Finding> {
     if volume.name.is_empty() {
-        return vec![unprotected(volume)];
+        return vec![unprotected(volume, !targets.is_empty())];
     }
     let mut found = Vec::new();
     let subject = format!("volume {} on {}", volume.volume, volume.node_name);
@@ -76,9 +76,14 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
     found
 }
 
-fn unprotected(data: &pb::VolumeBackup) -> Finding {
+fn unprotected(data: &pb::VolumeBackup, has_target: bool) -> Finding {
     let title = format!("The data in {} has no backup", source_text(&data.source));
-    Finding::new(format!("unprotected/{}/{}", data.stack, data.source), Tone::Warning, title, "/ui/backups").because(
+    let finding =
+        Finding::new(format!("unprotected/{}/{}", data.stack, data.source), Tone::Warning, title, "/ui/backups");
+    if !has_target {
+        return finding.because("it has backup settings, but the swarm has no target", "run `skep backup-target add`");
+    }
+    finding.because(
         "host paths and volumes with mount options get no snapshots",
         "put the data into a named volume, or accept this with `x-skep: {backup: false}` on its mount",
     )
