@@ -24,7 +24,7 @@ pub(crate) async fn varied() -> Bed {
     let entries = [entry(1, 7, !0), entry(2, 4, 33), entry(4, 5, !0), entry(16, 5, !0), entry(32, 0, !0)];
     let acl = [&[2], entries.as_flattened()].concat();
     for (path, name, words) in [
-        ("link", "trusted.note", &[0xff00_0100][..]),
+        ("empty", "trusted.note", &[0xff00_0100][..]),
         ("a/b", "system.posix_acl_default", &acl),
         ("nothing", "system.posix_acl_access", &acl),
         ("large", "security.capability", &[2 << 24, 1 << 10, 0, 0, 0]),
@@ -42,6 +42,8 @@ async fn restore_keeps_all_metadata_and_holes() {
     }
     let bed = varied().await;
     bed.sh(r"ln -s $'\xff' data/raw; touch -d '1960-01-01 00:00:00.25' data/old");
+    // Older versions of restic lose the attributes of a symbolic link, so only this test has one.
+    lsetxattr(bed.path("data/link"), "trusted.note", b"x", XattrFlags::empty()).unwrap();
     for pause in [None, scripted(|_| Ok(()))] {
         bed.assert_is_current(take(bed.volume(), pause).await.unwrap().id).await;
         assert!(bed.path("restored/sparse").metadata().unwrap().blocks() <= 4096);
