@@ -44,10 +44,11 @@ impl WriterPause {
 #[tonic::async_trait]
 impl Pause for WriterPause {
     async fn freeze(&self) -> RepoResult<Duration> {
+        let since = Instant::now();
         let writers = self.writers();
         let ids: Vec<String> = writers.iter().map(|(id, _)| id.clone()).collect();
         let hold = self.containers.hold(&ids, self.limit).await.map_err(local)?;
-        *self.held.lock() = Some((hold, writers, Instant::now()));
+        *self.held.lock() = Some((hold, writers, since));
         Ok(self.limit)
     }
 
