@@ -250,10 +250,10 @@ fn restore_to_an_earlier_time_holds_for_each_volume_of_a_task() {
     let dir = tempfile::tempdir().unwrap();
     let (old, access) = single(&network, dir.path());
     old.import_busybox("tools");
-    let mounts = "--mount source=a,target=/a --mount source=b,target=/b --label skep.backup./b=mode=live";
+    let mounts = "--mount source=rows,target=/a --mount source=media,target=/b --label skep.backup./b=mode=live";
     skep(&old, &format!("service create --name db {mounts} tools sleep 999")).ok();
     let save_all = |rows: &str| {
-        for volume in ["a", "b"] {
+        for volume in ["rows", "media"] {
             fs::write(file(&old, volume, "starts"), "once").unwrap();
             save(&old, &old, volume, rows);
         }
@@ -265,5 +265,5 @@ fn restore_to_an_earlier_time_holds_for_each_volume_of_a_task() {
     save_all("damaged");
     let new = network.machine();
     restore(&new, &format!("{access} --trial --before {limit}")).ok();
-    assert_eq!(["a", "b"].map(|volume| fs::read_to_string(file(&new, volume, "rows")).unwrap()), ["good\n"; 2]);
+    assert_eq!(["rows", "media"].map(|volume| fs::read_to_string(file(&new, volume, "rows")).unwrap()), ["good\n"; 2]);
 }
