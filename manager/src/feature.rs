@@ -76,7 +76,7 @@ pub(crate) const NOTIFICATIONS: FeatureLevel = FeatureLevel(5);
 pub(crate) const DIALECT: u32 = 2;
 
 /// The reason why managers of the first release and of this one do not work together.
-pub(crate) const FIRST_RELEASE: &str = "managers of the first release of skep (3c3fbbc6) cannot work with upgraded \
+pub(crate) const FIRST_RELEASE: &str = "managers of the first release of skep cannot work with upgraded \
                                         managers; install the newer version on all managers, and restart them";
 
 /// The feature levels of one manager.

@@ -113,7 +113,7 @@ impl Settings {
         let mut faults = Fault::all(&self.stack);
         if let Some(text) = self.only.iter().find(|text| !faults.iter().any(|fault| fault.name.contains(*text))) {
             return Err(
-                format!("no fault has `{text}` in its name; the table in docs/guarantees.md has the names").into()
+                format!("no fault has `{text}` in its name; the table in benches/README.md has the names").into()
             );
         }
         let is_selected =
