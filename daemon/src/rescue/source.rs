@@ -20,7 +20,7 @@ use super::remembering::remembering;
 use super::{POLL_EVERY, RestoreEvents, ago};
 use crate::backups::{direct_storage, repository_key};
 
-/// After this time, a restore goes on without another target, which may have burnt down too.
+/// After this time, another target of the swarm counts as unreadable.
 const OTHER_TARGET_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The length of a whole id. With one, a restore lists only that folder.
@@ -138,10 +138,20 @@ impl SavedSwarm {
         state.backup_targets().filter(|it| !it.is_nodes() && it.location != self.target.location).cloned().collect()
     }
 
-    /// Fails if another target has changes that this one lacks.
+    /// Fails if another target has changes that this one lacks, or if another bucket cannot be read.
     pub(super) async fn refuse_outdated(&self, state: &State) -> anyhow::Result<()> {
         for target in self.other_targets(state) {
-            let Some(other) = Self::open(&target).await else { continue };
+            let Some(other) = Self::open(&target).await else {
+                // A folder is usually lost with the machines, or not mounted here.
+                ensure!(
+                    target.is_folder(),
+                    "restore the swarm: its target {} ({}) cannot be read, and may have newer data; try again, or add \
+                     `--before 0s` to go on without it",
+                    target.name,
+                    target.location
+                );
+                continue;
+            };
             if archive::position(&other.states[0]) <= archive::position(&self.states[0]) {
                 continue;
             }

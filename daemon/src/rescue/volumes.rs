@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_manager::backups::RestoredSwarm;
 use skep_manager::store::Store;
-use skep_proto::model::NodeId;
+use skep_proto::model::{NodeId, NodeRole};
 use skep_proto::pb;
 use skep_proto::pb::backups_client::BackupsClient;
 use skep_proto::pb::restore_swarm_event::Event;
@@ -90,6 +90,19 @@ impl VolumeRescue<'_> {
         };
         for job in self.client().restore_snapshot(request).await?.into_inner().jobs {
             self.follow(job, &found.snapshots).await?;
+        }
+        // A worker has no open port, so only the user can know whether it still runs.
+        let former = NodeId::from_bytes(&volume.node).ok();
+        let is_worker = self.store.read().nodes().any(|it| Some(it.id) == former && it.spec.role == NodeRole::Worker);
+        if is_worker && !self.request.is_trial {
+            let warning = format!(
+                "WARNING: volume {0} has its data of {1}. If node {2} has survived (see --surviving-node), it has newer \
+                 data: join it, and run `skep service use-copy SERVICE --node {2}`.",
+                volume.volume,
+                ago(newest.created_at),
+                volume.node_name
+            );
+            self.events.send(Event::Notice(warning)).await;
         }
         for error in found.errors {
             self.events.send(Event::Gap(format!("a snapshot that may be newer than the restored one ({error})"))).await;

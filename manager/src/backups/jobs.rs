@@ -197,7 +197,13 @@ pub(super) fn with_state_copies(state: &State, job: &pb::BackupJob) -> pb::Backu
         if copy.tried_index < job.counter {
             return job.in_phase(Phase::Running);
         }
-        if !copy.error.is_empty() {
+        if copy.index < job.counter {
+            shown.set_phase(Phase::Failed);
+            shown.error = format!(
+                "target {} has the snapshot, but not the state that `skep restore --from` needs: {}",
+                target.name, copy.error
+            );
+        } else if !copy.error.is_empty() {
             shown.notices.push(format!("target {} may not bring the whole swarm back: {}", target.name, copy.error));
         }
     }
