@@ -309,6 +309,18 @@ fn settings_without_a_target_are_a_problem() {
 }
 
 #[test]
+fn plan_names_a_volume_that_services_only_read() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    let notices = deploy(&machine, DATABASE, "'data:/d', 'data:/again:ro', 'wal:/w:ro'", "").err;
+    assert_has(&notices, "volume shop_wal gets NO snapshots, because no service writes to it");
+    assert!(!notices.contains("shop_data gets NO"), "{notices}");
+}
+
+#[test]
 fn two_swarms_in_one_target_keep_their_own_snapshots() {
     if !can_run() {
         return;

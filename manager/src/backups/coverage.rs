@@ -236,6 +236,21 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> 
     notices
 }
 
+/// Names the volumes that a service reads and no service writes. `planned` has the specs of its stack.
+pub(crate) fn read_only_notices(state: &State, spec: &ServiceSpec, planned: &[&ServiceSpec]) -> Vec<String> {
+    let mut notices = Vec::new();
+    for mount in spec.task.data_mounts().filter(|it| !it.is_written && !is_path(&it.source)) {
+        let writes = |user: &ServiceSpec| user.task.data_mounts().any(|it| it.is_written && it.source == mount.source);
+        let mut others =
+            state.data_users(&mount.source).filter(|it| planned.iter().all(|own| own.name != it.spec.name));
+        let has_writer = planned.iter().any(|user| writes(user)) || others.any(|it| !it.removing && writes(&it.spec));
+        if !has_writer && state.backup_targets().next().is_some() {
+            notices.push(format!("{} gets NO snapshots, because no service writes to it", source_text(&mount.source)));
+        }
+    }
+    notices
+}
+
 /// Returns the claims on files that cannot get snapshots, and that no user has excluded.
 fn uncovered(state: &State) -> Vec<&DataClaim> {
     let lacks = |claim: &&DataClaim| {

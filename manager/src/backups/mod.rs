@@ -30,7 +30,7 @@ mod targets;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use coverage::plan_notices;
+pub(crate) use coverage::{plan_notices, read_only_notices};
 pub use holders::{former_holders, state_holder, state_lacks_holder};
 pub(crate) use jobs::may_use;
 pub use losses::{Losses, RestoredSwarm};

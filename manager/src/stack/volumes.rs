@@ -18,7 +18,7 @@ use crate::api::data::anonymous::{former_data, whereabouts};
 use crate::api::data::conflicts::NewData;
 use crate::api::data::explain::DataStory;
 use crate::api::service_progress::data_warnings;
-use crate::backups::plan_notices;
+use crate::backups::{plan_notices, read_only_notices};
 use crate::store::{Change, DataClaim, State};
 
 impl StackDraft<'_> {
@@ -190,7 +190,9 @@ impl StackDraft<'_> {
         let mut seen = BTreeSet::new();
         let mut notices = Vec::new();
         for (id, spec) in self.wanted.values() {
-            let new = plan_notices(self.state, *id, spec).into_iter().filter(|text| seen.insert(text.clone()));
+            let mut all = plan_notices(self.state, *id, spec);
+            all.extend(read_only_notices(self.state, spec, &with_data));
+            let new = all.into_iter().filter(|text| seen.insert(text.clone()));
             notices.extend(new.map(|text| (spec.name.to_string(), text)));
         }
         for (service, text) in &notices {
