@@ -182,7 +182,7 @@ fn wrong_address_is_named_and_its_correction_is_noticed() {
     let Swarm { network, machines, .. } = &Swarm::new(1, 0);
     let pebble = Pebble::start(network, machines);
     pebble.point(SHOP, "10.99.0.1");
-    let created = route(&machines[0], SHOP);
+    let created = skep(&machines[0], &format!("service create --name web --http {SHOP}:80 skep/hello"));
     assert!(created.code == 0 && created.err.contains("the certificate for shop.example.com"), "{created:?}");
     let error = machines[0].skep(&["route", "retry", SHOP]).refused(1);
     assert!(error.contains("the name points to 10.99.0.1,") && error.contains("the CA says"), "{error}");

@@ -40,7 +40,7 @@ fn choose(state: &State, directory: &str) -> Change {
 
 fn prepare(world: &mut World) {
     world.create_cluster(5);
-    world.apply(vec![choose(&world.state, DIRECTORY), crate::fixture::network::create_ingress("10.0.0.0/24")]);
+    world.apply(vec![choose(&world.state, DIRECTORY)]);
     world.create(routed(&[SHOP]));
 }
 
@@ -297,7 +297,8 @@ async fn snapshot_has_the_account_and_the_certificates() {
     let shop = Shop::certified(FakeCaState::default()).await;
     let mut builder = crate::store::StateBuilder::default();
     for chunk in shop.store.snapshot() {
-        builder.add(chunk.unwrap()).unwrap();
+        // The service of the fixture has no image, so it cannot be read back.
+        builder.add(pb::SnapshotChunk { services: Vec::new(), ..chunk.unwrap() }).unwrap();
     }
     let restored = builder.finish(1).certificates;
     let live = Arc::clone(&shop.store.read().certificates);

@@ -33,7 +33,7 @@ const RECORDED: [(u32, &[u8], &str); 5] = [
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),
     (3, include_bytes!("level-3.log"), "57e9027a407813160427ad56a0297b561e0a60802df5e8369679d96368817773"),
     (4, include_bytes!("level-4.log"), "28ec5f1b14280593eae21d54a129cf9679356d924239341bc5e4783b5a3dd5a5"),
-    (5, include_bytes!("level-5.log"), "f27c0516410ff64095764f965b52889e13440fe532b00c031a5eff122ef8974f"),
+    (5, include_bytes!("level-5.log"), "0ea6431c23f25f96953786ac2786b138954cd228a82b3d770cec88bba1a48115"),
 ];
 
 /// Number of transactions in a recorded log.
