@@ -60,9 +60,8 @@ mod tests {
     #[test]
     fn help_page_begins_with_the_swarm_and_ends_with_the_options() {
         let page = with_groups(Arguments::command()).render_help().to_string();
-        let first =
-            "<COMMAND>\n\nSwarm Commands:\n  swarm       Manage the swarm\n  service     Manage services\n  stack ";
-        for part in [first, "  rm          Remove one or more containers [alias: remove]\n", "\n\nOptions:\n  -H "] {
+        let first = "<COMMAND>\n\nSwarm Commands:\n  swarm          Manage the swarm\n  service        Manage services\n  stack ";
+        for part in [first, "  rm             Remove one or more containers [alias: remove]\n", "\n\nOptions:\n  -H "] {
             assert!(page.contains(part), "{part:?} is not in {page}");
         }
     }
