@@ -71,16 +71,10 @@ fn successor_gets_the_data_in_a_volume_of_the_image() {
     wait_for_value("the row after an update", [3], || rows(&machine));
     skep(&machine, "service update --force --update-order start-first db").ok();
     wait_for_value("the row after an update that asks to start first", [4], || rows(&machine));
-    skep(&machine, "service update --force --start-without-data after=0s db").ok();
-    wait_for_value("a second volume for a second running task", [1, 4], || rows(&machine));
-    wait_for_value("the end of the old task", 1, || machine.container_pids().len());
-    machine.lose_power();
-    machine.start();
-    wait_for_value("the row in the last used volume", [2, 4], || rows(&machine));
     skep(&machine, "service rm db").ok();
     wait_for_value("the removal of the containers", "", || skep(&machine, "ps -aq").ok());
     skep(&machine, "volume prune -af").ok();
-    assert_eq!(rows(&machine), [2, 4]);
+    assert_eq!(rows(&machine), [4]);
 }
 
 #[test]

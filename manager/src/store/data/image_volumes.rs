@@ -17,8 +17,7 @@ impl State {
     /// share one, so the old task must stop first.
     pub(crate) fn owns_image_volume(&self, service: &Service, slot: Slot) -> bool {
         let mut claims = self.claims.of_slot(&service.spec.name.folded(), slot);
-        service.spec.task.placement.volume_move_after.is_none()
-            && claims.any(|claim| self.has_image_volume(claim) && self.claimant(claim).is_some())
+        claims.any(|claim| self.has_image_volume(claim) && self.claimant(claim).is_some())
     }
 
     /// Returns whether a claim is on the volume of an image, and the last report of its node shows that volume.
