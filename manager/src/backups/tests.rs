@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
-use skep_proto::model::{DataKind, Mount, NodeState, Slot};
+use skep_proto::model::{DataKind, Mount, Node, NodeState, Slot};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
@@ -21,10 +21,10 @@ const NAMES: [&str; 2] = ["db-0000000000000001", "db2-0000000000000002"];
 
 fn report_volume(world: &mut World, node: u32, name: &str, id: u64) -> DataMark {
     let mark = DataMark { id: DataId::new(id), generation: 0, content: DataContent::Filled };
-    world.edit_node(node, |node| {
-        node.description.data.volumes.insert(name.to_owned(), DataKind::Local);
-        node.description.data.marks.sources.insert(name.to_owned(), mark);
-    });
+    let Node { id: node, status, mut description, .. } = Node::clone(world.state.node(node_id(node)).unwrap());
+    description.data.volumes.insert(name.to_owned(), DataKind::Local);
+    description.data.marks.sources.insert(name.to_owned(), mark);
+    world.apply(vec![Change::SetNodeStatus { node, status, description: Some(Box::new(description)) }]);
     mark
 }
 
