@@ -120,7 +120,7 @@ fn invariant_task_leaves_its_volumes_only_if_allowed(
 ) -> Verdict {
     let Some(placement) = spec_of(state, task).map(|(_, revision)| &revision.task.placement) else { return Ok(()) };
     let is_away = state.node(home).is_none_or(|node| node.must_evict_tasks() || !placement.allows(node));
-    let has_waited = placement.volume_move_after.is_some_and(|after| task.meta.created_at + after <= now);
+    let has_waited = placement.volume_move_after.is_some_and(|after| now.since(task.meta.created_at) >= after);
     if chosen == home || (is_away && has_waited) {
         return Ok(());
     }
