@@ -64,6 +64,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".skep.v1.TunnelPart.copy")
         .boxed(".skep.v1.EdgeItem.item.route")
         .boxed(".skep.v1.TunnelOffer.one_off")
+        .boxed(".skep.v1.TunnelOffer.port_test")
         .boxed(".skep.v1.AgentMessage.message.hello")
         .boxed(".skep.v1.AgentMessage.message.description")
         .boxed(".skep.v1.BackupPart.part.chunk")

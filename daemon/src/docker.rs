@@ -33,6 +33,7 @@ use crate::audit::AuditQueue;
 use crate::docker_link;
 use crate::gate::Gate;
 use crate::grpc::network::send_report;
+use crate::grpc::port_test;
 use crate::origin::Origin;
 use crate::socket_group::admit_to_socket;
 
@@ -90,6 +91,9 @@ pub(crate) fn guest_api(mesh: Mesh, networks: NodeNetworks) -> (watch::Sender<Op
         Box::pin(async move {
             if offer.wants_network_report {
                 return send_report(stream, mesh, &networks).await;
+            }
+            if let Some(test) = &offer.port_test {
+                return port_test::send_result(stream, test).await;
             }
             let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
             if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {

@@ -46,6 +46,22 @@ fn bare_machines_become_a_swarm_once_their_ports_are_open() {
 }
 
 #[test]
+fn tcp_port_that_a_firewall_rejects_in_one_direction_fails_the_command() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(2);
+    site.operator.sh("skep node add --install-only 10.99.0.11").ok();
+    site.servers[0].sh(&format!("skep {INIT}")).ok();
+    // This answer is the same as that of an open port without a listener.
+    let rules = "type filter hook input priority 0; tcp dport 7946 reject with tcp reset;";
+    site.servers[1].sh(&format!("nft 'table ip wall {{ chain input {{ {rules} }}; }}'")).ok();
+    let refusal = site.operator.sh("skep -H ssh://10.99.0.11 node add 10.99.0.12").refused(1);
+    assert_has(&refusal, &["10.99.0.12 on 7946/tcp from 10.99.0.11"]);
+    assert!(!refusal.contains("10.99.0.11 on"), "{refusal}");
+}
+
+#[test]
 fn failed_check_leaves_all_machines_untouched() {
     if !can_run() {
         return;
@@ -133,11 +149,8 @@ fn upgrade_stops_at_a_daemon_that_does_not_start_and_restores_it() {
     site.servers[1].sh("{ cat /in/skep; echo; } | cmp - /proc/$(cat /run/skep.pid)/exe").ok();
 }
 
-#[test]
-fn only_a_package_upgrades_a_package() {
-    if !can_run() {
-        return;
-    }
+/// Returns one machine with the package /in/1.deb. /in/2.deb is its successor.
+fn site_with_package() -> SshSite {
     let site = SshSite::new(1);
     let build = r"cd /tmp; install -D /in/skep p/usr/bin/skep; mkdir -p p/DEBIAN p/etc/systemd/system
         sed s,/local,, /in/skep.service >p/etc/systemd/system/skep.service
@@ -147,6 +160,27 @@ fn only_a_package_upgrades_a_package() {
         done";
     site.operator.sh(build).ok();
     site.operator.sh("skep node add --package /in/1.deb ann@10.99.0.11").ok();
+    site
+}
+
+#[test]
+fn package_whose_daemon_does_not_start_is_replaced_by_the_previous_one() {
+    if !can_run() {
+        return;
+    }
+    let site = site_with_package();
+    let server = &site.servers[0];
+    server.sh("touch /run/fail-once").ok();
+    assert_has(&server.sh("skep swarm upgrade --package /in/2.deb").refused(1), &["the previous one runs again"]);
+    assert_eq!(server.sh("cmp /usr/bin/skep /proc/$(cat /run/skep.pid)/exe; dpkg-query -W skep").ok(), "skep\t1\n");
+}
+
+#[test]
+fn only_a_package_upgrades_a_package() {
+    if !can_run() {
+        return;
+    }
+    let site = site_with_package();
     assert_has(&site.operator.sh("skep swarm upgrade").refused(1), &["add --package", "no node was changed"]);
     // On the node itself, the command needs no SSH.
     let server = &site.servers[0];

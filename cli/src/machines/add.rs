@@ -205,7 +205,7 @@ async fn join_all(current: Option<Daemon>, logins: Vec<Login>, flags: &NodeAddFl
             join(&swarm, &login, added.is_empty(), flags).await.map_err(|error| on_machine(&login.name, &error))?;
         added.push((login, id));
     }
-    connections::test(&swarm, &mut added, flags.timeout).await?;
+    connections::test(&swarm, &added, flags.timeout).await?;
     warn_about_two_managers(&swarm).await
 }
 

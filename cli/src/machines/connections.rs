@@ -1,9 +1,10 @@
 //! Tests whether new nodes reach the other nodes.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
+use futures_util::future::join_all;
 use skep_proto::pb;
 use tokio::time::Instant;
 use tonic::Code;
@@ -14,6 +15,7 @@ use crate::connect::Daemon;
 use crate::error::{CommandError, all};
 use crate::exit::Exit;
 use crate::network::faults;
+use crate::output::print_to_stderr;
 
 /// The nodes open their data path only while the swarm publishes a port. This service has a port, but
 /// no task. If a command is interrupted, the next one removes the service.
@@ -22,14 +24,14 @@ const SERVICE: &str = "skep-connection-test";
 /// The port for images and volumes.
 const COPY_PORT: u16 = 7946;
 
-/// A new node tests [`COPY_PORT`] of at most this many nodes.
-const PEERS_MAX: usize = 16;
+/// A new node tests its TCP ports with this many nodes at a time. Each needs a tunnel of the leader.
+const PEERS_MAX: usize = 31;
 
 /// The time in which all nodes learn of the port. Earlier faults are tested again.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 
 /// Tests the ports between each of these machines, which come with their node ids, and the other nodes.
-pub(super) async fn test(swarm: &Daemon, added: &mut [(Login, Vec<u8>)], limit: Duration) -> anyhow::Result<()> {
+pub(super) async fn test(swarm: &Daemon, added: &[(Login, Vec<u8>)], limit: Duration) -> anyhow::Result<()> {
     let nodes = until(limit, || nodes::list(swarm)).await?;
     if nodes.iter().filter(|node| node.is_up).count() < 2 {
         return Ok(());
@@ -49,8 +51,12 @@ pub(super) async fn test(swarm: &Daemon, added: &mut [(Login, Vec<u8>)], limit: 
             }
             Err(error) => vec![error],
         };
-        found.extend(test_copy_port(login, id, &nodes).await.err());
-        if found.is_empty() {
+        let untested = test_tcp_ports(swarm, id, &nodes, &mut found).await;
+        if !untested.is_empty() {
+            let names = untested.join(", ");
+            let warning = format!("WARNING: {}: an older Skep cannot test the TCP ports of {names}", login.name);
+            found.extend(print_to_stderr(&warning).err());
+        } else if found.is_empty() {
             found.extend(login.say("reaches the other nodes").err());
         }
         errors.extend(found.iter().map(|error| on_machine(&login.name, error)));
@@ -87,13 +93,59 @@ async fn data_path_faults(
     Ok(found)
 }
 
-async fn test_copy_port(login: &mut Login, id: &[u8], nodes: &[KnownNode]) -> anyhow::Result<()> {
-    let peers = nodes.iter().rev().filter(|node| node.is_up && node.id != id).take(PEERS_MAX);
-    let ips: Vec<String> = peers.filter_map(|node| Some(node.ip.parse::<IpAddr>().ok()?.to_string())).collect();
-    let blocked = login.run(&format!("blocked {COPY_PORT} {}", ips.join(" "))).await?.replace('\n', ", ");
-    ensure!(
-        blocked.is_empty(),
-        "reach {blocked} on {COPY_PORT}/tcp, so images and volumes cannot travel; allow this port between all nodes"
-    );
-    Ok(())
+/// Tests the TCP ports between a node and all others, in both directions. Adds the faults to `found`,
+/// and returns the names of the nodes that are too old for the test.
+async fn test_tcp_ports(swarm: &Daemon, id: &[u8], nodes: &[KnownNode], found: &mut Vec<anyhow::Error>) -> Vec<String> {
+    let (own, peers): (Vec<&KnownNode>, Vec<&KnownNode>) =
+        nodes.iter().filter(|node| node.is_up || node.id == id).partition(|node| node.id == id);
+    let mut untested = Vec::new();
+    for peers in peers.chunks(PEERS_MAX) {
+        let outward = own.iter().map(|node| connect(swarm, node, peers));
+        let inward = peers.iter().map(|node| connect(swarm, node, &own));
+        let (mut answers, of_peers) = tokio::join!(join_all(outward), join_all(inward));
+        answers.extend(of_peers);
+        let is_old = |answer: &anyhow::Result<pb::PortTestReply>| answer.as_ref().is_ok_and(|reply| !reply.is_tested);
+        let old: Vec<&KnownNode> = answers.iter().filter(|(_, answer)| is_old(answer)).map(|(node, _)| *node).collect();
+        // An old node has not listened.
+        let silent: Vec<String> = old.iter().filter_map(|node| copy_address(node)).collect();
+        untested.extend(old.iter().map(|node| node.name.clone()));
+        for (node, answer) in answers {
+            match answer {
+                Ok(reply) => {
+                    found.extend(reply.blocked.iter().filter(|to| !silent.contains(to)).map(|to| blocked(node, to)));
+                }
+                Err(error) => found.push(error),
+            }
+        }
+    }
+    untested
+}
+
+/// Lets a node connect to the TCP ports of other nodes, and wait for a connection from each of them.
+async fn connect<'a>(
+    swarm: &Daemon,
+    node: &'a KnownNode,
+    others: &[&KnownNode],
+) -> (&'a KnownNode, anyhow::Result<pb::PortTestReply>) {
+    let addresses = others.iter().flat_map(|other| [copy_address(other), manager_address(other)]).flatten().collect();
+    let callers = u32::try_from(others.len()).unwrap_or(u32::MAX);
+    let answer = match swarm.tunnels().test_ports(pb::PortTest { node: node.id.clone(), addresses, callers }).await {
+        Ok(reply) => Ok(reply.into_inner()),
+        Err(status) if status.code() == Code::Unimplemented => Ok(pb::PortTestReply::default()),
+        Err(status) => Err(status.into()),
+    };
+    (node, answer)
+}
+
+fn copy_address(node: &KnownNode) -> Option<String> {
+    Some(SocketAddr::new(node.ip.parse().ok()?, COPY_PORT).to_string())
+}
+
+fn manager_address(node: &KnownNode) -> Option<String> {
+    node.manager.clone().filter(|address| address.parse::<SocketAddr>().is_ok())
+}
+
+fn blocked(from: &KnownNode, to: &str) -> anyhow::Error {
+    let (ip, port) = to.rsplit_once(':').unwrap_or_default();
+    anyhow!("reach {ip} on {port}/tcp from {}; allow this port between all nodes, in each firewall", from.ip)
 }

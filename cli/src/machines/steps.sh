@@ -9,6 +9,7 @@ cd /
 # /tmp and /run often forbid programs.
 work=/usr/local/.skep-$session
 units=/etc/systemd/system
+packages=/var/cache/skep
 mark='# skep swarm upgrade replaces this file. Use systemctl edit for your own settings.'
 trap 'rm -rf "$work"' EXIT
 trap 'exit 1' HUP PIPE TERM
@@ -90,8 +91,19 @@ install_binary() {
   replace /usr/local/bin/skep 755 <"$work/binary"
   write_units
 }
-install_deb() { dpkg -i "$work/deb" >/dev/null; }
-install_rpm() { rpm -U --replacepkgs --replacefiles "$work/rpm" >/dev/null; }
+install_deb() { install_package deb; }
+install_rpm() { install_package rpm; }
+
+apply_deb() { dpkg -i "$1" >/dev/null; }
+apply_rpm() { rpm -U --oldpackage --replacepkgs --replacefiles "$1" >/dev/null; }
+
+# Keeps the package under the digest of its program, so that a failed upgrade can return to it.
+# Usage: install_package deb|rpm
+install_package() {
+  mkdir -p $packages
+  replace "$packages/$(digest "$work/binary").$1" 644 <"$work/$1"
+  "apply_$1" "$work/$1"
+}
 
 start() {
   systemctl --quiet enable skep.service
@@ -105,30 +117,26 @@ upgrade_binary() {
   replace "$path" 755 <"$work/binary"
   if systemctl restart skep.service 2>/dev/null; then return; fi
   mv -f "$path.previous" "$path"
+  start_previous restart
+}
+
+# Usage: start_previous start|restart
+start_previous() {
   state='runs again'
-  systemctl restart skep.service 2>/dev/null || state='does not start either'
+  systemctl "$1" skep.service 2>/dev/null || state='does not start either'
   fail "the new daemon does not start, and the previous one $state; see \`journalctl -u skep\` there"
 }
 
 # A package restarts the daemon itself, unless a policy of the machine forbids it. It hides a failure.
 upgrade_package() {
+  previous=$packages/$(daemon_digest).$1
   before=$(daemon_pid)
-  "install_$1"
+  find $packages -maxdepth 1 -name "*.$1" ! -path "$previous" -delete 2>/dev/null || true
+  install_package "$1"
   verb=start
   [ "$(daemon_pid)" != "$before" ] || verb=restart
-  systemctl $verb skep.service 2>/dev/null ||
-    fail "the new daemon does not start; see \`journalctl -u skep\` there, and install the previous package"
-}
-
-# Prints the addresses whose TCP port is behind a firewall. A port without a listener answers, too.
-# Usage: blocked PORT IP...
-blocked() {
-  command -v bash >/dev/null || return 0
-  port=$1
-  shift
-  for address; do
-    said=$(timeout 8 bash -c ': <>"/dev/tcp/$0/$1"' "$address" "$port" 2>&1) ||
-      case $said in *refused*) ;; *) echo "$address" ;; esac &
-  done
-  wait
+  if systemctl $verb skep.service 2>/dev/null; then return; fi
+  [ -e "$previous" ] || fail "the new daemon does not start; see \`journalctl -u skep\` there, and install the previous package"
+  "apply_$1" "$previous"
+  start_previous start
 }

@@ -13,6 +13,7 @@ mod edge_report;
 pub(crate) mod image;
 pub(crate) mod local;
 pub(crate) mod network;
+pub(crate) mod port_test;
 pub(crate) mod public;
 pub(crate) mod registry;
 pub(crate) mod router;

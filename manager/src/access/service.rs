@@ -194,6 +194,23 @@ impl AccessService {
         self.tunnels.lock().offered.remove(&key);
         from_node.ok_or_else(|| AccessError::Silent { node: self.hostname(node) })
     }
+
+    /// Offers a tunnel through which a node sends one message, and returns this message.
+    async fn ask_for_report<Report: Message + Default>(
+        &self,
+        node: &[u8],
+        offer: pb::TunnelOffer,
+    ) -> Result<Report, AccessError> {
+        let node = NodeId::from_bytes(node).map_err(AccessError::Id)?;
+        let _permit = self.take_permit()?;
+        // The tunnel closes when the sender is dropped.
+        let (_sender, rest) = mpsc::channel(1);
+        let end = pb::TunnelPart { end: true, ..pb::TunnelPart::default() };
+        let to_node = stream::once(ready(Ok(end))).chain(ReceiverStream::new(rest)).boxed();
+        let from_node = self.connect(node, offer, to_node).await?;
+        let report = timeout(NETWORK_REPORT_TIME_MAX, read_report(relayed(from_node, &self.stop))).await.ok().flatten();
+        report.ok_or_else(|| AccessError::NoReport { node: self.hostname(node) })
+    }
 }
 
 /// Returns an empty offer with a new random id.
@@ -224,7 +241,7 @@ where
 
 /// Reads the report that a node sends through a tunnel. Returns `None` if the report is incomplete,
 /// malformed or too large.
-async fn read_report(mut parts: Replies<pb::TunnelPart>) -> Option<pb::NetworkReport> {
+async fn read_report<Report: Message + Default>(mut parts: Replies<pb::TunnelPart>) -> Option<Report> {
     let mut bytes = Vec::new();
     loop {
         let part = parts.next().await?.ok()?;
@@ -233,7 +250,7 @@ async fn read_report(mut parts: Replies<pb::TunnelPart>) -> Option<pb::NetworkRe
             return None;
         }
         if part.end {
-            return pb::NetworkReport::decode(&bytes[..]).ok();
+            return Report::decode(&bytes[..]).ok();
         }
     }
 }
@@ -380,16 +397,14 @@ impl Tunnels for AccessService {
         request: Request<pb::NetworkReportRequest>,
     ) -> Result<Response<pb::NetworkReport>, Status> {
         self.require_manager(&request)?;
-        let node = NodeId::from_bytes(&request.get_ref().node).map_err(AccessError::Id)?;
-        let _permit = self.take_permit()?;
-        // The tunnel closes when the sender is dropped.
-        let (_sender, rest) = mpsc::channel(1);
-        let end = pb::TunnelPart { end: true, ..pb::TunnelPart::default() };
-        let to_node = stream::once(ready(Ok(end))).chain(ReceiverStream::new(rest)).boxed();
         let offer = pb::TunnelOffer { wants_network_report: true, ..new_offer() };
-        let from_node = self.connect(node, offer, to_node).await?;
-        let report = timeout(NETWORK_REPORT_TIME_MAX, read_report(relayed(from_node, &self.stop))).await.ok().flatten();
-        Ok(Response::new(report.ok_or_else(|| AccessError::NoReport { node: self.hostname(node) })?))
+        Ok(Response::new(self.ask_for_report(&request.get_ref().node, offer).await?))
+    }
+
+    async fn test_ports(&self, request: Request<pb::PortTest>) -> Result<Response<pb::PortTestReply>, Status> {
+        self.require_manager(&request)?;
+        let offer = pb::TunnelOffer { port_test: Some(Box::new(request.get_ref().clone())), ..new_offer() };
+        Ok(Response::new(self.ask_for_report(&request.get_ref().node, offer).await?))
     }
 
     async fn open_tunnel(&self, request: Request<Parts>) -> Result<Response<Self::OpenTunnelStream>, Status> {
@@ -456,7 +471,7 @@ mod tests {
 
     #[tokio::test]
     async fn incomplete_or_oversized_network_report_is_rejected() {
-        let read = |parts: Vec<pb::TunnelPart>| read_report(stream::iter(parts).map(Ok).boxed());
+        let read = |parts: Vec<pb::TunnelPart>| read_report::<pb::NetworkReport>(stream::iter(parts).map(Ok).boxed());
         let report = pb::NetworkReport { is_complete: true, ..pb::NetworkReport::default() };
         let bytes = report.encode_to_vec();
         assert_eq!(read(vec![part(&bytes[..1], false), part(&bytes[1..], true)]).await, Some(report));

@@ -109,6 +109,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/RotateToken" | "Control/CreateToken" | "Control/RotateUnlockKey" => Admin, _, _;
         "Authority/RotateRoot" | "Authority/WatchRotation" | "Authority/Abandon" => Admin, _, _;
         "Volumes/MoveVolumes" | "Volumes/CancelVolumeMoves" | "Tunnels/GetNetworkReport" => Admin, _, _;
+        "Tunnels/TestPorts" => Admin, _, _;
         "Rights/CreateApiToken" | "Rights/ListApiTokens" | "Rights/RemoveApiToken" | "Rights/ListAudit" => Admin, _, _;
         "Control/GetUnlockKey" | "Control/GetBackup" => Export, _, _;
     }

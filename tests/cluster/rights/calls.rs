@@ -40,7 +40,8 @@ const CALLS: [(&str, &str); 5] = [
         "admin",
         "SetNotifyUrl UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup SetEdgeSettings \
          RotateRoot UpdateAcme WatchRotation Abandon MoveVolumes CancelVolumeMoves GetNetworkReport CreateApiToken \
-         ListApiTokens RemoveApiToken ListAudit AddBackupTarget RemoveBackupTarget ResumeBackupTarget RemoveSnapshots",
+         ListApiTokens RemoveApiToken ListAudit AddBackupTarget RemoveBackupTarget ResumeBackupTarget RemoveSnapshots \
+         TestPorts",
     ),
 ];
 
