@@ -1,6 +1,7 @@
 //! The leader's loop that keeps the route table up to date.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_proto::model::Cluster;
 use skep_proto::pb;
@@ -9,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::table::{items, successor};
 use crate::edge_identity::edge_identity;
-use crate::store::{State, Store, Topics};
+use crate::store::{State, Store, Topics, update_pause};
 use crate::sys;
 
 /// After each round, the loop pauses for its processor time multiplied by this factor.
@@ -39,8 +40,8 @@ async fn publish(store: &Store) {
     let mut identity = IdentityCache::default();
     loop {
         let begun = sys::thread_time();
-        update(store, &mut identity);
-        sleep(sys::thread_time().saturating_sub(begun) * PAUSE_FACTOR).await;
+        let pause = update(store, &mut identity);
+        sleep(pause.max(sys::thread_time().saturating_sub(begun) * PAUSE_FACTOR)).await;
         tokio::select! {
             _ = subscription.changed() => {}
             () = store.edges().recheck.notified() => {}
@@ -48,15 +49,18 @@ async fn publish(store: &Store) {
     }
 }
 
-fn update(store: &Store, identity: &mut IdentityCache) {
+/// Returns the time that the nodes get for the new table, if there is one.
+fn update(store: &Store, identity: &mut IdentityCache) -> Duration {
     let board = store.edges();
     let old = board.table.borrow().clone();
     let state = store.read();
     let table = successor(&state, old.as_deref(), items(&state, || identity.get(&state)));
     let index = state.index();
+    let pause = if table.is_some() { update_pause(state.nodes_max()) } else { Duration::ZERO };
     drop(state);
     if let Some(table) = table {
         board.table.send_replace(Some(Arc::new(table)));
     }
     board.checked.send_replace(index);
+    pause
 }

@@ -10,7 +10,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Cluster, Node, NodeClass, NodeId, Service, ServiceId, Slot, Task};
 
 use super::files::referenced_files;
-use super::index::{Footprint, NodeEntry, ServiceEntry, count_down};
+use super::index::{Footprint, NodeEntry, ServiceEntry, count_down, set};
 use super::network_index::TaskTraffic;
 use super::port::{fixed_host_ports, ingress_ports};
 use super::state::State;
@@ -198,7 +198,7 @@ impl State {
             self.update_waiting(handle, after.waits);
         }
         if before.node == after.node {
-            let same = (before.holds, before.active) == (after.holds, after.active);
+            let same = (before.holds, before.active, before.starts) == (after.holds, after.active, after.starts);
             if let Some(node) = after.node.filter(|_| !same) {
                 self.update_node_entry(handle, node, before, after);
             }
@@ -233,7 +233,10 @@ impl State {
         } else if before.holds && !before.active {
             entry.stopping.remove(&handle);
         }
-        if before.holds || after.holds {
+        if before.starts != after.starts {
+            set(&mut entry.starting, handle, after.starts);
+        }
+        if (before.holds, before.active) != (after.holds, after.active) {
             let task = self.tasks.get(handle);
             let service = self.services.get(&task.service).expect("a service exists while it has tasks");
             let revision = service.revision(task.spec_version);

@@ -60,6 +60,8 @@ pub(super) struct NodeEntry {
     pub(super) tasks: BTreeSet<Handle>,
     /// The tasks that still use resources of the node, but should stop.
     pub(super) stopping: BTreeSet<Handle>,
+    /// The tasks that use resources of the node, and have not run yet.
+    pub(super) starting: BTreeSet<Handle>,
     pub(super) usage: NodeUsage,
 }
 
@@ -107,16 +109,19 @@ pub(super) struct Footprint {
     pub(super) holds: bool,
     /// Whether the task uses resources of its node and should continue to run.
     pub(super) active: bool,
+    /// Whether the task uses resources of its node, and has not run yet.
+    pub(super) starts: bool,
 }
 
 impl Footprint {
     /// The value for a task that does not exist and therefore affects no index.
-    pub(super) const NONE: Self = Self { node: None, waits: false, holds: false, active: false };
+    pub(super) const NONE: Self = Self { node: None, waits: false, holds: false, active: false, starts: false };
 
     /// Extracts the properties of a task that affect the indexes.
     pub(super) fn of(task: &Task) -> Self {
         let holds = task.holds_resources() || awaits_restart(task);
-        Self { node: task.node, waits: waits(task), holds, active: holds && task.is_live() }
+        let starts = task.holds_resources() && task.status.running_since.is_none();
+        Self { node: task.node, waits: waits(task), holds, active: holds && task.is_live(), starts }
     }
 }
 

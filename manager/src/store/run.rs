@@ -38,6 +38,7 @@ use crate::feature::{self, ManagerLevels};
 #[doc(hidden)]
 pub use backups::TargetAccess;
 pub use epochs::EpochClaim;
+pub(crate) use publish::update_pause;
 use publish::{Subscribers, WatchRegistry};
 pub use publish::{Subscription, Watch};
 pub use recent_changes::ChangedTasks;

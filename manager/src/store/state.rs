@@ -258,6 +258,12 @@ impl State {
         self.nodes.get(&node).into_iter().flat_map(|entry| &entry.stopping).map(|&handle| self.tasks.get(handle))
     }
 
+    /// Returns the tasks that use resources of a node and have not run yet, in no particular order.
+    pub(super) fn starting_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+        let entry = self.nodes.get(&node).filter(|entry| entry.node.is_some());
+        entry.into_iter().flat_map(|entry| &entry.starting).map(|&handle| self.tasks.get(handle))
+    }
+
     /// Returns the tasks that wait for the scheduler (PENDING, desired <= RUNNING), grouped by
     /// service and spec version. This includes tasks that were created for one node and wait for
     /// free resources there. The tasks of a group are ordered by id.

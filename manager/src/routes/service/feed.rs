@@ -32,12 +32,21 @@ fn visible<'a>(table: &'a RouteTable, node: NodeId, key: &str) -> Option<&'a (u6
     (matches!(entry.1, Item::Target(_) | Item::Identity(_)) || table.public.contains(&node)).then_some(entry)
 }
 
+/// Returns the keys that may differ for a node. Usually it needs no lookup, because each node calls it.
+fn candidates<'a>(old: &'a RouteTable, new: &'a RouteTable, node: NodeId) -> impl Iterator<Item = &'a String> {
+    let has_same_keys = old.items.keys().eq(new.items.keys());
+    let removed = old.items.keys().filter(move |key| !has_same_keys && !new.items.contains_key(*key));
+    let is_same_view = has_same_keys && old.public.contains(&node) == new.public.contains(&node);
+    let recent = new.items.iter().filter(move |(_, (since, _))| !is_same_view || *since >= old.generation);
+    removed.chain(recent.map(|(key, _)| key))
+}
+
 /// Returns the pages that lead a node from one table to the next.
 fn pages(old: &RouteTable, new: &RouteTable, node: NodeId) -> VecDeque<pb::EdgeOrder> {
     let mut pages = VecDeque::new();
     let mut open = pb::EdgeOrder::default();
     let mut bytes = 0;
-    for key in old.items.keys().filter(|key| !new.items.contains_key(*key)).chain(new.items.keys()) {
+    for key in candidates(old, new, node) {
         let entry = visible(new, node, key);
         if entry.map(|it| it.0) == visible(old, node, key).map(|it| it.0) {
             continue;

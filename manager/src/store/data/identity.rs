@@ -150,7 +150,7 @@ impl State {
         if self.claims.iter().len() == 0 {
             return all;
         }
-        for task in self.tasks_on(node).filter(|task| task.holds_resources() && task.status.running_since.is_none()) {
+        for task in self.starting_on(node) {
             if let Some(service) = self.service(task.service).filter(|it| !it.spec.task.container.mounts.is_empty()) {
                 all.extend(self.claims.of_slot(&service.spec.name.folded(), task.slot));
             }

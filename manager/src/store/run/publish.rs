@@ -7,14 +7,36 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until};
 
 use skep_proto::model::TaskId;
 
 use super::super::changed_objects::{ChangedObjects, Topics};
 use super::recent_changes::{ChangedTasks, RecentChanges};
+
+/// A cluster with fewer nodes gets each change at once.
+const PAUSE_FROM_NODES: u32 = 50;
+
+/// The pause grows by this time with each node.
+const PAUSE_PER_NODE: Duration = Duration::from_micros(200);
+
+/// The longest pause. After half a second without a connection, a stopping task assumes that all nodes
+/// have learned of its stop.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// Returns the minimum time between two updates for one node. With an ingress port or a route, many
+/// changes concern all nodes. Without a pause, their updates could delay the heartbeats, and each node
+/// that then counts as down would be a further change.
+pub(crate) fn update_pause(nodes: usize) -> Duration {
+    match u32::try_from(nodes).unwrap_or(u32::MAX) {
+        ..PAUSE_FROM_NODES => Duration::ZERO,
+        nodes => PAUSE_PER_NODE.saturating_mul(nodes).min(PAUSE_MAX),
+    }
+}
 
 /// The changes that one subscriber has not read yet.
 #[derive(Debug)]
@@ -91,7 +113,8 @@ impl<K: Copy + Ord + Debug + Send + Sync + 'static> WatchRegistry<K> {
         let mut receiver = this.entries.lock().entry(key).or_default().subscribe();
         receiver.mark_changed();
         let (registry, watched) = (Arc::clone(this), key);
-        Watch { receiver: Some(receiver), seen: None, unregister: Box::new(move || registry.unregister(watched)) }
+        let unregister = Box::new(move || registry.unregister(watched));
+        Watch { receiver: Some(receiver), seen: None, paused_until: None, unregister }
     }
 
     fn unregister(&self, key: K) {
@@ -115,8 +138,12 @@ impl<K: Copy + Ord + Debug + Send + Sync + 'static> WatchRegistry<K> {
     /// Wakes the watchers of these objects, and tells the watchers which tasks have changed.
     pub(super) fn wake_with_tasks(&self, keys: &BTreeSet<K>, tasks: &BTreeMap<K, Vec<TaskId>>) {
         let entries = self.entries.lock();
+        let pause = update_pause(entries.len());
         for (key, entry) in keys.iter().filter_map(|key| Some((key, entries.get(key)?))) {
-            entry.send_modify(|recent| recent.add(tasks.get(key).map_or(&[], Vec::as_slice)));
+            entry.send_modify(|recent| {
+                recent.add(tasks.get(key).map_or(&[], Vec::as_slice));
+                recent.pause = pause;
+            });
         }
     }
 
@@ -140,6 +167,7 @@ pub struct Watch {
     receiver: Option<watch::Receiver<RecentChanges>>,
     /// The total number of changes at the time of the last call to [`Watch::changed_tasks`].
     seen: Option<u64>,
+    paused_until: Option<Instant>,
     unregister: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -173,12 +201,19 @@ impl Watch {
         changed
     }
 
-    /// Waits for the next change. The first call returns immediately.
+    /// Waits for the next change. The first call returns immediately. In a large cluster, the watcher
+    /// of a node pauses for up to 250 ms between two changes.
     pub async fn changed(&mut self) {
         let Some(receiver) = &mut self.receiver else { return };
+        if let Some(until) = self.paused_until {
+            sleep_until(until).await;
+            self.paused_until = None;
+        }
         if receiver.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
+        let pause = receiver.borrow().pause;
+        self.paused_until = (!pause.is_zero()).then(|| Instant::now() + pause);
     }
 }
 
@@ -186,5 +221,24 @@ impl Drop for Watch {
     fn drop(&mut self) {
         self.receiver = None;
         (self.unregister)();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn watcher_pauses_between_two_changes_only_in_a_large_cluster() {
+        for (nodes, pause_ms) in [(49_u32, 0), (500, 100), (5_000, 250)] {
+            let registry = Arc::<WatchRegistry<u32>>::default();
+            let mut watches: Vec<Watch> = (0..nodes).map(|node| WatchRegistry::watch(&registry, node)).collect();
+            let begun = Instant::now();
+            for _ in 0..2 {
+                registry.wake_with_tasks(&[0].into(), &BTreeMap::new());
+                watches[0].changed().await;
+            }
+            assert_eq!(begun.elapsed().as_millis(), pause_ms, "{nodes} nodes");
+        }
     }
 }

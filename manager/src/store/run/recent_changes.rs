@@ -2,6 +2,7 @@
 //! up at its own speed.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use skep_proto::model::TaskId;
 
@@ -27,6 +28,8 @@ pub(super) struct RecentChanges {
     /// Total number of changes so far.
     count: u64,
     last: VecDeque<TaskId>,
+    /// The time for which a watcher collects further changes after it was woken.
+    pub(super) pause: Duration,
 }
 
 impl RecentChanges {

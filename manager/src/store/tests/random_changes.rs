@@ -30,6 +30,7 @@ struct StateContents {
     slots: BTreeMap<(ServiceId, Slot), Vec<TaskId>>,
     on: BTreeMap<NodeId, BTreeSet<TaskId>>,
     stopping: BTreeSet<TaskId>,
+    starting: BTreeSet<TaskId>,
     waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,
     usage: BTreeMap<NodeId, NodeUsage>,
     by_state: [usize; TaskState::ALL.len()],
@@ -59,6 +60,7 @@ fn contents(state: &State) -> StateContents {
         objects: objects(state),
         slots: state.services().flat_map(|service| slots(service.id)).collect(),
         on: nodes().map(|id| (id, state.tasks_on(id).map(|task| task.id).collect())).collect(),
+        starting: nodes().flat_map(|id| state.starting_on(id)).map(|task| task.id).collect(),
         stopping: nodes().flat_map(|id| state.stopping_on(id)).map(|task| task.id).collect(),
         waiting: state.unassigned().map(|(group, tasks)| (group, tasks.map(|task| task.id).collect())).collect(),
         usage: nodes().map(|id| (id, state.usage(id).clone())).collect(),
@@ -88,6 +90,7 @@ fn recounted(state: &State) -> StateContents {
     let ids = |tasks: Vec<&Task>| tasks.into_iter().map(|task| task.id).collect();
     let on = |id: NodeId| state.tasks().filter(move |task| task.node == Some(id));
     let is_stopping = |task: &&Task| (task.holds_resources() && !task.desired.is_live()) || awaits_restart(task);
+    let is_starting = |task: &&Task| task.holds_resources() && task.status.running_since.is_none();
     let listed = || state.services().filter(|service| !service.removing);
     let published = |service: &skep_proto::model::Service| {
         let ports = service.spec.ports.iter().chain(&service.ports).copied();
@@ -108,6 +111,7 @@ fn recounted(state: &State) -> StateContents {
         objects: objects(state),
         slots: slots.into_iter().map(|(key, tasks)| (key, ids(tasks))).collect(),
         on: state.nodes().map(|node| (node.id, on(node.id).map(|task| task.id).collect())).collect(),
+        starting: state.nodes().flat_map(|node| on(node.id)).filter(is_starting).map(|task| task.id).collect(),
         stopping: state.nodes().flat_map(|node| on(node.id)).filter(is_stopping).map(|task| task.id).collect(),
         waiting,
         usage: state.nodes().map(|node| (node.id, used(state, on(node.id)))).collect(),
