@@ -9,19 +9,26 @@
 //! networks. These tasks belong to services with 100 replicas each. One machine could not simulate
 //! networks for all tasks, because each node on a network stores all endpoints of that network.
 //!
+//! For each node, one service writes to a volume of its own, which has an identity and gets a
+//! snapshot. 100 services with 5 tasks each have a route with a certificate, which all nodes follow.
+//! At the end, two further managers join in the first process, and the leader resigns.
+//!
 //! The program runs as two processes, so that the memory and CPU time of the manager can be
 //! measured separately. The first process is the manager, and the second process contains all
 //! agents. Unlike in a real cluster, the manager and the agents share the same processors. The
 //! agents store their task lists in memory (/dev/shm), because otherwise thousands of agents would
 //! compete for one disk.
 //!
-//! [`manager`] creates the cluster and its tasks. [`nodes`] runs the agents in the second process.
-//! [`process`] reads the resource usage of processes.
+//! [`measure`] takes the steps, with [`managers`] and [`services`]. [`nodes`] runs the agents in the
+//! second process, each on a [`machine`]. [`process`] reads the resource usage of processes.
 #![expect(clippy::print_stdout, reason = "a measuring tool: prints what it measured")]
 
-mod manager;
+mod machine;
+mod managers;
+mod measure;
 mod nodes;
 mod process;
+mod services;
 
 use std::process::ExitCode;
 
@@ -51,7 +58,7 @@ fn main() -> ExitCode {
     let tokio = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let done = tokio.map_err(anyhow::Error::from).and_then(|tokio| match words.split_first() {
         Some((word, rest)) if word == NODES_WORD => tokio.block_on(nodes::run(rest)),
-        _ => tokio.block_on(manager::measure(size(&words))),
+        _ => tokio.block_on(measure::run(size(&words))),
     });
     match done {
         Ok(()) => ExitCode::SUCCESS,

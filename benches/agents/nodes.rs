@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use skep_agent::identity::client::{JoinOptions, join};
-use skep_agent::sim::{SimConfig, SimExecutor};
 use skep_agent::sys::Executor;
 use skep_agent::{Agent, AgentConfig};
 use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
+
+use crate::machine::SimMachine;
 
 /// Number of nodes that join at the same time. This is enough to keep both processes busy.
 const JOINS_MAX: usize = 32;
@@ -42,7 +43,7 @@ async fn start_all(address: &str, token: &str, count: usize, dir: &Path) -> anyh
 }
 
 async fn start(address: String, token: String, data_dir: PathBuf, number: usize) -> anyhow::Result<Agent> {
-    let executor = Arc::new(SimExecutor::new(SimConfig { hostname: format!("sim-{number}"), ..SimConfig::default() }));
+    let executor = Arc::new(SimMachine::new(format!("sim-{number}")));
     let order = JoinOptions { description: executor.describe().await?, ..JoinOptions::new(&address, &token)? };
     let identity = join(&order).await.with_context(|| format!("join node {number}"))?.identity;
     let config = AgentConfig {

@@ -7,30 +7,16 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use skep_manager::run::{Manager, NewCluster};
+use skep_manager::run::Manager;
 use skep_manager::store::State;
-use skep_proto::model::{
-    Availability, ClusterSpec, FileContent, FileReference, MinAvailable, Mode, NetworkAttachment, NetworkContent,
-    NodeDescription, NodeState, ObjectContent, ObjectSpec, ServiceName, ServiceSpec, Subnet, TaskSpec, TaskState,
-    UpdateConfig,
-};
+use skep_proto::model::{NodeState, TaskState, UpdateConfig};
 use skep_proto::pb;
 use skep_proto::pb::control_client::ControlClient;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::process::Usage;
-use crate::{NODES_WORD, Size};
-
-/// Maximum number of replicas of one service. For more tasks, the program creates more services, as
-/// in a real cluster.
-const REPLICAS_MAX: usize = 10_000;
-
-/// Number of replicas of a service on an overlay network.
-const CONNECTED_REPLICAS: usize = 100;
-
-/// Number of secrets, and number of overlay networks.
-const OBJECTS: usize = 100;
+use crate::{NODES_WORD, Size, managers, services};
 
 /// Maximum time to wait for the next node or task to appear. After this time, the measurement
 /// fails. The timeout is long enough for a busy machine, and longer than the interval between the
@@ -57,40 +43,27 @@ struct Bench {
 
 /// Measures the time until all nodes have joined, and the time until all tasks have started. Also
 /// measures the memory usage and the load of an idle cluster.
-pub(crate) async fn measure(size: Size) -> anyhow::Result<()> {
+pub(crate) async fn run(size: Size) -> anyhow::Result<()> {
     // Use a real disk, because the default temporary directory may be in memory.
     let dir = tempfile::tempdir_in("/var/tmp").context("make a directory for the state")?;
-    let manager = create_cluster(&dir.path().join("manager")).await?;
+    let manager = managers::create(dir.path()).await?;
     let begun = Instant::now();
     let nodes = spawn(&manager, size).await?;
     let mut bench = Bench { size, manager, nodes };
     bench.wait_until(ready, size.agents).await?;
     let took = begun.elapsed().as_secs_f64();
     println!("{} agents joined and Ready in {took:.1} s ({:.0}/s)", size.agents, count(size.agents) / took);
-    bench.create_objects().await?;
+    services::create_objects(&bench.manager).await?;
     bench.measure_tasks().await?;
     bench.measure_idle().await?;
+    bench.measure_list().await?;
+    let follower = bench.measure_new_leader(dir.path()).await?;
     // The process of the agents ends when its standard input is closed.
     drop(bench.nodes.stdin.take());
     bench.nodes.wait().await?;
+    follower.shutdown().await;
     bench.manager.shutdown().await;
     Ok(())
-}
-
-async fn create_cluster(state_dir: &Path) -> anyhow::Result<Manager> {
-    let new = NewCluster {
-        state_dir: state_dir.to_owned(),
-        listen: ([127, 0, 0, 1], 0).into(),
-        advertise: "127.0.0.1:2377".to_owned(),
-        // The manager has no agent, so its own node never becomes ready.
-        availability: Availability::Drain,
-        spec: ClusterSpec::default(),
-        description: NodeDescription { hostname: "manager".to_owned(), ..NodeDescription::default() },
-        lock: skep_proto::model::Autolock::default(),
-        node_key: None,
-        newest_level: skep_manager::feature::NEWEST,
-    };
-    Ok(Manager::create_cluster(new).await?.0)
 }
 
 /// Starts the process of the agents and waits until all of them have joined.
@@ -142,68 +115,58 @@ impl Bench {
         format!("{counts:?}")
     }
 
-    /// Creates the secrets and the networks.
-    async fn create_objects(&self) -> anyhow::Result<()> {
-        for number in 0..OBJECTS {
-            let secret = ObjectContent::Secret(FileContent { data: vec![b'x'; 1_024].into(), is_template: false });
-            let subnets = vec![Subnet::new(format!("10.{number}.0.0/16").parse()?)];
-            let network = ObjectContent::Network(NetworkContent { subnets, ..NetworkContent::default() });
-            for (name, content) in [(format!("secret{number}"), secret), (format!("network{number}"), network)] {
-                let spec = ObjectSpec { name, labels: std::collections::BTreeMap::new(), content };
-                let request = pb::CreateObjectRequest { spec: Some((&spec).into()) };
-                ControlClient::new(self.manager.control()).create_object(request).await.context("create an object")?;
-            }
-        }
-        Ok(())
-    }
-
     async fn measure_tasks(&self) -> anyhow::Result<()> {
         let tasks = self.size.agents * self.size.tasks_each;
         let before = self.sample()?;
-        let (connected, mut number) = (self.size.connected, 0);
-        for (mut left, most, is_connected) in
-            [(connected, CONNECTED_REPLICAS, true), (tasks - connected, REPLICAS_MAX, false)]
-        {
-            while left > 0 {
-                let replicas = left.min(most);
-                self.create(number, replicas, is_connected).await?;
-                (left, number) = (left - replicas, number + 1);
-            }
-        }
+        let databases = services::create_all(&self.manager, self.size).await?;
         self.wait_until(running, tasks).await?;
         let took = self.sample()?.since(before);
         println!("{tasks} tasks to RUNNING in {:.2} s: {:.0} tasks/s", took.seconds(), count(tasks) / took.seconds());
-        let with_address = self.manager.store().read().tasks().filter(|task| !task.addresses.is_empty()).count();
-        println!("{OBJECTS} secrets, {OBJECTS} networks, {with_address} tasks on networks");
         took.print(tasks);
+        self.wait_until(saved, databases).await?;
+        println!("{databases} volumes have a snapshot after {:.1} s", before.at.elapsed().as_secs_f64());
         Ok(())
     }
 
-    async fn create(&self, number: usize, replicas: usize, is_connected: bool) -> anyhow::Result<()> {
-        let mut task = TaskSpec::default();
-        task.container.image = "simulated".to_owned();
-        task.container.secrets = vec![FileReference::named(&format!("secret{}", number % OBJECTS))];
-        if is_connected {
-            let network = format!("network{}", number % OBJECTS);
-            task.networks = vec![NetworkAttachment { network, ..NetworkAttachment::default() }];
+    /// Measures the call of `service ls`.
+    async fn measure_list(&self) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        let mut client = ControlClient::new(self.manager.control());
+        let mut entries = client.list_services(pb::ListServicesRequest::default()).await?.into_inner();
+        let mut services = 0;
+        while entries.message().await?.is_some() {
+            services += 1;
         }
-        let spec = ServiceSpec {
-            name: ServiceName::new(format!("s{number}"))?,
-            labels: std::collections::BTreeMap::new(),
-            task: task.into(),
-            mode: Mode::Replicated { replicas: u32::try_from(replicas)? },
-            job: skep_proto::model::JobSettings::default(),
-            ports: Vec::new(),
-            endpoint_mode: Default::default(),
-            update: UpdateConfig::default(),
-            rollback: UpdateConfig::default(),
-            autoscale: None,
-            routes: Vec::new(),
-            min_available: MinAvailable::default(),
-        };
-        let request = pb::CreateServiceRequest { spec: Some(Box::new((&spec).into())), ..Default::default() };
-        ControlClient::new(self.manager.control()).create_service(request).await.context("create a service")?;
+        println!("list of {services} services in {} ms", begun.elapsed().as_millis());
         Ok(())
+    }
+
+    /// Adds two managers, and stops the leader. Its successor must start a task on each node. Returns
+    /// the third manager.
+    async fn measure_new_leader(&mut self, dir: &Path) -> anyhow::Result<Manager> {
+        let begun = Instant::now();
+        let second = managers::add(&self.manager, dir, "second").await?;
+        println!("a new manager has joined in {:.1} s", begun.elapsed().as_secs_f64());
+        let mut third = managers::add(&self.manager, dir, "third").await?;
+        let tasks = self.manager.store().read().tasks().count();
+        let leader = std::mem::replace(&mut self.manager, second);
+        self.wait_until(|state| state.tasks().count(), tasks).await?;
+
+        let begun = Instant::now();
+        leader.shutdown().await;
+        while !self.manager.leads() {
+            ensure!(begun.elapsed() < PROGRESS_TIME_MAX, "wait for a new leader");
+            std::mem::swap(&mut self.manager, &mut third);
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        services::create_global(&self.manager).await?;
+        let written = begun.elapsed().as_secs_f64();
+        self.wait_until(running_globally, self.size.agents).await?;
+        let started = begun.elapsed().as_secs_f64();
+        let replaced = self.manager.store().read().tasks().count().saturating_sub(tasks + self.size.agents);
+        println!("new leader: first write after {written:.2} s, a new task on each node after {started:.1} s");
+        println!("{replaced} tasks were replaced");
+        Ok(third)
     }
 
     /// Measures the cost of heartbeats and sessions in an idle cluster.
@@ -274,6 +237,15 @@ fn ready(state: &State) -> usize {
 
 fn running(state: &State) -> usize {
     state.tasks().filter(|task| task.status.state == TaskState::Running).count()
+}
+
+fn running_globally(state: &State) -> usize {
+    let tasks = state.service_by_name(services::GLOBAL).into_iter().flat_map(|service| state.tasks_of(service.id));
+    tasks.filter(|task| task.status.state == TaskState::Running).count()
+}
+
+fn saved(state: &State) -> usize {
+    state.volume_backups().filter(|record| record.repositories.iter().any(|status| status.saved_at > 0)).count()
 }
 
 fn count(number: usize) -> f64 {
