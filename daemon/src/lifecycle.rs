@@ -47,6 +47,9 @@ const TASKS_DIR: &str = "tasks";
 /// The running program. After an upgrade, its normal path may refer to another version.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
+/// Tests set this variable to a smaller program for the image `skep/hello`.
+const HELLO_VARIABLE: &str = "SKEP_TEST_HELLO";
+
 /// The nftables table that the runtime owns.
 const NFT_TABLE: &str = "skep";
 
@@ -305,12 +308,13 @@ async fn stop_all(membership: &Membership, stop: &CancellationToken) {
 /// Returns the configuration of the runtime for these directories.
 fn runtime_config(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyhow::Result<RuntimeConfig> {
     let executable = Path::new(OWN_PROGRAM);
+    let hello = std::env::var_os(HELLO_VARIABLE).unwrap_or_else(|| executable.into());
     Ok(RuntimeConfig {
         data_dir: data_dir.to_owned(),
         run_dir: run_dir.to_owned(),
         cgroup_parent: cgroup_parent.to_owned(),
         shim_command: vec![executable.into(), SHIM_WORD.into()],
-        builtin_executable: fs::canonicalize(executable).unwrap_or_else(|_| executable.to_owned()),
+        builtin_executable: fs::canonicalize(&hello).unwrap_or_else(|_| hello.into()),
         bridge_name: BRIDGE_NAME.to_owned(),
         bridge_address: crate::machine_network::USUAL[0],
         nft_table: NFT_TABLE.to_owned(),

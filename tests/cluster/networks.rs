@@ -44,9 +44,9 @@ fn swarm_networks_keep_working_under_faults() {
         faults::traffic_continues_while_all_daemons_hang,
         faults::records_forget_drained_killed_and_rebooted_tasks,
         churn::new_task_resolves_its_own_names_immediately,
-        churn::stack_can_be_deployed_and_removed_a_hundred_times,
+        churn::stack_can_be_deployed_and_removed_many_times,
         // These two scenarios must run last, because they do not undo their changes to the swarm.
         faults::large_transfers_work_with_a_small_mtu,
-        churn::ten_thousand_tasks_leak_no_address,
+        churn::thousands_of_tasks_leak_no_address,
     );
 }

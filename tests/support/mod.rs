@@ -17,6 +17,7 @@ pub(crate) mod swarm;
 
 use std::fmt::Debug;
 use std::io::{Seek, Write};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -65,6 +66,11 @@ pub(crate) fn can_run() -> bool {
         eprintln!("SKIP: this test makes containers and needs root");
     }
     root
+}
+
+/// Returns the number of rounds for a soak test: `long` in `tests/run --all`, and else a tenth.
+pub(crate) fn soak_rounds(long: usize) -> usize {
+    if std::env::var_os("SKEP_TEST_SOAK").is_some() { long } else { long.div_ceil(10) }
 }
 
 /// Repeats `condition` until it returns a value, and returns that value.
@@ -185,7 +191,9 @@ impl TestNetwork {
         }
         let dir = tempfile::tempdir().expect("make a directory for the machine");
         let memory = Some(disk::Disk::small(dir.path(), MEMORY_DISK_MEGABYTES));
-        let (hostname, binary) = (format!("m{number}"), PathBuf::from(SKEP));
+        let hostname = format!("m{number}");
+        // `tests/run --all` gives the release build to the daemons of the long tests.
+        let binary = std::env::var_os("SKEP_TEST_BINARY").unwrap_or(SKEP.into()).into();
         Machine { name, address, hostname, binary, options: Vec::new(), disk: None, memory, dir, daemon: None }
     }
 
@@ -346,6 +354,7 @@ impl Machine {
         wait_for("the daemon to answer", SOON, || {
             let ended = self.daemon.as_mut().and_then(|child| child.try_wait().ok().flatten());
             assert!(ended.is_none(), "the daemon ended: {}", self.log());
+            UnixStream::connect(self.run_dir().join("skep.sock")).ok()?;
             (self.skep(&["version"]).code == 0).then_some(())
         });
     }

@@ -159,6 +159,11 @@ pub(crate) fn stripped(strip: &str, program: impl AsRef<OsStr>) -> TempPath {
     copy
 }
 
+/// Returns the binary under test. `tests/run --all` gives the path of a release build.
+pub(crate) fn skep() -> TempPath {
+    stripped("strip", env::var_os("SKEP_TEST_BINARY").unwrap_or(env!("CARGO_BIN_EXE_skep").into()))
+}
+
 /// Builds the runtime's container tests if necessary, and returns the path of their binary. The
 /// build selects the whole workspace, because selecting one crate would change the Cargo features
 /// and recompile everything.

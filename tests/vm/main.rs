@@ -16,8 +16,6 @@ mod machine;
 mod modules;
 mod systemd;
 
-use std::path::Path;
-
 use files::VmFiles;
 use machine::{Guest, Transcript};
 
@@ -59,13 +57,13 @@ fn assert_all_passed(transcript: &Transcript) {
 #[test]
 fn limits_and_a_service_work_on_cgroup_v2() {
     let Some(files) = VmFiles::find() else { return };
-    let (containers, skep) = (files::container_tests(), Path::new(env!("CARGO_BIN_EXE_skep")));
+    let (containers, skep) = (files::container_tests(), files::skep());
     let (names, last) = ([&CGROUP_TESTS[..], &["pause", "usage"]].concat().join(" "), "published_port_serves_a_page");
     let script = format!(
         "for name in {names}; do SKEP_TEST_EMULATED=1 containers $name </dev/null 2>&1; done\n\
          last_test={last}\n{PRODUCT}"
     );
-    let programs = &[("containers", containers.as_path()), ("skep", skep)];
+    let programs = &[("containers", containers.as_path()), ("skep", &*skep)];
     let transcript = machine::run(&files, &Guest { name: "short", programs, script: &script, disk: None });
     assert_all_passed(&transcript);
     let results = transcript.results();
@@ -93,9 +91,9 @@ fn container_tests_pass_on_cgroup_v2() {
 #[ignore = "takes minutes; `tests/run --all` runs it"]
 fn product_tests_pass_on_cgroup_v2() {
     let Some(files) = VmFiles::find() else { return };
-    let skep = Path::new(env!("CARGO_BIN_EXE_skep"));
+    let skep = files::skep();
     let script = [PRODUCT, include_str!("guest/nested")].concat();
-    let guest = Guest { name: "product", programs: &[("skep", skep)], script: &script, disk: None };
+    let guest = Guest { name: "product", programs: &[("skep", &*skep)], script: &script, disk: None };
     assert_all_passed(&machine::run(&files, &guest));
 }
 
@@ -103,8 +101,8 @@ fn product_tests_pass_on_cgroup_v2() {
 #[ignore = "takes minutes; `tests/run --all` runs it"]
 fn networks_work_with_wireguard_and_without_ipvs() {
     let Some(files) = VmFiles::find() else { return };
-    let skep = Path::new(env!("CARGO_BIN_EXE_skep"));
-    let guest = Guest { name: "networks", programs: &[("skep", skep)], script: NETWORKS, disk: None };
+    let skep = files::skep();
+    let guest = Guest { name: "networks", programs: &[("skep", &*skep)], script: NETWORKS, disk: None };
     assert_all_passed(&machine::run(&files, &guest));
 }
 
@@ -113,7 +111,7 @@ fn networks_work_with_wireguard_and_without_ipvs() {
 fn networks_work_with_firewalld() {
     let Some(files) = VmFiles::find() else { return };
     let Some(disk) = files.disk("firewalld") else { return };
-    let (skep, script) = (Path::new(env!("CARGO_BIN_EXE_skep")), [NETWORKS, include_str!("guest/firewalld")].concat());
-    let guest = Guest { name: "firewalld", programs: &[("skep", skep)], script: &script, disk: Some(&disk) };
+    let (skep, script) = (files::skep(), [NETWORKS, include_str!("guest/firewalld")].concat());
+    let guest = Guest { name: "firewalld", programs: &[("skep", &*skep)], script: &script, disk: Some(&disk) };
     assert_all_passed(&machine::run(&files, &guest));
 }

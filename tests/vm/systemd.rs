@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::assert_all_passed;
-use crate::files::{VmFiles, in_repository, output_of, stripped};
+use crate::files::{self, VmFiles, in_repository, output_of, stripped};
 use crate::machine::{self, Guest};
 
 #[test]
@@ -15,7 +15,7 @@ fn packages_work_under_systemd() {
     let Some(files) = VmFiles::find() else { return };
     let Some(disk) = files.disk("systemd") else { return };
     let release = stripped("strip", output_of(in_repository("tests/upgrade/build-release").arg("d8809833")));
-    let (skep, dir) = (stripped("strip", env!("CARGO_BIN_EXE_skep")), tempfile::tempdir().expect("make a directory"));
+    let (skep, dir) = (files::skep(), tempfile::tempdir().expect("make a directory"));
     let mut package = in_repository("deploy/package");
     // The emulator would need minutes for the default compression.
     package.env("DPKG_DEB_COMPRESSOR_TYPE", "zstd").env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
@@ -50,7 +50,7 @@ fn packages_work_under_systemd() {
 fn machine_is_added_through_ssh_and_upgraded() {
     let Some(files) = VmFiles::find() else { return };
     let Some(disk) = files.disk("systemd") else { return };
-    let skep = stripped("strip", env!("CARGO_BIN_EXE_skep"));
+    let skep = files::skep();
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm/guest");
     let read = |name| fs::read_to_string(scripts.join(name)).expect("read a script");
     let tests = tempfile::NamedTempFile::new().expect("make a file");

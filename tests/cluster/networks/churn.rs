@@ -15,7 +15,7 @@ use skep_proto::model::TaskId;
 
 use super::lab::{ALL, Lab, check_service, of_service};
 use super::probe::eventually;
-use crate::support::{Machine, SKEP};
+use crate::support::{Machine, SKEP, soak_rounds};
 
 /// Number of tasks that fill a /24 subnet. The service's virtual address takes one more address.
 const FULL: usize = 252;
@@ -31,7 +31,7 @@ pub(super) fn new_task_resolves_its_own_names_immediately(lab: &mut Lab) {
 
 /// A script deploys and removes a stack without waiting. In other orchestrators, a deploy fails
 /// because the old network still exists, or a service name resolves to the wrong service.
-pub(super) fn stack_can_be_deployed_and_removed_a_hundred_times(lab: &mut Lab) {
+pub(super) fn stack_can_be_deployed_and_removed_many_times(lab: &mut Lab) {
     let common = format!(
         "image: box, command: [/skep, hello], volumes: ['{SKEP}:/skep:ro'], networks: [shop], \
          deploy: {{replicas: 2, update_config: {{monitor: 1ms}}}}"
@@ -49,7 +49,7 @@ pub(super) fn stack_can_be_deployed_and_removed_a_hundred_times(lab: &mut Lab) {
     let interfaces = || Vec::from_iter(lab.swarm.machines.iter().map(count_interfaces));
     lab.wait_until_current(ALL);
     let before = interfaces();
-    for _ in 0..100 {
+    for _ in 0..soak_rounds(100) {
         deploy("--detach");
         lab.skep("stack rm --detach shop");
     }
@@ -76,11 +76,11 @@ fn count_interfaces(machine: &Machine) -> usize {
     String::from_utf8_lossy(&machine.run(&["ip", "-o", "link"]).stdout).lines().count()
 }
 
-/// Runs ten thousand tasks in one /24 subnet, in batches. In other orchestrators, some addresses
+/// Runs up to ten thousand tasks in one /24 subnet, in batches. In other orchestrators, some addresses
 /// are never released. Each batch needs every address, so a single leak fails the test.
 ///
 /// The tasks run on two extra nodes with real agents and simulated containers.
-pub(super) fn ten_thousand_tasks_leak_no_address(lab: &mut Lab) {
+pub(super) fn thousands_of_tasks_leak_no_address(lab: &mut Lab) {
     let runtime =
         lab.outside(|| Ok(tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?));
     let runtime = runtime.unwrap();
@@ -108,7 +108,7 @@ pub(super) fn ten_thousand_tasks_leak_no_address(lab: &mut Lab) {
          --restart-delay 1ms --restart-max-delay 0 --update-parallelism 0"
     );
     let mut count = 0;
-    while count < 10_000 {
+    while count < soak_rounds(10_000) {
         lab.create(&options, "true");
         wait_for_generation("the tasks of a new service");
         for (_, executor) in &nodes {
