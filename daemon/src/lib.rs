@@ -56,6 +56,8 @@ mod task_sockets;
 mod telemetry;
 mod threads;
 
+#[doc(hidden)]
+pub use grpc::edge_report::edge_part_name;
 pub use skep_image::registry::use_builtin_name_lookup;
 pub use sys::Allocator;
 

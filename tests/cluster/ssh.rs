@@ -62,6 +62,20 @@ fn tcp_port_that_a_firewall_rejects_in_one_direction_fails_the_command() {
 }
 
 #[test]
+fn new_node_whose_firewall_blocks_the_other_edges_fails_the_command() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(2);
+    site.operator.sh("skep node add --install-only 10.99.0.11").ok();
+    site.servers[0].sh(&format!("skep {INIT}; skep service create -d --replicas 0 --http a.test:80 skep/hello")).ok();
+    let rules = "type filter hook input priority 0; tcp dport 2374 reject with tcp reset;";
+    site.servers[1].sh(&format!("nft 'table ip wall {{ chain input {{ {rules} }}; }}'")).ok();
+    let refusal = site.operator.sh("skep -H ssh://10.99.0.11 node add 10.99.0.12").refused(1);
+    assert_has(&refusal, &["the edge of the node 10.99.0.12", "2374"]);
+}
+
+#[test]
 fn failed_check_leaves_all_machines_untouched() {
     if !can_run() {
         return;

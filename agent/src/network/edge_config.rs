@@ -67,6 +67,12 @@ impl NetworkView {
         let others = numbers.map(|number| (u32::from(number), (address(number), self.is_up(number.into()))));
         EdgePeers { own: Some(address(local.number)), others: others.collect() }
     }
+
+    /// Returns the machine's address for each other edge.
+    pub(super) fn edge_machines(&self) -> BTreeMap<SocketAddr, String> {
+        let others = self.edge_peers().others.into_iter();
+        others.filter_map(|(number, (edge, _))| Some((edge, self.peers.get(&number)?.address.clone()))).collect()
+    }
 }
 
 fn ports_text<'a>(ports: impl IntoIterator<Item = &'a u16>) -> String {

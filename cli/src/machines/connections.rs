@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
+use skep_daemon::edge_part_name;
 use skep_proto::pb;
 use tokio::time::Instant;
 use tonic::Code;
@@ -87,10 +88,22 @@ async fn data_path_faults(
     let mut report = nodes::examine(swarm, id).await?;
     let is_at = |address: &str, is_up: bool| nodes.iter().any(|node| node.ip == address && node.is_up == is_up);
     report.paths.retain(|path| is_at(&path.address, true) || !is_at(&path.address, false));
-    let found = faults(&report);
+    let mut found = faults(&report);
+    if found.is_empty() {
+        found.extend(fault_of_own_edge(swarm, id, nodes).await?);
+    }
     let is_final = if found.is_empty() { !report.paths.is_empty() } else { Instant::now() > settled };
     ensure!(is_final, "test the connections: the node reaches no other one; see `skep network doctor --all`");
     Ok(found)
+}
+
+/// Returns why the edge of another node cannot pass requests to this one. Without a route, no edge runs.
+async fn fault_of_own_edge(swarm: &Daemon, id: &[u8], nodes: &[KnownNode]) -> anyhow::Result<Option<String>> {
+    let name = nodes.iter().find(|node| node.id == id).map(|node| edge_part_name(&node.data_path_ip));
+    let peers = nodes.iter().rev().filter(|node| node.is_up && node.id != id).take(PEERS_MAX);
+    let reports = try_join_all(peers.map(|node| nodes::examine(swarm, &node.id))).await?;
+    let own = reports.into_iter().flat_map(|report| report.parts).filter(|part| name.as_ref() == Some(&part.name));
+    Ok(own.map(|part| part.problem).find(|problem| !problem.is_empty()))
 }
 
 /// Tests the TCP ports between a node and all others, in both directions. Adds the faults to `found`,

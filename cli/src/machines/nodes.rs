@@ -24,6 +24,8 @@ pub(super) struct KnownNode {
     pub id: Vec<u8>,
     pub name: String,
     pub ip: String,
+    /// The address for the traffic of containers.
+    pub data_path_ip: String,
     pub ssh: Option<String>,
     /// The address for joins, if the node is a manager.
     pub manager: Option<String>,
@@ -38,9 +40,11 @@ impl From<pb::NodeEntry> for KnownNode {
         let status = node.status.unwrap_or_default();
         let spec = node.spec.unwrap_or_default();
         let has_role = spec.role() != pb::NodeRole::Manager || (node.manager.is_some() && entry.reachable);
+        let pb::NodeDescription { hostname, data_path_address, .. } = node.description.unwrap_or_default();
         Self {
             id: node.meta.unwrap_or_default().id,
-            name: node.description.unwrap_or_default().hostname,
+            name: hostname,
+            data_path_ip: if data_path_address.is_empty() { status.address.clone() } else { data_path_address },
             is_up: status.state() == pb::NodeState::Ready && has_role,
             ip: status.address,
             ssh: spec.labels.get(SSH_LABEL).cloned(),

@@ -55,7 +55,7 @@ unpack() {
   esac
   [ "$1" = binary ] || sum=$(digest binary)
   chmod 755 binary
-  version=$(./binary --version) || fail "it does not run there; use a static binary of Skep, as deploy/build makes it"
+  version=$(./binary --version) || fail "it does not run there; check that the file is whole, and a static binary of Skep, as deploy/build makes it"
   [ "${version%% *}" = skep ] || fail "it is another program than Skep"
   echo "${version#skep } $sum"
 }

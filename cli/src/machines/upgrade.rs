@@ -98,9 +98,11 @@ impl SwarmUpgrade<'_> {
             let host = parse_machine(word)?;
             return Ok(UpgradeTarget { name: host.name().to_owned(), host: DaemonHost::Ssh(host), id: None });
         }
-        let found: Vec<_> = self.nodes.iter().filter(|node| node.name == word || id_text(&node.id) == word).collect();
+        let is_meant = |node: &&KnownNode| node.name == word || node.ip == word || id_text(&node.id) == word;
+        let found: Vec<_> = self.nodes.iter().filter(is_meant).collect();
         match found.as_slice() {
             [node] => self.target_of(node),
+            [] => bail!("find the node {word:?}: see `skep node ls`; a file needs --binary or --package"),
             _ => {
                 bail!("find the node {word:?}: {} nodes have this name; give its id or its ssh:// address", found.len())
             }

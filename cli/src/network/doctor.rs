@@ -96,10 +96,10 @@ fn summary(reports: &[NodeReport], now: Moment) -> (String, Vec<Value>, Vec<Stri
     (pages.join("\n"), objects, all_faults)
 }
 
-/// Returns one sentence for each fault.
+/// Returns one sentence for each fault. The paths come first, because other faults follow from them.
 pub(crate) fn faults(report: &pb::NetworkReport) -> Vec<String> {
     let parts = report.parts.iter().filter(|part| !part.problem.is_empty()).map(|part| part.problem.clone());
-    parts.chain(report.paths.iter().filter_map(path_fault)).collect()
+    report.paths.iter().filter_map(path_fault).chain(parts).collect()
 }
 
 fn path_fault(path: &pb::NetworkPath) -> Option<String> {
@@ -107,7 +107,8 @@ fn path_fault(path: &pb::NetworkPath) -> Option<String> {
     match *passed_size {
         0 => Some(format!(
             "failed to reach the node {address}: it does not answer on {port}/udp; check that it runs, and that the \
-             firewalls of both nodes and between them allow this port"
+             firewalls of both nodes and between them allow this port, and ICMP on the interface {}",
+            if path.is_encrypted { "skep0-wg" } else { "skep0-in" }
         )),
         passed if passed < *wanted_size => Some(format!(
             "failed to send large packets to the node {address}: only {passed} of {wanted_size} bytes pass; lower the \

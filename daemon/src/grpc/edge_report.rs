@@ -26,7 +26,9 @@ pub(super) async fn examine(networks: &NodeNetworks) -> Vec<pb::NetworkPart> {
         return vec![part("edge".to_owned(), Some(format!("failed to run the edge: {}", fault.message)))];
     }
     let firewall = tokio::task::spawn_blocking(FirewallRules::read);
-    let peers = join_all(config.peers.iter().copied().take(PEERS_MAX).map(examine_peer)).await;
+    let machines = networks.edge_machines();
+    let known = config.peers.iter().filter_map(|edge| machines.get_key_value(edge));
+    let peers = join_all(known.take(PEERS_MAX).map(|(edge, machine)| examine_peer(*edge, machine))).await;
     let firewall = firewall.await.unwrap_or_default();
     let mut parts = Vec::new();
     for (role, address) in &config.listen {
@@ -44,16 +46,20 @@ pub(super) async fn examine(networks: &NodeNetworks) -> Vec<pb::NetworkPart> {
     [parts, peers].concat()
 }
 
-async fn examine_peer(address: SocketAddr) -> pb::NetworkPart {
-    let problem = connect(address).await.err().map(|error| {
+/// Returns the name of the part that says whether the edge of the node with this address answers.
+#[must_use]
+pub fn edge_part_name(machine: &str) -> String {
+    format!("edge of {machine}")
+}
+
+async fn examine_peer(edge: SocketAddr, machine: &str) -> pb::NetworkPart {
+    let problem = connect(edge).await.err().map(|error| {
         format!(
-            "failed to reach the edge of the node whose device skep0-in has the address {}: {error}; let its firewall accept \
-             the port, as with `{}`",
-            address.ip(),
+            "failed to reach the edge of the node {machine}: {error}; let its firewall accept the port, as with `{}`",
             peer_rule()
         )
     });
-    part(format!("edge at {address}"), problem)
+    part(edge_part_name(machine), problem)
 }
 
 async fn connect(address: SocketAddr) -> io::Result<()> {

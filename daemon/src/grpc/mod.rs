@@ -9,7 +9,7 @@
 pub(crate) mod authority;
 pub(crate) mod connection;
 pub(crate) mod container;
-mod edge_report;
+pub(crate) mod edge_report;
 pub(crate) mod image;
 pub(crate) mod local;
 pub(crate) mod network;

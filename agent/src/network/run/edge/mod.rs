@@ -14,6 +14,7 @@ mod supervisor;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -69,6 +70,13 @@ impl NodeNetworks {
     #[must_use]
     pub fn edge_config(&self) -> Option<Arc<EdgeConfig>> {
         self.0.edge.state.lock().config.clone()
+    }
+
+    /// Returns the machine's address for each other edge. Users know only this address.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn edge_machines(&self) -> BTreeMap<SocketAddr, String> {
+        self.0.wanted.lock().view.edge_machines()
     }
 
     /// Returns the reasons why routes do not work on this node.
