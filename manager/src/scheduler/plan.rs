@@ -12,7 +12,9 @@ use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
-use super::volumes::{by_ties, has_other_writer, node_with_kept_data, report_deadline, waits_for_removed_service};
+use super::volumes::{
+    by_ties, has_other_writer, node_with_kept_data, report_deadline, waits_for_other_replica, waits_for_removed_service,
+};
 use crate::store::{Change, DataView, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
@@ -102,6 +104,7 @@ struct PassBuilder<'a> {
 const REMOVED_NODE: &str = "no suitable node (the only possible node was removed)";
 const BUSY_VOLUMES: &str = "waits for a task of the removed service to release the volumes";
 const OTHER_WRITER: &str = "waits for the previous task of its slot to release the volumes";
+const OTHER_REPLICA: &str = "waits for another replica to stop and release the volumes";
 const NO_REPORTS: &str = "waits for the nodes to report which of them has its host paths";
 const PARTNER_FIRST: &str = "waits for the node of a service with the same data";
 const VOLUME_MOVES: &str = "waits for the move of its volumes; see `skep volume ls --cluster`";
@@ -271,6 +274,9 @@ impl<'a> PassBuilder<'a> {
         }
         if self.decided.contains(&service.id) {
             return Some(PARTNER_FIRST);
+        }
+        if waits_for_other_replica(self.state, service, task, need.data.only_node()) {
+            return Some(OTHER_REPLICA);
         }
         if busy.is_empty() {
             return None;

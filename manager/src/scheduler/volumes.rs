@@ -77,6 +77,21 @@ pub(super) fn waits_for_removed_service(
         && !state.tasks_of(service.id).any(Task::holds_resources)
 }
 
+/// Returns whether a task must wait, because another replica stops and may still write the same data.
+/// This concerns services whose tasks never share a node, since a stopping task counts for no limit.
+/// `only` has the same meaning as in [`waits_for_removed_service`].
+pub(super) fn waits_for_other_replica(state: &State, service: &Service, task: &Task, only: Option<NodeId>) -> bool {
+    let runs_alone = service.spec.mode.is_single() || service.spec.task.placement.max_replicas_per_node == Some(1);
+    let writes = || DataView::of(state, service, service.current()).common_mounts().any(|(mount, _)| mount.is_written);
+    let matters =
+        |node: NodeId| only.is_none_or(|only| only == node) && state.node(node).is_some_and(|it| it.has_contact());
+    let stops = |other: &Task| other.slot != task.slot && other.holds_resources() && !other.is_live();
+    runs_alone
+        && !service.spec.mode.is_global()
+        && writes()
+        && state.tasks_of(service.id).any(|other| stops(other) && other.node.is_some_and(matters))
+}
+
 /// Returns the time until which a task waits for reports on its host paths, or `None` if no report is
 /// missing.
 pub(super) fn report_deadline(state: &State, service: &Service, task: &Task) -> Option<Moment> {

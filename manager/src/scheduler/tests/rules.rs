@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use skep_proto::model::{
-    Affinity, DesiredState, GenericResource, MinAvailable, Mode, MoveStatus, PublishMode, ServiceId, ServiceName,
-    ServiceSpec, Slot, Task, TaskState,
+    Affinity, DesiredState, GenericResource, MinAvailable, Mode, Mount, MountKind, MoveStatus, PublishMode, ServiceId,
+    ServiceName, ServiceSpec, Slot, Task, TaskState,
 };
 
 use super::super::preempt::SEARCHED_TASKS_MAX;
@@ -50,6 +50,28 @@ fn sized(cpus: u64, priority: u32) -> impl FnOnce(&mut ServiceSpec) {
 
 fn related(service: &str, is_anti: bool, is_soft: bool) -> impl FnOnce(&mut ServiceSpec) {
     move |spec| spec.task.placement.affinities = vec![Affinity { service: service.to_owned(), is_anti, is_soft }]
+}
+
+#[test]
+fn task_that_must_run_alone_waits_until_another_replica_has_released_the_volume() {
+    let mut world = cluster(1);
+    let db = world.add_on(1, "db", 1, |spec| {
+        spec.mode = Mode::Replicated { replicas: 2 };
+        spec.task.placement.max_replicas_per_node = Some(1);
+        spec.task.container.mounts = vec![Mount {
+            kind: MountKind::Volume(Default::default()),
+            source: "data".to_owned(),
+            target: "/data".to_owned(),
+            read_only: false,
+            subpath: String::new(),
+        }];
+    });
+    let first = world.running(db)[0].id;
+    world.add_tasks(db, 1);
+    world.set_desired(first, DesiredState::Remove);
+    assert!(world.schedule().placed.is_empty());
+    world.report(first, TaskState::Shutdown);
+    assert_eq!(world.schedule().placed.len(), 1);
 }
 
 /// Docker Swarm ranks nodes by task count, ignoring CPU and memory.
