@@ -92,6 +92,8 @@ impl Site {
         };
         let cause = match release {
             Release::FailingMigration => Some("notes_migrate"),
+            // If both workers fail at once, gunicorn buries the module's name under a traceback of its own.
+            Release::Crash if result.err.contains("HaltServer") => Some("Worker failed to boot"),
             Release::Crash => Some("missing_module"),
             Release::NeverHealthy => Some("unhealthy"),
             _ => None,
