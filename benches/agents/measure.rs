@@ -156,6 +156,7 @@ impl Bench {
         leader.shutdown().await;
         while !self.manager.leads() {
             ensure!(begun.elapsed() < PROGRESS_TIME_MAX, "wait for a new leader");
+            // Either follower can win, and neither announces it. So the loop asks them in turn.
             std::mem::swap(&mut self.manager, &mut third);
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
