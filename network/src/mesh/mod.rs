@@ -80,6 +80,7 @@
 mod answer_filter;
 mod balancers;
 mod claims;
+mod datagrams;
 mod device;
 pub(crate) mod entry;
 mod error;

@@ -20,6 +20,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
 use skep_common::delay::DoublingDelay;
 
+use super::datagrams::{self, DatagramBatch};
 use super::model::{TunnelPeer, tunnel_address, tunnel_peer};
 use super::sys;
 
@@ -39,8 +40,7 @@ const PACKET_MAX: usize = 1 << 16;
 /// Maximum number of bytes that encryption adds to a packet: header, tag and padding.
 const OVERHEAD_MAX: usize = 256;
 
-/// Maximum number of packets that the thread forwards in one direction before it switches to the
-/// other.
+/// After this many packets in one direction, the thread switches to the other.
 const BURST: usize = 64;
 
 /// Size of each buffer of the UDP socket. A full buffer drops packets.
@@ -109,6 +109,7 @@ impl UserTunnel {
     pub(super) fn start(name: &str, key: &StaticSecret, listen: SocketAddr) -> io::Result<Self> {
         let udp = UdpSocket::bind(listen)?;
         udp.set_nonblocking(true)?;
+        datagrams::allow_batches(&udp);
         set_socket_recv_buffer_size_force(&udp, SOCKET_BYTES)?;
         set_socket_send_buffer_size_force(&udp, SOCKET_BYTES)?;
         let (by_number, by_address, sessions) = Default::default();
@@ -169,6 +170,7 @@ impl TunnelInner {
     fn run(&self) {
         let (mut input, mut output) = (vec![0; PACKET_MAX], vec![0; PACKET_MAX + OVERHEAD_MAX]);
         let timeout = Timespec::try_from(TICK).unwrap_or_default();
+        let mut batch = DatagramBatch::new(&self.udp);
         let mut ticked = Instant::now();
         while !self.is_stopped.load(Ordering::Relaxed) {
             let mut fds = [PollFd::new(&self.tun, PollFlags::IN), PollFd::new(&self.udp, PollFlags::IN)];
@@ -191,11 +193,14 @@ impl TunnelInner {
             }
             for _ in 0..BURST {
                 let Ok(count) = rustix::io::read(&self.tun, &mut input[..]) else { break };
-                self.encrypt(&mut peers, &input[..count], &mut output);
+                self.encrypt(&mut peers, &input[..count], &mut output, &mut batch);
             }
-            for _ in 0..BURST {
-                let Ok((count, sender)) = self.udp.recv_from(&mut input) else { break };
-                self.decrypt(&mut peers, (&input[..count], sender.ip().to_canonical()), &mut output);
+            batch.flush();
+            let mut count = 0;
+            while count < BURST {
+                let Some((received, sender)) = datagrams::receive(&self.udp, &mut input) else { break };
+                count += received.len().max(1);
+                received.for_each(|datagram| self.decrypt(&mut peers, (datagram, sender), &mut output));
             }
         }
     }
@@ -209,12 +214,13 @@ impl TunnelInner {
         true
     }
 
-    fn encrypt(&self, peers: &mut PeerTable, packet: &[u8], output: &mut [u8]) {
+    fn encrypt(&self, peers: &mut PeerTable, packet: &[u8], output: &mut [u8], batch: &mut DatagramBatch<'_>) {
         let Some(session) = Tunn::dst_address(packet).and_then(tunnel_peer).and_then(|number| peers.session(number))
         else {
             return;
         };
-        if self.send(session.protocol.encapsulate(packet, output), session.endpoint) {
+        if let TunnResult::WriteToNetwork(datagram) = session.protocol.encapsulate(packet, output) {
+            batch.push(datagram, session.endpoint);
             session.backoff.0.get_or_insert_with(|| (Instant::now(), HANDSHAKE_RETRY.first));
         } else {
             self.start_handshake(session, output);
