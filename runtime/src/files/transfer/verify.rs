@@ -6,6 +6,7 @@ use std::io::{self, BufReader};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use std::thread;
 
 use rustix::fs::{AtFlags, FileType, OFlags, statat, syncfs};
 use skep_common::disk::remove_tree;
@@ -43,14 +44,25 @@ impl ReceivedTree {
         // The sync reports only the write errors that occur after the descriptor was opened, or that
         // no program has seen yet.
         let dir = File::open(&self.root).map_err(|error| path_error("open", &self.root, error))?;
+        let sync = || syncfs(&dir).map_err(|error| path_error("sync", &self.root, error));
+        // The disk writes during the comparison, so the last sync has little to do. Only one of the
+        // two syncs reports a write error.
+        thread::scope(|scope| {
+            let syncing = thread::Builder::new().spawn_scoped(scope, sync);
+            let syncing = syncing.map_err(|error| path_error("sync", &self.root, error))?;
+            self.compare(meter)?;
+            syncing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })?;
+        remove_tree(&self.links).map_err(|error| path_error("remove", &self.links, error))?;
+        sync()
+    }
+
+    fn compare(&self, meter: &TransferMeter) -> Result<(), FilesError> {
         let list = File::open(self.links.join(LIST)).map_err(|error| path_error("open", &self.links, error))?;
         let mut nowhere = io::sink();
         let copy = TreeReader::new(&mut nowhere, meter, LINKED_FILES_MAX);
         let mut comparison = TreeComparison { list: BufReader::new(list), copy };
-        comparison.root(&self).map_err(|error| tree_error("verify", &comparison.copy.path, error))?;
-        drop(comparison);
-        remove_tree(&self.links).map_err(|error| path_error("remove", &self.links, error))?;
-        syncfs(&dir).map_err(|error| path_error("sync", &self.root, error))
+        comparison.root(self).map_err(|error| tree_error("verify", &comparison.copy.path, error))
     }
 }
 
