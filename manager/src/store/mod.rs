@@ -123,6 +123,7 @@ pub(crate) use run::edges::{EdgeReports, RouteTable};
 pub(crate) use run::one_offs::OneOff;
 #[cfg(any(test, feature = "testing"))]
 pub use run::testing;
+pub(crate) use run::turns::UpdateTurn;
 pub(crate) use run::update_pause;
 pub use run::{
     ChangedTasks, EpochClaim, OutdatedRoot, Proposal, SnapshotReader, SnapshotReplaced, Store, Subscription,

@@ -13,6 +13,7 @@ mod snapshot;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod trust_mismatch;
+pub(super) mod turns;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,6 +101,7 @@ struct Inner {
     trust_mismatch: Mutex<BTreeMap<u64, OutdatedRoot>>,
     subscribers: Arc<Subscribers>,
     edges: edges::EdgeBoard,
+    turns: turns::TurnQueue,
     change_log: watch::Sender<ChangeLog>,
     services: Arc<WatchRegistry<ServiceId>>,
     nodes: Arc<WatchRegistry<NodeId>>,
@@ -137,6 +139,7 @@ impl Store {
             trust_mismatch: Mutex::default(),
             subscribers: Arc::default(),
             edges: edges::EdgeBoard::default(),
+            turns: turns::TurnQueue::default(),
             change_log: watch::Sender::default(),
             services: Arc::default(),
             nodes: Arc::default(),

@@ -24,7 +24,7 @@ use super::super::session_queue::{SessionAction, SessionQueue, with_timestamps};
 use super::super::settings::SessionSettings;
 use super::{AgentStream, Dispatcher, Outgoing, TermChannels, with_epoch_proof, with_removal_proof};
 use crate::limits::REFUSAL_PRICE;
-use crate::store::{ChangedTasks, Watch};
+use crate::store::{ChangedTasks, UpdateTurn, Watch};
 use crate::sys::{self, Clock};
 
 /// Timeout for sending the session's final message.
@@ -68,6 +68,7 @@ pub(super) struct OpenSession {
     inbound: Streaming<pb::AgentMessage>,
     out: Outgoing,
     watch: Watch,
+    turn: UpdateTurn,
     // Use a `WatchStream` because, unlike a future, it stays subscribed between events. This avoids
     // resubscribing to these channels after every heartbeat.
     commits: WatchStream<u64>,
@@ -105,6 +106,7 @@ impl OpenSession {
             was_over_allowance: false,
             node: stream.node,
             watch,
+            turn: store.update_turn(),
             commits: WatchStream::from_changes(handle.commits()),
             confirmations: WatchStream::from_changes(handle.confirmations()),
             settings: WatchStream::from_changes(channels.settings.clone()),
@@ -165,7 +167,13 @@ impl OpenSession {
                 self.handle.record_message(self.dispatcher.clock.now());
                 Some(message.ok().flatten().ok_or(SessionEnd::Lost)?)
             }
-            () = self.watch.changed(), if idle => {
+            () = self.watch.changed(), if idle && !self.turn.is_requested() => {
+                self.turn.request();
+                None
+            }
+            () = self.turn.take(), if idle => {
+                // This update also has the changes that arrived during the wait.
+                self.watch.take();
                 refresh(&mut self.queue, &self.dispatcher, self.node, &self.watch.changed_tasks());
                 None
             }
@@ -179,7 +187,7 @@ impl OpenSession {
             }
             Some(settings) = self.settings.next(), if idle => {
                 self.queue.apply_settings(&settings);
-                refresh(&mut self.queue, &self.dispatcher, self.node, &ChangedTasks::Unknown);
+                self.turn.request();
                 None
             }
         };

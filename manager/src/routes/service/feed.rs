@@ -18,7 +18,7 @@ use super::{OpenQuestion, RouteService};
 use crate::api::ApiError;
 use crate::caller::Caller;
 use crate::limits::{EDGE_FAULT_BYTES_MAX, EDGE_FAULTS_MAX};
-use crate::store::{ProposeError, RouteTable};
+use crate::store::{ProposeError, RouteTable, UpdateTurn};
 
 /// Once a page has this size, further items go into the next one.
 const PAGE_BYTES: usize = 256 << 10;
@@ -68,6 +68,7 @@ struct EdgeFeed {
     node: NodeId,
     replies: Streaming<pb::EdgeReply>,
     tables: watch::Receiver<Option<Arc<RouteTable>>>,
+    turn: UpdateTurn,
     sent: Arc<RouteTable>,
     pages: VecDeque<pb::EdgeOrder>,
     questions: mpsc::Receiver<OpenQuestion>,
@@ -81,7 +82,11 @@ impl EdgeFeed {
     async fn next(&mut self) -> Option<pb::EdgeOrder> {
         while self.pages.is_empty() {
             tokio::select! {
-                changed = self.tables.changed() => changed.ok().and_then(|()| self.take_table())?,
+                changed = self.tables.changed(), if !self.turn.is_requested() => {
+                    changed.ok()?;
+                    self.turn.request();
+                }
+                () = self.turn.take() => self.take_table()?,
                 question = self.questions.recv() => self.ask(question?),
                 reply = self.replies.message() => self.receive(reply.ok()??),
             }
@@ -154,6 +159,7 @@ impl EdgeAgent for RouteService {
             node,
             replies: request.into_inner(),
             tables,
+            turn: self.store.update_turn(),
             sent: Arc::default(),
             pages: VecDeque::new(),
             questions,
