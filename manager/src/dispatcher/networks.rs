@@ -14,8 +14,7 @@ use prost::Message;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::template::{Piece, Placeholder, pieces};
 use skep_proto::model::{
-    DesiredState, NetworkAddress, NetworkContent, NodeId, NodeState, ObjectId, ObjectKind, Service, ServiceId, Slot,
-    Task, TaskId,
+    DesiredState, NetworkAddress, NetworkContent, NodeId, ObjectId, ObjectKind, Service, ServiceId, Slot, Task, TaskId,
 };
 use skep_proto::pb;
 use skep_proto::pb::network_change::Change;
@@ -107,7 +106,7 @@ impl SentNetworks {
             Some(changed) => changes.extend(changed),
             None => {
                 changes.extend((old_scope != PeerScope::None).then_some(Change::AllPeers(pb::AllPeers {})));
-                changes.extend(all_facts(state, scope, &networks));
+                add_all_facts(state, scope, &networks, &mut changes);
             }
         }
         changes.extend(self.networks.difference(&networks).map(|id| Change::NetworkLeft(id.to_bytes())));
@@ -119,8 +118,8 @@ impl SentNetworks {
     }
 }
 
-/// Returns all peers and ingress ports that a node on `networks` needs.
-fn all_facts(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>) -> Vec<Change> {
+/// Adds all peers and ingress ports that a node on `networks` needs.
+fn add_all_facts(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>, changes: &mut Vec<Change>) {
     let index = state.networks();
     let keys: BTreeSet<SharedSetting> = match scope {
         PeerScope::All | PeerScope::SharedAndKeys => index.facts().collect(),
@@ -129,10 +128,11 @@ fn all_facts(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>) -> 
             nodes.filter_map(|node| index.number(node)).map(SharedSetting::Peer).collect()
         }
     };
-    keys.into_iter().filter_map(|key| scoped_fact(state, scope, networks, key)).collect()
+    changes.reserve(keys.len());
+    changes.extend(keys.into_iter().filter_map(|key| scoped_fact(state, scope, networks, key)));
 }
 
-/// Returns the changes to [`all_facts`] since the journal position `seen`. Returns `None` if the
+/// Returns the changes to [`add_all_facts`] since the journal position `seen`. Returns `None` if the
 /// journals cannot provide these changes.
 fn changed_facts(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>, seen: u64) -> Option<Vec<Change>> {
     let index = state.networks();
@@ -153,7 +153,7 @@ fn scoped_fact(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>, k
         (PeerScope::All, _) => Some(fact(state, key)),
         (_, SharedSetting::Peer(number)) if is_shared(number) => Some(fact(state, key)),
         (PeerScope::SharedAndKeys, SharedSetting::Peer(number)) => {
-            Some(Change::Peer(pb::NetworkPeer { key_only: true, ..peer(state, number) }))
+            Some(Change::Peer(pb::NetworkPeer { key_only: true, ..index.described_peer(number) }))
         }
         // A peer without an address tells the agent to forget this peer.
         (_, SharedSetting::Peer(number)) => {
@@ -199,7 +199,7 @@ fn data_path(state: &State, node: NodeId) -> Option<pb::DataPath> {
 
 fn fact(state: &State, key: SharedSetting) -> Change {
     match key {
-        SharedSetting::Peer(number) => Change::Peer(peer(state, number)),
+        SharedSetting::Peer(number) => Change::Peer(state.networks().described_peer(number)),
         SharedSetting::Ports(id) => {
             let ports = state.service(id).map(|service| service.ingress_ports()).unwrap_or_default();
             let ports = ports.iter().map(Into::into).collect();
@@ -210,19 +210,6 @@ fn fact(state: &State, key: SharedSetting) -> Change {
             let tasks = state.networks().ready_tasks(id, number);
             Change::Target(pb::IngressTarget { service_id: id.to_bytes(), peer: number.into(), tasks })
         }
-    }
-}
-
-fn peer(state: &State, number: u16) -> pb::NetworkPeer {
-    let node = state.networks().peer(number).and_then(|id| state.node(id));
-    let ipv6 = node.iter().flat_map(|node| &node.description.ipv6_addresses);
-    pb::NetworkPeer {
-        ipv6_addresses: ipv6.map(ToString::to_string).collect(),
-        number: number.into(),
-        address: node.and_then(|node| node.data_path_address()).map(|it| it.to_string()).unwrap_or_default(),
-        down: node.is_some_and(|node| node.status.state == NodeState::Down),
-        public_key: node.and_then(|node| node.description.data_path_key).map(Vec::from).unwrap_or_default(),
-        key_only: false,
     }
 }
 
@@ -308,19 +295,26 @@ fn texts(addresses: &[NetworkAddress], network: ObjectId) -> Vec<String> {
     addresses.iter().filter(|it| it.network == network).map(|it| it.address.addr().to_string()).collect()
 }
 
+/// Splits the changes from the end, so that the first page needs no copy. Usually it is the only one.
 fn paged(changes: Vec<Change>, complete: bool) -> Vec<pb::NetworkUpdate> {
-    let (mut pages, mut bytes) = (Vec::new(), 0);
-    let mut open = pb::NetworkUpdate { complete, ..Default::default() };
-    for change in changes {
+    let mut changes: Vec<_> = changes.into_iter().map(|change| pb::NetworkChange { change: Some(change) }).collect();
+    let mut pages = Vec::new();
+    let mut bytes = 0;
+    for start in (1..changes.len()).rev() {
+        bytes += changes[start].encoded_len();
         if bytes >= PAGE_BYTES {
-            pages.push(pb::NetworkUpdate { more: true, ..std::mem::take(&mut open) });
+            pages.push(pb::NetworkUpdate {
+                complete: false,
+                more: !pages.is_empty(),
+                changes: changes.split_off(start),
+            });
             bytes = 0;
         }
-        let change = pb::NetworkChange { change: Some(change) };
-        bytes += change.encoded_len();
-        open.changes.push(change);
     }
-    pages.extend((open.complete || !open.changes.is_empty()).then_some(open));
+    if complete || !changes.is_empty() {
+        pages.push(pb::NetworkUpdate { complete, more: !pages.is_empty(), changes });
+    }
+    pages.reverse();
     pages
 }
 

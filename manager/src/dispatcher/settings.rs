@@ -45,9 +45,9 @@ pub struct SessionSettings {
 
 /// Reads the session settings and the number of nodes from the cluster state.
 pub(super) fn read_settings(state: &State) -> (SessionSettings, usize) {
-    let (mut nodes, mut managers) = (0, Vec::new());
-    for node in state.nodes() {
-        nodes += 1;
+    let nodes = state.node_count();
+    let mut managers = Vec::new();
+    for node in state.managers() {
         managers.extend(node.manager.as_ref().map(|manager| manager.address.clone()).filter(|at| !at.is_empty()));
     }
     let wanted = state.cluster().map(|cluster| cluster.spec.heartbeat).unwrap_or_default();

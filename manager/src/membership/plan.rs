@@ -36,17 +36,13 @@ pub struct MembershipPlan {
 #[must_use]
 pub fn plan(state: &State, group: &Group, own: u64) -> MembershipPlan {
     let mut reasons = Vec::new();
-    let managers: Vec<&Node> = state.nodes().map(AsRef::as_ref).filter(|node| needs_check(node)).collect();
+    let managers: Vec<&Node> = state.managers_and_candidates().map(AsRef::as_ref).collect();
     let step = managers
         .iter()
         .find_map(|node| next_for(node, group, own, &mut reasons))
         .or_else(|| remove_unknown_member(&managers, group, own, &mut reasons))
         .unwrap_or(MembershipStep::Nothing);
     MembershipPlan { step, reasons }
-}
-
-fn needs_check(node: &Node) -> bool {
-    node.manager.is_some() || node.role != node.spec.role
 }
 
 fn next_for(node: &Node, group: &Group, own: u64, reasons: &mut Vec<String>) -> Option<MembershipStep> {

@@ -81,7 +81,7 @@ impl MembershipService {
         self.write(|state| join_change(state, node, &status)).await?;
         self.wait_until(|group, _| group.member(request.raft_id).is_some()).await?;
         let managers = |state: &State| {
-            let members = state.nodes().filter_map(|node| node.manager.as_ref());
+            let members = state.managers().filter_map(|node| node.manager.as_ref());
             members.map(|m| pb::RaftMember { raft_id: m.raft_id, address: m.address.clone() }).collect()
         };
         Ok(pb::RaftJoinReply { members: managers(&self.store.read()), address })

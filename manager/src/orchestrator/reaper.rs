@@ -99,7 +99,7 @@ fn surplus(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, history: usize) -> usi
 #[must_use]
 pub fn plan_nodes(state: &State, now: Moment, seed: Seed) -> TaskPlan {
     let mut draft = PlanDraft::new(now, seed);
-    for node in state.nodes().filter(|node| node.status.state == NodeState::Down) {
+    for node in state.unavailable_nodes().filter(|node| node.status.state == NodeState::Down) {
         let due = node.status.since + ORPHANED_AFTER;
         if due > now {
             draft.wake_at(due);

@@ -94,7 +94,7 @@ impl AddressBook {
     #[must_use]
     pub(super) fn addresses(&self, id: u64, state: &State) -> Vec<String> {
         let reported = self.addresses.lock().get(&id).cloned();
-        let stored = state.nodes().filter_map(|node| node.manager.as_ref()).find(|manager| manager.raft_id == id);
+        let stored = state.managers().filter_map(|node| node.manager.as_ref()).find(|manager| manager.raft_id == id);
         let stored = stored.map(|manager| manager.address.clone()).filter(|address| reported.as_ref() != Some(address));
         reported.into_iter().chain(stored).collect()
     }

@@ -188,7 +188,7 @@ impl ManagerClient {
     /// manager's own address is included.
     pub(super) fn addresses(&self) -> Vec<String> {
         let state = self.store.read();
-        let known = state.nodes().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.clone());
+        let known = state.managers().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.clone());
         let mut addresses = self.managers.clone();
         addresses.extend(known.filter(|address| !self.managers.contains(address)));
         // Include this manager's own address, because a single manager sends requests to itself.

@@ -30,6 +30,7 @@ impl State {
         } else {
             self.managers.remove(&id);
         }
+        set(&mut self.changing_roles, id, node.as_ref().is_some_and(|node| node.role != node.spec.role));
         if node.iter().flat_map(|node| &node.status.volume_moves).any(|it| !it.is_settled()) {
             self.move_targets.insert(id);
         } else {

@@ -17,6 +17,7 @@ use skep_proto::model::{
     DesiredState, NetworkAddress, Node, NodeId, NodeState, ObjectId, PortConfig, Service, ServiceId, Task, TaskId,
     TaskState,
 };
+use skep_proto::pb;
 
 use super::index::{count_down, set};
 use super::journal::Journal;
@@ -83,7 +84,8 @@ pub struct NetworkIndex {
     networks: BTreeMap<ObjectId, NetworkEntry>,
     /// The networks on which each node has a live task or an attached container.
     on_nodes: BTreeMap<NodeId, BTreeSet<ObjectId>>,
-    peers: BTreeMap<u16, NodeId>,
+    /// The node with each number. Its description is kept, because every other node may need it.
+    peers: BTreeMap<u16, (NodeId, pb::NetworkPeer)>,
     numbers: BTreeMap<NodeId, u16>,
     /// The services that have ingress ports or routes. For each service, the map has the number of ready
     /// tasks on each node.
@@ -191,7 +193,13 @@ impl NetworkIndex {
     /// Looks up a node by its node number.
     #[must_use]
     pub fn peer(&self, number: u16) -> Option<NodeId> {
-        self.peers.get(&number).copied()
+        self.peers.get(&number).map(|(id, _)| *id)
+    }
+
+    /// Returns the facts about a node that other nodes need. An unused number has no address.
+    pub(crate) fn described_peer(&self, number: u16) -> pb::NetworkPeer {
+        let unused = || pb::NetworkPeer { number: number.into(), ..Default::default() };
+        self.peers.get(&number).map_or_else(unused, |(_, peer)| peer.clone())
     }
 
     /// Returns the node number that is assigned to a node.
@@ -244,11 +252,7 @@ impl NetworkIndex {
     pub(super) fn update_node(&mut self, before: Option<&Node>, after: Option<&Node>) {
         self.update_containers(before, after);
         let [before, after] = [before, after].map(|node| node.filter(|node| node.status.number != 0));
-        let facts = |node: &Node| {
-            let (key, ipv6) = (node.description.data_path_key, node.description.ipv6_addresses.clone());
-            (node.status.number, node.data_path_address(), node.status.state == NodeState::Down, key, ipv6)
-        };
-        if before.map(facts) == after.map(facts) {
+        if before.map(describe_peer) == after.map(describe_peer) {
             return;
         }
         if let Some(node) = before {
@@ -256,7 +260,7 @@ impl NetworkIndex {
             self.numbers.remove(&node.id);
         }
         if let Some(node) = after {
-            self.peers.insert(node.status.number, node.id);
+            self.peers.insert(node.status.number, (node.id, describe_peer(node)));
             self.numbers.insert(node.id, node.status.number);
         }
         let Some(node) = after.or(before) else { return };
@@ -391,6 +395,17 @@ impl NetworkIndex {
         if self.networks.get(&network).is_some_and(|entry| entry.members.is_empty()) {
             self.networks.remove(&network);
         }
+    }
+}
+
+fn describe_peer(node: &Node) -> pb::NetworkPeer {
+    pb::NetworkPeer {
+        ipv6_addresses: node.description.ipv6_addresses.iter().map(ToString::to_string).collect(),
+        number: node.status.number.into(),
+        address: node.data_path_address().map(|it| it.to_string()).unwrap_or_default(),
+        down: node.status.state == NodeState::Down,
+        public_key: node.description.data_path_key.map(Vec::from).unwrap_or_default(),
+        key_only: false,
     }
 }
 

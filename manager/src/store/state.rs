@@ -59,6 +59,8 @@ pub struct State {
     pub(super) removing: BTreeSet<ServiceId>,
     /// The nodes that are managers.
     pub(super) managers: BTreeSet<NodeId>,
+    /// The nodes that are being promoted or demoted.
+    pub(super) changing_roles: BTreeSet<NodeId>,
     /// The nodes that are the target of a move that is not settled.
     pub(super) move_targets: BTreeSet<NodeId>,
     /// The nodes that accept no tasks, including removed nodes that still have tasks.
@@ -147,6 +149,21 @@ impl State {
     #[must_use]
     pub fn nodes_max(&self) -> usize {
         self.nodes.len()
+    }
+
+    /// Returns the number of nodes.
+    pub(crate) fn node_count(&self) -> usize {
+        self.nodes.len() - self.unavailable.len() + self.unavailable_nodes().count()
+    }
+
+    /// Returns the nodes that accept no tasks, ordered by id.
+    pub(crate) fn unavailable_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
+        self.unavailable.iter().filter_map(|id| self.node(*id))
+    }
+
+    /// Returns the managers and the nodes whose role must change, ordered by id.
+    pub(crate) fn managers_and_candidates(&self) -> impl Iterator<Item = &Arc<Node>> {
+        self.managers.union(&self.changing_roles).filter_map(|id| self.node(*id))
     }
 
     /// Returns all managers, ordered by node id.

@@ -29,7 +29,7 @@ type BackupSender = mpsc::Sender<Result<pb::BackupPart, Status>>;
 pub(super) fn get(store: &Store) -> Result<pb::ClusterReply, ApiError> {
     let state = store.read();
     let cluster = state.cluster().ok_or(ApiError::NoCluster)?;
-    let addresses = state.nodes().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.clone());
+    let addresses = state.managers().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.clone());
     let manager_addresses: Vec<String> = addresses.collect();
     // Never send the private key of the root certificate. Send the unlock key only in the reply
     // to `get_unlock_key`.

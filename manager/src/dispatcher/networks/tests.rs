@@ -1,6 +1,6 @@
 //! Tests of the network updates that are sent to nodes.
 
-use skep_proto::model::{DesiredState, PublishMode, TaskState};
+use skep_proto::model::{DesiredState, NodeState, PublishMode, TaskState};
 
 use super::*;
 use crate::fixture::network::{create_encrypted, create_ingress};

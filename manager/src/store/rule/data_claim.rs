@@ -139,7 +139,9 @@ impl State {
     /// Returns the claims for the slots that an earlier level has bound to a node, and that have no task.
     fn claims_of_idle_slots(&self, node: &Node) -> Vec<DataClaim> {
         let mut all = Vec::new();
-        for service in self.services().filter(|service| !service.removing) {
+        let names_node =
+            |service: &Service| service.placement_status.volume_nodes.values().any(|it| it.node == node.id);
+        for service in self.services().filter(|service| !service.removing && names_node(service)) {
             let view = DataView::of(self, service, service.current());
             for slot in service.placement_status.volume_nodes.keys().copied().map(Slot::Replica) {
                 let is_idle = self.slot(service.id, slot).next().is_none()

@@ -40,6 +40,8 @@ struct StateContents {
     host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     unavailable: BTreeSet<NodeId>,
     managers: BTreeSet<NodeId>,
+    changing_roles: BTreeSet<NodeId>,
+    node_count: usize,
     stack_services: BTreeSet<(String, ServiceId)>,
 }
 
@@ -71,6 +73,8 @@ fn contents(state: &State) -> StateContents {
         host_ports: state.host_ports.clone(),
         unavailable: state.unavailable.clone(),
         managers: state.managers.clone(),
+        changing_roles: state.changing_roles.clone(),
+        node_count: state.node_count(),
         stack_services: state.stack_services.clone(),
     }
 }
@@ -107,6 +111,8 @@ fn recounted(state: &State) -> StateContents {
     StateContents {
         unavailable: known.filter(|id| !state.node(*id).is_some_and(|node| node.accepts_tasks())).collect(),
         managers: state.nodes().filter(|node| node.manager.is_some()).map(|node| node.id).collect(),
+        changing_roles: state.nodes().filter(|node| node.role != node.spec.role).map(|node| node.id).collect(),
+        node_count: state.nodes().count(),
         stack_services: state.services().filter_map(|service| Some((stack(service)?, service.id))).collect(),
         objects: objects(state),
         slots: slots.into_iter().map(|(key, tasks)| (key, ids(tasks))).collect(),
