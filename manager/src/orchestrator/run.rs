@@ -1,5 +1,7 @@
 //! The orchestrator's loop. It waits for changes, computes plans, proposes them, and starts again.
 
+use std::time::Duration;
+
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -9,6 +11,10 @@ use crate::sys::{PlanningClock, StepTimer, seed};
 
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { services: true, nodes: true, cluster: true, ..Topics::NONE };
+
+/// After this much planning, a round lets the other work of its thread run. A round over a million
+/// tasks would otherwise delay the sessions of nodes by a second.
+const YIELD_AFTER: Duration = Duration::from_millis(10);
 
 /// Runs the orchestrator until this manager loses leadership or `stop` is cancelled.
 pub async fn run(store: Store, stop: CancellationToken) {
@@ -42,7 +48,7 @@ async fn orchestrate(store: &Store) {
 
 /// Plans the services that are due, until the round has enough changes. Then proposes the plans.
 async fn run_round(store: &Store, planner: &mut Planner, clock: &mut PlanningClock) -> Result<(), ProposeError> {
-    for mut batch in plan_round(store, planner, clock) {
+    for mut batch in plan_round(store, planner, clock).await {
         let proposed = store.propose_all(std::mem::take(&mut batch.transactions)).await;
         let outcomes = match proposed {
             Err(ProposeError::ReadOnly(_)) if planner.handle_full_disk(&batch, clock.now()) => continue,
@@ -57,16 +63,24 @@ async fn run_round(store: &Store, planner: &mut Planner, clock: &mut PlanningClo
 
 /// Plans one round. Locks the state separately for each service, so that writers wait for at most
 /// one plan.
-fn plan_round(store: &Store, planner: &mut Planner, clock: &mut PlanningClock) -> Vec<TransactionBatch> {
+async fn plan_round(store: &Store, planner: &mut Planner, clock: &mut PlanningClock) -> Vec<TransactionBatch> {
     let mut round = planner.begin_round(&store.read(), clock.now(), seed());
     let mut timer = StepTimer::start();
+    let mut busy = Duration::ZERO;
     loop {
+        if busy >= YIELD_AFTER {
+            tokio::task::yield_now().await;
+            timer = StepTimer::start();
+            busy = Duration::ZERO;
+        }
         // Read the clock after the state, so that no timestamp in the state is newer than `now`.
         let (state, now) = (store.read(), clock.now());
         let planned = planner.plan_next(&state, now, seed(), &mut round);
         drop(state);
         let Some(planned) = planned else { return round.into_batches() };
-        planner.start_cooldown(&planned, timer.lap(), now);
+        let took = timer.lap();
+        busy += took;
+        planner.start_cooldown(&planned, took, now);
         for reason in &planned.reasons {
             debug!(service.id = %planned.service, reason, "planned");
         }

@@ -25,7 +25,7 @@ pub const COOLDOWN_MAX: Duration = Duration::from_secs(2);
 
 /// Minimum planning time that causes a cooldown. For a faster plan, the cooldown would be below the
 /// timer resolution.
-pub const COOLDOWN_FROM: Duration = Duration::from_millis(1);
+pub const COOLDOWN_FROM: Duration = Duration::from_micros(125);
 
 /// The queue of services that must be planned. It also stores when the nodes must be checked.
 #[derive(Debug, Default)]
@@ -35,8 +35,7 @@ pub(super) struct WorkQueue {
     /// The same entries as `later`, ordered by time.
     later_by_time: BTreeSet<(Moment, ServiceId)>,
     cooling_down: BTreeMap<ServiceId, Moment>,
-    /// End of the last queued cooldown, before [`COOLDOWN_MAX`] is applied. The cooldowns of all
-    /// services are queued one after another.
+    /// End of the last queued cooldown. The cooldowns of all services are queued one after another.
     cooldowns_end: Moment,
     nodes_at: Option<Moment>,
     scan_at: Moment,
@@ -137,8 +136,8 @@ impl WorkQueue {
     /// service.
     pub(super) fn start_cooldown(&mut self, service: ServiceId, took: Duration, now: Moment) {
         if took >= COOLDOWN_FROM {
-            self.cooldowns_end = self.cooldowns_end.max(now) + took * COOLDOWN_FACTOR;
-            self.cooling_down.insert(service, self.cooldowns_end.min(now + COOLDOWN_MAX));
+            self.cooldowns_end = (self.cooldowns_end.max(now) + took * COOLDOWN_FACTOR).min(now + COOLDOWN_MAX);
+            self.cooling_down.insert(service, self.cooldowns_end);
         }
     }
 
@@ -201,6 +200,15 @@ mod tests {
         assert_eq!(queue.due(Moment(0)), Moment(10));
         queue.add_due(&state, Moment(10));
         assert_eq!((queue.pop(), queue.due(Moment(10))), (Some(service), Moment(0) + FULL_SCAN_EVERY));
+    }
+
+    #[test]
+    fn cooldown_is_short_again_after_a_busy_time() {
+        let mut queue = WorkQueue::default();
+        (0..100).for_each(|id| queue.start_cooldown(ServiceId::new(id), Duration::from_millis(200), Moment(0)));
+        let later = Moment(0) + COOLDOWN_MAX;
+        queue.start_cooldown(ServiceId::new(0), Duration::from_micros(500), later);
+        assert_eq!(queue.cooling_down[&ServiceId::new(0)], later + Duration::from_millis(4));
     }
 
     #[test]
