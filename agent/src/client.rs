@@ -66,6 +66,12 @@ pub trait Connect: Send + Sync + 'static {
     /// If nothing answers, or if the peer is not a manager of this cluster.
     async fn connect(&self, address: &str) -> Result<Channel, ConnectError>;
 
+    /// Like [`Connect::connect`], but waits longer for the handshake of a busy manager.
+    #[doc(hidden)]
+    async fn connect_with_extra_time(&self, address: &str, _extra: Duration) -> Result<Channel, ConnectError> {
+        self.connect(address).await
+    }
+
     /// Connects to HOST:PORT to renew the certificate. Both sides accept expired certificates on
     /// this connection.
     ///
@@ -113,7 +119,11 @@ impl TlsConnect {
 #[async_trait]
 impl Connect for TlsConnect {
     async fn connect(&self, address: &str) -> Result<Channel, ConnectError> {
-        connect_with(address, Arc::clone(&self.configs.load().usual)).await
+        self.connect_with_extra_time(address, Duration::ZERO).await
+    }
+
+    async fn connect_with_extra_time(&self, address: &str, extra: Duration) -> Result<Channel, ConnectError> {
+        connect_within(address, Arc::clone(&self.configs.load().usual), CONNECT_MAX + extra).await
     }
 
     async fn connect_to_renew(&self, address: &str) -> Result<Channel, ConnectError> {
@@ -132,8 +142,12 @@ impl Connect for TlsConnect {
 /// # Errors
 /// If nothing answers, or if the certificate of the peer is not accepted.
 pub async fn connect_with(address: &str, config: Arc<ClientConfig>) -> Result<Channel, ConnectError> {
+    connect_within(address, config, CONNECT_MAX).await
+}
+
+async fn connect_within(address: &str, config: Arc<ClientConfig>, limit: Duration) -> Result<Channel, ConnectError> {
     let target = address.to_owned();
-    let connector = service_fn(move |_| bounded(target.clone(), Arc::clone(&config)));
+    let connector = service_fn(move |_| bounded(target.clone(), Arc::clone(&config), limit));
     let connected = endpoint(address)?.connect_with_connector(connector).await;
     // Return only the root cause. The outer errors only repeat that the connection failed.
     connected.map_err(|error| if is_trust_mismatch(&error) { TrustMismatch::Root.into() } else { root(&error) })
@@ -163,9 +177,13 @@ fn explain_validity_error(error: &rustls::Error) -> Option<&'static str> {
     }
 }
 
-async fn bounded(address: String, config: Arc<ClientConfig>) -> Result<TokioIo<TlsStream<TcpStream>>, ConnectError> {
-    let late = || format!("no answer within {} s", CONNECT_MAX.as_secs());
-    timeout(CONNECT_MAX, secure(address, config)).await.map_err(|_| late())?
+async fn bounded(
+    address: String,
+    config: Arc<ClientConfig>,
+    limit: Duration,
+) -> Result<TokioIo<TlsStream<TcpStream>>, ConnectError> {
+    let late = || format!("no answer within {} s", limit.as_secs());
+    timeout(limit, secure(address, config)).await.map_err(|_| late())?
 }
 
 fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {

@@ -60,6 +60,9 @@ const UNANSWERED_MAX: u32 = 2;
 /// leader wait longer.
 const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 
+/// The heartbeat interval until a manager has named one. The timeouts of a connection are made for it.
+const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(1);
+
 /// Minimum heartbeat interval, even if a manager requests a shorter one.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 
@@ -112,7 +115,7 @@ impl ManagerSession {
             rounds: 0,
             leader: None,
             redirects: 0,
-            period: Duration::from_secs(1),
+            period: HEARTBEAT_DEFAULT,
             max_period: None,
             epoch: ClusterEpoch::default(),
             seed,
@@ -154,6 +157,17 @@ impl ManagerSession {
     #[must_use]
     pub fn period(&self) -> Duration {
         self.period
+    }
+
+    /// Returns the time that a manager gets for a new connection, in addition to the usual timeouts.
+    /// A large swarm has a longer heartbeat interval, and all its agents queue at a new leader. If
+    /// they gave up early, the leader would only answer handshakes that their agents have left.
+    pub(crate) fn extra_connect_time(&self) -> Duration {
+        self.own_period().saturating_sub(HEARTBEAT_DEFAULT) * 2
+    }
+
+    fn own_period(&self) -> Duration {
+        self.max_period.map_or(self.period, |max_period| max_period.min(self.period))
     }
 
     /// Sets an upper limit for the heartbeat interval. If `max_period` is `None`, the interval that
@@ -244,7 +258,7 @@ impl ManagerSession {
         };
         self.current.clone_from(&address);
         self.tried.insert(address.clone());
-        self.phase = SessionPhase::Connecting { until: now + WELCOME_TIMEOUT };
+        self.phase = SessionPhase::Connecting { until: now + WELCOME_TIMEOUT + self.extra_connect_time() };
         vec![AgentSessionEffect::Connect(address)]
     }
 
@@ -367,7 +381,7 @@ impl ManagerSession {
     /// heartbeat arrive in time despite network latency. The jitter keeps the nodes from all
     /// sending at once.
     fn heartbeat_delay(&mut self) -> Duration {
-        let period = self.max_period.map_or(self.period, |max_period| max_period.min(self.period));
+        let period = self.own_period();
         self.random_delay(period * 4 / 5, period * 19 / 20)
     }
 

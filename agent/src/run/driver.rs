@@ -341,7 +341,7 @@ impl Driver {
                 NodeEffect::Connect(address, mut hello) => {
                     self.sent_credentials = self.renewal.credentials();
                     hello.credentials = Some(self.sent_credentials.clone());
-                    self.link.connect(address, *hello);
+                    self.link.connect(address, *hello, self.machine.session().extra_connect_time());
                 }
                 NodeEffect::Send(message) => self.link.send(self.link.with_time(message)),
                 NodeEffect::StoreContact(contact) => self.storage.store_contact(contact),

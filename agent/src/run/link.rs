@@ -94,9 +94,9 @@ impl SessionLink {
     }
 
     /// Begins to connect. Drops an existing stream.
-    pub(crate) fn connect(&mut self, address: String, hello: pb::Hello) {
+    pub(crate) fn connect(&mut self, address: String, hello: pb::Hello, extra_time: Duration) {
         let connector = Arc::clone(&self.connector);
-        self.state = LinkState::Connecting(open(connector, address, hello).boxed());
+        self.state = LinkState::Connecting(open(connector, address, hello, extra_time).boxed());
     }
 
     pub(crate) fn disconnect(&mut self) {
@@ -333,8 +333,13 @@ pub(super) fn without_unproven_claims(
 
 /// Opens a stream. The hello message is queued before the gRPC call, because a manager might not
 /// answer the call until it has received this message.
-async fn open(connector: Arc<dyn Connect>, address: String, mut hello: pb::Hello) -> Result<LinkStream, ConnectError> {
-    let channel = connector.connect(&address).await?;
+async fn open(
+    connector: Arc<dyn Connect>,
+    address: String,
+    mut hello: pb::Hello,
+    extra_time: Duration,
+) -> Result<LinkStream, ConnectError> {
+    let channel = connector.connect_with_extra_time(&address, extra_time).await?;
     let hello_sent = (wall(), Instant::now());
     hello.clock_ms = hello_sent.0.0;
     let (outbound, messages) = mpsc::channel(OUTBOUND_MAX);

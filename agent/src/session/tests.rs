@@ -197,6 +197,19 @@ fn agent_without_a_manager_address_does_not_connect() {
 }
 
 #[test]
+fn agent_of_a_large_swarm_waits_longer_for_a_new_leader() {
+    for (period_s, max_period_s, wait_s) in [(1, None, 7), (5, None, 15), (5, Some(1), 7)] {
+        let mut session = open(&["a:1", "b:1"]);
+        session.step(NOW, AgentSessionInput::Heartbeat(Duration::from_secs(period_s)));
+        session.set_max_period(NOW, max_period_s.map(Duration::from_secs));
+        session.step(NOW, farewell("b:1"));
+        let began = NOW + NEXT_DELAY_MAX;
+        session.step(began, AgentSessionInput::Tick);
+        assert_eq!(session.wake_at(), Some(began + Duration::from_secs(wait_s)));
+    }
+}
+
+#[test]
 fn session_applies_a_new_heartbeat_interval() {
     let mut session = open(&["a:1"]);
     session.step(NOW, AgentSessionInput::Heartbeat(Duration::from_secs(20)));

@@ -30,8 +30,8 @@ const DEADLINE_STEP_MS: u64 = 50;
 /// enough for that timeout plus one election.
 const RETURN_TIME_MIN: Duration = Duration::from_millis(2_900);
 /// Time that a new leader needs for each reconnecting agent, to do the TLS handshake and send all
-/// assignments.
-const RETURN_COST: Duration = Duration::from_millis(2);
+/// assignments, peers and routes.
+const RETURN_COST: Duration = Duration::from_millis(10);
 
 /// Returns the heartbeat period for all nodes, without jitter. In a large cluster, the configured
 /// period (`wanted`) would exceed [`HEARTBEATS_PER_SECOND_MAX`]. The result is then the smallest
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(scaled_period(Duration::ZERO, 5), Duration::ZERO, "there is no cluster yet");
         assert_eq!(jittered_period(SECOND, NodeId::new(0)), SECOND);
         assert_eq!(jittered_period(SECOND, NodeId::new(99)), Duration::from_millis(901));
-        assert_eq!(return_grace(SECOND, 3), Duration::from_millis(2_906));
+        assert_eq!(return_grace(SECOND, 3), Duration::from_millis(2_930));
         assert_eq!(return_grace(SECOND / 10, 0), RETURN_TIME_MIN, "a short period does not shorten the time to return");
     }
 
