@@ -70,10 +70,8 @@ pub(super) fn waits_for_removed_service(
     busy: &BTreeSet<(NodeId, Slot)>,
     only: Option<NodeId>,
 ) -> bool {
-    let matters =
-        |node: NodeId| only.is_none_or(|only| only == node) && state.node(node).is_some_and(|it| it.has_contact());
     !service.spec.task.has_slot_data()
-        && busy.iter().any(|(node, _)| matters(*node))
+        && busy.iter().any(|(node, _)| is_awaited(state, *node, only))
         && !state.tasks_of(service.id).any(Task::holds_resources)
 }
 
@@ -83,13 +81,17 @@ pub(super) fn waits_for_removed_service(
 pub(super) fn waits_for_other_replica(state: &State, service: &Service, task: &Task, only: Option<NodeId>) -> bool {
     let runs_alone = service.spec.mode.is_single() || service.spec.task.placement.max_replicas_per_node == Some(1);
     let writes = || DataView::of(state, service, service.current()).common_mounts().any(|(mount, _)| mount.is_written);
-    let matters =
-        |node: NodeId| only.is_none_or(|only| only == node) && state.node(node).is_some_and(|it| it.has_contact());
     let stops = |other: &Task| other.slot != task.slot && other.holds_resources() && !other.is_live();
     runs_alone
         && !service.spec.mode.is_global()
         && writes()
-        && state.tasks_of(service.id).any(|other| stops(other) && other.node.is_some_and(matters))
+        && state
+            .tasks_of(service.id)
+            .any(|other| stops(other) && other.node.is_some_and(|node| is_awaited(state, node, only)))
+}
+
+fn is_awaited(state: &State, node: NodeId, only: Option<NodeId>) -> bool {
+    only.is_none_or(|only| only == node) && state.node(node).is_some_and(|it| it.has_contact())
 }
 
 /// Returns the time until which a task waits for reports on its host paths, or `None` if no report is
