@@ -55,7 +55,9 @@ pub(crate) struct Size {
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
     process::raise_file_limit();
-    let tokio = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    // With a thread for each write of a task list, the agents would take the processors from the manager.
+    let tokio =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).max_blocking_threads(4).enable_all().build();
     let done = tokio.map_err(anyhow::Error::from).and_then(|tokio| match words.split_first() {
         Some((word, rest)) if word == NODES_WORD => tokio.block_on(nodes::run(rest)),
         _ => tokio.block_on(measure::run(size(&words))),

@@ -15,7 +15,7 @@ use skep_proto::pb::control_client::ControlClient;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::process::Usage;
+use crate::process::{Usage, peak_mib};
 use crate::{NODES_WORD, Size, managers, services};
 
 /// Maximum time to wait for the next node or task to appear. After this time, the measurement
@@ -125,6 +125,8 @@ impl Bench {
         took.print(tasks);
         self.wait_until(saved, databases).await?;
         println!("{databases} volumes have a snapshot after {:.1} s", before.at.elapsed().as_secs_f64());
+        let replaced = self.manager.store().read().task_count().saturating_sub(tasks);
+        println!("{replaced} tasks were replaced; the manager's peak memory is {} MiB", peak_mib()?);
         Ok(())
     }
 
@@ -148,9 +150,9 @@ impl Bench {
         let second = managers::add(&self.manager, dir, "second").await?;
         println!("a new manager has joined in {:.1} s", begun.elapsed().as_secs_f64());
         let mut third = managers::add(&self.manager, dir, "third").await?;
-        let tasks = self.manager.store().read().tasks().count();
+        let tasks = self.manager.store().read().task_count();
         let leader = std::mem::replace(&mut self.manager, second);
-        self.wait_until(|state| state.tasks().count(), tasks).await?;
+        self.wait_until(State::task_count, tasks).await?;
 
         let begun = Instant::now();
         leader.shutdown().await;
@@ -164,7 +166,7 @@ impl Bench {
         let written = begun.elapsed().as_secs_f64();
         self.wait_until(running_globally, self.size.agents).await?;
         let started = begun.elapsed().as_secs_f64();
-        let replaced = self.manager.store().read().tasks().count().saturating_sub(tasks + self.size.agents);
+        let replaced = self.manager.store().read().task_count().saturating_sub(tasks + self.size.agents);
         println!("new leader: first write after {written:.2} s, a new task on each node after {started:.1} s");
         println!("{replaced} tasks were replaced");
         Ok(third)
@@ -237,7 +239,7 @@ fn ready(state: &State) -> usize {
 }
 
 fn running(state: &State) -> usize {
-    state.tasks().filter(|task| task.status.state == TaskState::Running).count()
+    state.tasks_in(TaskState::Running) as usize
 }
 
 fn running_globally(state: &State) -> usize {

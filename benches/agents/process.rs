@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage, setrlimit};
 
 /// CPU time and memory of a process since its start.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,6 +35,11 @@ impl Usage {
     pub(crate) fn since(self, earlier: Self) -> Self {
         Self { cpu: self.cpu.saturating_sub(earlier.cpu), rss: self.rss.saturating_sub(earlier.rss) }
     }
+}
+
+/// Returns the highest resident memory that this process has had, in MiB.
+pub(crate) fn peak_mib() -> anyhow::Result<i64> {
+    Ok(getrusage(UsageWho::RUSAGE_SELF)?.max_rss() >> 10)
 }
 
 /// Raises the limit on open files as far as possible. Each agent needs a connection, and the

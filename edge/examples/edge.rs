@@ -1,7 +1,7 @@
 //! Runs an edge without a daemon, for `benches/edge`.
 //!
-//! `edge DIRECTORY <CONFIG.json` starts the edge or changes its configuration, and returns. The edge
-//! ends when the directory is removed.
+//! `edge SKEP DIRECTORY <CONFIG.json` starts the edge of the binary `SKEP` or changes its
+//! configuration, and returns. The edge ends when the directory is removed.
 
 use std::error::Error;
 use std::path::Path;
@@ -11,12 +11,10 @@ use std::{env, io};
 use skep_edge::{EDGE_WORD, Edge};
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {
-    let argument = env::args_os().nth(1).ok_or("usage: edge DIRECTORY <CONFIG.json")?;
-    if argument == EDGE_WORD {
-        return Ok(skep_edge::main());
-    }
+    let arguments: Vec<_> = env::args_os().collect();
+    let [_, skep, directory] = &arguments[..] else { return Err("usage: edge SKEP DIRECTORY <CONFIG.json".into()) };
     let config = serde_json::from_str(&io::read_to_string(io::stdin())?)?;
-    let edge = Edge::new(Path::new(&argument), vec!["/proc/self/exe".into(), EDGE_WORD.into()]);
+    let edge = Edge::new(Path::new(directory), vec![skep.into(), EDGE_WORD.into()]);
     let mut problems = tokio::runtime::Builder::new_current_thread().build()?.block_on(edge.apply(config))?;
     problems.pop().map_or(Ok(ExitCode::SUCCESS), |problem| Err(problem.into()))
 }
