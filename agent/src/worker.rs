@@ -96,6 +96,9 @@ pub struct Worker {
     fenced: BTreeSet<TaskId>,
     /// Tasks that wait until a predecessor has stopped writing their data.
     successors: BTreeSet<TaskId>,
+    /// Whether the tasks come from the disk, and no manager has listed them since. The disk does not
+    /// say which of them must go.
+    is_unconfirmed: bool,
     /// Tasks that the managers have assigned again during their removal, as after a restore.
     reassigned: BTreeSet<TaskId>,
     /// The started tasks that the last full sync did not list. Restored managers can assign such a task
@@ -119,6 +122,7 @@ impl Worker {
             contact: LeaderContact::default(),
             fenced: BTreeSet::new(),
             successors: BTreeSet::new(),
+            is_unconfirmed: false,
             reassigned: BTreeSet::new(),
             started_unlisted: BTreeSet::new(),
             before_leaving: TaskList::default(),
@@ -127,6 +131,7 @@ impl Worker {
 
     /// Restores the tasks of an earlier daemon from the task list and the existing containers.
     pub fn restore(&mut self, now: Moment, list: TaskList, found: Vec<(TaskId, Recovered)>) -> Vec<WorkerEffect> {
+        self.is_unconfirmed = true;
         for template in list.templates {
             self.specs.insert(template.key(), StoredTemplate { body: Ok(template), uses: 0 });
         }
@@ -181,6 +186,7 @@ impl Worker {
         effects.extend(assignments.kept.into_iter().flat_map(|id| self.stop_ended(now, id)));
         let mut gone: Vec<TaskId> = assignments.removed;
         if assignments.complete_end {
+            self.is_unconfirmed = false;
             gone.extend(self.unlisted());
             self.started_unlisted = gone
                 .iter()

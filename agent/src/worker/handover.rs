@@ -34,7 +34,7 @@ impl Worker {
             && self.tasks.iter().any(|(other_id, other)| {
                 let is_unlisted = self.listed.as_ref().is_some_and(|listed| !listed.contains(other_id));
                 let is_stopped = other.machine.desired() > DesiredState::Running && other.template.0 != own.template.0;
-                (is_unlisted || is_stopped || other.machine.is_forgetting())
+                (self.is_unconfirmed || is_unlisted || is_stopped || other.machine.is_forgetting())
                     && (TaskState::Starting..=TaskState::Running).contains(&other.machine.state())
                     && self.written_sources(*other_id).iter().any(|source| sources.contains(source))
             })

@@ -72,13 +72,33 @@ fn state(worker: &Worker, bits: u128) -> Option<TaskState> {
     worker.status(TaskId::new(bits)).map(|s| s.state)
 }
 
+/// Returns a complete set with one task, which writes to `source`.
+fn on(source: &str, version: u64, bits: u128) -> Assignments {
+    let mut body = template(version);
+    body.spec.container.mounts = vec![Mount { source: source.into(), target: "/d".into(), ..Mount::default() }];
+    Assignments { templates: vec![(body.key(), Ok(body))], ..page(version, &[task(bits, version)], true) }
+}
+
+#[test]
+fn restarted_daemon_starts_a_second_writer_only_if_the_managers_want_both() {
+    let old = TaskId::new(1);
+    let new = TaskId::new(2);
+    let mut worker = Worker::new(NODE);
+    let effects = worker.receive(NOW, on("data", 1, 1));
+    settle(&mut worker, effects);
+    worker.receive(NOW, on("data", 2, 2));
+    for (tasks, are_both_wanted) in [(vec![task(2, 2)], false), (vec![task(1, 1), task(2, 2)], true)] {
+        let mut restarted = Worker::new(NODE);
+        let found = vec![(old, Recovered::Running(Started::default())), (new, Recovered::Created)];
+        let effects = restarted.restore(NOW, worker.list(), found);
+        let alone = settle(&mut restarted, effects);
+        let connected = restarted.receive(NOW, Assignments { tasks, ..on("data", 2, 2) });
+        assert_eq!([alone, connected].map(|it| it.contains(&WorkerEffect::Start(new))), [false, are_both_wanted]);
+    }
+}
+
 #[test]
 fn task_starts_after_the_end_of_a_forgotten_task_on_its_volume() {
-    let on = |source: &str, version, bits| {
-        let mut body = template(version);
-        body.spec.container.mounts = vec![Mount { source: source.into(), target: "/d".into(), ..Mount::default() }];
-        Assignments { templates: vec![(body.key(), Ok(body))], ..page(version, &[task(bits, version)], true) }
-    };
     let (old, new) = (TaskId::new(1), TaskId::new(2));
     for (source, waits) in [("data", true), ("other", false)] {
         let mut worker = Worker::new(NODE);
