@@ -299,8 +299,11 @@ pub fn admit(
             return Err(ApiError::NotPossible { action, name: name.to_string(), reason });
         }
         let old = &other.claim;
-        let own = story.view.new_claim(&old.source, other.target, Slot::Replica(1), old.node);
-        claims.push(DataClaim { mark: old.mark, rival: old.service.clone(), ..own }.with_history_of(old));
+        // The wait replaces the claim that a removed service with this name has left on its files.
+        let left = state.claims().get(&old.source, Slot::Replica(1), &name.folded());
+        let data = left.filter(|left| left.is_filled() && old.mark.id.is_none()).unwrap_or(old);
+        let own = story.view.new_claim(&old.source, other.target, Slot::Replica(1), data.node);
+        claims.push(DataClaim { mark: data.mark, rival: old.service.clone(), ..own }.with_history_of(data));
         warnings.push(format!("service {name} would write {text}, so it waits unless this deploy has both services"));
     }
     // The tasks of a stack wait for a decision instead, and say so themselves.

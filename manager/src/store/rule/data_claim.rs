@@ -304,9 +304,13 @@ impl ApplyContext<'_> {
                 || claim.left > 0 || DataView::of(self.state, removed, removed.current()).writes_data_of(&claim);
             let matters = image_volume_path(&claim.source).is_none()
                 || (!claim.stack.is_empty() && self.state.has_image_volume(&claim) && is_last_used());
-            // A service that has waited for a rival has never used the data.
-            let is_kept = claim.mark.id.is_some() && claim.rival.is_empty() && matters;
-            self.write_claim(claim.key(), is_kept.then_some(DataClaim { left: self.state.index, ..claim }));
+            // A service that has waited for a rival has never used the rival's data. If the rival has
+            // none, the data is from an earlier service with this name.
+            let is_rivals =
+                self.state.claims.of_service(&claim.rival).any(|it| it.source == claim.source && it.mark.id.is_some());
+            let is_kept = claim.mark.id.is_some() && !is_rivals && matters;
+            let left = DataClaim { left: self.state.index, rival: String::new(), ..claim };
+            self.write_claim(left.key(), is_kept.then_some(left));
         }
         if self.state.claims.iter().len() > LEFT_CLAIMS_MAX {
             let is_left = |claim: &DataClaim| self.state.service_by_name(&claim.service).is_none();

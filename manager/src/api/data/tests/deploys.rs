@@ -107,6 +107,19 @@ fn renamed_service_of_a_docker_deploy_waits_until_its_former_self_is_gone() {
 }
 
 #[test]
+fn data_of_a_removed_service_stays_protected_if_its_namesake_waits_for_a_rival() {
+    let (mut swarm, first, (home, _)) = Swarm::with(in_stack("a", "db", "data"));
+    swarm.remove(first);
+    let stopped = |name| ServiceSpec { mode: replicas(0), ..in_stack("a", name, "data") };
+    let is_protected = |state: &State| state.bound_copies(node_id(home)).copies.iter().any(|it| it.is_filled);
+    swarm.send(stopped("pg"), &[]);
+    let namesake = swarm.send(stopped("db"), &[]);
+    assert!(is_protected(&swarm.world.state));
+    swarm.remove(namesake);
+    assert!(is_protected(&swarm.world.state));
+}
+
+#[test]
 fn service_that_is_renamed_while_its_disk_is_missing_waits_for_its_former_self() {
     let (mut swarm, old, copy) = Swarm::with(in_stack("a", "db", "data"));
     let disk = swarm.reboot(copy.0, Disk::new());
