@@ -224,10 +224,7 @@ impl Operator {
         if result.code != 0 {
             assert_eq!(result.code, 1, "seed {}: {result:?}", self.seed);
             // On a busy machine, a node can miss its heartbeats in the middle of a move.
-            let is_interrupted = result.err.contains("is down") && format!("{result:?}").contains(": stopping ");
-            // Another replica may wait for its own data. The next check proves the move and this reason.
-            let has_moved = result.err.contains("after the move: waits for");
-            if !is_interrupted && !has_moved {
+            if !(result.err.contains("is down") && format!("{result:?}").contains(": stopping ")) {
                 assert_eq!(snapshot(&self.site), before, "seed {}: the refusal has changed this", self.seed);
             }
         }
