@@ -102,3 +102,28 @@ fn volume_moves_with_its_users_and_survives_crashes() {
     wait_for_value("the start on the first node", "start stop start stop start stop start ", || log(first));
     assert_eq!(copies(manager), ["data m2 current db", "data m3 old", "extra m2 current db", "extra m3 old"]);
 }
+
+#[test]
+fn move_succeeds_beside_a_replica_that_waits_for_its_own_data() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 2);
+    let manager = &swarm.machines[0];
+    swarm.machines.iter().for_each(|machine| machine.import_busybox("tools"));
+    skep(manager, "node update --availability drain m1").ok();
+    let create =
+        "service create --name db --replicas 2 --update-monitor 1s --mount src=d{{.Task.Slot}},dst=/d tools sh -c";
+    manager.skep(&create.split(' ').chain([SCRIPT]).collect::<Vec<_>>()).ok();
+    let volume = wait_for("the volume on m2", SOON, || {
+        copies(manager).iter().find_map(|row| Some(row.strip_suffix(" m2 current db")?.to_owned()))
+    });
+    skep(manager, "node update --availability active m1").ok();
+    skep(manager, "node update -d --availability drain m3").ok();
+    let states = || manager.column(&["service", "ps", "db"], "{{.CurrentState}}");
+    wait_for("a replica to wait", SOON, || states().iter().any(|it| it.starts_with("Pending")).then_some(()));
+
+    let moved = skep(manager, &format!("volume move {volume} --to m1"));
+    assert_eq!(moved.code, 0, "{moved:?}");
+    assert!(moved.err.contains("does not run, as before the move: waits for node m3"), "{moved:?}");
+}

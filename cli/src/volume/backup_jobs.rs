@@ -8,7 +8,7 @@ use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 use tokio::time::{sleep, sleep_until};
 use tonic::{Response, Status};
 
-use super::users::wait_until_stable;
+use super::users::VolumeChange;
 use crate::connect::Daemon;
 use crate::error::{all, silent, timed_out};
 use crate::format::progress::{ProgressOutput, Screen, bar};
@@ -26,6 +26,7 @@ pub(super) async fn wait(
     flags: &WaitFlags,
 ) -> anyhow::Result<()> {
     let work = async {
+        let change = VolumeChange::begin(daemon, "restore").await;
         let mut jobs = call.await?.into_inner().jobs;
         if flags.detach {
             return show_notices(jobs.iter().flat_map(|job| &job.notices));
@@ -35,7 +36,8 @@ pub(super) async fn wait(
         if !flags.quiet && !names.is_empty() {
             print(&format!("verify: waiting until the tasks of {} are stable\n", names.join(", ")))?;
         }
-        try_join_all(names.into_iter().map(|name| wait_until_stable(daemon, name, "restore"))).await.map(drop)
+        let users = jobs.iter().flat_map(|job| job.services.iter().map(|name| (name, &job.node)));
+        try_join_all(users.map(|(name, node)| change.wait_until_stable(daemon, name, node))).await.map(drop)
     };
     tokio::select! {
         done = work => done,

@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use skep_proto::pb::{self, VolumeMovePhase as Phase};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::users::wait_until_stable;
+use super::users::VolumeChange;
 use crate::connect::Daemon;
 use crate::error::{all, silent, timed_out};
 use crate::exit::Exit;
@@ -51,9 +51,10 @@ pub(super) async fn run(daemon: &Daemon, flags: &VolumeMoveFlags) -> anyhow::Res
         return print(&format!("{}\n", flags.volume)).map(|()| Exit::Done);
     }
     let (source, target) = (flags.from.clone().unwrap_or_default(), flags.to.clone().unwrap_or_default());
+    let change = VolumeChange::begin(daemon, "move").await;
     let started = daemon.volumes().move_volumes(pb::MoveVolumesRequest { volume, source, target }).await?;
     print(&format!("{}\n", flags.volume))?;
-    wait(daemon, started.into_inner().moves, (&flags.wait, deadline), "").await
+    wait(daemon, &change, started.into_inner().moves, (&flags.wait, deadline), "").await
 }
 
 /// Moves all volumes that tie services to a node, and waits until these services run elsewhere.
@@ -62,18 +63,20 @@ pub(super) async fn run(daemon: &Daemon, flags: &VolumeMoveFlags) -> anyhow::Res
 /// If a move is refused, fails, or does not end in time.
 pub(crate) async fn move_all_from(daemon: &Daemon, node: &str, flags: (&WaitFlags, Instant)) -> anyhow::Result<Exit> {
     let request = pb::MoveVolumesRequest { source: node.to_owned(), ..Default::default() };
+    let change = VolumeChange::begin(daemon, "move").await;
     let pb::VolumeMoves { moves, staying } = daemon.volumes().move_volumes(request).await?.into_inner();
     if !staying.is_empty() {
         let names = staying.join(", ").replace(char::is_control, " ");
         print_to_stderr(&format!("These volumes stay on {node}, because they tie no service to it: {names}"))?;
     }
-    wait(daemon, moves, flags, "; the node is not drained yet, so repeat the command").await
+    wait(daemon, &change, moves, flags, "; the node is not drained yet, so repeat the command").await
 }
 
 /// Waits for the moves, and then for their services. `hint` ends the message of a wait that is cut
 /// short.
 async fn wait(
     daemon: &Daemon,
+    change: &VolumeChange,
     mut moves: Vec<pb::VolumeMoveEntry>,
     (flags, deadline): (&WaitFlags, Instant),
     hint: &str,
@@ -82,7 +85,7 @@ async fn wait(
         return Ok(Exit::Done);
     }
     tokio::select! {
-        done = finish(daemon, &mut moves, flags.quiet) => done?,
+        done = finish(daemon, change, &mut moves, flags.quiet) => done?,
         () = sleep_until(deadline) => {
             let waited = go_duration(flags.timeout.unwrap_or_default());
             return Err(timed_out(format!(
@@ -98,7 +101,12 @@ async fn wait(
 }
 
 /// Waits for the end of the moves, and then until their services work.
-async fn finish(daemon: &Daemon, moves: &mut [pb::VolumeMoveEntry], is_quiet: bool) -> anyhow::Result<()> {
+async fn finish(
+    daemon: &Daemon,
+    change: &VolumeChange,
+    moves: &mut [pb::VolumeMoveEntry],
+    is_quiet: bool,
+) -> anyhow::Result<()> {
     follow(daemon, moves, is_quiet).await?;
     all(moves.iter().filter_map(failure).map(|sentence| anyhow!(sentence)).collect())?;
     let names: BTreeSet<&str> = moves.iter().flat_map(|entry| &entry.services).map(String::as_str).collect();
@@ -108,7 +116,9 @@ async fn finish(daemon: &Daemon, moves: &mut [pb::VolumeMoveEntry], is_quiet: bo
             Vec::from_iter(names.clone()).join(", ")
         ))?;
     }
-    try_join_all(names.into_iter().map(|name| wait_until_stable(daemon, name, "move"))).await.map(drop)
+    let users: BTreeSet<(&String, Vec<u8>)> =
+        moves.iter().flat_map(|entry| entry.services.iter().map(|name| (name, state(entry).target))).collect();
+    try_join_all(users.iter().map(|(name, node)| change.wait_until_stable(daemon, name, node))).await.map(drop)
 }
 
 /// Updates `moves` until all of them have ended.
