@@ -108,7 +108,10 @@ impl State {
             let revision = service.revision_of(task).filter(|it| DataView::of(self, service, it).writes_data())?;
             let mut later = self.slot(service.id, task.slot).skip_while(|other| other.id != task.id).skip(1);
             let is_replaced = service.removing && self.service_by_name(service.spec.name.as_str()).is_some();
-            let has_moved_on = |next: &Task| has_run(next) || (next.holds_resources() && next.node != task.node);
+            let is_cancelled = |next: &Task| task.is_live() && next.desired == DesiredState::Remove;
+            let has_moved_on = |next: &Task| {
+                !is_cancelled(next) && (has_run(next) || (next.holds_resources() && next.node != task.node))
+            };
             let counts = (has_run(task) || task.holds_resources()) && !is_replaced && !later.any(has_moved_on);
             // A task that was stopped before the report of its start has still used the data last.
             let is_last =
@@ -216,6 +219,18 @@ impl ApplyContext<'_> {
     pub(super) fn record_data_of_task(&mut self, handle: Handle) {
         if self.state.feature_level() >= feature::DATA_IDENTITY {
             let claims = self.state.claims_of_task(self.state.tasks.get(handle), true);
+            claims.into_iter().for_each(|claim| self.record(claim));
+        }
+    }
+
+    /// Returns a slot to the data of its older task, if that task stays in place of this one. This happens
+    /// when a lost node returns soon after its task has started elsewhere.
+    pub(super) fn record_data_of_predecessor(&mut self, handle: Handle) {
+        let task = self.state.tasks.get(handle);
+        if self.state.feature_level() >= feature::DATA_IDENTITY && task.desired == DesiredState::Remove {
+            let older = self.state.slot(task.service, task.slot).take_while(|other| other.id != task.id);
+            let staying = older.filter(|other| other.is_live()).last();
+            let claims = staying.map(|other| self.state.claims_of_task(other, false)).unwrap_or_default();
             claims.into_iter().for_each(|claim| self.record(claim));
         }
     }

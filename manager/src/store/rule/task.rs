@@ -46,6 +46,7 @@ impl ApplyContext<'_> {
         if desired > is {
             self.edit_task(handle, |task| task.desired = desired);
             self.notify_node(handle);
+            self.record_data_of_predecessor(handle);
         }
         Ok(())
     }

@@ -384,6 +384,24 @@ fn cache_does_not_wait_after_the_clock_went_back() {
 }
 
 #[test]
+fn cache_stays_with_its_data_if_its_node_returns_before_the_old_task_is_stopped() {
+    let mut cache = db("data");
+    cache.task.placement.volume_move_after = Some(Duration::ZERO);
+    let (mut swarm, service, copy) = Swarm::with(cache);
+    swarm.world.set_node_state(copy.0, NodeState::Down);
+    swarm.plan();
+    let (other, _) = swarm.uses(service)[0];
+    swarm.put(other, "data", DataContent::Filled);
+    swarm.plan();
+    swarm.world.run_agents();
+    swarm.world.set_node_state(copy.0, NodeState::Ready);
+    swarm.plan();
+    assert_eq!(swarm.copies(service), [copy]);
+    let claim = swarm.world.state.claims().get("data", Slot::Replica(1), "db").unwrap();
+    assert_eq!(claim.node, node_id(copy.0));
+}
+
+#[test]
 fn path_that_vanishes_before_its_first_report_has_a_way_out() {
     let mut swarm = Swarm::new();
     let service = swarm.world.create(db("/srv/db"));
