@@ -249,6 +249,26 @@ fn volume_of_a_service_is_deleted_only_on_purpose() {
 }
 
 #[test]
+fn prune_keeps_the_volume_of_a_service_on_a_node_without_the_list_of_the_managers() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = swarm(|_| {});
+    let [manager, node, _] = &mut swarm.machines[..] else { unreachable!() };
+    create(manager, "db", "--constraint node.hostname==m2 --mount src=data,dst=/d", DB);
+    expect_bound(node, "db");
+    manager.kill_daemon();
+    node.lose_power();
+    fs::remove_file(node.data_dir().join("engine/bound-data.json")).unwrap();
+    node.start();
+
+    skep(node, "system prune -f").ok();
+    let pruned = skep(node, "volume prune -af");
+    assert!(pruned.err.contains("Kept volume data: it holds the data of service db"), "{pruned:?}");
+    assert_eq!(rows(&volume(node, "data")), 1);
+}
+
+#[test]
 fn empty_directory_blocks_a_service_unless_the_service_has_emptied_it() {
     if !can_run() {
         return;

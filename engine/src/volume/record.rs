@@ -40,6 +40,9 @@ pub(super) struct VolumeRecord {
     /// The identity of the data, if it is not derived from the directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) identity: Option<CarriedIdentity>,
+    /// The first service that has started with the right to write to the volume, or an empty string.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) writer: String,
     /// The mark has a file of its own (`volumes/moves.rs`).
     #[serde(skip)]
     pub(super) mark: Option<MoveMark>,
@@ -66,6 +69,7 @@ impl VolumeRecord {
             created_s,
             origin: String::new(),
             identity: None,
+            writer: String::new(),
             mark: None,
         }
     }

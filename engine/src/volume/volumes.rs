@@ -196,6 +196,9 @@ impl Volumes {
     pub fn prune_one(&self, name: &str) -> Result<u64, VolumeError> {
         let volume = self.existing(name)?;
         self.bindings().allow(name, &volume, Removal::Prune)?;
+        if self.has_files_of_writer(name, &volume.record) {
+            return Err(VolumeError::Bound { name: name.to_owned(), services: vec![volume.record.writer.clone()] });
+        }
         if self.has_kept_data(name) {
             let services = volume.record.labels.get("skep.kept.service").cloned().into_iter().collect();
             return Err(VolumeError::Bound { name: name.to_owned(), services });

@@ -175,11 +175,12 @@ impl DataDisk {
         })
     }
 
-    /// Removes a volume unless a slot is bound to it. An old copy binds no slot.
+    /// Removes an old copy, or an empty volume to which no slot is bound. Only services write rows, and
+    /// the record of a volume names its writer.
     pub(super) fn prune(&mut self, name: &str) -> bool {
-        let is_old = self.visible.copies.get(name).is_some_and(|copy| copy.state == CopyState::Old);
-        let is_free = is_old || self.bindings.copies.iter().all(|copy| copy.source != name);
-        is_free && self.visible.copies.remove(name).is_some()
+        let is_bound = self.bindings.copies.iter().any(|copy| copy.source == name);
+        let is_free = |copy: &DataCopy| copy.state == CopyState::Old || (copy.rows.is_empty() && !is_bound);
+        self.visible.copies.get(name).is_some_and(is_free) && self.visible.copies.remove(name).is_some()
     }
 
     /// Removes a volume by force. Returns it, and whether the removal releases the claims on it.

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use skep_engine::container::ContainerConfig;
 use skep_engine::volume::NewVolume;
+use skep_proto::chain::chain;
 use skep_proto::model::TaskId;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_runtime::container::{MountAccess, MountSource};
 use skep_runtime::disk::{RESPONSE_TIME_MAX, check_responds};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
 use super::Inventory;
@@ -129,6 +130,10 @@ impl Inventory {
             }
             data.checked.push(source);
         }
+        if has_started && !data.written.is_empty() {
+            // The previous daemon may have an older version.
+            drop(self.record_writer(&data));
+        }
         if !data.checked.is_empty() {
             self.0.tasks.lock().tasks.insert(task, data);
         }
@@ -139,8 +144,25 @@ impl Inventory {
     pub(in crate::executor) async fn before_start(&self, task: TaskId) -> Result<(), ExecError> {
         let Some(data) = self.task(task).filter(|data| !data.has_started) else { return Ok(()) };
         let seen = self.check(&data, data.written.keys().cloned().collect()).await?;
+        if !data.written.is_empty() {
+            let _ = timeout(RESPONSE_TIME_MAX, self.record_writer(&data)).await;
+        }
         self.observe(task, WriterPhase::Running, &seen);
         Ok(())
+    }
+
+    /// Begins to protect the volumes of a task from a prune. A full disk must not keep the task from
+    /// starting, and the list of the managers protects them too.
+    fn record_writer(&self, data: &TaskData) -> JoinHandle<()> {
+        let volumes = self.0.containers.volumes().clone();
+        let data = data.clone();
+        spawn_blocking(move || {
+            for name in data.written.keys() {
+                if let Err(error) = volumes.record_writer(name, &data.service) {
+                    tracing::warn!(volume = name, error = %chain(&error), "the service of a volume cannot be stored");
+                }
+            }
+        })
     }
 
     /// Reports the data of a task at once, because its creation or start may have changed it.

@@ -1,5 +1,6 @@
 //! Remembers which volumes and paths of this machine hold the data of services, and which volumes
-//! users have deleted. Both lists are stored, so they hold while the managers are away.
+//! users have deleted. Both lists are stored, so they hold while the managers are away. The list of
+//! the managers can come late or never, so a volume also names its writer in its own record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{StoredVolume, Volumes};
 use crate::volume::fingerprint::store;
+use crate::volume::record::VolumeRecord;
 use crate::volume::{MoveMark, Volume, VolumeError};
 
 const FILE: &str = "engine/bound-data.json";
@@ -124,6 +126,30 @@ impl BindingsFile {
 
 #[doc(hidden)]
 impl Volumes {
+    /// Stores that a service is about to write to a named volume, so that a prune keeps its files. Does
+    /// nothing for another name, or for a volume with mount options.
+    ///
+    /// # Errors
+    /// If the record cannot be written.
+    pub fn record_writer(&self, name: &str, service: &str) -> Result<(), VolumeError> {
+        let is_new = |it: &StoredVolume| it.record.writer.is_empty() && it.is_plain() && !it.record.is_anonymous();
+        let _lock = self.lock(name);
+        let Some(volume) = self.stored(name).filter(is_new) else { return Ok(()) };
+        let mut record = VolumeRecord::clone(&volume.record);
+        record.writer = service.to_ascii_lowercase();
+        self.replace_record(name, record)
+    }
+
+    /// Returns whether a service may have left files in the current copy of a volume. A directory that
+    /// cannot be read counts as filled.
+    pub(super) fn has_files_of_writer(&self, name: &str, record: &VolumeRecord) -> bool {
+        let has_files = || match fs::read_dir(self.inner.dir.data(name)) {
+            Ok(mut files) => files.next().is_some(),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        };
+        !record.writer.is_empty() && !matches!(record.mark, Some(MoveMark::Old { .. })) && has_files()
+    }
+
     /// Returns the bound data and the deleted volumes.
     #[must_use]
     pub fn bindings(&self) -> Arc<DataBindings> {

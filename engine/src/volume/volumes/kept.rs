@@ -71,9 +71,11 @@ impl Volumes {
                 is_unused.then(|| summary(&self.inner.dir.data(name), u64::MAX).ok()).flatten().unwrap_or_default();
             format!("{count}:{times}")
         });
-        if record == *before {
-            return Ok(());
-        }
+        if record == *before { Ok(()) } else { self.replace_record(name, record) }
+    }
+
+    /// Stores a changed record. The caller holds the lock of the volume.
+    pub(super) fn replace_record(&self, name: &str, record: VolumeRecord) -> Result<(), VolumeError> {
         let path = self.inner.dir.volume(name).join(RECORD);
         skep_common::disk::replace(&path, &record.to_bytes(), 0o644, true).map_err(file_error("write", &path))?;
         if let Some(volume) = self.inner.state.lock().volumes.get_mut(name) {

@@ -81,6 +81,33 @@ fn prune_keeps_a_volume_that_its_slot_has_left() {
 }
 
 #[test]
+fn prune_keeps_the_files_of_a_service_without_a_list_from_the_managers() {
+    // The columns: has a writer, has a file, is an old copy, is kept.
+    let table = [
+        (true, true, false, true),
+        (true, false, false, false),
+        (false, true, false, false),
+        (true, true, true, false),
+    ];
+    for row @ (has_writer, has_file, is_old, is_kept) in table {
+        let machine = MachineAccess::new();
+        let volumes = machine.open();
+        let path = volumes.create(named("db")).unwrap().path;
+        if has_writer {
+            volumes.record_writer("db", "pg").unwrap();
+        }
+        if has_file {
+            fs::write(path.join("rows"), "1").unwrap();
+        }
+        if is_old {
+            volumes.mark_old("db", "n2").unwrap();
+        }
+        let (removed, _) = machine.open().prune(true, &|_| false).unwrap();
+        assert_eq!(removed.is_empty(), is_kept, "{row:?}");
+    }
+}
+
+#[test]
 fn volume_whose_directory_was_deleted_can_be_used_again() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = Volumes::open(dir.path(), Events::default()).unwrap();
