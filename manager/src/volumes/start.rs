@@ -79,8 +79,8 @@ fn check_complete(state: &State, source: &Node, moves: &[VolumeMove]) -> Result<
         return Ok(());
     }
     let reason = format!(
-        "only volumes can move, so the drain would strand {}; put that data into a volume first, or drain without \
-         --move-volumes, and let these services wait",
+        "only the current copy of a volume can move, so the drain would strand {}; put that data into a volume \
+         first, or drain without --move-volumes, and let these services wait",
         bound_data(left).join(", ")
     );
     Err(refusal(&format!("data of node {}", source.description.hostname))(reason))
