@@ -257,6 +257,7 @@ fn prune_keeps_the_volume_of_a_service_on_a_node_without_the_list_of_the_manager
     let [manager, node, _] = &mut swarm.machines[..] else { unreachable!() };
     create(manager, "db", "--constraint node.hostname==m2 --mount src=data,dst=/d", DB);
     expect_bound(node, "db");
+    skep(manager, "service scale db=0").ok();
     manager.kill_daemon();
     node.lose_power();
     fs::remove_file(node.data_dir().join("engine/bound-data.json")).unwrap();
