@@ -128,10 +128,12 @@ impl PruneCall {
             Self::Volumes { .. } => {
                 let VolumePruneReport { pruned, volumes_kept } = client.json(request("/volumes/prune")).await?;
                 for (name, services) in volumes_kept {
-                    let services = services.join(", ");
-                    print_to_stderr(&format!(
-                        "Kept volume {name}: it holds the data of service {services}. `skep volume rm {name}` deletes it."
-                    ))?;
+                    let reason = if services.is_empty() {
+                        "it may hold the data of a service".to_owned()
+                    } else {
+                        format!("it holds the data of service {}", services.join(", "))
+                    };
+                    print_to_stderr(&format!("Kept volume {name}: {reason}. `skep volume rm {name}` deletes it."))?;
                 }
                 Pruned::new("Volumes", Some(pruned.volumes_deleted), pruned.space_reclaimed)
             }

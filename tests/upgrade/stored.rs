@@ -76,14 +76,16 @@ fn check_token(machine: &Machine, release: &str) {
     assert_eq!(CommandResult::of(list.output().unwrap()).ok(), "shop_db\n");
 }
 
+fn unpack_data_directory(machine: &Machine, release: &str) {
+    std::fs::create_dir(machine.data_dir()).unwrap();
+    let mut tar = Command::new("tar");
+    tar.args(["--xattrs", "--xattrs-include=*", "-xzf"]).arg(fixture(release, "data.tar.gz"));
+    assert!(tar.arg("-C").arg(machine.data_dir()).status().unwrap().success());
+}
+
 fn open_data_directory(release: &str) {
     let network = TestNetwork::new();
-    let mut machine = network.machine_with(|machine| {
-        std::fs::create_dir(machine.data_dir()).unwrap();
-        let mut tar = Command::new("tar");
-        tar.args(["--xattrs", "--xattrs-include=*", "-xzf"]).arg(fixture(release, "data.tar.gz"));
-        assert!(tar.arg("-C").arg(machine.data_dir()).status().unwrap().success());
-    });
+    let mut machine = network.machine_with(|machine| unpack_data_directory(machine, release));
     let unlock = |machine: &Machine| {
         machine.skep_with(&["swarm", "unlock"], fixture_text(release, "unlock-key").as_bytes()).ok();
     };
@@ -119,6 +121,22 @@ fn open_data_directory(release: &str) {
 fn data_directory_of_each_release_opens_whole() {
     if can_run() {
         RELEASES.into_iter().for_each(open_data_directory);
+    }
+}
+
+#[test]
+fn prune_keeps_the_files_that_a_release_has_stored() {
+    if !can_run() {
+        return;
+    }
+    for release in &RELEASES[1..] {
+        let network = TestNetwork::new();
+        // The manager stays locked, so the node gets no list of the data of services.
+        let machine = network.machine_with(|machine| unpack_data_directory(machine, release));
+        machine.skep(&["rm", "once"]).ok();
+        let pruned = machine.skep(&["volume", "prune", "-af"]);
+        assert!(pruned.err.contains("Kept volume notes: it may hold the data of a service"), "{pruned:?}");
+        assert!(machine.data_dir().join("volumes/notes/_data/note").exists());
     }
 }
 

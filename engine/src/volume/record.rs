@@ -43,6 +43,10 @@ pub(super) struct VolumeRecord {
     /// The first service that has started with the right to write to the volume, or an empty string.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) writer: String,
+    /// Whether an empty `writer` proves that no service has written the files. It does not for a volume
+    /// of an older version, or if a move, an import or a restore has brought the files.
+    #[serde(default)]
+    has_whole_history: bool,
     /// The mark has a file of its own (`volumes/moves.rs`).
     #[serde(skip)]
     pub(super) mark: Option<MoveMark>,
@@ -70,14 +74,20 @@ impl VolumeRecord {
             origin: String::new(),
             identity: None,
             writer: String::new(),
+            has_whole_history: false,
             mark: None,
         }
+    }
+
+    /// Returns the record of a volume that begins without files.
+    pub(super) fn for_empty(request: NewVolume, created_s: u64) -> Self {
+        Self { has_whole_history: true, ..Self::new(request, created_s) }
     }
 
     /// Returns the stored record of a copy on another machine. `machine` identifies this machine.
     pub(super) fn for_copy(&self, machine: &str, identity: Option<VolumeIdentity>) -> Vec<u8> {
         let next = identity.map(|it| VolumeIdentity { generation: it.generation.saturating_add(1), ..it });
-        Self { origin: self.origin(machine), ..self.clone() }.with_identity(next).to_bytes()
+        Self { origin: self.origin(machine), has_whole_history: false, ..self.clone() }.with_identity(next).to_bytes()
     }
 
     pub(super) fn with_identity(self, identity: Option<VolumeIdentity>) -> Self {
@@ -111,6 +121,11 @@ impl VolumeRecord {
     /// Returns whether a stored record is truncated because the volume creation was interrupted.
     pub(super) fn is_incomplete(bytes: &[u8]) -> bool {
         serde_json::from_slice::<IgnoredAny>(bytes).is_err()
+    }
+
+    /// Returns whether a service may have written to the volume.
+    pub(super) fn may_have_writer(&self) -> bool {
+        !self.writer.is_empty() || !self.has_whole_history
     }
 
     pub(super) fn is_anonymous(&self) -> bool {

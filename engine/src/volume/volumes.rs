@@ -84,6 +84,11 @@ impl StoredVolume {
     fn is_plain(&self) -> bool {
         matches!(options::parse(&self.record.options), Ok(None))
     }
+
+    /// Returns whether the volume is a plain directory with a name that a user has chosen.
+    fn is_named_directory(&self) -> bool {
+        self.is_plain() && !self.record.is_anonymous()
+    }
 }
 
 /// A lock on one volume name. While the lock is held, no other thread can change the volume. The
@@ -144,7 +149,7 @@ impl Volumes {
         self.check_not_arriving(&name)?;
         options::parse(&request.options)
             .map_err(|reason| VolumeError::InvalidOptions { name: name.clone(), reason })?;
-        let record = VolumeRecord::new(request, now_s());
+        let record = VolumeRecord::for_empty(request, now_s());
         self.inner.dir.create(&name, &record)?;
         let created = StoredVolume::from(record);
         self.inner.state.lock().volumes.insert(name.clone(), created.clone());
@@ -191,13 +196,14 @@ impl Volumes {
     /// Removes a volume for a prune, and returns the number of freed bytes.
     ///
     /// # Errors
-    /// Like [`Self::remove`]. Also if the volume holds the data of a removed service.
+    /// Like [`Self::remove`]. Also if the volume may hold the data of a removed service.
     #[doc(hidden)]
     pub fn prune_one(&self, name: &str) -> Result<u64, VolumeError> {
         let volume = self.existing(name)?;
         self.bindings().allow(name, &volume, Removal::Prune)?;
-        if self.has_files_of_writer(name, &volume.record) {
-            return Err(VolumeError::Bound { name: name.to_owned(), services: vec![volume.record.writer.clone()] });
+        if self.has_files_of_writer(name, &volume) {
+            let writer = Some(volume.record.writer.clone()).filter(|writer| !writer.is_empty());
+            return Err(VolumeError::Bound { name: name.to_owned(), services: writer.into_iter().collect() });
         }
         if self.has_kept_data(name) {
             let services = volume.record.labels.get("skep.kept.service").cloned().into_iter().collect();

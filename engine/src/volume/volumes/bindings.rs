@@ -132,7 +132,7 @@ impl Volumes {
     /// # Errors
     /// If the record cannot be written.
     pub fn record_writer(&self, name: &str, service: &str) -> Result<(), VolumeError> {
-        let is_new = |it: &StoredVolume| it.record.writer.is_empty() && it.is_plain() && !it.record.is_anonymous();
+        let is_new = |it: &StoredVolume| it.record.writer.is_empty() && it.is_named_directory();
         let _lock = self.lock(name);
         let Some(volume) = self.stored(name).filter(is_new) else { return Ok(()) };
         let mut record = VolumeRecord::clone(&volume.record);
@@ -142,12 +142,13 @@ impl Volumes {
 
     /// Returns whether a service may have left files in the current copy of a volume. A directory that
     /// cannot be read counts as filled.
-    pub(super) fn has_files_of_writer(&self, name: &str, record: &VolumeRecord) -> bool {
+    pub(super) fn has_files_of_writer(&self, name: &str, volume: &StoredVolume) -> bool {
         let has_files = || match fs::read_dir(self.inner.dir.data(name)) {
             Ok(mut files) => files.next().is_some(),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
-        !record.writer.is_empty() && !matches!(record.mark, Some(MoveMark::Old { .. })) && has_files()
+        let is_old_copy = matches!(volume.record.mark, Some(MoveMark::Old { .. }));
+        volume.is_named_directory() && volume.record.may_have_writer() && !is_old_copy && has_files()
     }
 
     /// Returns the bound data and the deleted volumes.

@@ -432,6 +432,14 @@ mod tests {
     }
 
     #[test]
+    fn prune_keeps_files_that_came_from_another_machine() {
+        let target = Disk::new("b");
+        Disk::with_volume("a", "1").move_to(&target, "m", "1");
+        target.open().prune(true, &|_| false).unwrap();
+        assert_eq!(target.content().unwrap(), "1");
+    }
+
+    #[test]
     fn committed_copy_is_installed_when_its_disk_returns() {
         let target = Disk::new("b");
         Disk::with_volume("a", "1").copy_to(&target, "m", "1").unwrap();

@@ -133,6 +133,18 @@ mod tests {
     use crate::event::Events;
 
     #[test]
+    fn prune_keeps_a_restored_volume_that_no_task_has_mounted() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(dir.path(), Events::default()).unwrap();
+        let data = volumes.begin_restore("job").unwrap().unwrap();
+        fs::create_dir(&data).unwrap();
+        fs::write(data.join("rows"), "1").unwrap();
+        volumes.complete_restore("job", BTreeMap::new()).unwrap();
+        volumes.install_restore("job", "db", "kept").unwrap();
+        assert!(matches!(volumes.prune_one("db"), Err(VolumeError::Bound { .. })));
+    }
+
+    #[test]
     fn restore_keeps_the_replaced_copy_after_a_crash_at_each_rename() {
         for renames in 0..=2 {
             let dir = tempfile::tempdir().unwrap();
