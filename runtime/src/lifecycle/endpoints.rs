@@ -289,7 +289,10 @@ pub(crate) fn attach(
     let Some(network) = runtime.backend.network() else { return Ok(()) };
     let netns = open_namespace(init_pid)?;
     network.attach_endpoints(id, netns.as_fd(), &connections.endpoints)?;
-    start_network_services(runtime, (id, spec), netns.as_fd(), connections)
+    // No program runs yet, so the names may come first. They close a netfilter socket, and after a
+    // change of the mesh's table, that would wait about 10 ms for the kernel to free the old table.
+    serve_names(runtime, (id, spec), netns.as_fd(), connections)?;
+    attach_to_mesh(runtime, id, netns.as_fd(), connections)
 }
 
 /// Starts or updates two services for a container: the DNS listener in its network namespace, and
@@ -300,9 +303,27 @@ fn start_network_services(
     netns: BorrowedFd<'_>,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
-    let mesh = runtime.backend.mesh();
     // Attach to the mesh first, because a virtual address must work before a name leads to it.
-    mesh.map_or(Ok(()), |mesh| mesh.attach(id, netns, &connections.endpoints))?;
+    attach_to_mesh(runtime, id, netns, connections)?;
+    serve_names(runtime, (id, spec), netns, connections)
+}
+
+fn attach_to_mesh(
+    runtime: &Runtime,
+    id: &ContainerId,
+    netns: BorrowedFd<'_>,
+    connections: &Connections,
+) -> Result<(), RuntimeError> {
+    let Some(mesh) = runtime.backend.mesh() else { return Ok(()) };
+    Ok(mesh.attach(id, netns, &connections.endpoints)?)
+}
+
+fn serve_names(
+    runtime: &Runtime,
+    (id, spec): (&ContainerId, &ContainerSpec),
+    netns: BorrowedFd<'_>,
+    connections: &Connections,
+) -> Result<(), RuntimeError> {
     if !connections.needs_listener() {
         return Ok(());
     }
