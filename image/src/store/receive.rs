@@ -6,6 +6,7 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use parking_lot::Mutex;
+use rustix::fs::{Advice, fadvise};
 use skep_common::disk::TempPath;
 use skep_image_reference::ImageReference;
 
@@ -259,6 +260,9 @@ impl<R: Read> CopyingReader<R> {
             let what = format!("layer {}", self.layer);
             return Err(ImageError::WrongSize { what, expected: self.size_bytes, found: self.count });
         }
+        // The disk then writes this copy while other layers are unpacked, so the sync of the commit is
+        // shorter. It is only advice, so a failure does no harm.
+        let _ = fadvise(&self.copy, 0, None, Advice::DontNeed);
         Ok(self.hasher.map(Hasher::finish))
     }
 }
