@@ -85,7 +85,8 @@ impl VolumeChange {
 
     /// Returns the slots that wait for something else than this change, and the other slots that do not
     /// run. An earlier wait counts as unrelated only when the data is in use on `node`, because the change
-    /// may be the cure for this wait.
+    /// may be the cure for this wait. If `node` has too little room for all replicas, a replica that has
+    /// waited can get there first, and another one waits in its place.
     fn slots_that_do_not_run<'a>(
         &self,
         slots: &'a [pb::SlotProgress],
@@ -94,13 +95,17 @@ impl VolumeChange {
         let is_in_use = slots.iter().any(|slot| slot.node == node);
         let is_fine =
             |slot: &pb::SlotProgress| matches!(slot.state(), pb::TaskState::Running | pb::TaskState::Complete);
+        let has_waited = |slot: &pb::SlotProgress| self.unplaced.contains(&slot.task);
+        let ended_waits = slots.iter().filter(|slot| has_waited(slot) && slot.node == node).count();
+        let new_waits = slots.iter().filter(|slot| !has_waited(slot) && slot.node.is_empty()).count();
         let others = slots.iter().filter(|slot| !is_fine(slot));
-        others.partition(|slot| is_in_use && slot.node.is_empty() && self.unplaced.contains(&slot.task))
+        others.partition(|slot| is_in_use && slot.node.is_empty() && (has_waited(slot) || new_waits <= ended_waits))
     }
 
     fn warn_of(&self, name: &str, slot: &pb::SlotProgress) -> anyhow::Result<()> {
         let why = slot.error.replace(char::is_control, " ");
-        print_to_stderr(&format!("WARNING: {name}.{} does not run, as before the {}: {why}", slot.slot, self.event))
+        let like = if self.unplaced.contains(&slot.task) { "as" } else { "like another replica" };
+        print_to_stderr(&format!("WARNING: {name}.{} does not run, {like} before the {}: {why}", slot.slot, self.event))
     }
 }
 
@@ -134,6 +139,8 @@ mod tests {
             ("the wait may be for this data", vec![("new", "other", Running), ("old", "", Pending)], (0, 1)),
             ("the wait has ended", vec![("old", "target", Starting)], (0, 1)),
             ("the move has caused the wait", vec![("new", "target", Running), ("next", "", Pending)], (0, 1)),
+            ("two replicas have changed places", vec![("old", "target", Running), ("new", "", Pending)], (1, 0)),
+            ("more replicas wait", vec![("old", "target", Running), ("a", "", Pending), ("b", "", Pending)], (0, 2)),
         ];
         for (name, slots, expected) in table {
             let slot = |(task, node, state): (&str, &str, pb::TaskState)| pb::SlotProgress {
