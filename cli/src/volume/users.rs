@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::bail;
+use skep_proto::model::ServiceSpec;
 use skep_proto::pb;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -59,12 +60,13 @@ impl VolumeChange {
             return Ok(());
         }
         let event = self.event;
+        let has_slot_data = ServiceSpec::try_from(service.spec.clone().unwrap_or_default())?.task.has_slot_data();
         let (target, begun) = (ConvergenceTarget::new(&service), Instant::now());
         let (mut running_since, mut ended_before) = (None, None);
         loop {
             let progress = progress(daemon, &target.id).await?;
             let ended_before = *ended_before.get_or_insert(progress.ended - progress.done);
-            let (unrelated, awaited) = self.slots_that_do_not_run(&progress.slots, node);
+            let (unrelated, awaited) = self.slots_that_do_not_run(&progress.slots, node, has_slot_data);
             if awaited.len() <= usize::try_from(ended_before)? {
                 if running_since.get_or_insert_with(Instant::now).elapsed() >= target.monitor {
                     return unrelated.into_iter().try_for_each(|slot| self.warn_of(name, slot));
@@ -86,11 +88,13 @@ impl VolumeChange {
     /// Returns the slots that wait for something else than this change, and the other slots that do not
     /// run. An earlier wait counts as unrelated only when the data is in use on `node`, because the change
     /// may be the cure for this wait. If `node` has too little room for all replicas, a replica that has
-    /// waited can get there first, and another one waits in its place.
+    /// waited can get there first, and another one waits in its place. A replica with data of its own has
+    /// no such substitute.
     fn slots_that_do_not_run<'a>(
         &self,
         slots: &'a [pb::SlotProgress],
         node: &[u8],
+        has_slot_data: bool,
     ) -> (Vec<&'a pb::SlotProgress>, Vec<&'a pb::SlotProgress>) {
         let is_in_use = slots.iter().any(|slot| slot.node == node);
         let is_fine =
@@ -98,8 +102,9 @@ impl VolumeChange {
         let has_waited = |slot: &pb::SlotProgress| self.unplaced.contains(&slot.task);
         let ended_waits = slots.iter().filter(|slot| has_waited(slot) && slot.node == node).count();
         let new_waits = slots.iter().filter(|slot| !has_waited(slot) && slot.node.is_empty()).count();
+        let is_swap = !has_slot_data && new_waits <= ended_waits;
         let others = slots.iter().filter(|slot| !is_fine(slot));
-        others.partition(|slot| is_in_use && slot.node.is_empty() && (has_waited(slot) || new_waits <= ended_waits))
+        others.partition(|slot| is_in_use && slot.node.is_empty() && (has_waited(slot) || is_swap))
     }
 
     fn warn_of(&self, name: &str, slot: &pb::SlotProgress) -> anyhow::Result<()> {
@@ -130,6 +135,17 @@ mod tests {
     use super::pb::TaskState::{Pending, Running, Starting};
     use super::*;
 
+    fn slot((task, node, state): (&str, &str, pb::TaskState)) -> pb::SlotProgress {
+        pb::SlotProgress { task: task.into(), node: node.into(), state: state.into(), ..Default::default() }
+    }
+
+    #[test]
+    fn replica_with_its_own_volume_is_awaited_although_another_has_taken_its_place() {
+        let change = VolumeChange { event: "move", unplaced: [b"old".to_vec()].into() };
+        let slots = [("old", "target", Running), ("new", "", Pending)].map(slot);
+        assert_eq!(change.slots_that_do_not_run(&slots, b"target", true), (vec![], vec![&slots[1]]));
+    }
+
     #[test]
     fn only_an_earlier_wait_beside_a_user_of_the_data_is_not_awaited() {
         let change = VolumeChange { event: "move", unplaced: [b"old".to_vec()].into() };
@@ -143,14 +159,8 @@ mod tests {
             ("more replicas wait", vec![("old", "target", Running), ("a", "", Pending), ("b", "", Pending)], (0, 2)),
         ];
         for (name, slots, expected) in table {
-            let slot = |(task, node, state): (&str, &str, pb::TaskState)| pb::SlotProgress {
-                task: task.into(),
-                node: node.into(),
-                state: state.into(),
-                ..Default::default()
-            };
             let slots: Vec<_> = slots.into_iter().map(slot).collect();
-            let (unrelated, awaited) = change.slots_that_do_not_run(&slots, b"target");
+            let (unrelated, awaited) = change.slots_that_do_not_run(&slots, b"target", false);
             assert_eq!((unrelated.len(), awaited.len()), expected, "{name}");
         }
     }
