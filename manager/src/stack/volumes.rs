@@ -52,6 +52,11 @@ impl StackDraft<'_> {
             let mut claims = story.released_claims(&|other| request.allow_second_writer || is_declared(other));
             let mut new_data = story.replaced_data(&|other| dropped.contains(other), request.hides_other_stacks);
             new_data.extend(story.lost_data());
+            match story.unclaimed_data(request.hides_other_stacks).filter(|_| new_data.is_empty()) {
+                Some((message, true)) => new_data.push(NewData { message, cure: None, permit: Ok(Vec::new()) }),
+                Some((message, false)) => self.notice_for(name, &format!("service {name} starts with {message}")),
+                None => {}
+            }
             if new_data.is_empty()
                 && let Some(notice) = story.similar_data(&is_declared, request.hides_other_stacks)
             {

@@ -120,6 +120,21 @@ impl<'a> DataStory<'a> {
         })
     }
 
+    /// Returns the words after "starts with" if a new service would lack similar data that has no claim,
+    /// and whether that data is from its own stack under an earlier name.
+    pub(crate) fn unclaimed_data(&self, hides_others: bool) -> Option<(String, bool)> {
+        let old = self.view.unclaimed_data()?;
+        let place = format!("{} on node {}", source_text(old.source), name_of(self.state, old.node));
+        let message = format!(
+            "a new, {}empty {}, while earlier data {} in {}",
+            if is_path(&old.new_source) { "perhaps " } else { "" },
+            source_text(&old.new_source),
+            if old.is_renamed { "is" } else { "may be" },
+            if hides_others { "another stack" } else { &place }
+        );
+        Some((message, old.is_renamed))
+    }
+
     /// Returns the data that a service had before its removal, and that no node has any more.
     pub(crate) fn lost_data(&self) -> Vec<NewData> {
         let slots = if self.live().is_none() { self.careful_slots() } else { Vec::new() };
@@ -282,6 +297,11 @@ pub fn admit(
         let cure =
             "mount a named volume there and copy the data, or start empty with `skep stack deploy --allow-new-data`";
         let reason = format!("it would not get the data of {} in {}; {cure}", old.service, whereabouts(state, old));
+        return Err(ApiError::NotPossible { action, name: name.to_string(), reason });
+    }
+    if is_careful && let Some((message, true)) = story.unclaimed_data(false) {
+        let cure = "mount that volume with \"name:\", or start empty with `skep stack deploy --allow-new-data`";
+        let reason = format!("it would get {message}; {cure}");
         return Err(ApiError::NotPossible { action, name: name.to_string(), reason });
     }
     let is_declared = |other: &str| deployed.is_some_and(|it| it.names.iter().any(|it| it.eq_ignore_ascii_case(other)));

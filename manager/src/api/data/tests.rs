@@ -3,6 +3,7 @@
 mod deploys;
 mod image_volumes;
 mod slots;
+mod unclaimed;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -25,6 +25,7 @@ mod index;
 mod kept;
 mod needs;
 mod tie;
+mod unclaimed;
 
 use skep_proto::model::{DataKind, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 

@@ -46,7 +46,7 @@ pub(crate) fn repository_of(spec: &ServiceSpec) -> &str {
 }
 
 /// Returns the name that a service or a volume has in the files of its stack.
-fn short_name<'n>(name: &'n str, stack: &str) -> &'n str {
+pub(super) fn short_name<'n>(name: &'n str, stack: &str) -> &'n str {
     name.split_at_checked(stack.len()).filter(|(start, _)| start.eq_ignore_ascii_case(stack)).map_or(name, |it| it.1)
 }
 
