@@ -66,6 +66,8 @@ fn snapshot(manager: &Machine, volume: &str) -> String {
 /// Gives the new database on `machine` the rows `good`, and takes a snapshot.
 fn save_good_rows(manager: &Machine, machine: &Machine) -> String {
     wait_for_start(machine, "new");
+    // The first scheduled snapshot may be queued behind this one, but not behind the next.
+    snapshot(manager, "shop_data");
     fs::write(file(machine, "shop_data", "rows"), "good").unwrap();
     snapshot(manager, "shop_data")
 }
