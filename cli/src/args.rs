@@ -1,6 +1,8 @@
 //! Defines all commands and subcommands, and runs them. Also creates the async runtime of the
 //! client.
 
+use std::path::PathBuf;
+
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use skep_daemon::config::DaemonFlags;
@@ -83,6 +85,12 @@ enum Command {
     /// Print the possible words at the cursor, for the completion script
     #[command(name = "__complete", hide = true)]
     Complete(CompleteFlags),
+    /// Write a manual page for each command, for the packages
+    #[command(name = "__manual", hide = true)]
+    Manual {
+        /// Existing folder for the pages
+        dir: PathBuf,
+    },
     /// Manage contexts: the addresses and tokens of several swarms
     #[command(subcommand)]
     Context(Deferred<ContextCommand>),
@@ -248,6 +256,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Down(options) => block_on(crate::up::steps::down(&options)),
         Command::Halt(flags) => halt::run(&flags),
         Command::Completion(flags) => completion::run(&flags),
+        Command::Manual { dir } => crate::manual::run(&dir),
         Command::Help { words } => Ok(crate::show_help(&words)),
         Command::Complete(flags) => block_on(completion::complete(&flags)),
         Command::Context(command) => block_on(context::run(&choice, command.into_inner())),
@@ -282,7 +291,7 @@ fn choose_host(command: &Command, choice: &HostChoice) -> anyhow::Result<String>
         Command::Daemon(_) | Command::Context(_) | Command::Help { .. } | Command::Logout(_) => {
             return without_context();
         }
-        Command::Completion(_) | Command::Complete(_) => return without_context(),
+        Command::Completion(_) | Command::Complete(_) | Command::Manual { .. } => return without_context(),
         Command::System(group) if matches!(**group, SystemGroup::DialStdio(_)) => return without_context(),
         Command::Up(_) | Command::Down(_) => "up and down change only this machine; run them on the node",
         // The shutdown of the machine must not depend on the current context of root.

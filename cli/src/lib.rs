@@ -50,6 +50,7 @@ pub(crate) mod list;
 pub(crate) mod log;
 pub(crate) mod login;
 mod machines;
+mod manual;
 mod migrate;
 pub(crate) mod names;
 pub(crate) mod network;

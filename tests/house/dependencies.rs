@@ -1,12 +1,13 @@
 //! Tests the dependency rules that need no network access and no other tools. `deny.toml` has all
 //! rules and explains the exceptions.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
 use serde_json::Value;
 
-use super::{report, root};
+use super::{CRATES, report, root};
 
 /// The only source of dependencies.
 const SOURCE: &str = "registry+https://github.com/rust-lang/crates.io-index";
@@ -61,6 +62,28 @@ fn only_the_root_package_has_a_binary() {
         }
     }
     assert_eq!(with_binary, ["skep"]);
+}
+
+/// Returns each package that cargo builds for these arguments, with its features.
+fn builds(arguments: &[&str]) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--offline", "--prefix=none", "--format={p} {f}"]).args(arguments).current_dir(root());
+    let output = cargo.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+#[test]
+fn binary_and_tests_of_each_crate_share_their_builds() {
+    let shared = builds(&["--workspace"]);
+    let packages = CRATES.map(|(name, _)| format!("--package=skep-{}", name.replace('/', "-")));
+    let mut problems = Vec::new();
+    for selection in packages.iter().map(String::as_str).chain(["--edges=no-dev"]) {
+        for build in builds(&[selection]).difference(&shared) {
+            problems.push(format!("{selection} builds {build} once more; see tests/features"));
+        }
+    }
+    report(&problems);
 }
 
 #[test]

@@ -157,7 +157,7 @@ fn crates_have_no_forbidden_dependencies() {
     for (name, allowed) in CRATES {
         let manifest = fs::read_to_string(root().join(name).join("Cargo.toml")).unwrap();
         for used in manifest.lines().filter_map(|line| line.strip_prefix("skep-")?.split(['.', ' ']).next()) {
-            if !["common", "image-reference"].contains(&used) && !allowed.contains(&used) {
+            if !["common", "image-reference", "features"].contains(&used) && !allowed.contains(&used) {
                 problems.push(format!("{name} must not use {used}"));
             }
         }

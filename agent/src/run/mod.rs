@@ -35,7 +35,6 @@ pub(crate) mod renew;
 pub(crate) mod steps;
 pub(crate) mod storage;
 #[cfg(test)]
-#[cfg(feature = "trials")]
 mod tests;
 
 pub use agent::{Agent, AgentConfig, AgentView};

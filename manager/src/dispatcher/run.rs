@@ -247,7 +247,6 @@ impl MonitorLoop {
 }
 
 #[cfg(test)]
-#[cfg(feature = "trials")]
 mod trial;
 
 #[cfg(test)]

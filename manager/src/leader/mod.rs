@@ -20,7 +20,6 @@
 
 pub mod run;
 #[cfg(test)]
-#[cfg(feature = "trials")]
 mod tests;
 
 pub use run::{LeaderContext, lead};

@@ -70,15 +70,15 @@ pub(super) struct RaftDir {
     pub(super) is_resumed: bool,
     /// Keeps the directory locked.
     _lock: DirLock,
-    #[cfg(all(test, feature = "trials"))]
+    #[cfg(test)]
     pub(super) hook: Option<FileCallHook>,
 }
 
 /// A function that runs before each [`RaftDir::call`]. A test uses it to pause or fail the call.
-#[cfg(all(test, feature = "trials"))]
+#[cfg(test)]
 pub(super) struct FileCallHook(pub(super) Box<dyn Fn() -> io::Result<()> + Send + Sync>);
 
-#[cfg(all(test, feature = "trials"))]
+#[cfg(test)]
 impl std::fmt::Debug for FileCallHook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("FileCallHook")
@@ -112,7 +112,7 @@ impl RaftDir {
             key_ring,
             is_resumed: mode == StartMode::Resume,
             _lock: lock,
-            #[cfg(all(test, feature = "trials"))]
+            #[cfg(test)]
             hook: None,
         };
         snapshot::delete_unfinished(&dir)?;
@@ -122,7 +122,7 @@ impl RaftDir {
     /// Runs one file operation that is part of writing a snapshot or of the cleanup afterwards.
     /// Adds `action` and `path` to any error.
     fn call<T>(&self, action: &'static str, path: &Path, call: impl FnOnce() -> io::Result<T>) -> Result<T, RaftError> {
-        #[cfg(all(test, feature = "trials"))]
+        #[cfg(test)]
         if let Some(FileCallHook(hook)) = &self.hook {
             hook().map_err(RaftError::file(action, path))?;
         }

@@ -116,7 +116,7 @@ pub mod run;
 mod seal;
 mod segment;
 mod snapshot;
-#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod testing;
 mod timing;
 

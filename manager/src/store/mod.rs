@@ -121,7 +121,7 @@ pub use retired::RetiredReason;
 pub(crate) use rule::route::check_route_overlap;
 pub(crate) use run::edges::{EdgeReports, RouteTable};
 pub(crate) use run::one_offs::OneOff;
-#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub use run::testing;
 pub(crate) use run::turns::UpdateTurn;
 pub(crate) use run::update_pause;

@@ -10,7 +10,7 @@ mod recent_changes;
 mod restarts;
 pub(crate) mod review;
 mod snapshot;
-#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod testing;
 mod trust_mismatch;
 pub(super) mod turns;

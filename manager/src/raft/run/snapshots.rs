@@ -192,5 +192,4 @@ fn write(dir: &RaftDir, metadata: &SnapshotMetadata, state: SnapshotReader) -> R
 }
 
 #[cfg(test)]
-#[cfg(feature = "trials")]
 mod tests;
