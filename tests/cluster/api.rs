@@ -55,22 +55,47 @@ fn check(arguments: &str) -> String {
     format!("{PYTHON} tests/cluster/api/checks.py {arguments}")
 }
 
+/// Starts managers that serve the API over TCP.
+fn swarm_with_api(managers: usize) -> Swarm {
+    Swarm::with(managers, 0, |it| it.options.push(format!("--api-addr={}:{API_PORT}", it.address)))
+}
+
+#[test]
+fn grpcurl_automates_a_swarm() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_api(1);
+    let local = Client { swarm: &swarm, machine: &swarm.machines[0], token: None };
+    if !local.command("type grpcurl jq").output().unwrap().status.success() {
+        let is_excused = env::var_os("SKEP_TEST_NO_GRPCURL").is_some();
+        assert!(is_excused || env::var_os("SKEP_REQUIRE_ALL").is_none(), "grpcurl or jq is missing");
+        return eprintln!("SKIP: this test needs grpcurl and jq; put them or micromamba into PATH");
+    }
+    local.run(&format!(
+        "mkdir $STUBS; {SKEP} swarm ca >$SKEP_CA_FILE; {SKEP} service create -d --name by-command skep/hello"
+    ));
+    let token = local.run(&format!("{SKEP} token create -q --role deployer all"));
+    thread::scope(|scope| {
+        for client in [local, Client { token: Some(token.trim()), ..local }] {
+            scope.spawn(move || run_example(client, "deploy/examples/api/service.sh"));
+        }
+        check_standard_services(local);
+    });
+}
+
 #[test]
 fn stock_clients_automate_a_swarm() {
     if !can_run() {
         return;
     }
-    let mut swarm = Swarm::with(3, 0, |it| it.options.push(format!("--api-addr={}:{API_PORT}", it.address)));
+    let mut swarm = swarm_with_api(3);
     let machine = &swarm.machines[1];
     let local = Client { swarm: &swarm, machine, token: None };
-    let grpcurl = env::var_os("SKEP_TEST_NO_GRPCURL").is_none().then_some("grpcurl");
-    let tools = format!(
-        "type {} jq grpc_python_plugin; {PYTHON} -c 'import grpc, google.protobuf'",
-        grpcurl.unwrap_or_default()
-    );
+    let tools = format!("type grpc_python_plugin; {PYTHON} -c 'import grpc, google.protobuf'");
     if !local.command(&tools).output().unwrap().status.success() {
-        assert!(env::var_os("SKEP_REQUIRE_ALL").is_none(), "grpcurl, jq or grpcio is missing");
-        return eprintln!("SKIP: grpcurl, jq or grpcio is missing; tests/run installs them");
+        assert!(env::var_os("SKEP_REQUIRE_ALL").is_none(), "grpcio is missing");
+        return eprintln!("SKIP: grpcio is missing; tests/run installs it");
     }
     local.run(&format!(
         "mkdir $STUBS; {SKEP} swarm ca >$SKEP_CA_FILE; {SKEP} service create -d --name by-command skep/hello
@@ -87,14 +112,8 @@ fn stock_clients_automate_a_swarm() {
         scope.spawn(|| local.run(&check("services")));
         scope.spawn(|| local.run(&check("defaults")));
         scope.spawn(|| ci.run(&check(&format!("compose {}", server_file.display()))));
-        let script = grpcurl.map(|_| "deploy/examples/api/service.sh".to_owned());
-        for example in [format!("{PYTHON} deploy/examples/api/service.py")].into_iter().chain(script) {
-            for (client, example) in [(local, example.clone()), (remote, example)] {
-                scope.spawn(move || run_example(client, &example));
-            }
-        }
-        if grpcurl.is_some() {
-            check_standard_services(local);
+        for client in [local, remote] {
+            scope.spawn(move || run_example(client, &format!("{PYTHON} deploy/examples/api/service.py")));
         }
     });
     let refused = machine.column(&["audit", "-f", "action=DeployCompose"], "{{.Object}}");

@@ -115,7 +115,7 @@ fn metrics_follow_the_swarm_and_prometheus_alerts_on_a_missing_replica() {
     }
     if Command::new("promtool").arg("--version").output().is_err() {
         assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs Prometheus");
-        return eprintln!("SKIP: Prometheus is missing; tests/run installs it");
+        return eprintln!("SKIP: Prometheus is missing; tests/run --rest installs it");
     }
     let mut swarm = Swarm::with(1, 1, Machine::serve_metrics);
     swarm.machines.iter().for_each(|machine| machine.import_busybox("busybox"));

@@ -21,7 +21,6 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -53,9 +52,9 @@ pub(crate) const SKEP: &str = env!("CARGO_BIN_EXE_skep");
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// Lock that lets a test run alone. Such a test holds the write lock. Every other test network
-/// holds a read lock.
-static PROCESSORS: RwLock<()> = RwLock::new(());
+/// File whose lock lets a test run alone, also if each test is a process. Such a test holds an
+/// exclusive lock. Every other test network holds a shared one.
+const PROCESSORS: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/processors.lock");
 
 /// Returns whether a test that needs root can run. If it cannot, prints SKIP with the reason, or
 /// panics if `SKEP_REQUIRE_ALL` is set.
@@ -127,31 +126,33 @@ pub(crate) fn write_script(path: &Path, text: &str) {
 pub(crate) struct TestNetwork {
     name: String,
     machines: AtomicU32,
-    _shared: Option<RwLockReadGuard<'static, ()>>,
-    _alone: Option<RwLockWriteGuard<'static, ()>>,
+    _processors: fs::File,
 }
 
 impl TestNetwork {
     /// Creates a network without machines. A test must have only one network at a time. Creating a
     /// second network could cause a deadlock with a test that calls [`Self::alone`].
     pub(crate) fn new() -> Self {
-        Self::holding(Some(PROCESSORS.read().unwrap_or_else(PoisonError::into_inner)), None)
+        Self::holding(fs::File::lock_shared)
     }
 
     /// Creates a network for a test that must run alone. The call blocks while another test has a
-    /// network. Other tests then block until this network is dropped.
+    /// network. Other tests then block until this network is dropped. `tests/runner/order` puts such
+    /// tests last, so that they delay no others.
     pub(crate) fn alone() -> Self {
-        Self::holding(None, Some(PROCESSORS.write().unwrap_or_else(PoisonError::into_inner)))
+        Self::holding(fs::File::lock)
     }
 
-    fn holding(shared: Option<RwLockReadGuard<'static, ()>>, alone: Option<RwLockWriteGuard<'static, ()>>) -> Self {
+    fn holding(lock: fn(&fs::File) -> std::io::Result<()>) -> Self {
+        let processors = fs::File::create(PROCESSORS).expect("open the lock of the processors");
+        lock(&processors).expect("lock the processors");
         let name = format!("sktest-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         ip(&format!("netns add {name}"));
         ip(&format!("-n {name} link add br0 type bridge"));
         ip(&format!("-n {name} addr add 10.99.0.1/24 dev br0"));
         ip(&format!("-n {name} link set br0 up"));
         ip(&format!("-n {name} link set lo up"));
-        Self { name, machines: AtomicU32::new(0), _shared: shared, _alone: alone }
+        Self { name, machines: AtomicU32::new(0), _processors: processors }
     }
 
     /// Adds a machine with a running daemon.

@@ -114,7 +114,8 @@ impl VmFiles {
 }
 
 fn skip(missing: &str) {
-    assert!(env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs {missing}");
+    let is_excused = env::var_os("SKEP_TEST_NO_VM").is_some();
+    assert!(is_excused || env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs {missing}");
     eprintln!("SKIP: this test needs {missing}");
 }
 

@@ -251,7 +251,7 @@ pub(crate) fn lacks(needs: &[&str]) -> bool {
     let Some(need) = needs.iter().find(|need| !has(need)) else { return false };
     let is_excused = env::var_os(format!("SKEP_TEST_NO_{}", need.to_uppercase())).is_some();
     assert!(is_excused || env::var_os("SKEP_REQUIRE_ALL").is_none(), "the test needs {need}");
-    println!("SKIP: needs {need}; use tests/run");
+    println!("SKIP: needs {need}; use tests/run --rest");
     true
 }
 

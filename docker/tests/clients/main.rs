@@ -13,6 +13,8 @@ mod containers;
 mod dockerd;
 mod execs;
 mod files;
+#[path = "../../../tests/support/harness.rs"]
+mod harness;
 mod images;
 mod networks;
 mod options;
@@ -22,7 +24,6 @@ mod tls;
 mod volumes;
 
 use std::ffi::OsString;
-use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
 
 use support::TestEnv;
@@ -44,12 +45,6 @@ fn main() -> ExitCode {
             std::thread::park();
         }
     }
-    if let Err(missing) = support::prepare() {
-        println!("SKIP clients: needs {missing}");
-        return if std::env::var_os("SKEP_REQUIRE_ALL").is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
-    }
-    let filter = args.iter().skip(1).find(|a| !a.to_string_lossy().starts_with('-'));
-    let wanted = |name: &str| filter.is_none_or(|f| name.contains(&*f.to_string_lossy()));
     let groups = [
         containers::TESTS,
         options::TESTS,
@@ -61,15 +56,5 @@ fn main() -> ExitCode {
         networks::TESTS,
         tls::TESTS,
     ];
-    let tests: Vec<Test> = groups.concat().into_iter().filter(|(name, _)| wanted(name)).collect();
-    let failed = tests.iter().filter(|test| !passes(test)).count();
-    let verdict = if failed == 0 { "ok" } else { "FAILED" };
-    println!("\ntest result: {verdict}. {} passed; {failed} failed", tests.len() - failed);
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-fn passes((name, test): &Test) -> bool {
-    let passed = std::panic::catch_unwind(AssertUnwindSafe(|| test(&TestEnv::new()))).is_ok();
-    println!("test {name} ... {}", if passed { "ok" } else { "FAILED" });
-    passed
+    harness::run(&groups.concat(), || support::prepare().map_err(str::to_owned), |test| test(&TestEnv::new()))
 }

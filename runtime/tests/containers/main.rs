@@ -9,6 +9,8 @@ mod adoption;
 mod apparmor;
 mod exec;
 mod files;
+#[path = "../../../tests/support/harness.rs"]
+mod harness;
 mod home;
 mod isolation;
 mod life;
@@ -24,7 +26,6 @@ mod volumes;
 mod watchdog;
 
 use std::ffi::OsString;
-use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
 
 /// Name and function of a test.
@@ -35,14 +36,8 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|a| a == "shim") {
         return skep_runtime::shim::main(&args[2..]);
     }
-    if !nix::unistd::geteuid().is_root() || !std::path::Path::new(support::BUSYBOX).exists() {
-        println!("SKIP containers: needs root and {}", support::BUSYBOX);
-        return if std::env::var_os("SKEP_REQUIRE_ALL").is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
-    }
     // Some tests start hundreds of programs, and each program needs some descriptors.
     skep_runtime::raise_open_files();
-    let filter = args.iter().skip(1).find(|a| !a.to_string_lossy().starts_with('-'));
-    let wanted = |name: &str| filter.is_none_or(|f| name.contains(&*f.to_string_lossy()));
     let has_v2_controllers = support::cgroup_v2().is_some_and(|tree| !tree.controllers.is_empty());
     let groups = [
         life::TESTS,
@@ -63,15 +58,12 @@ fn main() -> ExitCode {
         home::TESTS,
         files::TESTS,
     ];
-    let tests: Vec<Test> = groups.concat().into_iter().filter(|(name, _)| wanted(name)).collect();
-    let failed = tests.iter().filter(|test| !passes(test)).count();
-    let verdict = if failed == 0 { "ok" } else { "FAILED" };
-    println!("\ntest result: {verdict}. {} passed; {failed} failed", tests.len() - failed);
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    harness::run(&groups.concat(), prepare, |test| test())
 }
 
-fn passes((name, test): &Test) -> bool {
-    let passed = std::panic::catch_unwind(AssertUnwindSafe(test)).is_ok();
-    println!("test {name} ... {}", if passed { "ok" } else { "FAILED" });
-    passed
+fn prepare() -> Result<(), String> {
+    if !nix::unistd::geteuid().is_root() || !std::path::Path::new(support::BUSYBOX).exists() {
+        return Err(format!("root and {}", support::BUSYBOX));
+    }
+    Ok(())
 }

@@ -17,7 +17,7 @@ impl Bucket {
     /// Returns `None` if this machine cannot get MinIO.
     pub(crate) fn start(network: &TestNetwork) -> Option<Self> {
         if std::env::var_os("SKEP_TEST_NO_MINIO").is_some() {
-            eprintln!("SKIP: this test needs MinIO");
+            eprintln!("SKIP: this test needs MinIO; put minio or micromamba into PATH");
             return None;
         }
         assert!(Command::new(format!("{ROOT}/tests/tools/prepare")).arg("minio").status().unwrap().success());
