@@ -54,6 +54,21 @@ jobs:
           rustup toolchain install --profile minimal "$version"
           cargo "+$version" check --locked
 
+  site:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: |
+          "$CONDA/bin/conda" create -q -y -p "$RUNNER_TEMP/tools" --override-channels -c conda-forge micromamba
+          PATH=$PATH:$RUNNER_TEMP/tools/bin docs/build-site
+      - uses: actions/upload-artifact@v4
+        with:
+          name: site
+          path: target/site
+
   # A new advisory must not block an unrelated change, so this job runs at night.
   advisories:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
