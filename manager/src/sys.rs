@@ -137,12 +137,16 @@ impl PlanningClock {
 
     /// Returns the current time.
     pub fn now(&mut self) -> Moment {
-        self.time_at(now())
+        self.time_at(now)
     }
 
-    fn time_at(&mut self, wall: Moment) -> Moment {
+    fn time_at(&mut self, read_wall: impl FnOnce() -> Moment) -> Moment {
+        // The thread can pause between two readings. This must not look like a step of the clock.
+        let count_before = self.real.0.elapsed();
+        let wall = read_wall();
         let (real_count, count) = (self.real.0.elapsed(), self.started.elapsed());
-        if self.real.1.now(real_count, wall) > wall + Self::STEP_MIN {
+        let pause = real_count - count_before;
+        if self.real.1.now(real_count, wall) > wall + pause + Self::STEP_MIN {
             (self.real.1, self.time) = (SteadyTime::new(real_count, wall), SteadyTime::new(count, wall));
         }
         self.time.now(count, wall)
@@ -215,6 +219,19 @@ mod tests {
     #[test]
     fn planning_clock_follows_a_wall_clock_that_is_set_back() {
         let (mut clock, earlier) = (PlanningClock::start(), now() - Duration::from_secs(3600));
-        assert_eq!(clock.time_at(earlier), earlier);
+        assert_eq!(clock.time_at(|| earlier), earlier);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pause_of_the_thread_does_not_set_the_planning_clock_back() {
+        let mut clock = PlanningClock::start();
+        tokio::time::advance(Duration::from_secs(3600)).await;
+        let earlier = clock.now();
+        let later = clock.time_at(|| {
+            let wall = now();
+            std::thread::sleep(PlanningClock::STEP_MIN * 2);
+            wall
+        });
+        assert!(later >= earlier);
     }
 }
