@@ -3,6 +3,7 @@
 //! CONTRIBUTING.md explains the rules.
 
 mod dependencies;
+mod pages;
 
 use std::fs;
 use std::path::{Path, PathBuf};
