@@ -4,6 +4,7 @@ mod files;
 mod networks;
 mod objects;
 mod random_changes;
+mod recorded_claims;
 mod recorded_log;
 
 use skep_proto::model::{

@@ -40,7 +40,7 @@ const RECORDED: [(u32, &[u8], &str); 5] = [
 const TRANSACTIONS: u64 = 1_500;
 
 /// Returns the entries of a log with their indexes.
-fn entries(log: &[u8]) -> impl Iterator<Item = (u64, Vec<Transaction>)> {
+pub(super) fn entries(log: &[u8]) -> impl Iterator<Item = (u64, Vec<Transaction>)> {
     let decode = |transaction| {
         let entry = pb::Entry { transactions: vec![transaction] }.encode_to_vec();
         codec::decode(&entry).unwrap().into_iter().map(Result::unwrap).collect()
@@ -48,7 +48,7 @@ fn entries(log: &[u8]) -> impl Iterator<Item = (u64, Vec<Transaction>)> {
     (1..).zip(pb::Entry::decode(log).unwrap().transactions.into_iter().map(decode))
 }
 
-fn snapshot(state: &State) -> Vec<pb::SnapshotChunk> {
+pub(super) fn snapshot(state: &State) -> Vec<pb::SnapshotChunk> {
     let (store, _) = Store::new();
     store.install(state.clone());
     store.snapshot().map(Result::unwrap).collect()
@@ -242,9 +242,18 @@ fn recorded_raft_logs_still_produce_the_same_state() {
 
 #[test]
 fn manager_that_starts_from_a_snapshot_reaches_the_same_state() {
-    let (_, log, _) = RECORDED[RECORDED.len() - 1];
+    assert_snapshots_lose_nothing(RECORDED[RECORDED.len() - 1].1, 1);
+}
+
+/// Compares a manager that keeps running with one that starts from a snapshot every `period` entries.
+pub(super) fn assert_snapshots_lose_nothing(log: &[u8], period: u64) {
     let (mut running, mut restarted) = (State::default(), State::default());
     for (index, transactions) in entries(log) {
+        if !index.is_multiple_of(period) {
+            drop(running.apply(index, transactions.clone(), &mut ChangedObjects::default()));
+            drop(restarted.apply(index, transactions, &mut ChangedObjects::default()));
+            continue;
+        }
         let mut builder = StateBuilder::default();
         snapshot(&restarted).into_iter().for_each(|chunk| builder.add(chunk).unwrap());
         restarted = builder.finish(restarted.index());
