@@ -1,23 +1,29 @@
 //! Tests the rise of the feature level in a running swarm. `SKEP_TEST_OLD_BINARY` is the path of
-//! the last release. Without it, the current binary with `--feature-level-max` stands for that release.
+//! the last release. Without it, the current binary stands for that release. `--feature-level-max` keeps
+//! either one below the newest level, so the level also rises if no later one has been added yet.
 //!
 //! The test does not check how long writes stall, because that depends on the machine's load. Two
 //! other checks show that the swarm keeps its quorum. First, writes succeed while each manager is
 //! down. Second, an election happens only when the leader is stopped.
 
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use skep_manager::feature::NEWEST;
+use skep_manager::feature::{LOCAL_DATA, NEWEST};
 
 use crate::support::swarm::{Swarm, voters};
 use crate::support::{ELECTION, Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
+use crate::upgrade::{RELEASE_0_1, build_release, last_release};
 
-/// The feature level of the old version.
-const OLD_LEVEL: u32 = NEWEST.0 - 1;
+/// The version before the upgrade.
+struct OldVersion {
+    binary: PathBuf,
+    level: u32,
+}
 
 /// Number of extra elections that the test tolerates, because a busy machine can cause some. The
 /// limit is lower than the number of manager restarts. So the test still fails if every restart
@@ -28,16 +34,16 @@ const EXTRA_ELECTIONS_MAX: u64 = 3;
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Selects the new or the old version for the next start of the daemon.
-fn install(machine: &mut Machine, is_old: bool) {
-    machine.options = is_old.then(|| format!("--feature-level-max={OLD_LEVEL}")).into_iter().collect();
-    machine.binary = std::env::var_os("SKEP_TEST_OLD_BINARY").filter(|_| is_old).unwrap_or(SKEP.into()).into();
+fn install(machine: &mut Machine, old: Option<&OldVersion>) {
+    machine.options = old.map(|old| format!("--feature-level-max={}", old.level)).into_iter().collect();
+    machine.binary = old.map_or(SKEP.into(), |old| old.binary.clone());
     machine.serve_metrics();
 }
 
 /// Restarts the daemon as the new or the old version.
-fn replace(machine: &mut Machine, is_old: bool) {
+fn replace(machine: &mut Machine, old: Option<&OldVersion>) {
     machine.stop();
-    install(machine, is_old);
+    install(machine, old);
     machine.start();
 }
 
@@ -110,13 +116,13 @@ impl Load {
 /// Restarts one manager with the old or the new version, and returns whether it was the leader. To
 /// prove that the quorum holds, the function waits for two successful writes: one while the manager
 /// is down, and one after the restart.
-fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) -> bool {
+fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, old: Option<&OldVersion>) -> bool {
     let was_leader = swarm.leader() == index;
     let machine = &mut swarm.machines[index];
     load.restart_steps.fetch_add(1, Ordering::SeqCst);
     machine.stop();
     load.wait_for_write("a write while a manager is down");
-    install(machine, is_old);
+    install(machine, old);
     machine.start();
     machine.skep_during_election(&["node", "ls"]).ok();
     swarm.wait_until("all managers to vote", |lines| voters(lines) == 3);
@@ -126,16 +132,16 @@ fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) -
 }
 
 /// Upgrades three managers and then two workers. One manager is downgraded in between.
-fn upgrade(swarm: &mut Swarm, load: &Load) {
+fn upgrade(swarm: &mut Swarm, load: &Load, old: &OldVersion) {
     load.wait_for_write("a write before the upgrade");
     let (first_term, mut stopped_leaders) = (term(swarm), 0);
     for (index, is_old) in [(0, false), (1, false), (1, true), (1, false), (2, false)] {
-        assert_eq!(feature_level(&swarm.machines[0]), OLD_LEVEL, "a manager still runs the old version");
-        stopped_leaders += u64::from(replace_manager(swarm, load, index, is_old));
+        assert_eq!(feature_level(&swarm.machines[0]), old.level, "a manager still runs the old version");
+        stopped_leaders += u64::from(replace_manager(swarm, load, index, is_old.then_some(old)));
     }
     wait_for_value("the feature level", NEWEST.0, || feature_level(&swarm.machines[1]));
     for worker in &mut swarm.machines[3..] {
-        replace(worker, false);
+        replace(worker, None);
         load.wait_for_write("a write after a worker has returned");
     }
     swarm.wait_until("all nodes to be ready", |lines| lines.iter().filter(|line| line.contains(" Ready")).count() == 5);
@@ -147,10 +153,21 @@ fn upgrade(swarm: &mut Swarm, load: &Load) {
 
 #[test]
 fn acknowledged_changes_survive_the_rise_of_the_feature_level() {
-    if !can_run() {
-        return;
+    if can_run() {
+        upgrade_under_load(&OldVersion { binary: last_release().unwrap_or(SKEP.into()), level: NEWEST.0 - 1 });
     }
-    let mut swarm = Swarm::with(3, 2, |machine| install(machine, true));
+}
+
+#[test]
+#[ignore = "builds a release; `tests/run --all` runs it"]
+fn acknowledged_changes_survive_the_upgrade_from_0_1() {
+    if can_run() {
+        upgrade_under_load(&OldVersion { binary: build_release(RELEASE_0_1), level: LOCAL_DATA.0 });
+    }
+}
+
+fn upgrade_under_load(old: &OldVersion) {
+    let mut swarm = Swarm::with(3, 2, |machine| install(machine, Some(old)));
     // A stopped node counts as down after a few seconds. To keep its tasks from moving, fill every
     // node up to its replica limit.
     let full = ["--replicas", "5", "--replicas-max-per-node", "1", "skep/hello"];
@@ -167,7 +184,7 @@ fn acknowledged_changes_survive_the_rise_of_the_feature_level() {
     thread::scope(|scope| {
         scope.spawn(|| load.run(&sockets));
         let _stop = StopLoad(&load.done);
-        upgrade(&mut swarm, &load);
+        upgrade(&mut swarm, &load, old);
     });
 
     // Print the longest pause between writes, but do not check it. It depends on the load of the
@@ -182,10 +199,10 @@ fn acknowledged_changes_survive_the_rise_of_the_feature_level() {
     wait_for_value("the containers without a restart", before, || containers(&swarm));
 
     // A manager with the old version can no longer be a member. Its error message must say why.
-    replace(&mut swarm.machines[2], true);
+    replace(&mut swarm.machines[2], Some(old));
     let reason = swarm.machines[2].skep(&["node", "ls"]).refused(1);
     let level = format!("feature level {NEWEST}");
     assert!(reason.contains(&level) && reason.contains("install the newer version"), "{reason}");
-    replace(&mut swarm.machines[2], false);
+    replace(&mut swarm.machines[2], None);
     swarm.wait_until("all managers to vote", |lines| voters(lines) == 3);
 }

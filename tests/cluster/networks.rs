@@ -16,6 +16,7 @@ mod updates;
 use std::time::Instant;
 
 use crate::support::can_run;
+use crate::upgrade::{RELEASE_0_1, build_release, last_release};
 use lab::Lab;
 
 /// Runs scenarios one after the other.
@@ -33,7 +34,7 @@ fn swarm_networks_keep_working_under_faults() {
     if !can_run() {
         return;
     }
-    let mut lab = Lab::new();
+    let mut lab = Lab::new(last_release());
     run_scenarios!(lab: faults::disconnected_node_causes_no_duplicate_task_or_address);
     // Use a long heartbeat period, so that a slow daemon restart does not move any tasks.
     lab.skep("swarm update --dispatcher-heartbeat 30s");
@@ -48,5 +49,19 @@ fn swarm_networks_keep_working_under_faults() {
         // These two scenarios must run last, because they do not undo their changes to the swarm.
         faults::large_transfers_work_with_a_small_mtu,
         churn::thousands_of_tasks_leak_no_address,
+    );
+}
+
+#[test]
+#[ignore = "builds a release; `tests/run --all` runs it"]
+fn swarm_networks_keep_working_during_the_upgrade_from_0_1() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::new(Some(build_release(RELEASE_0_1)));
+    lab.skep("swarm update --dispatcher-heartbeat 30s");
+    run_scenarios!(lab:
+        updates::encrypted_network_works_while_the_daemons_restart,
+        updates::rolling_update_loses_no_request_and_moves_udp_flows,
     );
 }

@@ -25,10 +25,15 @@ impl Disk {
     /// Creates a file system in a file. It can be frozen. Returns `None` on machines without loop
     /// devices.
     pub(crate) fn freezable(at: &Path, megabytes: u64) -> Option<Self> {
-        fs::create_dir_all(at).expect("make a directory");
         let image = tempfile::NamedTempFile::new().expect("make a file");
         image.as_file().set_len(megabytes << 20).expect("make it large");
         run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(image.path()));
+        Self::of_image(at, image)
+    }
+
+    /// Mounts the file system in a file. Returns `None` on machines without loop devices.
+    pub(crate) fn of_image(at: &Path, image: tempfile::NamedTempFile) -> Option<Self> {
+        fs::create_dir_all(at).expect("make a directory");
         let mounted = Command::new("mount").args(["-o", "loop"]).arg(image.path()).arg(at).output();
         mounted.is_ok_and(|mounted| mounted.status.success()).then(|| Self { at: at.to_owned(), image: Some(image) })
     }

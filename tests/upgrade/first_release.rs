@@ -2,21 +2,15 @@
 //! from the git history.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
+use super::{RELEASES, build_release};
 use crate::support::swarm::{Swarm, voters};
 use crate::support::{Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
 
 /// Prints a line, serves the name of its task, and prints another line when it must stop.
 const SERVER: &str = "trap 'echo stopped; exit 0' TERM; echo started; echo $SKEP_TASK >/tmp/index.html; \
                       httpd -h /tmp; while sleep 0.2; do :; done";
-
-fn build_release() -> PathBuf {
-    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/build-release"));
-    let output = script.arg("3c3fbbc6").stderr(Stdio::inherit()).output().unwrap();
-    assert!(output.status.success(), "the release cannot be built");
-    String::from_utf8(output.stdout).unwrap().trim().into()
-}
 
 /// The command line of the release. It is also a gRPC client of that release.
 struct OldClient(PathBuf);
@@ -87,7 +81,7 @@ fn running_containers_survive_the_upgrade_from_the_first_release() {
     if !can_run() {
         return;
     }
-    let old = OldClient(build_release());
+    let old = OldClient(build_release(RELEASES[0]));
     let mut swarm = Swarm::with(3, 2, |machine| machine.binary.clone_from(&old.0));
     swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
     let first = &swarm.machines[0];

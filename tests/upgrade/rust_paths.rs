@@ -1,4 +1,4 @@
-//! Imports the public modules, types, functions and constants of the releases up to 1bdd662d. The
+//! Imports the public modules, types, functions and constants of the releases up to d2af7d78. The
 //! file does not compile if one of them has moved without a re-export. `list-rust-paths` writes it.
 #![expect(unused_imports, reason = "the imports are the test")]
 
@@ -73,7 +73,17 @@ use skep_agent::{
     disk as _, executor as _, identity as _, keeper as _, logs as _, network as _, node as _, order as _, record as _,
     report as _, run as _, session as _, sim as _, sys as _, task as _, vault as _, worker as _, write_schedule as _,
 };
-use skep_builder::dockerfile::{Dockerfile as _, DockerfileError as _, LineRange as _, check_frontend as _};
+use skep_backup::{
+    CaptureReport as _, CaptureRequest as _, CaptureSource as _, CaptureVolume as _, CheckOptions as _,
+    CheckSummary as _, ContentId as _, FolderStorage as _, Meter as _, NamedFile as _, Pause as _, PruneReport as _,
+    RepoError as _, RepoErrorKind as _, Repository as _, RepositoryKey as _, S3Bucket as _, S3Credentials as _,
+    S3Location as _, S3Request as _, S3Signer as _, S3Storage as _, SnapshotInfo as _, SnapshotList as _, Storage as _,
+    StoredObject as _, TARGET_MARKER as _, capture as _, is_object_name as _, new_recovery_key as _, probe as _,
+    retrying as _,
+};
+use skep_builder::dockerfile::{
+    CheckWarning as _, Dockerfile as _, DockerfileError as _, LineRange as _, check_frontend as _,
+};
 use skep_builder::pattern::{
     PathFilter as _, PatternError as _, Wildcard as _, has_wildcards as _, ignore_patterns as _,
 };
@@ -89,9 +99,10 @@ use skep_builder::remote::{
 use skep_builder::{
     BuildClient as _, BuildError as _, BuildErrorKind as _, BuildEvent as _, BuildLimits as _, BuildNetwork as _,
     BuildRequest as _, Builder as _, BuiltImage as _, CacheKind as _, CacheRecord as _, ChangeStamp as _,
-    ClientFolder as _, ClusterSearch as _, ContextSource as _, DockerfileSource as _, ErrorLocation as _,
-    FileChunk as _, FolderEntry as _, FolderEntryKind as _, FolderQuery as _, NoCache as _, Sandbox as _,
-    StepNumber as _, StepOutcome as _, dockerfile as _, list_folder as _, pattern as _, plan as _, remote as _,
+    CheckReport as _, ClientFolder as _, ClusterBase as _, ClusterSearch as _, ContextSource as _,
+    DockerfileSource as _, ErrorLocation as _, FileChunk as _, FolderEntry as _, FolderEntryKind as _,
+    FolderQuery as _, NoCache as _, Sandbox as _, StepNumber as _, StepOutcome as _, WHOLE_BUILD as _, dockerfile as _,
+    folder_archive as _, list_folder as _, pattern as _, plan as _, remote as _,
 };
 use skep_cli::{Exit as _, definitions as _, main as _};
 use skep_common::bpf::instruction::{EXIT as _, Instruction as _, LOAD as _, RESULT as _};
@@ -115,9 +126,9 @@ use skep_common::{
     sys as _, terminal as _,
 };
 use skep_compose::{
-    BuildSection as _, ComposeError as _, LoadOptions as _, Place as _, Project as _, ProjectFiles as _,
-    ProjectMount as _, Remark as _, Remarks as _, SERVICE_CONTEXT as _, STANDARD_INPUT as _, ServiceBuild as _,
-    ServiceCheck as _, Stack as _, absolute_path as _, compose_text as _, load as _,
+    BuildSection as _, ComposeError as _, LoadOptions as _, LocalFiles as _, PathFacts as _, Place as _, Project as _,
+    ProjectFiles as _, ProjectMount as _, Remark as _, Remarks as _, SERVICE_CONTEXT as _, STANDARD_INPUT as _,
+    ServiceBuild as _, ServiceCheck as _, Stack as _, absolute_path as _, compose_text as _, load as _,
 };
 use skep_daemon::check::{MachineCheck as _, MachineProblem as _, Severity as _, examine as _};
 use skep_daemon::config::{ConfigError as _, DaemonFlags as _, load as _};
@@ -142,8 +153,8 @@ use skep_docker::build::session::{
     READ_SECRET as _, READ_UPLOAD as _, REPORT as _, UPLOAD_URL as _, WRITE_OUTPUT as _, folder_query as _,
 };
 use skep_docker::build::{
-    BuildOutput as _, BuildReport as _, CANCELLED as _, ClientDockerfile as _, NativeBuild as _, StoredFiles as _,
-    rpc as _, send_files as _, session as _,
+    BuildOutput as _, BuildReport as _, CANCELLED as _, ClientDockerfile as _, NativeBuild as _, PUSHED as _,
+    StoredFiles as _, recorded_folder as _, rpc as _, send_files as _, session as _,
 };
 use skep_docker::model::swarm::node::{
     availability_word as _, clock_skew as _, node as _, role_word as _, state_word as _,
@@ -166,15 +177,21 @@ use skep_docker::model::{
     ExecStart as _, FileChange as _, HistoryItem as _, HostConfig as _, ImageSummary as _, ImagesPruned as _,
     InspectedState as _, Ipam as _, IpamConfig as _, LogConfig as _, MountRequest as _, NetworkCreate as _,
     NetworkCreated as _, NetworkResource as _, NetworkStats as _, NetworkingConfig as _, NetworksPruned as _,
-    PathHeader as _, PortBinding as _, PortSummary as _, ProcessTable as _, ProgressLine as _, RestartPolicy as _,
-    Stats as _, TextSet as _, ThrottleDevice as _, TmpfsOptions as _, Ulimit as _, Updated as _, Volume as _,
-    VolumeCreate as _, VolumeDriver as _, VolumeList as _, VolumeOptions as _, VolumeUsage as _, VolumesPruned as _,
-    Waited as _, WeightDevice as _, swarm as _,
+    NodeDiskUsage as _, PathHeader as _, PortBinding as _, PortSummary as _, ProcessTable as _, ProgressLine as _,
+    RestartPolicy as _, Stats as _, TextSet as _, ThrottleDevice as _, TmpfsOptions as _, Ulimit as _, Updated as _,
+    Volume as _, VolumeCreate as _, VolumeDriver as _, VolumeList as _, VolumeOptions as _, VolumeUsage as _,
+    VolumesPruned as _, Waited as _, WeightDevice as _, swarm as _,
 };
 use skep_docker::{
     ApiConfig as _, CallMetadata as _, ChannelSource as _, ClientStream as _, DaemonChannel as _, DaemonSettings as _,
     DockerApi as _, LimitedClient as _, ManagerAddress as _, NodeInfo as _, RestrictedClient as _, SwarmState as _,
     SwarmStatus as _, build as _, json as _, model as _,
+};
+use skep_edge::{
+    AccessQuery as _, AccessRecord as _, AuthService as _, ChallengeAnswer as _, EDGE_WORD as _, Edge as _,
+    EdgeConfig as _, EdgeCounters as _, EdgeError as _, EdgeRoute as _, LATENCY_BOUNDS as _, PEER_NAME as _,
+    PING_PATH as _, PeerTls as _, PemIdentity as _, PortRole as _, SecretText as _, ServiceCounters as _,
+    Upstream as _, UpstreamTask as _, check_identity as _, check_port as _, halt as _, kill as _, main as _,
 };
 use skep_engine::container::{
     BindSource as _, ChangeKind as _, ClusterNetworks as _, CommitRequest as _, ContainerConfig as _,
@@ -225,8 +242,8 @@ use skep_image::oci::{
 use skep_image::registry::{
     CredentialError as _, CredentialStore as _, Credentials as _, FoundRepository as _, LayerProgress as _,
     LayerState as _, PinnedImage as _, PullListener as _, PullProgress as _, PullRequest as _, PulledImage as _,
-    PushedImage as _, Registries as _, RegistryError as _, RegistrySettings as _, RemoteImage as _, RunningPull as _,
-    SearchError as _, SettingsError as _, WebFile as _, registry_name as _, split_search_term as _,
+    PushedImage as _, Registries as _, RegistryError as _, RegistryPin as _, RegistrySettings as _, RemoteImage as _,
+    RunningPull as _, SearchError as _, SettingsError as _, WebFile as _, registry_name as _, split_search_term as _,
     use_builtin_name_lookup as _,
 };
 use skep_image::{
@@ -523,7 +540,7 @@ use skep_manager::{
 use skep_network::dns::{
     DNS_ADDRESS as _, DnsError as _, DnsListener as _, DnsNetwork as _, DnsSockets as _, DnsView as _, NameRecord as _,
     NameScope as _, NameServer as _, QueryTransport as _, RecordKeeper as _, Records as _, Resolution as _,
-    ServerParts as _, Upstreams as _, listed_servers as _, resolve as _, with_scopes as _,
+    ServerParts as _, Upstreams as _, full_names_on as _, listed_servers as _, resolve as _, with_scopes as _,
 };
 use skep_network::mesh::{
     Balancer as _, DEFAULT_PORT as _, HostPort as _, INGRESS_VNI as _, IngressNetwork as _, IngressPort as _,
@@ -786,9 +803,10 @@ use skep_runtime::features::{
     missing_namespaces as _,
 };
 use skep_runtime::files::{
-    ChangeKind as _, ContainerFiles as _, FilesError as _, NewMember as _, NewMemberKind as _, PathChange as _,
-    PathStat as _, ReceivedTree as _, TransferMeter as _, WriteOptions as _, copy_from_image as _, measure_tree as _,
-    move_content as _, receive_tree as _, send_tree as _, size_bytes as _,
+    ChangeKind as _, ContainerFiles as _, FilesError as _, NewMember as _, NewMemberKind as _, OwnerRanges as _,
+    PathChange as _, PathStat as _, ReceivedTree as _, TransferMeter as _, WriteOptions as _, copy_from_image as _,
+    measure_tree as _, move_content as _, prepare_directory as _, receive_tree as _, send_tree as _, send_tree_of as _,
+    size_bytes as _,
 };
 use skep_runtime::image::oci::{
     CONFIG_TYPES as _, Descriptor as _, Document as _, INDEX_TYPES as _, InvalidPlatform as _, MANIFEST_TYPES as _,

@@ -3,17 +3,16 @@
 //! A data directory is in the state after a reboot: the task list names tasks whose containers are
 //! gone. It has a Raft snapshot and a log, and is locked with autolock.
 
-use std::process::Command;
-
 use serde_json::Value;
 use skep_manager::feature::NEWEST;
 
+use super::machine::{open, unlock, unpack_data_directory};
 use super::{RELEASES, fixture, fixture_text};
 use crate::feature_levels::feature_level;
 use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 /// Repeats the commands in a fixture, and compares their output with that of the release.
-fn assert_same_answers(machine: &Machine, release: &str, file: &str) {
+pub(super) fn assert_same_answers(machine: &Machine, release: &str, file: &str) {
     let text = format!("\n{}", fixture_text(release, file));
     let questions: Vec<&str> = text.split("\n$ ").skip(1).collect();
     assert!(!questions.is_empty());
@@ -76,20 +75,9 @@ fn check_token(machine: &Machine, release: &str) {
     assert_eq!(CommandResult::of(list.output().unwrap()).ok(), "shop_db\n");
 }
 
-fn unpack_data_directory(machine: &Machine, release: &str) {
-    std::fs::create_dir(machine.data_dir()).unwrap();
-    let mut tar = Command::new("tar");
-    tar.args(["--xattrs", "--xattrs-include=*", "-xzf"]).arg(fixture(release, "data.tar.gz"));
-    assert!(tar.arg("-C").arg(machine.data_dir()).status().unwrap().success());
-}
-
 fn open_data_directory(release: &str) {
     let network = TestNetwork::new();
-    let mut machine = network.machine_with(|machine| unpack_data_directory(machine, release));
-    let unlock = |machine: &Machine| {
-        machine.skep_with(&["swarm", "unlock"], fixture_text(release, "unlock-key").as_bytes()).ok();
-    };
-    unlock(&machine);
+    let Some(mut machine) = open(&network, release) else { return };
     assert_same_answers(&machine, release, "swarm.txt");
     assert_same_answers(&machine, release, "node.txt");
 
@@ -113,7 +101,7 @@ fn open_data_directory(release: &str) {
     machine.skep(&["network", "create", "--driver", "overlay", "new"]).ok();
     machine.stop();
     machine.start();
-    unlock(&machine);
+    unlock(&machine, release);
     assert_same_answers(&machine, release, "swarm.txt");
 }
 
@@ -129,7 +117,8 @@ fn prune_keeps_the_files_that_a_release_has_stored() {
     if !can_run() {
         return;
     }
-    for release in &RELEASES[1..] {
+    // Later releases record which volumes services have written.
+    for release in &RELEASES[1..3] {
         let network = TestNetwork::new();
         // The manager stays locked, so the node gets no list of the data of services.
         let machine = network.machine_with(|machine| unpack_data_directory(machine, release));

@@ -82,9 +82,9 @@ pub(super) struct Lab {
 impl Lab {
     /// Creates the swarm. No other test runs at the same time, because the scenarios use all CPUs
     /// and are sensitive to delays. For example, a stopping task waits only two seconds for the
-    /// other nodes to stop sending connections to it.
-    pub(super) fn new() -> Self {
-        let old = std::env::var_os("SKEP_TEST_OLD_BINARY").map_or_else(|| PathBuf::from(SKEP), PathBuf::from);
+    /// other nodes to stop sending connections to it. The nodes start with the binary `old`.
+    pub(super) fn new(old: Option<PathBuf>) -> Self {
+        let old = old.unwrap_or(SKEP.into());
         let lab = Self { swarm: Swarm::on(TestNetwork::alone(), 3, 2, |machine| machine.binary.clone_from(&old)) };
         lab.swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
         lab.skep("network create --driver overlay --subnet 10.1.0.0/28 plain");
