@@ -36,7 +36,8 @@ need_other_packages() {
   need prometheus prometheus
 }
 
-# Installs the tools of a tier, and tells the tests which ones they may lack. Usage: install_tools first|rest
+# Installs the tools of a tier, and tells the tests which ones they may lack. `named` is `rest`
+# without the virtual machine. Usage: install_tools first|named|rest
 install_tools() {
   local needed=()
   need_first_packages
@@ -52,11 +53,11 @@ install_tools() {
   # If a tool is missing, a test prints SKIP and counts as skipped. With this variable it fails
   # instead, unless one of the variables below excuses it.
   export SKEP_REQUIRE_ALL=1
-  [ "$1" = rest ] || return 0
+  [ "$1" != first ] || return 0
   tests/cluster/acme/prepare
   tests/cluster/ssh/prepare
   tests/tools/prepare restic
   tests/tools/prepare minio || export SKEP_TEST_NO_MINIO=1
   tests/cluster/api/prepare || export SKEP_TEST_NO_GRPCURL=1
-  tests/vm/prepare || export SKEP_TEST_NO_VM=1
+  [ "$1" = named ] || tests/vm/prepare || export SKEP_TEST_NO_VM=1
 }

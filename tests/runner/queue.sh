@@ -76,13 +76,18 @@ count_results() {
 # Runs one job, records its result, and prints a line about it. Usage: run_job PROGRAM [TEST]
 run_job() {
   local log=$LOGS/${1//\//-}${2:+-${2//\//-}}.log begun=$SECONDS status=0 exact= passed failed skipped
-  [ "$1" != cluster ] || exact=--exact
-  # The simulator has no time limits, so it takes only the processor time that the others leave.
-  [ "$1" != sim ] || renice 19 $BASHPID >/dev/null
-  start_program "$@" $exact --show-output >"$log" 2>&1 || status=$?
+  case $1 in
+    cluster) exact=--exact ;;
+    # The simulator has no time limits, so it takes only the processor time that the others leave.
+    sim) renice 19 $BASHPID >/dev/null ;;
+    # The tests that must run alone wait for this lock of tests/support/mod.rs.
+    *) exec 8>"$BUILT/tmp/processors.lock" && flock --shared 8 ;;
+  esac
+  start_program "$@" $exact --show-output >"$log" 2>&1 8>&- || status=$?
   read -r passed failed skipped < <(count_results <"$log")
   # A program that crashes prints no result. A test that has been renamed does not run.
-  [[ $failed -gt 0 || ($status -eq 0 && (-z $exact || $((passed + skipped)) -gt 0)) ]] || failed=1
+  grep -q '^test result: ' "$log" && [[ -z $exact || $((passed + skipped)) -gt 0 ]] || status=1
+  [[ $failed -gt 0 || $status -eq 0 ]] || failed=1
   echo "$passed $failed $skipped" >>"$RESULTS"
   {
     flock 9
@@ -105,8 +110,8 @@ sort_jobs() {
 
 # Reads jobs, and runs them.
 run_jobs() {
-  mkdir -p "$LOGS"
-  export LOGS PROGRAMS RESULTS SCRATCH RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 1))}
+  mkdir -p "$LOGS" "$BUILT/tmp"
+  export BUILT LOGS PROGRAMS RESULTS SCRATCH RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 1))}
   export -f start_program count_results run_job
   echo "tests/run: the programs were ready after $SECONDS s"
   sort_jobs | tr '\n' '\0' | xargs -0 -r -n 1 -P "$WORKERS" bash -c 'set -f; run_job $0'

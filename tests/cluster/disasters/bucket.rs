@@ -16,11 +16,13 @@ pub(crate) struct Bucket {
 impl Bucket {
     /// Returns `None` if this machine cannot get MinIO.
     pub(crate) fn start(network: &TestNetwork) -> Option<Self> {
-        if std::env::var_os("SKEP_TEST_NO_MINIO").is_some() {
+        let is_excused = std::env::var_os("SKEP_TEST_NO_MINIO").is_some();
+        let prepare = || Command::new(format!("{ROOT}/tests/tools/prepare")).arg("minio").status().unwrap();
+        if is_excused || !prepare().success() {
+            assert!(is_excused || std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs MinIO");
             eprintln!("SKIP: this test needs MinIO; put minio or micromamba into PATH");
             return None;
         }
-        assert!(Command::new(format!("{ROOT}/tests/tools/prepare")).arg("minio").status().unwrap().success());
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("data/backups")).unwrap();
         fs::write(
