@@ -1,6 +1,6 @@
 //! Parses a node's requests to connect containers to attachable networks.
 
-use skep_proto::model::id::{ID_PREFIX_MIN, prefix_range};
+use skep_proto::model::id::prefix_range;
 use skep_proto::model::{AttachedContainer, NetworkAddress, ObjectId, ObjectKind};
 use skep_proto::pb;
 
@@ -32,7 +32,7 @@ fn find_network(state: &State, word: &str) -> Option<ObjectId> {
     if let Some(object) = state.object_by_name(ObjectKind::Network, word) {
         return Some(object.id);
     }
-    let (low, high) = prefix_range(word).filter(|_| word.len() >= ID_PREFIX_MIN)?;
+    let (low, high) = prefix_range(word)?;
     let mut ids = state.objects(ObjectKind::Network).map(|it| it.id).filter(|id| (low..=high).contains(&id.bits()));
-    ids.next().filter(|_| ids.next().is_none())
+    ids.next().filter(|_| ids.next().is_none() && state.is_id_prefix("network", word))
 }

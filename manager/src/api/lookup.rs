@@ -1,5 +1,5 @@
 //! Finds objects by user input (the argument `word`). The input is tried first as a full id, then
-//! as a name, and then as an id prefix of at least six characters.
+//! as a name, and then as an id prefix of at least four characters.
 
 use skep_proto::model::id::{ID_PREFIX_MIN, prefix_range, to_text};
 use skep_proto::model::{ApiToken, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task};
@@ -56,7 +56,7 @@ pub fn service<'a>(state: &'a State, word: &str) -> Result<&'a Service, LookupEr
         return Ok(found);
     }
     let all = state.services().map(AsRef::as_ref).filter(live);
-    only_match("service", word, with_id_prefix(word, all.map(|service| (service.id.bits(), service))))
+    only_match("service", word, with_id_prefix(state, "service", word, all.map(|service| (service.id.bits(), service))))
 }
 
 /// Returns the node with this id, hostname or id prefix. If several nodes have this hostname, nodes
@@ -74,7 +74,7 @@ pub fn node<'a>(state: &'a State, word: &str) -> Result<&'a Node, LookupError> {
     if named.iter().any(|(_, node)| !node.has_left()) {
         named.retain(|(_, node)| !node.has_left());
     }
-    only_match("node", word, if named.is_empty() { with_id_prefix(word, all()) } else { named })
+    only_match("node", word, if named.is_empty() { with_id_prefix(state, "node", word, all()) } else { named })
 }
 
 /// Finds an object of the given kind, such as a config or a secret, by id, name or id prefix.
@@ -86,7 +86,8 @@ pub fn object<'a>(state: &'a State, kind: ObjectKind, word: &str) -> Result<&'a 
     if let Some(found) = exact.or_else(|| state.object_by_name(kind, word)) {
         return Ok(found);
     }
-    only_match(kind.word(), word, with_id_prefix(word, state.objects(kind).map(|object| (object.id.bits(), &**object))))
+    let all = state.objects(kind).map(|object| (object.id.bits(), &**object));
+    only_match(kind.word(), word, with_id_prefix(state, kind.word(), word, all))
 }
 
 /// Finds an API token.
@@ -95,7 +96,8 @@ pub(crate) fn api_token<'a>(state: &'a State, word: &str) -> Result<&'a ApiToken
     if let Some(found) = exact.or_else(|| state.api_tokens().find(|token| token.name.eq_ignore_ascii_case(word))) {
         return Ok(found);
     }
-    only_match("token", word, with_id_prefix(word, state.api_tokens().map(|token| (token.id.bits(), &**token))))
+    let all = state.api_tokens().map(|token| (token.id.bits(), &**token));
+    only_match("token", word, with_id_prefix(state, "token", word, all))
 }
 
 /// Returns the task with this id, name or id prefix.
@@ -106,13 +108,19 @@ pub fn task<'a>(state: &'a State, word: &str) -> Result<&'a Task, LookupError> {
     if let Some(found) = state.task_by_name(word) {
         return Ok(found);
     }
-    only_match("task", word, with_id_prefix(word, state.tasks().map(|task| (task.id.bits(), task))))
+    only_match("task", word, with_id_prefix(state, "task", word, state.tasks().map(|task| (task.id.bits(), task))))
 }
 
 /// Returns the objects whose id has this prefix. The iterator must be sorted by id.
-fn with_id_prefix<'a, T>(word: &str, all: impl Iterator<Item = (u128, &'a T)>) -> Vec<(u128, &'a T)> {
+fn with_id_prefix<'a, T>(
+    state: &State,
+    kind: &str,
+    word: &str,
+    all: impl Iterator<Item = (u128, &'a T)>,
+) -> Vec<(u128, &'a T)> {
     let Some((low, high)) = prefix_range(word).filter(|_| word.len() >= ID_PREFIX_MIN) else { return Vec::new() };
-    all.skip_while(|(id, _)| *id < low).take_while(|(id, _)| *id <= high).collect()
+    let found: Vec<_> = all.skip_while(|(id, _)| *id < low).take_while(|(id, _)| *id <= high).collect();
+    if found.is_empty() || state.is_id_prefix(kind, word) { found } else { Vec::new() }
 }
 
 /// Returns the only object in the list, or an error if the list has none or several.

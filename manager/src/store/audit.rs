@@ -4,7 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use prost::Message;
+use skep_proto::model::id::ID_PREFIX_MIN;
 use skep_proto::pb::{AuditKind, AuditRecord};
+
+use super::state::State;
+
+/// A name of this length begins less than one id in 900 million, so the log is not searched for it.
+const UNLIKE_NAMES_FROM: usize = 6;
 
 /// Maximum size of the records of changes in bytes. A new record displaces the oldest ones.
 const CHANGES_BYTES_MAX: usize = 4 << 20;
@@ -34,9 +40,26 @@ impl AuditLog {
         }
     }
 
+    /// Returns whether a recorded change concerns an object, such as `service web`, in lower case.
+    fn mentions(&self, object: &str) -> bool {
+        let part = format!("; {object}: ");
+        let changes = self.0.get(&AuditKind::Change).into_iter().flat_map(|queue| &queue.records);
+        let mut records = changes.rev().filter_map(|bytes| AuditRecord::decode(&bytes[..]).ok());
+        records.any(|it| it.object.eq_ignore_ascii_case(object) || it.detail.to_ascii_lowercase().contains(&part))
+    }
+
     /// Returns the records kind by kind, oldest first.
     pub(super) fn encoded(&self) -> Vec<Bytes> {
         self.0.values().flat_map(|queue| &queue.records).cloned().collect()
+    }
+}
+
+impl State {
+    /// Returns whether a word may select the object of this kind whose id begins with it. A short word
+    /// that was a name must not, or the repeated removal of `blog` could remove another object.
+    pub(crate) fn is_id_prefix(&self, kind: &str, word: &str) -> bool {
+        word.len() >= UNLIKE_NAMES_FROM
+            || (word.len() >= ID_PREFIX_MIN && !self.audit.mentions(&format!("{kind} {word}").to_ascii_lowercase()))
     }
 }
 

@@ -9,7 +9,7 @@ pub const ID_TEXT_LEN: usize = 25;
 
 /// Minimum length of an id prefix. Ordinary names, such as `db` and `dns`, often begin an id.
 #[doc(hidden)]
-pub const ID_PREFIX_MIN: usize = 6;
+pub const ID_PREFIX_MIN: usize = 4;
 
 /// Metadata with which a call that only reads accepts shorter id prefixes.
 #[doc(hidden)]

@@ -20,13 +20,13 @@ fn short_id_shows_an_object_but_never_changes_it() {
             [("secret", "key -"), ("service", "-d --replicas 0 skep/hello"), ("network", "-d overlay net")]
         {
             let id = root(machine, &format!("{kind} create {arguments}"));
-            let short = &id[..5];
+            let short = &id[..3];
             machine.skep(&[kind, "rm", short]).refused(1);
             docker(machine, &format!("{kind} rm {short}")).refused(1);
             docker(machine, &format!("service scale -d {short}=1")).refused(1);
             assert!(root(machine, &format!("{kind} inspect {short}")).contains(id.trim()));
             assert!(docker(machine, &format!("{kind} inspect {short}")).ok().contains(id.trim()));
-            root(machine, &format!("{kind} rm {}", &id[..6]));
+            root(machine, &format!("{kind} rm {}", &id[..4]));
         }
     });
 }
