@@ -7,7 +7,7 @@
 //!   after aliases, `extends`, `include` and merging. So each error or notice can tell the user
 //!   which line to change.
 //! - **No key is ignored silently.** The conversion records which keys it has read, and refuses all
-//!   other keys except extensions (`x-`). A key that has no effect in a swarm causes a notice.
+//!   other keys except extensions (`x-`). A key whose lack of effect a user could feel causes a notice.
 //! - **Missing input is not an error here.** A missing env file, secret file or required variable
 //!   is listed in [`Remarks::missing`]. So a user can see a plan before everything is prepared. The
 //!   caller must not deploy a stack with missing input.

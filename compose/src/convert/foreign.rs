@@ -1,19 +1,18 @@
 //! The Compose keys that a swarm does not support.
 //!
-//! Such a key causes a notice if the service works correctly without the key. Otherwise, the key
-//! causes an error.
+//! Such a key is accepted silently if it says nothing about how the service runs. It causes a notice if
+//! the service works without it, but differently. Otherwise, the key causes an error.
 
 use super::stack::Converter;
 use crate::field::Fields;
 use crate::remark::Result;
 
+const RESOLVED: &str = "each node pulls the image that --resolve-image has chosen";
+
 /// Keys that have no effect, each with an explanation for the user.
-const WITHOUT_EFFECT: [(&str, &str); 10] = [
-    ("develop", "it is for `docker compose watch`"),
-    ("attach", "`skep service logs` shows the output of every service"),
+const WITHOUT_EFFECT: [(&str, &str); 7] = [
     ("annotations", "Skep's runtime reads no annotations; use \"labels\""),
-    ("pull_policy", "each node pulls the image that --resolve-image has chosen"),
-    ("pull_refresh_after", "each node pulls the image that --resolve-image has chosen"),
+    ("pull_refresh_after", RESOLVED),
     ("mac_address", "each task gets its own address"),
     ("external_links", "a service reaches all others on its networks by their own names"),
     ("cpu_count", "it is for Windows; use \"cpus\""),
@@ -41,6 +40,14 @@ impl Converter<'_> {
         for (key, reason) in WITHOUT_EFFECT {
             self.no_effect(service.get(key), reason);
         }
+        // These keys concern only the commands `docker compose watch` and `docker compose up`.
+        service.get("develop");
+        service.get("attach");
+        // A deploy asks the registry by default.
+        let policy = service.get("pull_policy");
+        if !policy.text().is_ok_and(|text| text == "always") {
+            self.no_effect(policy, RESOLVED);
+        }
         let socket = service.get("use_api_socket");
         if socket.flag()? {
             return Err(socket.error("is not possible in a stack; use \"x-skep.api_socket\" to read the swarm, or mount the socket of the node in \"volumes\""));
@@ -52,8 +59,9 @@ impl Converter<'_> {
         service.get("userns_mode").choice(&[("host", ())])?;
         service.get("isolation").choice(&[("default", ())])?;
         let runtime = service.get("runtime");
-        runtime.choice(&[("runc", ()), ("crun", ()), ("nvidia", ())])?;
-        self.no_effect(runtime, "Skep has its own runtime, and gives a task the GPUs that \"gpus\" asks for");
+        if runtime.choice(&[("runc", false), ("crun", false), ("nvidia", true)])? == Some(true) {
+            self.no_effect(runtime, "Skep has its own runtime, and gives a task the GPUs that \"gpus\" asks for");
+        }
         Ok(())
     }
 }

@@ -68,7 +68,8 @@ impl Converter<'_> {
             read_only: fields.get("read_only").flag()?,
             ..Default::default()
         };
-        self.no_effect(fields.get("consistency"), "it is for Docker Desktop");
+        // On Linux, each mount is consistent.
+        fields.get("consistency");
         let mut settings = None;
         for (key, other) in kinds {
             match fields.get(key) {

@@ -35,7 +35,6 @@ impl Converter<'_> {
             if !entries.is_empty() {
                 return Err(mode.error("contradicts \"networks\"; remove one of them"));
             }
-            self.no_effect(container_name, "each task gets its own name");
             self.no_effect(service.get("links"), NO_NAMES);
             return Ok(vec![pb::NetworkAttachment { network, ..Default::default() }]);
         }

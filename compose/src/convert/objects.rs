@@ -198,8 +198,8 @@ impl Converter<'_> {
     fn network(&mut self, fields: &Fields<'_>) -> Result<pb::NetworkContent> {
         let driver = fields.get("driver");
         match driver.text()?.as_str() {
-            "" | "overlay" => {}
-            "bridge" => self.no_effect(driver, "the networks of a stack are overlay networks, which reach all nodes"),
+            // An overlay does for a swarm what a bridge does for one machine.
+            "" | "overlay" | "bridge" => {}
             _ => return Err(driver.error("must be overlay; for the network of the node, write \"network_mode: host\"")),
         }
         let mut options = BTreeMap::new();

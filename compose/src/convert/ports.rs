@@ -53,9 +53,9 @@ fn entry(item: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> 
         ..Default::default()
     };
     let (targets, published) = (range(fields.get("target"))?, range(fields.get("published"))?);
-    for label in ["name", "app_protocol"].map(|key| fields.get(key)).into_iter().filter(|label| label.is_set()) {
-        remarks.notice(label.place, format!("{:?} has no effect: it only describes the port", label.key));
-    }
+    // These keys only describe the port.
+    fields.get("name");
+    fields.get("app_protocol");
     fields.finish()?;
     let targets =
         targets.filter(|targets| *targets.start() > 0).ok_or_else(|| item.error("needs a target port from 1"))?;

@@ -206,11 +206,9 @@ impl<'a> Converter<'a> {
     }
 
     fn header(&mut self, root: &Fields<'a>) -> Result<()> {
-        self.no_effect(root.get("version"), "each file is read by the current Compose Specification");
-        let name = root.get("name");
-        if name.text()? != self.project.name {
-            self.no_effect(name, &format!("the stack has the name {}", self.project.name));
-        }
+        // Each file is read by the current Compose Specification, and a name on the command line wins.
+        root.get("version");
+        root.get("name").text()?;
         self.no_effect(root.get("models"), "Skep runs no AI models");
         Ok(())
     }

@@ -132,11 +132,26 @@ fn tmpfs_can_have_no_permissions() {
 }
 
 #[test]
+fn harmless_keys_cause_no_notice() {
+    for (keys, top_level) in [
+        ("init: true", "version: '3.8'\nname: other"),
+        ("develop: {watch: []}\nattach: false\npull_policy: always\nruntime: runc", ""),
+        ("ports: [{target: 80, name: web, app_protocol: http}]", ""),
+        ("volumes: ['/a:/a:cached', {type: bind, source: /b, target: /b, consistency: delegated}]", ""),
+        ("container_name: web\nnetwork_mode: host", ""),
+        ("networks: [back]", "networks: {back: {driver: bridge}}"),
+    ] {
+        assert_eq!(stack(&(web(keys) + top_level)).notices(), [""; 0], "{keys}");
+    }
+}
+
+#[test]
 fn ignored_compose_keys_are_reported_as_notices() {
-    let stack =
-        stack(&(web("build: .\ndevelop: {}\nnetwork_mode: host\nports: [80]\nx-other: 1") + "networks: {unused: }"));
+    let stack = stack(
+        &(web("build: .\npull_policy: never\nnetwork_mode: host\nports: [80]\nx-other: 1") + "networks: {unused: }"),
+    );
     let keys: Vec<&str> = stack.remarks.notices.iter().filter_map(|notice| notice.message.split('"').nth(1)).collect();
-    assert_eq!(keys, ["build", "develop", "ports", "unused"]);
+    assert_eq!(keys, ["build", "pull_policy", "ports", "unused"]);
     assert!(stack.service("web").ports.is_empty() && stack.spec.objects.is_empty());
 }
 
