@@ -71,6 +71,9 @@ pub const IMAGE_OWNERS: FeatureLevel = FeatureLevel(5);
 /// The level that adds the webhook for problems.
 pub(crate) const NOTIFICATIONS: FeatureLevel = FeatureLevel(5);
 
+/// The level from which a build stays in the cluster while it has a name that a rollback has given back.
+pub(crate) const RESTORED_BUILDS: FeatureLevel = FeatureLevel(6);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

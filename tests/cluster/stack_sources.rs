@@ -8,31 +8,31 @@ use std::process::Command;
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SKEP, can_run, wait_for_value};
 
-const IDLE: &str = "command: sleep 1000, stop_grace_period: 1ms, deploy: {update_config: {monitor: 1ms}}";
+pub(crate) const IDLE: &str = "command: sleep 1000, stop_grace_period: 1ms, deploy: {update_config: {monitor: 1ms}}";
 
 /// A project folder, and a user who reaches the first manager from another machine.
-struct Checkout<'a> {
+pub(crate) struct Checkout<'a> {
     swarm: &'a Swarm,
     folder: PathBuf,
     token: String,
 }
 
 impl<'a> Checkout<'a> {
-    fn new(swarm: &'a Swarm, name: &str, rights: &str) -> Self {
+    pub(crate) fn new(swarm: &'a Swarm, name: &str, rights: &str) -> Self {
         let (manager, line) = (&swarm.machines[0], format!("token create -q {rights} {name}"));
         let token = manager.skep(&line.split(' ').collect::<Vec<_>>()).ok().trim().to_owned();
         fs::create_dir(manager.scratch(name)).unwrap();
         Self { swarm, folder: manager.scratch(name), token }
     }
 
-    fn skep(&self, line: &str) -> CommandResult {
+    pub(crate) fn skep(&self, line: &str) -> CommandResult {
         let host = format!("tcp://{}:2378", self.swarm.machines[0].address);
         let mut command = self.swarm.network.command(&["timeout", "200", SKEP, "-H", &host]);
         command.args(line.split(' ')).current_dir(&self.folder);
         CommandResult::of(command.env("SKEP_TOKEN", &self.token).env("SKEP_CONFIG", &self.folder).output().unwrap())
     }
 
-    fn shell(&self, script: &str) {
+    pub(crate) fn shell(&self, script: &str) {
         let mut command = Command::new("sh");
         command.env("EXAMPLE", concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/examples/website"));
         assert!(
@@ -45,7 +45,7 @@ impl<'a> Checkout<'a> {
         );
     }
 
-    fn write(&self, path: &str, text: &str) {
+    pub(crate) fn write(&self, path: &str, text: &str) {
         fs::write(self.folder.join(path), text).unwrap();
     }
 
@@ -54,14 +54,14 @@ impl<'a> Checkout<'a> {
     }
 }
 
-fn swarm(workers: usize) -> Swarm {
+pub(crate) fn swarm(workers: usize) -> Swarm {
     let swarm = Swarm::with(1, workers, |machine| machine.options = vec!["--api-addr=0.0.0.0:2378".into()]);
     swarm.machines[0].import_busybox("busybox");
     swarm
 }
 
 #[track_caller]
-fn has(text: &str, part: &str) {
+pub(crate) fn has(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in {text:?}");
 }
 
@@ -211,7 +211,7 @@ fn deploy_updates_only_the_services_whose_build_has_changed() {
     has(&user.skep("stack deploy shop").ok(), "shop is unchanged");
     expect_output(&swarm, "shop_app", "cat /text", "base two hidden");
     user.skep("stack rollback shop").ok();
-    has(&user.skep("stack deploy shop").err, "shop_app keeps its image");
+    has(&user.skep("stack deploy shop").ok(), "shop is unchanged");
     expect_output(&swarm, "shop_app", "cat /text", "base one hidden");
     for (removal, reason) in [("rm base/Dockerfile", "no Dockerfile"), ("rmdir base", "as a build context")] {
         user.shell(removal);
@@ -219,6 +219,23 @@ fn deploy_updates_only_the_services_whose_build_has_changed() {
     }
     user.shell("sed -i s/service:base/service:app/ compose.yaml");
     has(&deploy("two").refused(1), "form a cycle");
+}
+
+#[test]
+fn rejected_build_does_not_return_after_the_removal_of_its_stack() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let user = Checkout::new(&swarm, "user", "--role admin");
+    user.write("compose.yaml", "services:\n  app: {build: ., init: true, deploy: {update_config: {monitor: 3s}}}");
+    user.write("Dockerfile", "FROM busybox\nENV WORD=good\nCMD sleep 1000");
+    user.skep("stack deploy --build shop").ok();
+    user.write("Dockerfile", "FROM busybox\nENV WORD=bad\nCMD false");
+    user.skep("stack deploy --build shop").refused(3);
+    user.skep("stack rm shop").ok();
+    user.skep("stack deploy -d shop").ok();
+    expect_output(&swarm, "shop_app", "echo $WORD", "good");
 }
 
 #[test]

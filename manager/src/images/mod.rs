@@ -21,6 +21,7 @@ mod meaning;
 pub(crate) mod owners;
 pub mod records;
 mod removal;
+pub(crate) mod rollback;
 mod service;
 #[cfg(test)]
 mod tests;

@@ -175,6 +175,7 @@ pub(super) fn take_names(state: &State, image: &mut pb::ImageContent, is_taken: 
     for mut name in names {
         if is_taken(&name) {
             name.tag.clear();
+            name.is_restored = false;
         }
         add_name(&mut image.names, name);
     }

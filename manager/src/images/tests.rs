@@ -204,3 +204,35 @@ proptest::proptest! {
         }
     }
 }
+
+/// Returns a cluster in which the stack `shop` has built the images 1 and 2, and has returned to the first.
+fn after_rollback() -> World {
+    let mut world = cluster();
+    (1..=2).for_each(|number| publish(&mut world, "admin shop", ImageOrigin::Build, "shop_web", number));
+    let mut container = replicated(1).task.container.clone();
+    (container.image, container.image_digest) = ("shop_web".into(), digest(1));
+    world.apply(super::rollback::restore_names(&world.state, "shop", [&container; 2].into_iter(), Moment(100)));
+    world
+}
+
+#[test]
+fn rollback_takes_the_name_from_the_rejected_build_also_if_a_node_has_it() {
+    let rejected = pb::NodeImage { id: digest(2), named_at: 50, ..Default::default() };
+    for local in [None, Some(rejected)] {
+        assert_eq!(meaning(&after_rollback(), "admin shop", "shop_web", local), ["1", "1"]);
+    }
+}
+
+#[test]
+fn restored_build_stays_until_another_build_takes_its_name() {
+    let mut world = after_rollback();
+    let restored = records::all(&world.state).next().unwrap();
+    world.apply(records::edit(restored, |image| image.names.iter_mut().for_each(|name| name.is_restored = true)));
+    let clean = |world: &mut World| {
+        world.apply(usage::garbage(&world.state, Moment(1) + usage::GRACE));
+        records::all(&world.state).map(|(object, _)| object.id.bits()).collect::<Vec<_>>()
+    };
+    assert_eq!(clean(&mut world), [1]);
+    publish(&mut world, "admin shop", ImageOrigin::Build, "shop_web", 3);
+    assert_eq!(clean(&mut world), [0; 0]);
+}

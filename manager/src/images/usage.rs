@@ -101,7 +101,9 @@ fn selected_users(state: &State, counts: impl Fn(&ContainerSpec, &str) -> bool) 
 /// lists the blobs of all its platforms, so it does not need the objects of their manifests.
 #[must_use]
 pub fn garbage(state: &State, now: Moment) -> Vec<Change> {
-    let old = unused(state, |image| now.since(Moment(image.stored_at)) > GRACE);
+    // Without this image, its name would mean the rejected build, which the node that built it still has.
+    let is_restored = |image: &pb::ImageContent| image.names.iter().any(|it| it.is_restored && !it.tag.is_empty());
+    let old = unused(state, |image| now.since(Moment(image.stored_at)) > GRACE && !is_restored(image));
     old.into_iter().map(|(object, _)| removal(object)).collect()
 }
 

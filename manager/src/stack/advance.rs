@@ -16,6 +16,7 @@ use super::revision::without_counters;
 use super::rollback::{mark_as_rollback, restore};
 use super::stall::stall;
 use super::steps::has_running_step;
+use crate::images::rollback::restore_names;
 use crate::store::{Change, State};
 
 /// How long a stack object is kept if a manager of an older version has rolled back the stack's
@@ -86,12 +87,13 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     if is_deploying {
         // Do not roll back after another command has interfered, because that would undo it.
         let found = interference(&draft, (newest, &stack.rollout));
-        return found.map_or_else(|| complete(state, object, stack), |why| StackAdvance::of(fail(object, stack, why)));
+        return found
+            .map_or_else(|| complete(&draft, object, stack, now), |why| StackAdvance::of(fail(object, stack, why)));
     }
     // A failed revision is marked complete if its services converge later. This applies only while
     // the services still use the specs from that revision. If a user repaired the services with
     // `service update`, the specs differ, so the revision stays failed.
-    if draft.has_specs_of(newest) { complete(state, object, stack) } else { StackAdvance::default() }
+    if draft.has_specs_of(newest) { complete(&draft, object, stack, now) } else { StackAdvance::default() }
 }
 
 /// Returns the step that lets waiting services go on, or `None` if all of them must still wait.
@@ -208,13 +210,17 @@ fn fail(object: &Object, stack: &StackContent, message: String) -> Change {
 }
 
 /// Completes the newest revision. Removes the objects that earlier deploys created and that no
-/// revision needs any more.
-fn complete(state: &State, object: &Object, stack: &StackContent) -> StackAdvance {
+/// revision needs any more. A rollback also takes the names from the builds that it has replaced.
+fn complete(draft: &StackDraft<'_>, object: &Object, stack: &StackContent, now: Moment) -> StackAdvance {
+    let state = draft.state;
     let needed: BTreeSet<&Vec<u8>> = stack.revisions.iter().flat_map(|revision| &revision.objects).collect();
     let is_unused = |part: &Object| part.spec.labels.contains_key(NAME_LABEL) && !needed.contains(&part.id.to_bytes());
     let change =
         change_of(object, pb::StackChange { outcome: outcome(StackState::Completed, ""), ..Default::default() });
-    StackAdvance { cleanup: removals(state, &object.spec.name, is_unused), ..StackAdvance::of(change) }
+    let restored = draft.live.values().filter(|_| stack.is_rollback()).map(|service| &service.spec.task.container);
+    let mut changes = restore_names(state, draft.name, restored, now);
+    changes.push(change);
+    StackAdvance { cleanup: removals(state, draft.name, is_unused), changes, failure: None }
 }
 
 fn finish_removal(state: &State, object: &Object) -> StackAdvance {
