@@ -23,6 +23,7 @@ mod feature_levels;
 mod followers;
 mod image_volumes;
 mod interrupted_joins;
+mod job_inputs;
 mod jobs;
 mod joining;
 mod keeper;

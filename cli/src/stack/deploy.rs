@@ -19,7 +19,7 @@ use super::builds::{StackBuilds, name_images};
 use super::files::{FileFlags, refuse_remarks};
 use super::running::{RunningServices, container, image};
 use super::travel::{self, TravellingFiles};
-use super::{git, list, plan, wait};
+use super::{git, job_inputs, list, plan, wait};
 use crate::connect::Daemon;
 use crate::error;
 use crate::exit::Exit;
@@ -231,6 +231,7 @@ impl RequestFlags {
         let running = RunningServices::read(daemon, &stack).await?;
         name_images(daemon, &mut stack, &running).await?;
         let files = travel::select(&mut stack, &running)?;
+        job_inputs::label_jobs(&mut stack, &running);
         Ok((stack, running, files))
     }
 

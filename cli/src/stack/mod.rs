@@ -6,7 +6,7 @@
 //! Because the managers do the comparison, it is the same for `plan` and `deploy`, and the client
 //! never receives secret data. The managers also finish or roll back a deploy. [`wait`] only shows
 //! their progress. Before a deploy, [`builds`] and [`travel`] store its images and files in the
-//! cluster.
+//! cluster, and [`job_inputs`] notices changed files that stay on the node.
 //!
 //! *Code without I/O*: [`plan`] describes a plan, and [`verdict`] interprets the progress.
 //!
@@ -18,6 +18,7 @@ mod command;
 mod deploy;
 mod files;
 mod git;
+mod job_inputs;
 mod list;
 mod logs;
 mod outside_users;

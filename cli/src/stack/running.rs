@@ -21,6 +21,8 @@ pub(super) struct RunningServices {
     old_node: Option<String>,
     /// The hostname of a node that runs tasks, but is too old to fill a volume with sent files.
     pub(super) node_without_seeds: Option<String>,
+    /// Whether all nodes that run tasks can bring changed files into a volume.
+    pub(super) can_renew: bool,
     /// The volumes and paths of the nodes.
     pub(super) data: Vec<pb::NodeData>,
     /// Whether the paths of this machine are those of a node. The holder of a token is a guest there.
@@ -35,6 +37,7 @@ impl RunningServices {
             && stack.unnamed_images.is_empty()
             && stack.project_mounts.is_empty()
             && !stack.has_relative_paths()
+            && stack.inputs_of_jobs().is_empty()
         {
             return Ok(Self::default());
         }
@@ -57,6 +60,7 @@ impl RunningServices {
             node_without_seeds: working()
                 .find(|it| it.engine_version.starts_with("0.1."))
                 .map(|it| it.hostname.clone()),
+            can_renew: working().all(|it| !["0.1.", "0.2."].iter().any(|old| it.engine_version.starts_with(old))),
             data: nodes()
                 .map(|node| node.description.as_ref().and_then(|it| it.data.clone()).unwrap_or_default())
                 .collect(),

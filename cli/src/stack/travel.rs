@@ -52,7 +52,13 @@ enum Obstacle {
 /// stays a path of the node, and adds unreadable sources to the missing input of the stack.
 pub(super) fn select(stack: &mut Stack, running: &RunningServices) -> anyhow::Result<Vec<TravellingFiles>> {
     let RunningServices { all, data, is_on_node, .. } = running;
-    let facts = PathFacts { services: all, nodes: data, is_on_node: *is_on_node, local: &local_files };
+    let facts = PathFacts {
+        services: all,
+        nodes: data,
+        is_on_node: *is_on_node,
+        can_renew: running.can_renew,
+        local: &local_files,
+    };
     stack.place_paths(&facts).iter().try_for_each(|notice| print_to_stderr(&format!("NOTICE: {notice}")))?;
     let mut selected = BTreeMap::<(&str, bool), TravellingFiles>::new();
     for mount in &stack.project_mounts {

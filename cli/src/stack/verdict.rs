@@ -11,17 +11,37 @@ use skep_proto::verdict::stack::{has_converged, service_line};
 const SERVICES_SHOWN_MAX: usize = 20;
 
 /// Returns the lines of the progress display.
-pub(super) fn lines(progress: &pb::StackProgress, number: u64) -> Vec<String> {
+pub(super) fn lines(progress: &pb::StackProgress, applied: &pb::StackPlan) -> Vec<String> {
     let services = &progress.services;
+    let own = progress.stack.iter().flat_map(|stack| &stack.revisions).find(|it| it.number == applied.revision);
+    let line = |service: &pb::StackServiceProgress| match has_completed_before(service, applied, own) {
+        true => format!("{}: not run in this deploy", service.name),
+        false => service_line(service),
+    };
     let shown = services.iter().filter(|service| services.len() <= SERVICES_SHOWN_MAX || !has_converged(service));
-    let mut lines: Vec<String> = shown.take(SERVICES_SHOWN_MAX).map(service_line).collect();
-    let own = progress.stack.iter().flat_map(|stack| &stack.revisions).find(|revision| revision.number == number);
+    let mut lines: Vec<String> = shown.take(SERVICES_SHOWN_MAX).map(line).collect();
     if let Some(failed) = own.filter(|revision| revision.state() == StackState::RolledBack) {
         lines.insert(0, format!("rolling back, because {}", failed.message()));
     }
     let converged = services.iter().filter(|service| has_converged(service)).count();
     lines.push(format!("overall progress: {converged} out of {} services", services.len()));
     lines
+}
+
+/// Returns whether the tasks of a service have succeeded in an earlier deploy than the revision `own`.
+fn has_completed_before(
+    service: &pb::StackServiceProgress,
+    applied: &pb::StackPlan,
+    own: Option<&pb::StackRevision>,
+) -> bool {
+    let Some(progress) = service.progress.as_ref().filter(|it| it.converged && it.done > 0) else { return false };
+    let is_kept = |step: &pb::StackStep| {
+        step.kind == "service" && step.name == service.name && step.action() == pb::StackAction::Keep
+    };
+    match progress.job.as_ref().and_then(|job| job.runs.last()).zip(own.filter(|_| applied.changes)) {
+        Some((run, own)) => run.ended_at < own.created_at,
+        None => applied.steps.iter().any(is_kept),
+    }
 }
 
 #[cfg(test)]
@@ -83,7 +103,33 @@ mod tests {
     fn deploy_progress_shows_that_a_user_paused_the_update() {
         let mut progress = progress(&[StackState::Deploying], false);
         progress.services[0].progress.as_mut().unwrap().set_update(pb::UpdateState::Paused);
-        assert!(lines(&progress, 1)[0].starts_with("web: a user has paused its update"));
+        assert!(lines(&progress, &pb::StackPlan::default())[0].starts_with("web: a user has paused its update"));
+    }
+
+    #[test]
+    fn job_is_called_completed_only_in_the_deploy_in_which_it_has_run() {
+        use pb::StackAction::{Keep, Update};
+        let (completed, earlier) = ("web: completed", "web: not run in this deploy");
+        for (changes, action, ended_at, expected) in [
+            (true, Update, 101, completed),
+            (true, Update, 99, earlier),
+            (true, Keep, 99, earlier),
+            (false, Keep, 101, earlier),
+        ] {
+            let mut progress = progress(&[StackState::Completed], true);
+            progress.stack.as_mut().unwrap().revisions[0].created_at = 100;
+            let job = pb::JobStatus { runs: vec![pb::JobRun { ended_at, ..Default::default() }], ..Default::default() };
+            let own = progress.services[0].progress.as_mut().unwrap();
+            (own.done, own.job) = (1, Some(job));
+            let step = pb::StackStep {
+                kind: "service".into(),
+                name: "web".into(),
+                action: action.into(),
+                ..Default::default()
+            };
+            let applied = pb::StackPlan { revision: 1, changes, steps: vec![step], ..Default::default() };
+            assert_eq!(lines(&progress, &applied)[0], expected, "{changes} {action:?} {ended_at}");
+        }
     }
 
     #[test]

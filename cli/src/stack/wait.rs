@@ -43,7 +43,7 @@ pub(super) async fn converge(
         }
         last.borrow_mut().clone_from(progress);
         if !flags.quiet {
-            draw_progress(&mut screen, &lines(progress, applied.revision))?;
+            draw_progress(&mut screen, &lines(progress, applied))?;
         }
         match verdict {
             Verdict::Waiting => Ok(false),

@@ -11,14 +11,16 @@ type Deploy<'a> = (&'a str, &'a str, &'a [(&'a str, LocalFiles)]);
 
 const DATA: &str = "shop_data-HASH";
 
-/// Plays the deploys in order. `services` has the form `db ./a:/a ./b:/b; web ./c:/c`.
+/// Plays the deploys in order. `services` has the form `db ./a:/a ./b:/b; web ./c:/c`. A service
+/// named `after` awaits the one named `job`.
 fn play(deploys: &[Deploy<'_>], nodes: &[pb::NodeData]) -> Stack {
     let mut last: Option<Stack> = None;
     for (folder, services, local) in deploys {
         let service = |words: &str| {
             let (name, mounts) = words.split_once(' ').unwrap();
             let mounts = if mounts.starts_with('{') { mounts.to_owned() } else { mounts.replace(' ', ", ") };
-            format!("  {name}: {{image: a, volumes: [{mounts}]}}\n")
+            let order = if name == "after" { "job: {condition: service_completed_successfully}" } else { "" };
+            format!("  {name}: {{image: a, volumes: [{mounts}], depends_on: {{{order}}}}}\n")
         };
         let text = format!("services:\n{}", services.split("; ").map(service).collect::<String>());
         let files = [("compose.yaml", text.as_str())];
@@ -29,7 +31,13 @@ fn play(deploys: &[Deploy<'_>], nodes: &[pb::NodeData]) -> Stack {
         let local = |path: &str| {
             local.iter().find(|(name, _)| crate::absolute_path(folder, name) == path).map_or(Missing, |it| it.1)
         };
-        let facts = PathFacts { services: &services, nodes, is_on_node: folder.starts_with("/srv"), local: &local };
+        let facts = PathFacts {
+            services: &services,
+            nodes,
+            is_on_node: folder.starts_with("/srv"),
+            can_renew: true,
+            local: &local,
+        };
         stack.remarks.notices = stack.place_paths(&facts);
         send(&mut stack);
         last = Some(stack);
@@ -122,6 +130,25 @@ fn volume_stays_for_every_client() {
         (&[first, ("/bob", "db ./data/pg:/d", &[])], "shop_data-HASH/pg"),
         (&[seeded, ("/bob", "db ./data:/d", &[("data", Folder)])], "shop_data-HASH sent:/ann/data"),
     ]);
+}
+
+#[test]
+fn volume_that_only_awaited_jobs_mount_gets_the_files_of_each_deploy() {
+    let folder: &[_] = &[("sql", Folder)];
+    let once = "job {type: bind, source: ./sql, target: /s, x-skep: {send: true}}; after /x:/x";
+    for (services, local, sender, is_renewed) in [
+        ("job ./sql:/s; after /x:/x", folder, "/bob", true),
+        ("job ./sql:/s; after /x:/x", &[][..], "/ann", true),
+        ("job ./sql:/s; other /x:/x", folder, "/ann", false),
+        ("job ./sql:/s; after ./sql:/s", folder, "/ann", false),
+        ("job ./sql:/s; after ./sql/db:/s:ro", folder, "/ann", false),
+        (once, folder, "/ann", false),
+    ] {
+        let stack = play(&[("/ann", services, folder), ("/bob", services, local)], &[]);
+        let job = stack.container("job");
+        assert_eq!(job.mounts[1].source, format!("sent:{sender}/sql"), "{services}");
+        assert_eq!(job.labels.values().any(|paths| paths == "./sql"), is_renewed, "{services}");
+    }
 }
 
 #[test]

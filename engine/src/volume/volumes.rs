@@ -26,6 +26,7 @@ mod identity;
 mod kept;
 mod mounts;
 mod moves;
+mod renew;
 mod restores;
 
 /// The volumes of this machine. Clones share the same state. Every call can block on disk I/O, or

@@ -59,6 +59,7 @@ pub fn deploy(
         }
     }
     revision.dependencies = requested_dependencies(spec);
+    draft.repeat_steps(&mut specs, &revision.dependencies);
     draft.prepare_steps(&mut specs, &revision.dependencies);
     for (service, spec) in valid.into_iter().zip(&mut specs) {
         draft.choose_orders(spec, request);
@@ -67,6 +68,7 @@ pub fn deploy(
         if let Err(error) = draft.put_requested(spec, login) {
             draft.refuse(service.name(), &error);
         }
+        draft.announce_repetition(service.name());
     }
     draft.handle_other_services(request.prune);
     draft.check_routes();

@@ -9,6 +9,7 @@ use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{Mode, Moment, Object, ObjectId, Protocol, PublishMode, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackAction, StackState};
 
+use super::new_data::RepeatedSteps;
 use super::order::changed_service;
 use super::progress::pause_notice;
 use super::revision::with_specs;
@@ -70,6 +71,7 @@ pub(super) struct StackDraft<'a> {
     /// Changes that must wait for other services. This plan only validates them, and the stack loop
     /// applies them later.
     pub(super) deferred: Vec<(Stage, Change)>,
+    pub(super) repeated_steps: RepeatedSteps,
     pub(super) plan: pb::StackPlan,
 }
 
@@ -97,8 +99,8 @@ impl<'a> StackDraft<'a> {
     pub(super) fn new(state: &'a State, name: &'a str, seed: Seed) -> Self {
         let live = services_of(state, name).filter(|service| !service.removing);
         let live = live.map(|service| (service.spec.name.folded(), service)).collect();
-        let (wanted, rollout, changes, deferred, plan) = Default::default();
-        Self { state, name, seed, live, wanted, rollout, changes, deferred, plan }
+        let (wanted, rollout, changes, deferred, repeated_steps, plan) = Default::default();
+        Self { state, name, seed, live, wanted, rollout, changes, deferred, repeated_steps, plan }
     }
 
     /// Returns the stack's history, or `None` if the stack has no services. A history without

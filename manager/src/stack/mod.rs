@@ -8,7 +8,7 @@
 //!   and its description. `stack plan` shows this description, so the plan always matches the
 //!   deploy. The description also lists the changes that the store refused in a dry run.
 //! - **Invariants.** A deploy changes everything or nothing. Deploying an unchanged stack writes
-//!   nothing, unless it runs a failed job again or follows an automatic rollback.
+//!   nothing, unless it runs a job again or follows an automatic rollback.
 //!   A deploy never changes the content of a secret or
 //!   config, but creates a new object for the new content. The old object stays while the stack's
 //!   history refers to it. The history never contains the content of a secret.
@@ -25,7 +25,7 @@
 //!
 //! [`draft`] collects the changes, [`objects`] matches networks, secrets and configs, [`progress`]
 //! finds failed and waiting services, [`order`] lets changes wait, [`deferred`] applies them,
-//! [`steps`] has the rules of migrations, [`race`] finds competing changes, [`volumes`] keeps
+//! [`steps`] has the rules of migrations, [`new_data`] repeats them on other data, [`race`] finds competing changes, [`volumes`] keeps
 //! slots with their volumes, [`revision`] stores the specs, [`stall`] ends waits without
 //! progress, and [`advance`] decides the loop's next step.
 
@@ -33,6 +33,7 @@ pub mod advance;
 mod deferred;
 pub mod deploy;
 mod draft;
+mod new_data;
 pub(crate) mod objects;
 mod order;
 pub mod progress;

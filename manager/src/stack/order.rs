@@ -108,7 +108,9 @@ impl StackDraft<'_> {
             self.state.service(*id).is_none_or(|live| live.spec != *spec || is_unfinished(live))
         };
         let candidates = self.wanted.values().filter(|(_, spec)| is_deploy || !spec.mode.is_job());
-        candidates.filter(is_changing).map(|(_, spec)| spec.name.to_string()).collect()
+        // A service can start on new data without a change of its spec.
+        let with_new_data = self.repeated_steps.values().flatten().cloned();
+        candidates.filter(is_changing).map(|(_, spec)| spec.name.to_string()).chain(with_new_data).collect()
     }
 
     /// A service goes after the steps have succeeded, and after its users and the new owners of its routes

@@ -1,6 +1,7 @@
 //! One-time steps: the services whose completion others await, such as migrations and pre-start jobs.
 //!
-//! A step is a job. It runs when a deploy creates or changes it, and never in a rollback.
+//! A step is a job. It runs when a deploy creates or changes it or finds other data below it, and never
+//! in a rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,7 +104,8 @@ impl StackDraft<'_> {
         }
         let mut own = graph.iter().filter(|it| it.service == spec.name.as_str()).flat_map(|it| &it.dependencies);
         let is_new = |other: &pb::Dependency| !self.live.contains_key(&other.service.to_ascii_lowercase());
-        let may_be_early = self.live.is_empty() || own.any(is_new);
+        let may_be_early =
+            self.live.is_empty() || own.any(is_new) || self.repeated_steps.contains_key(spec.name.as_str());
         spec.job.backoff_limit = Some(if may_be_early { FIRST_RETRIES } else { 0 });
     }
 }

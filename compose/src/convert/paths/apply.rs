@@ -7,7 +7,7 @@ use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, MountKind};
 
 use super::choose::{PathChoice, choose};
-use super::{KEPT_LABEL, PathFacts, PathHome, ProjectPath, RelativeMount, SENT_LABEL, below};
+use super::{KEPT_LABEL, PathFacts, PathHome, ProjectPath, RelativeMount, SENT_LABEL, awaited_jobs, below, mounts};
 use crate::convert::{ProjectMount, Stack};
 use crate::remark::Remark;
 
@@ -22,6 +22,20 @@ impl Stack {
     #[must_use]
     pub fn has_relative_paths(&self) -> bool {
         !self.relative_mounts.is_empty()
+    }
+
+    /// Returns each bind mount of an awaited job whose source belongs to the project, with the job's name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn inputs_of_jobs(&self) -> Vec<(&str, &pb::Mount)> {
+        let jobs = awaited_jobs(&self.spec);
+        let is_input = |mount: &&pb::Mount| {
+            let is_inside = self.folder != "/" && below(&self.folder, &mount.source).is_some();
+            let is_relative = self.relative_mounts.iter().any(|it| it.source == mount.source);
+            mount.kind() == MountKind::Bind && (is_inside || is_relative)
+        };
+        let specs = self.spec.services.iter().flat_map(|it| &it.spec).filter(|it| jobs.contains(it.name.as_str()));
+        specs.flat_map(|spec| mounts(spec).filter(is_input).map(|mount| (spec.name.as_str(), mount))).collect()
     }
 
     /// Replaces the client's folder in the mounts with relative paths, and updates `project_mounts`.
@@ -120,6 +134,7 @@ fn relative_name(folder: &str, source: &str) -> String {
 fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>, stack: &str) {
     let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { return };
     let (mut seeds, mut lists) = (BTreeMap::<&String, &pb::Mount>::new(), BTreeMap::<&str, BTreeSet<&str>>::new());
+    let mut renewed = BTreeSet::new();
     for mount in &mut container.mounts {
         let Some(PathChoice { path, home, .. }) = choices.get(mount.target.as_str()) else { continue };
         match home {
@@ -140,6 +155,9 @@ fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>
                 mount.set_kind(MountKind::Volume);
                 (mount.source, mount.subpath, mount.bind) = (volume.name.clone(), subpath.clone(), None);
                 mount.volume = Some(pb::VolumeOptions { no_copy: true, labels: labels.into(), ..Default::default() });
+                if volume.is_renewed {
+                    renewed.insert(volume.path.as_str());
+                }
                 seeds.extend(volume.seed.as_deref().map(|seed| (&seed.target, seed)));
             }
             PathHome::Sent if mount.read_only => {}
@@ -149,6 +167,10 @@ fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>
         }
     }
     container.mounts.extend(seeds.into_values().cloned());
+    // On a container, this label asks the engine to renew the files in these volumes.
+    if !renewed.is_empty() {
+        container.labels.insert(SENT_LABEL.to_owned(), Vec::from_iter(renewed).join(":"));
+    }
     spec.labels.extend(lists.into_iter().map(|(label, names)| (label.to_owned(), Vec::from_iter(names).join(":"))));
 }
 
@@ -175,6 +197,7 @@ fn notice(choice: &PathChoice<'_>, facts: &PathFacts<'_>) -> Option<String> {
         format!("if the tasks only read them, add {way}, and each deploy sends them")
     };
     Some(match (home, earlier) {
+        (PathHome::Volume(volume, _), _) if volume.is_renewed => return None,
         (PathHome::Volume(volume, _), _) if volume.is_new && volume.seed.is_some() => format!(
             "{name} is in the volume {}; the files of this machine fill only an empty volume, and later changes \
              are not sent; {}",

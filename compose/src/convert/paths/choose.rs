@@ -4,7 +4,7 @@ use skep_common::project_volume::{FILE_NAME, seed_target};
 use skep_proto::pb::{self, DataKind};
 
 use super::deployed::DeployedPaths;
-use super::{KEPT_LABEL, LocalFiles, PathFacts, PathHome, PathVolume, ProjectPath, SENT_LABEL, below};
+use super::{KEPT_LABEL, LocalFiles, PathFacts, PathHome, PathVolume, ProjectPath, SENT_LABEL, awaited_jobs, below};
 use crate::load::absolute;
 
 /// The choice for one path.
@@ -45,7 +45,46 @@ pub(super) fn choose<'p>(
             choices[position].home = chooser.data_home(&choices[position], &choices);
         }
     }
+    if facts.can_renew {
+        renew_inputs(stack, &mut choices);
+    }
     choices
+}
+
+/// Lets the client's files follow into each volume that only awaited jobs mount. A migration would
+/// otherwise never see a new file.
+fn renew_inputs(stack: &pb::StackSpec, choices: &mut [PathChoice<'_>]) {
+    let jobs = awaited_jobs(stack);
+    let is_input =
+        |path: &ProjectPath| !path.asks(true) && path.mounts.iter().all(|it| jobs.contains(it.service.as_str()));
+    for position in 0..choices.len() {
+        let PathChoice { path, home: PathHome::Volume(volume, subpath), .. } = &choices[position] else { continue };
+        let seed =
+            if path.local == LocalFiles::Folder { Some(seed_of(path, &volume.name)) } else { volume.seed.clone() };
+        let renewed = PathVolume { seed, is_renewed: true, ..volume.clone() };
+        let mut users =
+            choices.iter().filter(|it| matches!(&it.home, PathHome::Volume(own, _) if own.name == volume.name));
+        if !subpath.is_empty() || renewed.seed.is_none() || !users.all(|it| is_input(it.path)) {
+            continue;
+        }
+        for choice in choices.iter_mut() {
+            if let PathHome::Volume(own, _) = &mut choice.home
+                && own.name == renewed.name
+            {
+                own.clone_from(&renewed);
+            }
+        }
+    }
+}
+
+fn seed_of(path: &ProjectPath, volume: &str) -> Box<pb::Mount> {
+    Box::new(pb::Mount {
+        kind: pb::MountKind::Bind.into(),
+        source: path.source.clone(),
+        target: seed_target(volume),
+        read_only: true,
+        ..Default::default()
+    })
 }
 
 impl PathChooser<'_> {
@@ -113,14 +152,8 @@ impl PathChooser<'_> {
 
     fn new_volume(&mut self, path: &ProjectPath) -> PathHome {
         let (name, is_new) = (volume_name(self.stack, &path.name), !self.has_volume(path));
-        let seed = (is_new && path.local.has_content()).then(|| pb::Mount {
-            kind: pb::MountKind::Bind.into(),
-            source: path.source.clone(),
-            target: seed_target(&name),
-            read_only: true,
-            ..Default::default()
-        });
-        let volume = PathVolume { name, path: path.name.clone(), seed: seed.map(Box::new), is_new };
+        let seed = (is_new && path.local.has_content()).then(|| seed_of(path, &name));
+        let volume = PathVolume { name, path: path.name.clone(), seed, is_new, is_renewed: false };
         self.volumes.push(volume.clone());
         PathHome::Volume(volume, if path.local.is_file() { FILE_NAME.to_owned() } else { String::new() })
     }

@@ -109,5 +109,5 @@ fn volume(old: &DeployedMount<'_>) -> Option<PathVolume> {
     let (name, path) = (old.mount.source.clone(), old.mount.volume.as_ref()?.labels.get(PATH_LABEL)?.clone());
     let target = seed_target(&name);
     let seed = mounts(old.spec).find(|mount| mount.target == target && mount.kind() == MountKind::Image).cloned();
-    Some(PathVolume { name, path, seed: seed.map(Box::new), is_new: false })
+    Some(PathVolume { name, path, seed: seed.map(Box::new), is_new: false, is_renewed: false })
 }

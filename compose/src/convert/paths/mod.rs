@@ -5,7 +5,8 @@
 //! - **The rule.** A path keeps the home that the deployed stack has for it. A new path that tasks
 //!   write is a path of the node if the client runs there, and else a volume of the stack. Other
 //!   paths travel as read-only files.
-//! - **Invariant.** Files of the client fill only an empty volume, so they never replace data.
+//! - **Invariant.** Files of the client never replace data. They fill only an empty volume, unless only
+//!   awaited jobs mount it. Its node then renews the files that no task has changed.
 //! - **Why no stored folder?** Stacks of older versions and of `docker stack deploy` have none. The
 //!   end of a stored path shows its relative path for all of them.
 //!
@@ -15,6 +16,7 @@ mod apply;
 mod choose;
 mod deployed;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use skep_common::project_volume::SENT_LABEL;
@@ -61,6 +63,8 @@ pub struct PathFacts<'a> {
     pub nodes: &'a [pb::NodeData],
     /// Whether the client's paths are those of a node.
     pub is_on_node: bool,
+    /// Whether the client can send changed files into a volume, and all nodes can apply them.
+    pub can_renew: bool,
     /// Looks at an absolute path of the client.
     pub local: &'a dyn Fn(&str) -> LocalFiles,
 }
@@ -120,11 +124,19 @@ struct PathVolume {
     /// The mount with the first files. It is a bind mount until the client has sent them.
     seed: Option<Box<pb::Mount>>,
     is_new: bool,
+    /// Whether each deploy sends the files again.
+    is_renewed: bool,
 }
 
 /// Returns the part of `inner` below `outer`, which is empty if both are the same path.
 fn below<'a>(outer: &str, inner: &'a str) -> Option<&'a str> {
     Path::new(inner).strip_prefix(outer).ok()?.to_str()
+}
+
+/// Returns the names of the services whose completion others await.
+fn awaited_jobs(stack: &pb::StackSpec) -> BTreeSet<&str> {
+    let all = stack.services.iter().flat_map(|service| &service.dependencies);
+    all.filter(|it| it.condition() == pb::DependencyCondition::Completed).map(|it| it.service.as_str()).collect()
 }
 
 fn mounts(spec: &pb::ServiceSpec) -> impl Iterator<Item = &pb::Mount> {

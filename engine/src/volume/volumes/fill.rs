@@ -31,7 +31,7 @@ use crate::volume::directories::{file_error, sync_directory};
 const INCOMPLETE: &str = ".skep-incomplete";
 const COMPLETE: &str = ".skep-complete";
 /// Prefix of the name of a copy that is being deleted.
-const DISCARDED: &str = ".skep-discarded";
+pub(super) const DISCARDED: &str = ".skep-discarded";
 
 /// Maximum number of entries that are searched for copies, so that a large volume mounts fast. A
 /// directory that is being filled has only one entry for each node.
@@ -117,7 +117,7 @@ impl Volumes {
     /// must be on the volume's filesystem, so that a rename can move the files into the volume. If
     /// nothing is mounted at the volume, the staging directory is outside the volume's data, so
     /// containers cannot see it.
-    fn staging(&self, name: &str, data: &Path) -> Result<PathBuf, VolumeError> {
+    pub(super) fn staging(&self, name: &str, data: &Path) -> Result<PathBuf, VolumeError> {
         Ok(if is_mounted(data)? { data.to_owned() } else { self.inner.dir.volume(name) })
     }
 
@@ -214,7 +214,7 @@ fn is_read_only(data: &Path) -> bool {
     statvfs(data).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
-fn fill_error(name: &str) -> impl FnOnce(FilesError) -> VolumeError {
+pub(super) fn fill_error(name: &str) -> impl FnOnce(FilesError) -> VolumeError {
     move |source| VolumeError::Fill { name: name.to_owned(), source }
 }
 

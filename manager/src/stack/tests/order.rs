@@ -73,6 +73,39 @@ fn service_waits_for_a_change_behind_an_unchanged_dependency() {
 }
 
 #[test]
+fn unchanged_migration_runs_again_only_if_its_database_gets_other_data() {
+    let mounting = |image, mounts: &[(&str, &str)]| {
+        let mount = |(source, target): &(&str, &str)| Mount {
+            source: (*source).into(),
+            target: (*target).into(),
+            ..Mount::default()
+        };
+        let mut services = application([image, "v1", "v1"]);
+        let task = services[0].spec.as_mut().unwrap().task.as_mut().unwrap();
+        task.container.as_mut().unwrap().mounts = mounts.iter().map(|it| mount(it).into()).collect();
+        services
+    };
+    let depending_on = |other| {
+        let mut services = with(mounting("v1", &[("pg", "/d")]), other);
+        services[1] = after(services[1].clone(), "other", Started);
+        services
+    };
+    for (services, runs, case) in [
+        (mounting("v1", &[("pg", "/d")]), 1, "no change"),
+        (mounting("v2", &[("pg", "/d")]), 1, "new image"),
+        (mounting("v1", &[("pg", "/d"), ("logs", "/l")]), 1, "further volume"),
+        (mounting("v1", &[("pg16", "/d")]), 2, "other volume"),
+        (mounting("v1", &[]), 2, "no volume"),
+        (depending_on(service("other", "v1")), 1, "new dependency"),
+        (depending_on(with_volume(service("other", "v1"))), 2, "new dependency with data"),
+    ] {
+        let mut world = running(mounting("v1", &[("pg", "/d")]));
+        world.deploy(&pb::DeployStackRequest { allow_new_data: true, ..request(services) });
+        assert_eq!(world.migration_runs(), runs, "{case}");
+    }
+}
+
+#[test]
 fn failed_migration_ends_the_deploy_before_new_code_runs() {
     let mut world = running(application(["v1"; 3]));
     world.deploy(&request(application(["v1", "v2", "v2"])));
