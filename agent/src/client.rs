@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::{CertificateError, ClientConfig};
 use rustls_pki_types::ServerName;
-use skep_proto::certificate::MANAGER_OU;
+use skep_proto::certificate::{CertifiedNode, MANAGER_OU};
 use skep_proto::tls::{client_config, renewal_config};
 use skep_proto::trust_mismatch::{TrustMismatch, is_trust_mismatch};
 use tokio::net::TcpStream;
@@ -143,6 +143,15 @@ impl Connect for TlsConnect {
 /// If nothing answers, or if the certificate of the peer is not accepted.
 pub async fn connect_with(address: &str, config: Arc<ClientConfig>) -> Result<Channel, ConnectError> {
     connect_within(address, config, CONNECT_MAX).await
+}
+
+/// Returns whether a manager with the node id of `identity` listens at HOST:PORT.
+#[doc(hidden)]
+pub async fn has_same_node(address: &str, identity: &Identity) -> bool {
+    let Ok(configs) = Configs::new(identity) else { return false };
+    let Ok(stream) = bounded(address.to_owned(), configs.renewal, CONNECT_MAX).await else { return false };
+    let leaf = stream.inner().get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    leaf.is_some_and(|leaf| CertifiedNode::from_certificate(leaf).is_ok_and(|peer| peer.node == identity.node))
 }
 
 async fn connect_within(address: &str, config: Arc<ClientConfig>, limit: Duration) -> Result<Channel, ConnectError> {

@@ -51,6 +51,8 @@ pub struct NodeMachine {
     /// Tasks that start as soon as the task list on disk contains them.
     waiting_starts: BTreeSet<TaskId>,
     ending: Option<Shutdown>,
+    /// The explanation for users, if this machine has a copy of a running node's disk.
+    copy_notice: Option<String>,
 }
 
 impl NodeMachine {
@@ -69,7 +71,19 @@ impl NodeMachine {
             unwritten: BTreeMap::new(),
             waiting_starts: BTreeSet::new(),
             ending: None,
+            copy_notice: None,
         }
+    }
+
+    /// Returns the explanation for users, if this machine has a copy of a running node's disk.
+    pub(crate) fn copy_notice(&self) -> Option<&str> {
+        self.copy_notice.as_deref()
+    }
+
+    /// Makes the node ask for no session again. Otherwise a copy would take the node over at the next
+    /// restart of the original's daemon or of the leader.
+    pub(crate) fn mark_as_copy(&mut self, notice: String) {
+        self.copy_notice = Some(notice);
     }
 
     /// Sets the epoch that an earlier process has stored.
@@ -255,6 +269,11 @@ impl NodeMachine {
                 effects.extend(self.receive_assignments(now, message));
                 effects
             }
+            FromManager::EndSession(pb::EndSession { is_copy: true, reason, .. }) => {
+                self.mark_as_copy(reason);
+                self.session.rest_as_copy(now);
+                vec![NodeEffect::Disconnect]
+            }
             FromManager::EndSession(pb::EndSession { removed, leader, .. }) => {
                 self.session_step(now, AgentSessionInput::EndSession { removed, leader })
             }
@@ -319,12 +338,13 @@ impl NodeMachine {
 
     fn hello(&mut self) -> pb::Hello {
         self.sent_description.clone_from(&self.description);
-        // The driver adds the time and the credentials when it sends the message.
+        // The driver adds the time, the machine and the credentials when it sends the message.
         pb::Hello {
             description: Some((&self.description).into()),
             address: self.address.clone(),
             epoch: self.session.epoch().0,
             measures_usage: true,
+            is_copy: self.copy_notice.is_some(),
             managers: self.session.managers().to_vec(),
             ..pb::Hello::default()
         }

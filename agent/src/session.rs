@@ -63,6 +63,9 @@ const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 /// The heartbeat interval until a manager has named one. The timeouts of a connection are made for it.
 const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(1);
 
+/// Time between two calls of a machine that has a copy of a node's disk.
+const COPY_CALL_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Minimum heartbeat interval, even if a manager requests a shorter one.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 
@@ -164,6 +167,13 @@ impl ManagerSession {
     /// they gave up early, the leader would only answer handshakes that their agents have left.
     pub(crate) fn extra_connect_time(&self) -> Duration {
         self.own_period().saturating_sub(HEARTBEAT_DEFAULT) * 2
+    }
+
+    /// Ends the connection, and calls the same manager again much later. A copy only reminds of itself.
+    pub(crate) fn rest_as_copy(&mut self, now: Moment) {
+        self.leader = Some(self.current.clone());
+        self.redirects = 0;
+        self.phase = SessionPhase::Waiting { until: now + COPY_CALL_INTERVAL };
     }
 
     fn own_period(&self) -> Duration {

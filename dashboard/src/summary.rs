@@ -13,6 +13,14 @@ use crate::html::{Badge, Tone, url};
 /// A disk counts as almost full from this percentage.
 const DISK_PERCENT_MAX: u64 = 90;
 
+fn used_percent(disk: pb::DiskSpace) -> Option<u64> {
+    disk.total_bytes.saturating_sub(disk.available_bytes).saturating_mul(100).checked_div(disk.total_bytes)
+}
+
+pub(crate) fn is_almost_full(disk: pb::DiskSpace) -> bool {
+    used_percent(disk) >= Some(DISK_PERCENT_MAX)
+}
+
 pub(crate) fn id_text(id: &[u8]) -> String {
     id.try_into().map(|bytes| to_text(u128::from_be_bytes(bytes))).unwrap_or_default()
 }
@@ -250,12 +258,11 @@ impl NodeSummary {
     }
 
     pub(crate) fn disk_percent(&self) -> Option<u64> {
-        let disk = self.entry.disk?;
-        disk.total_bytes.saturating_sub(disk.available_bytes).saturating_mul(100).checked_div(disk.total_bytes)
+        used_percent(self.entry.disk?)
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.disk_percent() >= Some(DISK_PERCENT_MAX)
+        self.entry.disk.is_some_and(is_almost_full)
     }
 
     pub(crate) fn state(&self) -> Badge {

@@ -36,6 +36,7 @@ mod metrics;
 mod migration;
 mod migration_dockerd;
 mod networks;
+mod node_copies;
 mod nodes;
 mod old_spares;
 mod operator;

@@ -12,6 +12,7 @@ use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
 
 use crate::metrics::{expect, expect_between};
+use crate::support::disk::Disk;
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
 
@@ -212,4 +213,34 @@ fn taken_and_closed_ports_of_the_edge_are_named() {
     CommandResult::of(worker.run(&["nft", rules])).ok();
     let faults = skep(manager, "network doctor").err;
     assert!(faults.contains("failed to reach the edge"), "{faults}");
+}
+
+#[test]
+fn full_disk_below_the_volume_of_a_service_is_a_problem() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 0);
+    let machine = &swarm.machines[0];
+    machine.import_busybox("busybox");
+    let disk = Disk::small(&machine.scratch("pg"), 4);
+    disk.fill();
+    let options =
+        format!("volume-opt=type=none,volume-opt=o=bind,volume-opt=device={}", machine.scratch("pg").display());
+    skep(machine, &format!("{CREATE} --name db --mount src=pg,dst=/d,{options} busybox sleep 1000")).ok();
+    see(machine, "The disk of db is full");
+    see(machine, "/pg on node m1");
+}
+
+#[test]
+fn task_that_never_becomes_healthy_gets_advice_about_its_start() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 0);
+    let machine = &swarm.machines[0];
+    machine.import_busybox("busybox");
+    let check = "--health-cmd false --health-interval 100ms --health-retries 1 --restart-condition none";
+    skep(machine, &format!("{CREATE} --name slow {check} busybox sleep 1000")).ok();
+    see(machine, "start_period");
 }

@@ -111,6 +111,23 @@ fn machine_of_another_swarm_must_leave_it_first() {
     assert_has(&site.operator.sh(add).ok(), &["ready as the manager m2"]);
 }
 
+#[test]
+fn copy_of_a_nodes_disk_is_refused_with_both_addresses() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(3);
+    site.operator.sh("skep node add --install-only 10.99.0.11 10.99.0.13").ok();
+    site.servers[0].sh(&format!("skep {INIT}")).ok();
+    site.operator.sh("skep node add 10.99.0.11 10.99.0.12").ok();
+    let files = site.servers[1].sh("tar -cC /var/lib/skep swarm.json certificates | base64 -w0").ok();
+    let restore = format!("echo {files} | base64 -d | tar -xC /var/lib/skep");
+    site.servers[2].sh(&format!("{restore}; systemctl restart skep.service")).ok();
+    let refusal = site.operator.sh("skep node add 10.99.0.13").refused(1);
+    assert_has(&refusal, &["at 10.99.0.13 has a copy of the disk of the node at 10.99.0.12", "swarm leave --force"]);
+    assert_has(&site.operator.sh("skep node inspect m2").ok(), &["ssh://10.99.0.12"]);
+}
+
 /// `SKEP_TEST_OLD_BINARY` is the binary before the upgrade.
 #[test]
 fn upgrade_keeps_all_tasks_and_answers_all_requests() {

@@ -16,7 +16,7 @@ mod source;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -107,6 +107,24 @@ impl Inventory {
 
     fn check_now(&self) {
         self.0.paths.send_modify(|_| ());
+    }
+
+    /// Returns the data that services write on this node's own disks, each with its path. The call
+    /// blocks on these disks.
+    pub(super) fn local_copies(&self) -> Vec<(BoundCopy, PathBuf)> {
+        let containers = &self.0.containers;
+        let mut copies = containers.volumes().bindings().copies.clone();
+        copies.retain(|copy| copy.is_in_use);
+        let table = if copies.is_empty() { MountTable::default() } else { MountTable::read() };
+        let find = |copy: BoundCopy| {
+            let source = Source::named(containers, &copy.source, &table);
+            // The device of a volume is mounted at its directory while a task uses it.
+            let is_device = source.path.as_os_str().is_empty();
+            let path = if is_device { containers.volumes().get(&copy.source).ok()?.path } else { source.path };
+            let is_own = source.kind.is_local() || source.kind == DataKind::Empty;
+            (is_own && source.mount.is_none()).then_some((copy, path))
+        };
+        copies.into_iter().filter_map(find).collect()
     }
 
     /// Returns the data for a description.

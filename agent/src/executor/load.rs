@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use skep_runtime::{ContainerStatus, Runtime};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
+use super::inventory::Inventory;
 use super::machine_load::MachineMeter;
 use super::usage::working_set;
 use crate::task_container::{service_id, task_id};
@@ -22,6 +25,9 @@ const PERIOD: Duration = Duration::from_secs(10);
 
 /// Time until the first report of a session. It is short, because a new leader has no values.
 const FIRST_PERIOD: Duration = Duration::from_secs(2);
+
+/// Maximum number of further disks in a report. The emptier ones are left out.
+const DATA_DISKS_MAX: usize = 16;
 
 /// The counters of a running task.
 struct TaskCounters {
@@ -33,7 +39,7 @@ struct TaskCounters {
 type NodeCounters = BTreeMap<TaskId, TaskCounters>;
 
 /// Sends reports on the connection of a session, until the caller drops the future.
-pub(super) async fn report(runtime: &Arc<Runtime>, channel: Channel) -> Infallible {
+pub(super) async fn report(runtime: &Arc<Runtime>, inventory: &Inventory, channel: Channel) -> Infallible {
     let mut client = TaskAccessClient::new(channel);
     let (mut since, mut before) = (Instant::now(), read_counters(runtime).await);
     let mut meter = MachineMeter::start();
@@ -43,6 +49,7 @@ pub(super) async fn report(runtime: &Arc<Runtime>, channel: Channel) -> Infallib
         let report = pb::LoadReport {
             services: loads(&before, &after, now - since),
             disk: disk_space(runtime).await,
+            data_disks: data_disks(inventory, runtime.data_dir()).await,
             machine: meter.read(),
         };
         // Ignore errors: older managers do not know the call, and the next report replaces this one.
@@ -81,7 +88,30 @@ fn loads(before: &NodeCounters, after: &NodeCounters, elapsed: Duration) -> Vec<
 /// as used nor as available.
 pub async fn disk_space(runtime: &Runtime) -> Option<pb::DiskSpace> {
     let dir = runtime.data_dir().to_owned();
-    let disk = tokio::task::spawn_blocking(|| rustix::fs::statvfs(dir)).await.ok()?.ok()?;
+    tokio::task::spawn_blocking(move || space_at(&dir)).await.ok()?
+}
+
+/// Measures the filesystems on which services have data, except for that of `data_dir`.
+async fn data_disks(inventory: &Inventory, data_dir: &Path) -> Vec<pb::DataDisk> {
+    let (inventory, data_dir) = (inventory.clone(), data_dir.to_owned());
+    let measure = move || {
+        let device = |path: &Path| Some(std::fs::metadata(path).ok()?.dev());
+        let mut seen = Vec::from_iter(device(&data_dir));
+        let mut disks = Vec::new();
+        for (copy, path) in inventory.local_copies() {
+            let Some(device) = device(&path).filter(|device| !seen.contains(device)) else { continue };
+            seen.push(device);
+            disks.push(pb::DataDisk { source: copy.source, service: copy.service, space: space_at(&path) });
+        }
+        disks.sort_by_key(|disk| disk.space.map(|it| it.available_bytes / (it.total_bytes / 100).max(1)));
+        disks.truncate(DATA_DISKS_MAX);
+        disks
+    };
+    tokio::task::spawn_blocking(measure).await.unwrap_or_default()
+}
+
+fn space_at(path: &Path) -> Option<pb::DiskSpace> {
+    let disk = rustix::fs::statvfs(path).ok()?;
     let [used, available_bytes] =
         [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
     Some(pb::DiskSpace { total_bytes: used.saturating_add(available_bytes), available_bytes })

@@ -265,7 +265,9 @@ impl Supervisor {
         }
         let results = [HealthStatus::Healthy, HealthStatus::Unhealthy];
         match self.containers.wait_for_health(container_id(self.containers.runtime(), task).as_str(), &results).await {
-            Some(health) if health.status == HealthStatus::Unhealthy => Err(unhealthy(&health)),
+            Some(health) if health.status == HealthStatus::Unhealthy => {
+                Err(format!("{}; {SLOW_START}", unhealthy(&health)))
+            }
             _ => Ok(()),
         }
     }
@@ -386,6 +388,10 @@ fn find_source(containers: &Containers, source: &str, may_create: bool) -> Resul
         }
     }
 }
+
+/// The advice for a task that was never healthy.
+const SLOW_START: &str = "if the program needs longer to start, raise start_period (--health-start-period); if the check \
+                          does not fit it, write `healthcheck: {disable: true}` (--no-healthcheck)";
 
 /// Returns the error message for an unhealthy task. The message has the same prefix as Docker's.
 fn unhealthy(health: &HealthState) -> String {

@@ -106,6 +106,9 @@ pub struct AgentView {
     pub trouble: String,
     /// The heartbeat period that the managers have asked for.
     pub period: Duration,
+    /// The explanation for users, if this machine has a copy of a running node's disk.
+    #[doc(hidden)]
+    pub copy_notice: Option<String>,
 }
 
 impl AgentView {
@@ -124,6 +127,7 @@ impl AgentView {
             tasks: 0,
             trouble,
             period,
+            copy_notice: None,
         }
     }
 
@@ -135,6 +139,7 @@ impl AgentView {
         let same = self.manager.as_deref() == manager
             && self.tasks == tasks
             && self.period == session.period()
+            && self.copy_notice.as_deref() == machine.copy_notice()
             && self.trouble == machine.description().trouble
             && self.managers == session.managers()
             && self.epoch == session.epoch()
@@ -150,6 +155,7 @@ impl AgentView {
             self.role = renewal.role();
             self.tasks = tasks;
             self.period = session.period();
+            self.copy_notice = machine.copy_notice().map(str::to_owned);
             self.trouble.clone_from(&machine.description().trouble);
         }
         !same
@@ -202,8 +208,35 @@ impl Agent {
         executor: Arc<dyn Executor>,
         connector: Arc<dyn Connect>,
     ) -> Result<Self, AgentError> {
+        Self::launch(config, executor, connector, None).await
+    }
+
+    /// Starts an agent on a machine that has a copy of a running node's disk. The agent asks for no
+    /// session, and shows `notice` in its view.
+    ///
+    /// # Errors
+    /// See [`Agent::start`].
+    #[doc(hidden)]
+    pub async fn start_as_copy(
+        config: AgentConfig,
+        executor: Arc<dyn Executor>,
+        notice: String,
+    ) -> Result<Self, AgentError> {
+        let connector = Arc::new(TlsConnect::new(&config.identity)?);
+        Self::launch(config, executor, connector, Some(notice)).await
+    }
+
+    async fn launch(
+        config: AgentConfig,
+        executor: Arc<dyn Executor>,
+        connector: Arc<dyn Connect>,
+        copy_notice: Option<String>,
+    ) -> Result<Self, AgentError> {
         let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
-        let (driver, view) = Driver::open(config, Arc::clone(&executor), connector, inbox).await?;
+        let (mut driver, view) = Driver::open(config, Arc::clone(&executor), connector, inbox).await?;
+        if let Some(notice) = copy_notice {
+            driver.mark_as_copy(notice);
+        }
         executor.use_view(view.clone());
         Ok(Self { commands, view, driver: tokio::spawn(essential("the agent's loop", driver.run())) })
     }

@@ -139,6 +139,12 @@ impl Driver {
         }
     }
 
+    /// Makes the agent ask for no session. Call this before [`Driver::run`].
+    pub(crate) fn mark_as_copy(&mut self, notice: String) {
+        self.machine.mark_as_copy(notice.clone());
+        self.view.send_modify(|view| view.copy_notice = Some(notice));
+    }
+
     /// Runs until the daemon ends the agent.
     pub(crate) async fn run(mut self) {
         loop {
@@ -238,7 +244,8 @@ impl Driver {
             self.link.send(ToManager::Credentials(self.sent_credentials.clone()));
         }
         self.renewal.begin_root_update();
-        self.is_expired = self.renewal.is_expired(now);
+        // A copy must not get a certificate in place of the original.
+        self.is_expired = self.renewal.is_expired(now) && self.machine.copy_notice().is_none();
         if self.is_expired && !self.machine.session().is_open() {
             let managers = self.machine.session().managers().to_vec();
             self.renewal.begin_with_any(now, managers, Arc::clone(&self.connector));

@@ -18,6 +18,7 @@ use skep_proto::pb::dispatcher_client::DispatcherClient;
 use skep_proto::pb::manager_message::Message as FromManager;
 use skep_proto::proof::{epoch_name, proves, removed_name};
 use skep_proto::trust_mismatch::is_trust_mismatch;
+use skep_runtime::watchdog::refresh_file::boot_id;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -150,6 +151,9 @@ impl SessionLink {
     /// clock check, watched paths, bound data and usage requests.
     pub(crate) fn inspect(&mut self, message: &FromManager, manager: &str, executor: &Arc<dyn Executor>) {
         match message {
+            FromManager::EndSession(pb::EndSession { reason, is_copy: true, .. }) => {
+                tracing::warn!(manager, reason, "the manager refused this machine");
+            }
             FromManager::EndSession(pb::EndSession { reason, removed, leader, .. }) => {
                 tracing::info!(manager, reason, removed, leader, "the manager ended the session");
             }
@@ -342,6 +346,7 @@ async fn open(
     let channel = connector.connect_with_extra_time(&address, extra_time).await?;
     let hello_sent = (wall(), Instant::now());
     hello.clock_ms = hello_sent.0.0;
+    hello.machine = machine_id().unwrap_or_default();
     let (outbound, messages) = mpsc::channel(OUTBOUND_MAX);
     let hello = pb::AgentMessage { message: Some(ToManager::Hello(Box::new(hello))) };
     outbound.try_send(hello).expect("the channel is new and has room");
@@ -357,6 +362,12 @@ async fn open(
         logs: None,
         measurement: None,
     })
+}
+
+/// Returns a text that differs between two machines, and after each boot. A machine can be a system
+/// container, which shares the boot id of its host, but has its own network namespace.
+fn machine_id() -> std::io::Result<String> {
+    Ok(format!("{} {}", boot_id()?, std::fs::read_link("/proc/self/ns/net")?.display()))
 }
 
 /// Maximum size of a message from a manager. Most messages are a hundred times smaller. The limit

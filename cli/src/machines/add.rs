@@ -160,7 +160,9 @@ fn check_membership(machines: &[CheckedMachine], current: Option<&[u8]>, flags: 
     let cluster = current.or(first.member.as_ref().filter(|info| info.manager).map(|info| info.cluster_id.as_slice()));
     for CheckedMachine { login, member, .. } in machines {
         let Some(info) = member else { continue };
-        let why = if info.swarm() != pb::SwarmState::Active {
+        let why = if !info.copy_notice.is_empty() {
+            info.copy_notice.as_str()
+        } else if info.swarm() != pb::SwarmState::Active {
             "it is in a swarm, but is locked or has an error; see `skep info` there"
         } else if cluster.is_none() {
             "it is in a swarm; name a manager of this swarm first, or run `skep swarm leave` there"
@@ -250,11 +252,22 @@ async fn join(swarm: &Daemon, login: &Login, is_first: bool, flags: &NodeAddFlag
         };
         id = login.daemon().await?.local().swarm_join(request).await?.into_inner().node_id;
     }
+    // The managers would answer for the original of a copy.
+    let copy_notice = until(flags.timeout, || await_session(login)).await?;
+    ensure!(copy_notice.is_empty(), "add the machine: {copy_notice}");
     until(flags.timeout, || store_address(swarm, &id, login.address())).await?;
     until(flags.timeout, || nodes::examine(swarm, &id)).await?;
     let info = login.info().await?;
     login.say(format!("ready as the {} {}", if info.manager { "manager" } else { "worker" }, info.hostname))?;
     Ok(id)
+}
+
+/// Fails until the leader has answered the machine. Returns the notice for a copy of a node's disk.
+async fn await_session(login: &Login) -> anyhow::Result<String> {
+    let info = login.info().await?;
+    let is_answered = !info.awaits_session || !info.copy_notice.is_empty();
+    ensure!(is_answered, "reach the node: it is not ready; see `skep info` there");
+    Ok(info.copy_notice)
 }
 
 async fn store_address(swarm: &Daemon, id: &[u8], address: String) -> anyhow::Result<()> {

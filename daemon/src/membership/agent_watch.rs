@@ -30,13 +30,17 @@ pub(super) fn start_task(machine: &Arc<Machine>, shared: &Arc<SharedState>, stat
     let (machine, shared) = (Arc::clone(machine), Arc::downgrade(shared));
     tokio::spawn(essential("the watcher of the agent", async move {
         loop {
-            let (removed, identity) = {
+            let (removed, is_copy, identity) = {
                 let seen = view.borrow_and_update();
-                (seen.removed, Arc::clone(&seen.identity))
+                (seen.removed, seen.copy_notice.is_some(), Arc::clone(&seen.identity))
             };
             let Some(shared) = shared.upgrade() else { return };
             if removed {
                 leave_after_removal(&machine, &shared).await;
+                return;
+            }
+            // The role belongs to the original.
+            if is_copy {
                 return;
             }
             use_new_certificate(&shared, &identity).await;

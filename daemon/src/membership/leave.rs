@@ -66,7 +66,9 @@ enum VoterStatus {
 pub(super) async fn leave(machine: &Machine, shared: &SharedState, force: bool) -> anyhow::Result<Vec<String>> {
     let mut warnings = Vec::new();
     let must_leave = !force && wait_for_demotion(shared).await;
-    let data = held_data(machine).await;
+    // The swarm keeps the original of a copy's data.
+    let is_copy = shared.state.lock().await.active().is_some_and(|it| it.agent.view().borrow().copy_notice.is_some());
+    let data = held_data(machine).await.filter(|_| !is_copy);
     let _no_join = shared.cancel_manager_join().await;
     let mut state = shared.state.lock().await;
     match std::mem::replace(&mut *state, MembershipState::Inactive) {
@@ -167,9 +169,11 @@ async fn wait_for_demotion(shared: &SharedState) -> bool {
 /// that the node is leaving. Third, the manager stops.
 async fn leave_swarm(gate: &Gate, active: Active) -> anyhow::Result<VoterStatus> {
     gate.close_without_manager(NOT_IN_A_SWARM);
+    // The vote of a copy is that of the original.
+    let is_copy = active.agent.view().borrow().copy_notice.is_some();
     let vote = match &active.manager {
-        Some(manager) => remove_vote(manager).await,
-        None => VoterStatus::Removed,
+        Some(manager) if !is_copy => remove_vote(manager).await,
+        _ => VoterStatus::Removed,
     };
     if active.manager.is_some() && vote == VoterStatus::Removed {
         // If this manager was the leader, it has just stepped down and closed the agent's

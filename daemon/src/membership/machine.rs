@@ -16,6 +16,7 @@ use skep_engine::container::{Containers, RemoveRequest};
 use skep_image::registry::Registries;
 use skep_manager::ca::NodeIdentity;
 use skep_manager::run::Manager;
+use skep_proto::model::node_copy::copy_notice;
 use skep_proto::model::{ClusterEpoch, FeatureLevel, NodeDescription};
 use skep_runtime::Runtime;
 use skep_runtime::keeper::Keeper;
@@ -104,6 +105,30 @@ impl Machine {
         identity: Identity,
         manager: Option<Manager>,
     ) -> anyhow::Result<Box<Active>> {
+        self.start_agent(swarm, identity, manager, None).await
+    }
+
+    /// Starts only an agent that tells the manager at `original` about this copy of its disk.
+    pub(super) async fn activate_copy(
+        &self,
+        swarm: SwarmFile,
+        identity: Identity,
+        original: SocketAddr,
+    ) -> anyhow::Result<Box<Active>> {
+        let copy = address::route_source(&original.to_string()).context("find the address of this machine")?;
+        let notice = copy_notice(&original.ip().to_string(), &copy.to_string());
+        tracing::error!("{notice}");
+        let managers = [original.to_string()].into_iter().chain(swarm.managers.clone()).collect();
+        self.start_agent(SwarmFile { managers, ..swarm }, identity, None, Some(notice)).await
+    }
+
+    async fn start_agent(
+        &self,
+        swarm: SwarmFile,
+        identity: Identity,
+        manager: Option<Manager>,
+        copy_notice: Option<String>,
+    ) -> anyhow::Result<Box<Active>> {
         let own = manager.as_ref().and_then(|_| swarm.listen.parse().ok()).map(address::local_agent_address);
         let config = AgentConfig {
             named: self.config.managers.clone(),
@@ -119,7 +144,11 @@ impl Machine {
         };
         let executor = self.executor();
         let sessions = executor.sessions();
-        let agent = match Agent::start(config, Arc::new(executor)).await {
+        let started = match copy_notice {
+            Some(notice) => Agent::start_as_copy(config, Arc::new(executor), notice).await,
+            None => Agent::start(config, Arc::new(executor)).await,
+        };
+        let agent = match started {
             Ok(agent) => agent,
             Err(error) => {
                 manager::stop_manager(manager).await;

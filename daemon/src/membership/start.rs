@@ -1,7 +1,10 @@
 //! Starts the node from its files, after a start of the daemon or after an unlock.
 
+use std::net::SocketAddr;
+
 use anyhow::Context;
-use skep_agent::identity;
+use skep_agent::client::has_same_node;
+use skep_agent::identity::{self, Identity};
 use skep_manager::raft;
 use skep_proto::model::NodeRole;
 
@@ -30,6 +33,9 @@ pub(super) async fn start_node(machine: &Machine) -> anyhow::Result<MembershipSt
         format!("find the node's certificate in {}: the file is missing; {way_out}", dir.display())
     })?;
     let swarm = if identity.role == NodeRole::Worker { clean_up_worker(files, swarm).await? } else { swarm };
+    if let Some(original) = running_original(&swarm, &identity).await {
+        return machine.activate_copy(swarm, identity, original).await.map(MembershipState::Active);
+    }
     let swarm = with_new_addresses(machine, swarm)?;
     let manager = match swarm.manager {
         true => Some(manager::open(files, &swarm, &identity).await?),
@@ -37,6 +43,14 @@ pub(super) async fn start_node(machine: &Machine) -> anyhow::Result<MembershipSt
     };
     let (identity, manager) = manager::renew_at_start(&files.vault, manager, identity).await?;
     machine.activate(swarm, identity, manager).await.map(MembershipState::Active)
+}
+
+/// Returns the address of this manager, if another machine serves it there. This machine then has a
+/// copy of that one's disk, and its manager would vote under the same id, or lead a second swarm.
+async fn running_original(swarm: &SwarmFile, identity: &Identity) -> Option<SocketAddr> {
+    let stored: SocketAddr = swarm.advertise.parse().ok().filter(|_| swarm.manager)?;
+    let is_own = candidates().ok()?.iter().any(|own| own.address == stored.ip());
+    (!is_own && has_same_node(&swarm.advertise, identity).await).then_some(stored)
 }
 
 /// Returns a [`LockedManager`] if this machine needs the unlock key to start, and `None`

@@ -1,5 +1,6 @@
 //! Reports the state of the membership to `skep info`.
 
+use skep_agent::AgentView;
 use skep_agent::vault::Vault;
 use skep_manager::run::Manager;
 use skep_proto::model::NodeRole;
@@ -33,8 +34,10 @@ pub(super) fn info(state: &MembershipState, vault: &Vault) -> pb::InfoReply {
             reply.manager = identity.role == NodeRole::Manager;
             reply.unlock_key_id = vault.unlock_key_id().map(|key| key.to_string()).unwrap_or_default();
             reply.read_only_reason = manager.and_then(Manager::read_only).unwrap_or_default();
-            reply.warnings.extend(quorum_warning(active));
-            let trouble = active.agent.view().borrow().trouble.clone();
+            let AgentView { manager: served_by, copy_notice, trouble, .. } = active.agent.view().borrow().clone();
+            reply.awaits_session = served_by.is_none();
+            reply.warnings.extend(copy_notice.clone().or_else(|| quorum_warning(active)));
+            reply.copy_notice = copy_notice.unwrap_or_default();
             if !trouble.is_empty() {
                 reply.warnings.push(format!("this node accepts no new tasks: {trouble}"));
             }

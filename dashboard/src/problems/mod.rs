@@ -61,7 +61,7 @@ pub(crate) async fn of_swarm(
         join_all(stacks.iter().map(|(name, revisions)| of_stack(view, name, revisions))),
     );
     let mut found = Vec::from_iter(nodes::of_quorum(nodes).filter(|_| view.outage.get().is_none()));
-    found.extend(nodes.iter().filter_map(of_node));
+    found.extend(nodes.iter().flat_map(of_node));
     found.extend(in_services);
     found.extend(in_stacks.into_iter().flatten());
     found.extend(cluster.notify.as_ref().and_then(of_webhook));

@@ -1,10 +1,15 @@
 //! The problems of nodes and of the quorum.
 
-use skep_proto::pb::NodeState;
+use skep_proto::model::data::source_text;
+use skep_proto::model::node_copy::{COPY_CURE, copy_reason};
+use skep_proto::pb::{self, NodeState};
 
 use super::Finding;
 use crate::html::{Tone, duration, now_ms, size, url};
-use crate::summary::NodeSummary;
+use crate::summary::{NodeSummary, is_almost_full};
+
+/// Writes begin to fail before the last bytes are used. PostgreSQL needs this much for one file of its log.
+const FULL_BELOW_BYTES: u64 = 16 << 20;
 
 pub(super) fn of_quorum(nodes: &[NodeSummary]) -> Option<Finding> {
     let managers = nodes.iter().filter(|node| node.is_manager).count();
@@ -25,7 +30,31 @@ pub(super) fn of_quorum(nodes: &[NodeSummary]) -> Option<Finding> {
     )
 }
 
-pub(crate) fn of_node(node: &NodeSummary) -> Option<Finding> {
+/// Returns all problems of a node.
+pub(crate) fn of_node(node: &NodeSummary) -> Vec<Finding> {
+    let disks = node.entry.data_disks.iter().filter_map(|disk| of_data_disk(node, disk));
+    of_machine(node).into_iter().chain(of_copy(node)).chain(disks).collect()
+}
+
+fn of_copy(node: &NodeSummary) -> Option<Finding> {
+    let copy = Some(&node.entry.copy_address).filter(|address| !address.is_empty())?;
+    let title = format!("Two machines run as node {}", node.name());
+    let problem = Finding::new(format!("node/{}/copy", node.id), Tone::Warning, title, url("nodes", &node.id));
+    Some(problem.because(&copy_reason(&node.status.address, copy), COPY_CURE))
+}
+
+fn of_data_disk(node: &NodeSummary, disk: &pb::DataDisk) -> Option<Finding> {
+    let space = disk.space.filter(|space| is_almost_full(*space) && node.status.state() == NodeState::Ready)?;
+    let is_full = space.available_bytes < FULL_BELOW_BYTES.min(space.total_bytes / 100);
+    let (tone, state) = if is_full { (Tone::Bad, "full") } else { (Tone::Warning, "almost full") };
+    let id = format!("node/{}/disk/{}", node.id, disk.source);
+    let problem = Finding::new(id, tone, format!("The disk of {} is {state}", disk.service), url("nodes", &node.id));
+    let free = format!("{} of {}", size(space.available_bytes), size(space.total_bytes));
+    let reason = format!("the filesystem of {} on node {} has {free} free", source_text(&disk.source), node.name());
+    Some(problem.because(&reason, "free space on that filesystem, or enlarge it"))
+}
+
+fn of_machine(node: &NodeSummary) -> Option<Finding> {
     let state = node.state();
     let problem = |part: &str, tone, what: &str| {
         Finding::new(
@@ -58,8 +87,6 @@ pub(crate) fn of_node(node: &NodeSummary) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use skep_proto::pb;
-
     use super::*;
 
     #[test]
@@ -76,12 +103,24 @@ mod tests {
     }
 
     #[test]
+    fn full_disk_below_a_volume_is_a_problem_of_its_service() {
+        let title = |free: u64| {
+            let mut node = NodeSummary::default();
+            node.status.set_state(NodeState::Ready);
+            let space = Some(pb::DiskSpace { total_bytes: 10_000 << 20, available_bytes: free << 20 });
+            node.entry.data_disks = vec![pb::DataDisk { source: "pg".to_owned(), service: "db".to_owned(), space }];
+            of_node(&node).into_iter().map(|problem| problem.title).collect::<String>()
+        };
+        assert_eq!([1_100, 1_000, 15].map(title), ["", "The disk of db is almost full", "The disk of db is full"]);
+    }
+
+    #[test]
     fn almost_full_disk_is_a_problem() {
         let reason = |free: u64| {
             let mut node = NodeSummary::default();
             node.status.set_state(NodeState::Ready);
             node.entry.disk = Some(pb::DiskSpace { total_bytes: 100 << 30, available_bytes: free << 30 });
-            of_node(&node).map(|problem| problem.reason)
+            of_machine(&node).map(|problem| problem.reason)
         };
         assert_eq!([11, 10].map(reason), [None, Some("only 10 GiB of 100 GiB are free".to_owned())]);
     }

@@ -9,6 +9,8 @@
 //! - **Sessions.** A node has at most one session. If it opens a new session, the old one ends. A
 //!   session first sends the complete set of assignments, and later only differences
 //!   ([`assignments`]).
+//! - **Copies of a disk.** A second machine with the key of a node gets no session while the first
+//!   one goes on sending (`machine.rs`). It then calls only to keep the problem visible.
 //! - **Networks.** The assignments also carry the changes of the node's overlay networks and of the
 //!   ingress ports ([`networks`]).
 //! - **Reports.** A node may report only on its own tasks. The leader acknowledges a report only
@@ -66,6 +68,7 @@ pub mod error;
 pub mod fence;
 pub mod heartbeat;
 pub mod intake;
+mod machine;
 pub mod networks;
 pub mod node_monitor;
 mod paths;

@@ -9,9 +9,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skep_proto::model::{Moment, NodeId, SessionId};
 use skep_proto::pb;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::machine::CallingMachine;
 use super::rate_limiter::RateLimiter;
 
 /// Sentinel for [`SessionHandle::last_heard_ms`] while the session has paused reading. The node's
@@ -24,11 +25,15 @@ pub struct SessionHandle {
     /// The id of the session.
     pub session: SessionId,
     last_heard_ms: AtomicU64,
+    received_ms: AtomicU64,
     committed: watch::Sender<u64>,
     confirmed: watch::Sender<u64>,
     end_message: Mutex<Option<pb::EndSession>>,
     ended: CancellationToken,
     allowance: Mutex<RateLimiter>,
+    pub(super) machine: CallingMachine,
+    /// Makes the session send a message. A machine that has rebooted then resets the connection.
+    pub(super) probe: Notify,
 }
 
 impl SessionHandle {
@@ -38,12 +43,30 @@ impl SessionHandle {
         Self {
             session,
             last_heard_ms: AtomicU64::new(now.0),
+            received_ms: AtomicU64::new(0),
             committed: watch::Sender::new(0),
             confirmed: watch::Sender::new(0),
             end_message: Mutex::new(None),
             ended: CancellationToken::new(),
             allowance: Mutex::default(),
+            machine: CallingMachine::default(),
+            probe: Notify::new(),
         }
+    }
+
+    /// Like [`SessionHandle::new`], for a session whose machine is known.
+    pub(super) fn of_machine(session: SessionId, now: Moment, machine: CallingMachine) -> Self {
+        Self { machine, ..Self::new(session, now) }
+    }
+
+    /// Records that the session has really read a message.
+    pub(super) fn record_receipt(&self, now: Moment) {
+        self.received_ms.store(now.0, Ordering::Relaxed);
+    }
+
+    /// Returns when the session has last read a message. The end of a pause does not count.
+    pub(super) fn last_receipt(&self) -> Moment {
+        Moment(self.received_ms.load(Ordering::Relaxed))
     }
 
     /// Records that the node has sent a message.

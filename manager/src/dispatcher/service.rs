@@ -1,6 +1,7 @@
 //! The Session RPC. For each session, one async task connects the node's stream, the session's
 //! state machine and the leader's loops.
 
+mod arrival;
 mod keepers;
 mod open_session;
 
@@ -10,7 +11,6 @@ use std::time::Duration;
 use skep_proto::model::moment::millis;
 use skep_proto::model::{ClusterEpoch, Moment, NodeId, SessionId};
 use skep_proto::pb;
-use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::manager_message::Message as ToAgent;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,21 +18,20 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::admission::{StreamAdmission, admit, leader_address, redirect};
+use super::admission::{StreamAdmission, admit, leader_address, redirect, removed};
 use super::batch::PendingWrite;
 use super::error::DispatchError;
-use super::intake::{self, AgentHello};
+use super::intake::AgentHello;
 use super::node_monitor::{SessionEnd, SessionEvent};
-use super::rate_limiter::price;
 use super::registry::{SessionHandle, SessionRegistry};
 use super::session::say;
 use super::settings::SessionSettings;
 use crate::caller::{Caller, PeerAddress};
 use crate::group::{Leadership, Predecessor};
-use crate::limits::HELLO_TIME_MAX;
 use crate::proof::{Claim, proof};
 use crate::store::Store;
 use crate::sys::{self, Clock};
+use arrival::Arrival;
 use open_session::OpenSession;
 
 /// Maximum number of messages in the send queue of one connection. Further messages wait in the
@@ -52,6 +51,8 @@ type Outgoing = mpsc::Sender<Result<pb::ManagerMessage, Status>>;
 pub struct Dispatcher {
     pub(super) store: Store,
     pub(super) registry: SessionRegistry,
+    /// The streams that have no session yet.
+    arrivals: SessionRegistry,
     pub(super) clock: Clock,
     pub(super) channels: watch::Sender<Option<TermChannels>>,
     own: u64,
@@ -80,7 +81,16 @@ impl Dispatcher {
     #[must_use]
     pub fn new(store: Store, own: u64, leader: watch::Receiver<Option<u64>>) -> Self {
         let (registry, channels) = (SessionRegistry::default(), watch::Sender::new(None));
-        Self { store, registry, clock: Clock::start(), channels, own, leader, before: None }
+        Self {
+            store,
+            registry,
+            arrivals: SessionRegistry::default(),
+            clock: Clock::start(),
+            channels,
+            own,
+            leader,
+            before: None,
+        }
     }
 
     /// Returns a clone of this service for the Raft term that this manager has just won. The
@@ -171,7 +181,8 @@ impl pb::dispatcher_server::Dispatcher for Dispatcher {
 
 /// Rejects a stream without opening a session. Sends `end_session` as the stream's only message.
 fn send_end(out: &Outgoing, end_session: pb::EndSession) {
-    out.try_send(Ok(say(ToAgent::EndSession(end_session)))).expect("the channel is new and has room");
+    // The channel is new and has room, so this fails only if the agent has closed the stream.
+    let _ = out.try_send(Ok(say(ToAgent::EndSession(end_session))));
 }
 
 /// The gRPC stream between one agent and this manager.
@@ -186,14 +197,13 @@ struct AgentStream {
 }
 
 impl AgentStream {
-    async fn run(self, inbound: Streaming<pb::AgentMessage>, out: Outgoing) {
+    async fn run(self, mut inbound: Streaming<pb::AgentMessage>, out: Outgoing) {
         let (clock, registry) = (&self.dispatcher.clock, &self.dispatcher.registry);
         let session = SessionId::new(sys::random_bits());
-        let handle = Arc::new(SessionHandle::new(session, clock.now()));
-        // Register the session before reading the `Hello` message. Registering ends the node's
-        // older sessions, so a node cannot use up memory by opening many streams.
+        let Some(arrived) = self.arrive(session, &mut inbound, &out).await else { return };
+        let handle = Arc::new(SessionHandle::of_machine(session, clock.now(), arrived.machine.clone()));
         registry.register(self.node, Arc::clone(&handle));
-        let end = self.serve(&handle, inbound, out).await;
+        let end = self.serve(&handle, arrived, inbound, out).await;
         tracing::debug!(node.id = %self.node, %session, ?end, "session ended");
         let now = clock.now();
         if registry.unregister(self.node, session, now) {
@@ -205,21 +215,20 @@ impl AgentStream {
     async fn serve(
         &self,
         handle: &Arc<SessionHandle>,
-        mut inbound: Streaming<pb::AgentMessage>,
+        Arrival { hello, price, .. }: Arrival,
+        inbound: Streaming<pb::AgentMessage>,
         out: Outgoing,
     ) -> SessionEnd {
-        let hello = tokio::select! {
-            hello = self.read_hello(handle, &mut inbound) => hello,
+        // The removal of a node ends only a registered session.
+        if self.dispatcher.store.read().node(self.node).is_none() {
+            handle.end(removed());
+        }
+        tokio::select! {
+            biased;
             end_session = handle.ended() => return close(&out, with_removal_proof(&self.dispatcher.store, self.node, end_session)),
             () = self.channels.stop.cancelled() => return close(&out, self.dispatcher.redirect()),
-        };
-        let hello = match hello {
-            Ok(hello) => hello,
-            Err(error) => {
-                let _ = out.try_send(Err(error.into()));
-                return SessionEnd::Lost;
-            }
-        };
+            () = self.charge_hello(handle, price) => {}
+        }
         if self.dispatcher.store.set_unproven_epoch(hello.epoch, hello.managers.clone()) {
             tracing::warn!(node.id = %self.node, "refused a node's session: the node knows a later epoch of the cluster than this manager");
             return close(&out, self.dispatcher.redirect());
@@ -229,21 +238,8 @@ impl AgentStream {
         OpenSession::new(self, Arc::clone(handle), (inbound, out), hello).run().await
     }
 
-    /// Reads the `Hello` message. Then waits if the node has exceeded its rate limit (see
-    /// [`super::rate_limiter`]).
-    async fn read_hello(
-        &self,
-        handle: &SessionHandle,
-        inbound: &mut Streaming<pb::AgentMessage>,
-    ) -> Result<AgentHello, DispatchError> {
-        let first = tokio::time::timeout(HELLO_TIME_MAX, inbound.message()).await.map_err(|_| DispatchError::Silent)?;
-        let Ok(Some(first)) = first else { return Err(DispatchError::Broken) };
-        let price = price(&first);
-        let Some(FromAgent::Hello(hello)) = first.message else { return Err(DispatchError::Hello) };
-        let (hello, cut) = intake::read_hello(*hello);
-        if !cut.is_empty() {
-            tracing::warn!(node.id = %self.node, %cut, "texts in a node's hello are too long; they were shortened or removed");
-        }
+    /// Waits if the node has exceeded its rate limit (see [`super::rate_limiter`]).
+    async fn charge_hello(&self, handle: &SessionHandle, price: Duration) {
         let wait = handle.spend(self.dispatcher.clock.now(), price);
         if !wait.is_zero() {
             tracing::warn!(node.id = %self.node, wait_ms = millis(wait), "a node sends too much; its session must wait");
@@ -251,7 +247,6 @@ impl AgentStream {
             tokio::time::sleep(wait).await;
             handle.record_message(self.dispatcher.clock.now());
         }
-        Ok(hello)
     }
 
     async fn report_start(&self, hello: &AgentHello) {

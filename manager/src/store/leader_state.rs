@@ -6,13 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::{NodeId, ServiceId, Task, TaskId, TaskStatus};
+use skep_proto::model::{Moment, NodeId, ServiceId, Task, TaskId, TaskStatus};
 
 use super::state::State;
 
 /// Identifies tasks that wait for the same reason: their service, their spec version, and the only
 /// node on which they may run. The node is `None` for tasks that may run on any node.
 pub type WaitingGroup = (ServiceId, u64, Option<NodeId>);
+
+/// A copy of a node's disk counts as switched off after this time without a call. It calls every five
+/// seconds.
+const COPY_LIFE_MS: u64 = 20_000;
 
 /// The leader's in-memory state, which is not in the Raft log. It holds at most one status for each
 /// task that is not yet RUNNING.
@@ -23,6 +27,8 @@ pub struct LeaderState {
     clocks: BTreeMap<NodeId, i64>,
     credentials: BTreeMap<NodeId, NodeCredentials>,
     renewals: BTreeSet<NodeId>,
+    /// For each node, the address and the time of the last call from a copy of its disk.
+    copies: BTreeMap<NodeId, (String, Moment)>,
     /// The nodes whose agents are newer than the first release. Only filled at the oldest level.
     pub(crate) upgraded_agents: BTreeSet<NodeId>,
     pub(super) one_offs: BTreeMap<TaskId, super::OneOff>,
@@ -53,6 +59,17 @@ impl LeaderState {
     #[must_use]
     pub fn clock_ahead_ms(&self, node: NodeId) -> Option<i64> {
         self.clocks.get(&node).copied()
+    }
+
+    /// Returns the address of a running machine that has a copy of the node's disk.
+    pub(crate) fn copy_address(&self, node: NodeId, now: Moment) -> Option<&str> {
+        self.copies.get(&node).filter(|(_, at)| at.0.abs_diff(now.0) < COPY_LIFE_MS).map(|(address, _)| &**address)
+    }
+
+    /// Records the call from a copy of a node's disk. Returns whether no copy was known.
+    pub(super) fn record_copy(&mut self, node: NodeId, address: &str, now: Moment) -> bool {
+        self.copies.retain(|_, (_, at)| at.0.abs_diff(now.0) < COPY_LIFE_MS);
+        self.copies.insert(node, (address.to_owned(), now)).is_none()
     }
 
     /// Returns the credentials that the node reported, or `None` if it has not reported any yet.

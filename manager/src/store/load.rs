@@ -33,6 +33,12 @@ const MEMORY_UNIT: u64 = 64 << 10;
 /// Larger reported values are reduced to this one, so that sums cannot overflow.
 const REPORTED_MAX: u64 = 1 << 45;
 
+/// Maximum number of disks with data that are kept of one report. The node sends the fullest first.
+const DATA_DISKS_MAX: usize = 16;
+
+/// A disk with longer names is dropped.
+const DISK_NAMES_BYTES_MAX: usize = 1_024;
+
 /// The resources that tasks really use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MeasuredLoad {
@@ -54,6 +60,7 @@ pub struct ClusterLoad {
 struct KeptReport {
     at: Moment,
     disk: Option<pb::DiskSpace>,
+    data_disks: Vec<pb::DataDisk>,
     machine: Option<pb::MachineLoad>,
     services: Box<[(ServiceId, MeasuredLoad)]>,
 }
@@ -101,6 +108,11 @@ impl ClusterLoad {
         self.reports.get(&node)?.disk
     }
 
+    /// Returns the other disks of a node on which services have data.
+    pub(crate) fn data_disks(&self, node: NodeId) -> &[pb::DataDisk] {
+        self.reports.get(&node).map_or(&[], |report| &report.data_disks)
+    }
+
     /// Returns the CPU and memory use of a node, if the node has reported it recently.
     pub(crate) fn machine(&self, node: NodeId) -> Option<pb::MachineLoad> {
         self.reports.get(&node)?.machine
@@ -121,11 +133,13 @@ impl ClusterLoad {
             history.total.memory_bytes += load.memory_bytes;
             history.reports += 1;
         }
+        let disks = report.data_disks.iter().filter(|it| it.source.len() + it.service.len() <= DISK_NAMES_BYTES_MAX);
         self.reports.insert(
             node,
             KeptReport {
                 at: now,
                 disk: report.disk,
+                data_disks: disks.take(DATA_DISKS_MAX).cloned().collect(),
                 machine: report.machine,
                 services: services.into_iter().collect(),
             },
@@ -218,7 +232,7 @@ mod tests {
         fn report(&mut self, second: u64, node: u32, amount: u64) -> u64 {
             let service = self.service.to_bytes();
             let services = vec![pb::ServiceLoad { service, nano_cpus: amount * CORE, memory_bytes: amount << 20 }];
-            let report = pb::LoadReport { services, disk: Some(pb::DiskSpace::default()), machine: None };
+            let report = pb::LoadReport { services, disk: Some(pb::DiskSpace::default()), ..Default::default() };
             self.load.record(&self.world.state, node_id(node), &report, Moment(second * 1000));
             self.load.current(self.service).unwrap().nano_cpus / CORE
         }

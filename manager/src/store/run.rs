@@ -24,7 +24,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use skep_common::web::WebClient;
-use skep_proto::model::{ClusterEpoch, FeatureLevel, NodeId, ServiceId, TaskId, TaskStatus};
+use skep_proto::model::{ClusterEpoch, FeatureLevel, Moment, NodeId, ServiceId, TaskId, TaskStatus};
 
 use super::apply::Effects;
 use super::change::Transaction;
@@ -327,6 +327,11 @@ impl Store {
     pub fn set_clock_ahead(&self, node: NodeId, ahead_ms: i64) {
         let state = self.read();
         self.inner.leader_state.write().set_clock_ahead(&state, node, ahead_ms);
+    }
+
+    /// Records the call from a copy of a node's disk. Returns whether no copy was known.
+    pub(crate) fn record_copy(&self, node: NodeId, address: &str, now: Moment) -> bool {
+        self.inner.leader_state.write().record_copy(node, address, now)
     }
 
     /// Stores the credentials that a node reported.

@@ -56,6 +56,8 @@ pub mod mount;
 pub mod name;
 pub mod network;
 pub mod node;
+#[doc(hidden)]
+pub mod node_copy;
 pub mod object;
 #[doc(hidden)]
 pub mod one_off;

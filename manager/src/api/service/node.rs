@@ -130,6 +130,8 @@ fn node_entry(
         disk: leader_state.load.disk(node.id),
         load: leader_state.load.machine(node.id),
         bound_data: Vec::new(),
+        copy_address: leader_state.copy_address(node.id, sys::now()).unwrap_or_default().to_owned(),
+        data_disks: leader_state.load.data_disks(node.id).to_vec(),
     }
 }
 

@@ -165,7 +165,9 @@ impl OpenSession {
             }
             message = self.inbound.message(), if can_read && self.paused_until.is_none() => {
                 self.handle.record_message(self.dispatcher.clock.now());
-                Some(message.ok().flatten().ok_or(SessionEnd::Lost)?)
+                let message = message.ok().flatten().ok_or(SessionEnd::Lost)?;
+                self.handle.record_receipt(self.dispatcher.clock.now());
+                Some(message)
             }
             () = self.watch.changed(), if idle && !self.turn.is_requested() => {
                 self.turn.request();
@@ -175,6 +177,10 @@ impl OpenSession {
                 // This update also has the changes that arrived during the wait.
                 self.watch.take();
                 refresh(&mut self.queue, &self.dispatcher, self.node, &self.watch.changed_tasks());
+                None
+            }
+            () = self.handle.probe.notified(), if idle => {
+                self.queue.acknowledge_heartbeat();
                 None
             }
             Some(report) = self.commits.next(), if idle => {
