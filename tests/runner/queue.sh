@@ -114,7 +114,7 @@ run_jobs() {
   export BUILT LOGS PROGRAMS RESULTS SCRATCH RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 1))}
   export -f start_program count_results run_job
   echo "tests/run: the programs were ready after $SECONDS s"
-  sort_jobs | tr '\n' '\0' | xargs -0 -r -n 1 -P "$WORKERS" bash -c 'set -f; run_job $0'
+  sort_jobs | tr '\n' '\0' | xargs -0 -r -n 1 -P "$WORKERS" bash -c 'read -r program name <<<"$0"; run_job "$program" ${name:+"$name"}'
 }
 
 # Runs `cargo test` with the arguments of the user, and records its results.
