@@ -30,14 +30,17 @@ impl Worker {
     /// order the known tasks of one service themselves.
     fn has_predecessor(&self, id: TaskId) -> bool {
         let (Some(own), sources) = (self.tasks.get(&id), self.written_sources(id)) else { return false };
+        // Until the managers answer, the node knows neither which tasks must go, nor the latest bindings.
         !sources.is_empty()
-            && self.tasks.iter().any(|(other_id, other)| {
-                let is_unlisted = self.listed.as_ref().is_some_and(|listed| !listed.contains(other_id));
-                let is_stopped = other.machine.desired() > DesiredState::Running && other.template.0 != own.template.0;
-                (self.is_unconfirmed || is_unlisted || is_stopped || other.machine.is_forgetting())
-                    && (TaskState::Starting..=TaskState::Running).contains(&other.machine.state())
-                    && self.written_sources(*other_id).iter().any(|source| sources.contains(source))
-            })
+            && (self.is_unconfirmed
+                || self.tasks.iter().any(|(other_id, other)| {
+                    let is_unlisted = self.listed.as_ref().is_some_and(|listed| !listed.contains(other_id));
+                    let is_stopped =
+                        other.machine.desired() > DesiredState::Running && other.template.0 != own.template.0;
+                    (is_unlisted || is_stopped || other.machine.is_forgetting())
+                        && (TaskState::Starting..=TaskState::Running).contains(&other.machine.state())
+                        && self.written_sources(*other_id).iter().any(|source| sources.contains(source))
+                }))
     }
 
     fn written_sources(&self, id: TaskId) -> Vec<String> {

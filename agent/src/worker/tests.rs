@@ -98,6 +98,18 @@ fn restarted_daemon_starts_a_second_writer_only_if_the_managers_want_both() {
 }
 
 #[test]
+fn restarted_daemon_starts_a_task_with_data_only_after_the_managers_have_answered() {
+    let id = TaskId::new(1);
+    let mut worker = Worker::new(NODE);
+    worker.receive(NOW, on("data", 1, 1));
+    let mut restarted = Worker::new(NODE);
+    let effects = restarted.restore(NOW, worker.list(), vec![(id, Recovered::Created)]);
+    let alone = settle(&mut restarted, effects);
+    let connected = restarted.receive(NOW, on("data", 1, 1));
+    assert_eq!([alone, connected].map(|it| it.contains(&WorkerEffect::Start(id))), [false, true]);
+}
+
+#[test]
 fn task_starts_after_the_end_of_a_forgotten_task_on_its_volume() {
     let (old, new) = (TaskId::new(1), TaskId::new(2));
     for (source, waits) in [("data", true), ("other", false)] {
