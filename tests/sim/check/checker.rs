@@ -94,6 +94,13 @@ impl InvariantChecker {
         Ok(ended)
     }
 
+    /// Notes the tasks and the lost nodes of a restored state, which no entry announces.
+    pub(crate) fn begin_with(&mut self, state: &State) {
+        self.restored_tasks = state.tasks().map(|task| task.id).collect();
+        let lost = state.nodes().filter(|node| node.must_evict_tasks());
+        self.unavailable_at = lost.map(|node| (node.id, self.now)).collect();
+    }
+
     fn record_unavailable_nodes(&mut self, state: &State, changes: &ChangedObjects) {
         for id in changes.nodes.iter().filter(|id| state.node(**id).is_none_or(|node| node.must_evict_tasks())) {
             self.unavailable_at.insert(*id, self.now);

@@ -57,7 +57,7 @@ impl Simulation {
         let InvariantChecker { data: mut rows, scenarios, .. } = std::mem::take(&mut self.checker);
         rows.record_restore(&data);
         (self.checker.data, self.checker.scenarios, self.checker.now) = (rows, scenarios, self.ctx.now);
-        self.checker.restored_tasks = state.tasks().map(|task| task.id).collect();
+        self.checker.begin_with(&state);
         self.user.forget_history(specs_of(&state));
 
         let term = self.leaders.keys().max().unwrap_or(&0) + GAP;
