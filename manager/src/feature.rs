@@ -25,7 +25,7 @@ use skep_proto::pb;
 pub const OLDEST: FeatureLevel = FeatureLevel(1);
 
 /// The newest level that this version supports.
-pub const NEWEST: FeatureLevel = DATA_IDENTITY;
+pub const NEWEST: FeatureLevel = LEADER_CLAIMS;
 
 /// The first level that supports configs and secrets.
 pub const OBJECTS: FeatureLevel = FeatureLevel(2);
@@ -73,6 +73,9 @@ pub(crate) const NOTIFICATIONS: FeatureLevel = FeatureLevel(5);
 
 /// The level from which a build stays in the cluster while it has a name that a rollback has given back.
 pub(crate) const RESTORED_BUILDS: FeatureLevel = FeatureLevel(6);
+
+/// The first level at which the leader decides the claims on data, and `apply` only stores them.
+pub(crate) const LEADER_CLAIMS: FeatureLevel = FeatureLevel(6);
 
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.

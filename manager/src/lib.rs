@@ -35,6 +35,7 @@
 //! - [`status`]: the gRPC code of each error.
 //! - [`group`]: the members of the Raft group.
 //! - [`feature`]: feature levels. They let managers of two versions work together.
+//! - `data`: all decisions about the data of tasks.
 //! - [`balance`]: chooses which tasks to move to rebalance a service.
 //! - [`limits`]: limits on input from outside.
 //! - [`rate_limit`]: limits on how often each caller may cause work.
@@ -55,6 +56,7 @@ pub mod balance;
 pub mod ca;
 pub mod caller;
 mod certificates;
+mod data;
 pub mod dispatcher;
 #[doc(hidden)]
 pub mod edge_identity;

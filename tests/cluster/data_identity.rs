@@ -14,7 +14,7 @@ use crate::support::{
 /// A database that adds one row at each start.
 const DB: &str = "echo r >>/d/rows; exec sleep 999";
 
-fn skep(machine: &Machine, line: &str) -> CommandResult {
+pub(crate) fn skep(machine: &Machine, line: &str) -> CommandResult {
     machine.skep_during_election(&line.split(' ').collect::<Vec<_>>())
 }
 
@@ -23,11 +23,11 @@ fn create(manager: &Machine, name: &str, flags: &str, script: &str) {
     manager.skep(&line.split(' ').chain([script]).collect::<Vec<_>>()).ok();
 }
 
-fn rows(dir: &Path) -> usize {
+pub(crate) fn rows(dir: &Path) -> usize {
     fs::read_to_string(dir.join("rows")).unwrap_or_default().lines().count()
 }
 
-fn volume(machine: &Machine, name: &str) -> PathBuf {
+pub(crate) fn volume(machine: &Machine, name: &str) -> PathBuf {
     machine.data_dir().join("volumes").join(name).join("_data")
 }
 
@@ -39,7 +39,7 @@ fn tasks(manager: &Machine, service: &str) -> String {
 
 /// Waits until a task is pending, with a reason that contains `part`.
 #[track_caller]
-fn expect_waiting(manager: &Machine, service: &str, part: &str) {
+pub(crate) fn expect_waiting(manager: &Machine, service: &str, part: &str) {
     wait_for_value(&format!("{service} to wait for {part}"), "waiting", || {
         let found = tasks(manager, service);
         if found.contains("Pending") && found.contains(part) { "waiting".to_owned() } else { found }
@@ -48,7 +48,7 @@ fn expect_waiting(manager: &Machine, service: &str, part: &str) {
 
 /// Waits until a node knows that its source holds the files of a service.
 #[track_caller]
-fn expect_bound(machine: &Machine, service: &str) {
+pub(crate) fn expect_bound(machine: &Machine, service: &str) {
     wait_for(&format!("{service} to be bound to its files"), SOON, || {
         let stored = fs::read(machine.data_dir().join("engine/bound-data.json")).ok()?;
         let stored: serde_json::Value = serde_json::from_slice(&stored).ok()?;

@@ -14,6 +14,7 @@ mod daily;
 mod dashboard;
 mod data;
 mod data_identity;
+mod data_review;
 mod disasters;
 mod docker_swarm;
 mod docker_tools;

@@ -1,7 +1,7 @@
 //! Checks that the claims of a release still bind its slots to their data.
 
 use super::machine::{on_each_since_0_2, skep, unlock, unpack_data_directory, wait_for_rows};
-use super::{SINCE_0_2, fixture};
+use super::{SINCE_0_2, fixture, fixture_text};
 use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for};
 
 /// Deploys the file of the stack `gone`, which the release has removed.
@@ -49,14 +49,17 @@ fn data_of_a_stack_that_a_release_has_removed_is_remembered() {
     on_each_since_0_2(|machine, release| {
         let pruned = skep(machine, "volume prune -af");
         assert!(pruned.err.contains("Kept volume gone_stock"), "{pruned:?}");
-        let refusal = deploy_removed(machine, release, "renamed").refused(1);
+        let file = machine.scratch("other.yml");
+        std::fs::write(&file, fixture_text(release, "removed.yml").replace("stock:", "other:")).unwrap();
+        let refusal = skep(machine, &format!("stack deploy -c {} gone", file.display())).refused(1);
         assert!(refusal.contains("gone_stock") && refusal.contains("--allow-new-data"), "{refusal}");
+        deploy_removed(machine, release, "renamed").ok();
         deploy_removed(machine, release, "gone").ok();
         wait_for_rows(machine, "gone_store", "/stock", "the rows of the removed stack");
     });
 }
 
-/// Without its permit, the service would wait, because it looks like the removed stack under a new name.
+/// The permit is a claim without a node, which must not make its slot wait.
 #[test]
 fn permit_of_a_release_lets_its_service_start_empty() {
     if !can_run() {

@@ -209,6 +209,7 @@ impl InventoryState {
             let service = labels.get(KEPT_FOR).and_then(|id| id.parse::<ServiceId>().ok());
             let Some(service) = service.filter(|_| self.containers.volumes().confirm_kept_data(name)) else { continue };
             marks.kept_for.insert(service);
+            marks.hands_over = true;
             if let Some(path) = labels.get(KEPT_PATH).filter(|path| !is_disposable(Path::new(path))) {
                 // A slot can have several such volumes, and none can move. So the machine identifies them.
                 let source = image_volume_source(service, path);

@@ -30,6 +30,9 @@ use crate::service::history::network_names;
 use crate::service::registry::{RegistryFlags, warn_of_image_volumes};
 use crate::wait::WaitFlags;
 
+/// The value of `--allow-new-data` without a service.
+const ALL_SERVICES: &str = "*";
+
 /// Common flags of `stack deploy` and `stack plan`.
 #[derive(Args, Clone, Debug)]
 struct RequestFlags {
@@ -41,9 +44,9 @@ struct RequestFlags {
     /// Remove the services that are no longer in the files
     #[arg(long)]
     prune: bool,
-    /// Let services start on new, empty data in place of the data that they have used
-    #[arg(long)]
-    allow_new_data: bool,
+    /// Let this service, or all, start without the data that it has used
+    #[arg(long, value_name = "SERVICE", num_args = 0..=1, require_equals = true, default_missing_value = ALL_SERVICES, value_delimiter = ',')]
+    allow_new_data: Vec<String>,
     /// Let services write data that a service outside the files writes
     #[arg(long)]
     allow_second_writer: bool,
@@ -237,8 +240,14 @@ impl RequestFlags {
 
     fn of(&self, mut spec: pb::StackSpec, files: &[TravellingFiles]) -> pb::DeployStackRequest {
         files.iter().for_each(|files| files.mount(&mut spec));
-        let Self { prune, allow_new_data, allow_second_writer, .. } = *self;
-        pb::DeployStackRequest { spec: Some(spec), prune, allow_new_data, allow_second_writer, ..Default::default() }
+        pb::DeployStackRequest {
+            spec: Some(spec),
+            prune: self.prune,
+            allow_new_data: self.allow_new_data.iter().any(|it| it == ALL_SERVICES),
+            allow_new_data_for: self.allow_new_data.iter().filter(|it| *it != ALL_SERVICES).cloned().collect(),
+            allow_second_writer: self.allow_second_writer,
+            ..Default::default()
+        }
     }
 
     /// Returns a remark for each new service whose image was never built.

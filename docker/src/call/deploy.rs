@@ -29,11 +29,10 @@ impl StackDeploy {
     }
 
     /// Adds a service to the deploy, and returns its services so far. Returns `None` if the service is
-    /// no part of a deploy, or mounts nothing.
+    /// no part of a deploy.
     pub(crate) fn add(&self, spec: &pb::ServiceSpec) -> Option<pb::DeployedServices> {
         let (stack, names) = &mut *self.lock();
-        let mounts = &spec.task.as_ref()?.container.as_ref()?.mounts;
-        if mounts.is_empty() || stack_of(&spec.labels) != Some(stack) {
+        if stack_of(&spec.labels) != Some(stack) {
             return None;
         }
         names.drain(..names.len().saturating_sub(NAMES_MAX));

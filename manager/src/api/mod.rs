@@ -17,7 +17,7 @@
 //! reached its requested state. [`single_writer`] has the rules for services that must never have
 //! two running tasks in one slot. [`service`] implements the RPCs.
 //! [`changes`] builds the changes for registry logins and for new versions of secrets and configs.
-//! `data` explains and ends the waits for data.
+//! `data` passes specs and choices to the rules for data.
 
 pub mod changes;
 #[doc(hidden)]

@@ -1,7 +1,6 @@
 //! Reports the progress of a service: how many of its tasks run with the newest spec, and why other
 //! tasks do not run.
 
-mod data;
 mod job;
 mod paused;
 mod tally;
@@ -13,13 +12,14 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-pub(crate) use data::{check_external_volumes, data_warnings};
+pub(crate) use super::data::check_external_volumes;
 pub use job::JobCount;
 pub use tally::{ServiceTally, tally_services};
 pub use warnings::warnings;
 pub(crate) use warnings::{can_have_warnings, spec_warnings};
 
 use super::single_writer::wait_reason;
+use crate::data::warnings as data;
 use crate::store::{LeaderState, State};
 
 /// Maximum number of slots that are listed in a progress report. Most terminals cannot show more

@@ -3,8 +3,8 @@
 
 use skep_proto::model::{DesiredState, Node, NodeId, NodeRole, NodeState, Task};
 
-use super::data::explain::bound_data;
 use super::error::ApiError;
+use crate::data::explain::bound_data;
 use crate::store::State;
 
 /// Returns a message if a task is ready to start but must wait for an older task in its slot. The

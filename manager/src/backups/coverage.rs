@@ -10,7 +10,7 @@ use skep_proto::model::{DataKind, Moment, MountKind, NodeId, ServiceId, ServiceS
 use skep_proto::pb;
 use skep_proto::pb::backup_record::Record;
 
-use crate::api::data::explain::bound_data;
+use crate::data::explain::bound_data;
 use crate::store::{Change, DataClaim, DataView, State};
 
 /// The name of a repository has at most this many characters of the name of its volume.

@@ -10,7 +10,8 @@ use skep_proto::pb::{self, BackupJobPhase as Phase};
 
 use super::coverage::policy_at;
 use super::jobs::{ended, epoch, put};
-use crate::store::{Change, DataClaim, State, mark_on};
+use crate::data::mark_on;
+use crate::store::{Change, DataClaim, State};
 
 pub(super) fn data_id(claim: &DataClaim) -> u64 {
     claim.mark.id.map_or(0, DataId::get)

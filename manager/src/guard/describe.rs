@@ -143,6 +143,7 @@ fn data_choice(claim: &crate::store::DataClaim) -> String {
     let place = if claim.hostname.is_empty() { String::new() } else { format!(" on {}", claim.hostname) };
     match claim.is_filled() {
         _ if !claim.rival.is_empty() => format!("waits until {} leaves {source}", claim.rival),
+        _ if !claim.partners.is_empty() => format!("writes {source} beside {}", claim.partners.join(" and ")),
         true => format!("uses the copy of {source}{place}"),
         false => format!("starts without its data in {source}{place}"),
     }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use skep_proto::model::{Moment, Seed};
 
-use super::plan::{SchedulePlan, plan};
+use super::plan::{SchedulePlan, plan_with};
+use crate::data::record::due_changes;
 use crate::store::{Change, ChangedObjects, State, Transaction, WaitingGroup};
 
 /// Maximum time between two passes, even if nothing changes. If the notification about a change is
@@ -26,7 +27,7 @@ pub struct Scheduler {
 pub struct SchedulePass {
     /// The reasons why tasks wait, if they have changed.
     pub reasons: Option<Vec<(WaitingGroup, String)>>,
-    /// The transaction to propose, if any task was placed or preempted.
+    /// The transaction to propose, if any task was placed or preempted, or if claims are due.
     pub transaction: Option<Transaction>,
     /// Maximum time until the next pass if nothing changes.
     pub wait: Duration,
@@ -39,11 +40,14 @@ impl Scheduler {
         changes.all || changes.scheduling || !changes.nodes.is_empty()
     }
 
-    /// Runs one pass.
+    /// Runs one pass. It also records the claims on data, so no task is placed before they are stored.
     pub fn run_pass(&mut self, state: &State, now: Moment, seed: Seed) -> SchedulePass {
-        let SchedulePlan { placed, waiting, complete, preempted, wake_at } = plan(state, now, seed);
+        let claims = due_changes(state);
+        let SchedulePlan { placed, waiting, complete, preempted, wake_at } =
+            plan_with(state, now, seed, !claims.is_empty());
+        let complete = complete && claims.is_empty();
         let assign = (!placed.is_empty()).then_some(Change::Assign(placed));
-        let changes: Vec<Change> = assign.into_iter().chain(preempted).collect();
+        let changes: Vec<Change> = claims.into_iter().chain(assign).chain(preempted).collect();
         let wait = wake_at.map_or(FULL_SCAN_EVERY, |at| at.since(now).min(FULL_SCAN_EVERY));
         let changed = complete && waiting != self.reasons;
         if changed {

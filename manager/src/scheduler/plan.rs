@@ -58,13 +58,18 @@ impl SchedulePlan {
 /// the services that need the nodes with their volumes.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
+    plan_with(state, now, seed, false)
+}
+
+/// Like [`plan`]. If `awaits_claims` is set, the tasks with data stay for a later pass.
+pub(super) fn plan_with(state: &State, now: Moment, seed: Seed, awaits_claims: bool) -> SchedulePlan {
     if state.unassigned().next().is_none() {
         return SchedulePlan { complete: true, ..SchedulePlan::default() };
     }
     let (nodes, addresses, preemption) = (NodeSet::new(state), AddressBudget::default(), Preemption::new(state));
     let (decided, plan) = Default::default();
     let mut pass = PassBuilder { state, now, seed, nodes, addresses, preemption, decided, plan };
-    let complete = pass.run();
+    let complete = pass.run(awaits_claims);
     SchedulePlan { complete, preempted: pass.preemption.into_changes(), ..pass.plan }
 }
 
@@ -105,6 +110,7 @@ const REMOVED_NODE: &str = "no suitable node (the only possible node was removed
 const BUSY_VOLUMES: &str = "waits for a task of the removed service to release the volumes";
 const OTHER_WRITER: &str = "waits for the previous task of its slot to release the volumes";
 const OTHER_REPLICA: &str = "waits for another replica to stop and release the volumes";
+const FORMER_WRITER: &str = "waits for a task of another service to stop and release the volumes";
 const NO_REPORTS: &str = "waits for the nodes to report which of them has its host paths";
 const PARTNER_FIRST: &str = "waits for the node of a service with the same data";
 const VOLUME_MOVES: &str = "waits for the move of its volumes; see `skep volume ls --cluster`";
@@ -125,7 +131,7 @@ struct Unplaced {
 
 impl<'a> PassBuilder<'a> {
     /// Places the waiting tasks of all services. Returns whether all waiting tasks were checked.
-    fn run(&mut self) -> bool {
+    fn run(&mut self, awaits_claims: bool) -> bool {
         let state = self.state;
         let sample = PREDECESSORS_MAX.div_ceil(state.unassigned().count().max(1));
         let has_gap = state.unassigned().map(|(_, tasks)| tasks.take(sample).any(|task| fills_gap(state, task)));
@@ -144,8 +150,13 @@ impl<'a> PassBuilder<'a> {
         let mut waits_for_neighbor = false;
         for (service, _, group, tasks) in groups {
             let Some(revision) = service.revisions.get(&group.1) else { continue };
+            let writes_data = DataView::of(state, service, revision).writes_data();
+            // The later groups wait too, so that they do not take the room of this one.
+            if awaits_claims && (writes_data || revision.task.data_mounts().next().is_some()) {
+                return false;
+            }
             self.nodes.select_service(service.id);
-            if DataView::of(state, service, revision).writes_data() {
+            if writes_data {
                 for tasks in by_ties(state, service, revision, tasks) {
                     waits_for_neighbor |= self.place_tasks(service, revision, group.1, tasks.into_iter());
                 }
@@ -277,6 +288,9 @@ impl<'a> PassBuilder<'a> {
         }
         if waits_for_other_replica(self.state, service, task, need.data.only_node()) {
             return Some(OTHER_REPLICA);
+        }
+        if self.state.awaits_former_writer(service) {
+            return Some(FORMER_WRITER);
         }
         if busy.is_empty() {
             return None;

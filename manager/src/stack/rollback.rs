@@ -10,6 +10,7 @@ use super::revision::without_counters;
 use super::steps::{current_run, step_names};
 use crate::api::ApiError;
 use crate::api::rollout::RolloutError;
+use crate::data::review::{SpecChange, SpecOrigin};
 use crate::feature;
 use crate::images::records::lost_image;
 use crate::store::{Change, State};
@@ -111,7 +112,9 @@ pub(super) fn restore(
     }
     draft.handle_other_services(true);
     draft.announce_rollback_outages();
-    let notices = draft.announce_anonymous_data();
+    let origin = if ended.is_some() { SpecOrigin::AutomaticRollback } else { SpecOrigin::Rollback };
+    let declared = draft.wanted.keys().cloned().collect();
+    let notices = draft.review_data(SpecChange { origin, declared, ..SpecChange::default() });
     if let Some(ended) = &mut ended {
         ended.message.extend(notices.iter().flat_map(|notice| ["; ", notice.as_str()]));
     }

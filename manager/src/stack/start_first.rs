@@ -11,6 +11,7 @@ use skep_proto::model::{HealthTest, Mode, Mount, PublishMode, Service, ServiceSp
 use skep_proto::pb;
 
 use super::draft::StackDraft;
+use crate::data::overlap::is_database;
 use crate::store::State;
 
 const START_FIRST: &str = "`deploy: {update_config: {order: start-first}}`";
@@ -23,6 +24,8 @@ enum StopFirstReason<'a> {
     SingleTask,
     /// The tasks can write to the mount with this target.
     Data(&'a str),
+    /// The mount with this target holds the files of a server, for which no advice applies.
+    Database(&'a str),
     ImageVolume,
     HostPort,
     Device,
@@ -41,6 +44,7 @@ impl StopFirstReason<'_> {
                  at once (never for a database)",
                 target.escape_debug()
             ),
+            Self::Database(target) => format!("it keeps its data in {}", target.escape_debug()),
             Self::ImageVolume => {
                 format!("its image has a VOLUME; mount a tmpfs there if the files are of no value, or {accept}")
             }
@@ -69,7 +73,9 @@ fn conflict(spec: &ServiceSpec) -> Option<StopFirstReason<'_>> {
     if spec.mode.is_job() || task.is_single_writer() {
         Some(StopFirstReason::SingleTask)
     } else if let Some(mount) = task.writable_mounts().find(|mount| !is_harmless(mount)) {
-        Some(StopFirstReason::Data(&mount.target))
+        let is_state = ["/var/lib", "/data/db", "/bitnami"].iter().any(|it| Path::new(&mount.target).starts_with(it));
+        let is_server = (is_state && !is_system_path(Path::new(&mount.source))) || is_database(spec, &mount.target);
+        Some(if is_server { StopFirstReason::Database(&mount.target) } else { StopFirstReason::Data(&mount.target) })
     } else if shares_network || spec.ports.iter().any(|port| port.mode == PublishMode::Host) {
         Some(StopFirstReason::HostPort)
     } else if !task.container.privileges.devices.is_empty() {

@@ -14,12 +14,10 @@ use skep_proto::model::{MountKind, Service, ServiceSpec, Slot};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, Stage};
-use crate::api::data::anonymous::{former_data, whereabouts};
-use crate::api::data::conflicts::NewData;
-use crate::api::data::explain::DataStory;
-use crate::api::service_progress::data_warnings;
 use crate::backups::{plan_notices, read_only_notices};
-use crate::store::{Change, DataClaim, State};
+use crate::data::review::{DataReview, SpecChange, SpecOrigin, review};
+use crate::data::warnings::data_warnings;
+use crate::store::{Change, State};
 
 impl StackDraft<'_> {
     /// Returns the volume nodes that the new revision must store, and the volume nodes of the
@@ -36,137 +34,50 @@ impl StackDraft<'_> {
         (stored, restored)
     }
 
-    /// Refuses the services that would start on new data in place of old data, or write beside a service
-    /// that is not in the files, unless the request allows that. `specs` are those of the files.
+    /// Reviews what the files do to data. `specs` are those of the files.
     pub(super) fn check_data(&mut self, specs: &[ServiceSpec], request: &pb::DeployStackRequest) {
-        let is_declared = |name: &str| specs.iter().any(|spec| spec.name.as_str().eq_ignore_ascii_case(name));
-        let dropped: BTreeSet<String> = self.live.keys().filter(|name| !is_declared(name)).cloned().collect();
-        let is_settled = |name: &str| is_declared(name) || (request.prune && dropped.contains(name));
-        for spec in specs.iter().filter(|spec| spec.task.data_mounts().next().is_some()) {
-            let Some((id, _)) = self.wanted.get(&spec.name.folded()) else { continue };
-            let story = DataStory::of_spec(self.state, *id, spec);
-            let name = spec.name.as_str();
-            if let Some(reason) = story.split().or_else(|| story.overlap().filter(|_| !request.allow_second_writer)) {
-                self.problem(name, format!("start service {name}: {reason}"), false);
-            }
-            let mut claims = story.released_claims(&|other| request.allow_second_writer || is_declared(other));
-            let mut new_data = story.replaced_data(&|other| dropped.contains(other), request.hides_other_stacks);
-            new_data.extend(story.lost_data());
-            match story.unclaimed_data(request.hides_other_stacks).filter(|_| new_data.is_empty()) {
-                Some((message, true)) => new_data.push(NewData { message, cure: None, permit: Ok(Vec::new()) }),
-                Some((message, false)) => self.notice_for(name, &format!("service {name} starts with {message}")),
-                None => {}
-            }
-            if new_data.is_empty()
-                && let Some(notice) = story.similar_data(&is_declared, request.hides_other_stacks)
-            {
-                self.notice_for(name, &notice);
-            }
-            claims.extend(self.allow_new_data(name, new_data, request.allow_new_data));
-            for other in story.other_writers(&is_settled) {
-                let text = other.text(self.state);
-                let cure = match dropped.contains(&other.service.spec.name.folded()) {
-                    true => "deploy with --prune to replace that service",
-                    false => "give one of them other data",
-                };
-                if other.is_rival && !request.allow_second_writer {
-                    let why = format!("it would write {text}, which is not in the files");
-                    self.problem(
-                        name,
-                        format!("start service {name}: {why}; {cure}, or use --allow-second-writer"),
-                        false,
-                    );
-                } else {
-                    self.notice_for(name, &format!("service {name} writes {text}"));
-                }
-            }
-            if !claims.is_empty() {
-                self.add(Stage::Creations, Change::SetDataClaims(claims));
+        let declared: BTreeSet<String> = specs.iter().map(|spec| spec.name.folded()).collect();
+        let known = || declared.iter().chain(self.live.keys());
+        let mut new_data: BTreeSet<String> = known().filter(|_| request.allow_new_data).cloned().collect();
+        let mut unknown = Vec::new();
+        for name in &request.allow_new_data_for {
+            let names = [format!("{}_{name}", self.name), name.clone()].map(|it| it.to_ascii_lowercase());
+            match names.into_iter().find(|name| known().any(|it| it == name)) {
+                Some(found) => drop(new_data.insert(found)),
+                None => unknown.push(name.escape_debug()),
             }
         }
-        if !request.allow_new_data {
-            self.check_anonymous_data(specs);
+        for name in unknown {
+            let message = format!("allow new data for {name}: the stack has no such service; name one from its files");
+            self.problem(self.name, message, false);
         }
-        if self.plan.problems.is_empty() {
-            self.announce_anonymous_data();
-        }
+        let with_volume =
+            request.open_orders.iter().filter(|(_, it)| it.image.is_some_and(|it| it.has_unmounted_volume));
+        self.review_data(SpecChange {
+            origin: SpecOrigin::Files,
+            declared,
+            new_data,
+            image_volumes: with_volume.map(|(name, _)| name.to_ascii_lowercase()).collect(),
+            allows_second_writer: request.allow_second_writer,
+            hides_other_stacks: request.hides_other_stacks,
+            ..SpecChange::default()
+        });
     }
 
-    /// If this draft creates the service, returns the data in a `VOLUME` of its image that it would lack.
-    fn lacked_data(&self, spec: &ServiceSpec) -> Option<&DataClaim> {
-        self.wanted.get(&spec.name.folded()).filter(|(id, _)| self.state.service(*id).is_none())?;
-        let ends = [pb::StackAction::Remove, pb::StackAction::Replace, pb::StackAction::Orphan];
-        let steps = || self.plan.steps.iter().filter(|step| step.kind == "service" && ends.contains(&step.action()));
-        former_data(self.state, spec, &|name| steps().any(|step| step.name.eq_ignore_ascii_case(name)))
-    }
-
-    /// Refuses the new services that would start without the anonymous volume of a former one.
-    fn check_anonymous_data(&mut self, specs: &[ServiceSpec]) {
-        for spec in specs.iter().filter(|spec| spec.task.placement.volume_move_after.is_none()) {
-            let Some(old) = self.lacked_data(spec) else { continue };
-            let message = format!(
-                "start service {}: as a new service, it would not get the data of {} in {}; mount a named volume \
-                 at that path, and `skep stack plan` shows how to copy the data; or start empty with --allow-new-data",
-                spec.name,
-                old.service,
-                whereabouts(self.state, old)
-            );
-            self.problem(spec.name.as_str(), message, false);
+    /// Reviews the declared services of a change, and adds the result to the plan. Returns the notices.
+    pub(super) fn review_data(&mut self, change: SpecChange<'_>) -> Vec<String> {
+        let wanted = self.wanted.iter().filter(|(key, _)| change.declared.contains(*key));
+        let specs = wanted.map(|(_, (id, spec))| (*id, spec)).collect();
+        let removed = self.live.keys().filter(|key| !self.wanted.contains_key(*key)).cloned().collect();
+        let DataReview { refusals, notices, claims } = review(self.state, &SpecChange { specs, removed, ..change });
+        for (name, reason) in refusals {
+            self.problem(&name, format!("start service {name}: {reason}"), false);
         }
-    }
-
-    /// Adds and returns the notices about the anonymous volumes that new services lack, or removed ones leave.
-    pub(super) fn announce_anonymous_data(&mut self) -> Vec<String> {
-        let state = self.state;
-        let mut notices = Vec::new();
-        let mut named = BTreeSet::new();
-        for (_, spec) in self.wanted.values() {
-            let Some(old) = self.lacked_data(spec) else { continue };
-            named.insert(old.source.clone());
-            let place = whereabouts(state, old);
-            let text = format!(
-                "service {} starts without the earlier data of {}, which stays in {place}",
-                spec.name, old.service
-            );
-            notices.push((spec.name.to_string(), text));
+        if !claims.is_empty() {
+            self.add(Stage::Creations, Change::SetDataClaims(claims));
         }
-        for (key, live) in &self.live {
-            if self.wanted.get(key).is_some_and(|(id, _)| *id == live.id) {
-                continue;
-            }
-            let claims = state.claims().of_service(key).filter(|it| !named.contains(&it.source));
-            for old in claims.filter(|it| state.has_image_volume(it) && state.claimant(it).is_some()) {
-                let text =
-                    format!("the data of service {} stays behind in {}", live.spec.name, whereabouts(state, old));
-                notices.push((live.spec.name.to_string(), text));
-            }
-        }
-        for (service, text) in &notices {
-            self.notice_for(service, text);
-        }
+        notices.iter().for_each(|(service, text)| self.notice_for(service, text));
         notices.into_iter().map(|(_, text)| text).collect()
-    }
-
-    /// Returns the claims with which a service starts on new data, or records why it must not.
-    fn allow_new_data(&mut self, name: &str, all: Vec<NewData>, is_allowed: bool) -> Vec<DataClaim> {
-        let Some(NewData { message, .. }) = all.first() else { return Vec::new() };
-        let message = message.clone();
-        let cure =
-            "mount that data again (a volume with \"name:\", a path in its absolute form), or copy it, or use --allow-new-data"
-                .to_owned();
-        let permits = all
-            .into_iter()
-            .map(|new| if is_allowed { new.permit } else { Err(new.cure.unwrap_or_else(|| cure.clone())) });
-        match permits.collect::<Result<Vec<_>, _>>() {
-            Ok(claims) => {
-                self.notice_for(name, &format!("service {name} starts with {message}"));
-                claims.concat()
-            }
-            Err(reason) => {
-                self.problem(name, format!("start service {name}: it would get {message}; {reason}"), false);
-                Vec::new()
-            }
-        }
     }
 
     pub(super) fn notice_for(&mut self, service: &str, text: &str) {

@@ -17,7 +17,7 @@ use super::certificates::CertificateTable;
 use super::change::{Change, Transaction};
 use super::change_log::describe;
 use super::changed_objects::{ChangedObjects, unite};
-use super::data::{ClaimKey, DataClaim};
+use super::claims::{ClaimKey, DataClaim};
 use super::error::Refusal;
 use super::index::Footprint;
 use super::rule::notify::NotifyRecord;
@@ -159,6 +159,10 @@ impl<'a> ApplyContext<'a> {
             Change::SetVolumeMove(next) => self.set_volume_move(*next),
             Change::SetDataClaims(claims) => {
                 self.set_data_claims(claims);
+                Ok(())
+            }
+            Change::UpdateClaims(updates) => {
+                self.update_claims(updates);
                 Ok(())
             }
             Change::CreateApiToken(token) => self.create_api_token(*token),

@@ -71,7 +71,7 @@ impl Change {
             Self::SetNotify(_) => true,
             Self::SetBackupRecord(_) => true,
             // A move can free the disk, and stops tasks until it ends.
-            Self::SetVolumeMove(_) | Self::SetDataClaims(_) => true,
+            Self::SetVolumeMove(_) | Self::SetDataClaims(_) | Self::UpdateClaims(_) => true,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => true,
             Self::SetNodeStatus { .. }
             | Self::RemoveNode { .. }
@@ -334,6 +334,9 @@ pub enum Change {
     /// Binds slots to data that a user has chosen. Replaces their claims on these sources.
     #[doc(hidden)]
     SetDataClaims(Vec<super::DataClaim>),
+    /// Stores the claims that the leader has derived from the reports. Skipped if one of them has changed.
+    #[doc(hidden)]
+    UpdateClaims(Vec<super::ClaimUpdate>),
     /// Removes a named object.
     RemoveObject {
         /// The object.
@@ -349,6 +352,7 @@ impl Change {
     #[must_use]
     pub fn first_level(&self) -> FeatureLevel {
         match self {
+            Self::UpdateClaims(_) => feature::LEADER_CLAIMS,
             Self::SetDataClaims(_) => feature::DATA_IDENTITY,
             Self::SetVolumeMove(_) => feature::LOCAL_DATA,
             Self::SetBackupRecord(_) => feature::BACKUPS,

@@ -11,7 +11,7 @@ use skep_proto::convert::ConvertError;
 use skep_proto::model::{ApiToken, Cluster, Node, Object, Service, Task};
 use skep_proto::pb::{self, SnapshotChunk};
 
-use super::data::DataClaim;
+use super::claims::DataClaim;
 use super::freeze::FrozenState;
 use super::state::State;
 

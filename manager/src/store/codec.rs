@@ -143,6 +143,9 @@ impl From<&Change> for Wire {
             Change::SetDataClaims(claims) => {
                 Self::SetDataClaims(pb::DataClaims { claims: claims.iter().map(Into::into).collect() })
             }
+            Change::UpdateClaims(updates) => {
+                Self::UpdateClaims(pb::ClaimUpdates { updates: updates.iter().map(Into::into).collect() })
+            }
             Change::SetAttachment(node, container) => Self::SetAttachment(pb::NodeAttachment {
                 node: node.to_bytes(),
                 container: Some((&**container).into()),
@@ -190,6 +193,9 @@ impl TryFrom<Wire> for Change {
             Wire::SetVolumeMove(next) => Self::SetVolumeMove(Box::new((*next).try_into()?)),
             Wire::SetDataClaims(wire) => {
                 Self::SetDataClaims(wire.claims.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
+            }
+            Wire::UpdateClaims(wire) => {
+                Self::UpdateClaims(wire.updates.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
             }
             Wire::SetAttachment(change) => set_attachment(change)?,
             Wire::SetRegistryLogin(stored) => Self::SetRegistryLogin {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use skep_proto::model::{ApiToken, Cluster, Node, Object, Service, Task};
 
 use super::certificates::CertificateTable;
-use super::data::DataClaim;
+use super::claims::DataClaim;
 use super::rule::notify::NotifyRecord;
 use super::state::State;
 use super::task_table::Handle;

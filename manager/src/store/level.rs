@@ -39,6 +39,12 @@ impl Change {
         {
             return Some(feature::ORDERED_RELEASES);
         }
+        if let Self::SetDataClaims(claims) = self
+            && level < feature::LEADER_CLAIMS
+            && claims.iter().any(|it| it.is_abandoned || !it.partners.is_empty() || it.stack_shape != 0)
+        {
+            return Some(feature::LEADER_CLAIMS);
+        }
         Some(self.first_level()).filter(|needed| *needed > level)
     }
 

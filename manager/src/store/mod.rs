@@ -65,9 +65,11 @@ pub mod change;
 mod change_log;
 pub mod changed_objects;
 mod chunk;
+mod claims;
 pub mod codec;
-mod data;
+mod data_index;
 mod dry_run;
+mod earlier;
 mod edit;
 pub mod error;
 mod files;
@@ -99,15 +101,18 @@ mod tests;
 mod usage;
 mod volume_users;
 
+// Releases have these items here.
+pub use crate::data::{
+    DataNeed, DataNeeds, DataView, KeptVolumeIndex, VolumeBinding, is_tied_to_data, prefers_last_node,
+};
 pub use backup::{BackupError, BackupReader};
 pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
 pub use change_log::ChangeLog;
 pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
+pub(crate) use claims::ClaimKey;
 #[doc(hidden)]
-pub use data::DataClaim;
-pub use data::{DataNeed, DataNeeds, DataView, KeptVolumeIndex, VolumeBinding, is_tied_to_data, prefers_last_node};
-pub(crate) use data::{DataTie, TieCause, mark_on, repository_of};
+pub use claims::{ClaimUpdate, DataClaim};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{FileError, ResolvedFiles};
 pub use fit::ResolvedAffinity;

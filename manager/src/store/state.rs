@@ -11,7 +11,8 @@ use skep_proto::model::{
 
 use super::audit::AuditLog;
 use super::certificates::CertificateTable;
-use super::data::{ClaimTable, DataIndex};
+use super::claims::ClaimTable;
+use super::data_index::DataIndex;
 use super::freeze::FrozenState;
 use super::index::{self, IDLE, NodeCapacity, NodeEntry, NodeUsage, ServiceEntry};
 use super::job_index::JobIndex;
@@ -276,7 +277,7 @@ impl State {
     }
 
     /// Returns the tasks that use resources of a node and have not run yet, in no particular order.
-    pub(super) fn starting_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+    pub(crate) fn starting_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
         let entry = self.nodes.get(&node).filter(|entry| entry.node.is_some());
         entry.into_iter().flat_map(|entry| &entry.starting).map(|&handle| self.tasks.get(handle))
     }

@@ -8,7 +8,7 @@ use skep_proto::model::{
     VolumeMove,
 };
 
-use super::data::DataView;
+use super::DataView;
 use super::state::State;
 
 /// A slot that mounts named volumes on a node.
@@ -24,7 +24,7 @@ pub struct VolumeUser<'a> {
 }
 
 impl<'a> VolumeUser<'a> {
-    fn new(service: &'a Service, slot: Slot, spec: &'a TaskSpec, node: &Node) -> Option<Self> {
+    pub(super) fn new(service: &'a Service, slot: Slot, spec: &'a TaskSpec, node: &Node) -> Option<Self> {
         let mut user = Self { service, slot, volumes: BTreeSet::new(), spec };
         user.volumes = user.volumes_on(node);
         Some(user).filter(|user| !user.volumes.is_empty())

@@ -7,8 +7,8 @@ use skep_proto::model::{Availability, DataKind, Node, NodeId, NodeState, Seed, S
 use skep_proto::pb;
 
 use super::MoveError;
-use crate::api::data::explain::bound_data;
 use crate::api::lookup;
+use crate::data::explain::bound_data;
 use crate::feature;
 use crate::store::{DataView, State, VolumeUser, is_tied_to_data};
 

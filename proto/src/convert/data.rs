@@ -55,6 +55,7 @@ impl From<pb::DataMarks> for DataMarks {
             sources,
             deleted: part.deleted.into_iter().filter_map(DataId::new).collect(),
             kept_for,
+            hands_over: part.hands_over,
             given_up: pb::CopyEvent::read_all(&part.given_up),
         }
     }
@@ -68,6 +69,7 @@ impl From<&DataMarks> for pb::DataMarks {
             sources,
             deleted: part.deleted.iter().map(|id| id.get()).collect(),
             kept_for,
+            hands_over: part.hands_over,
             given_up: pb::CopyEvent::list(&part.given_up),
         }
     }

@@ -59,6 +59,8 @@ pub struct DataMarks {
     pub kept_for: BTreeSet<ServiceId>,
     /// The last copies that users have given up.
     pub given_up: CopyEvents,
+    /// Whether the node passes a `VOLUME` of an image on to a recreated service, or into a named volume.
+    pub hands_over: bool,
 }
 
 /// Returns whether the managers give this reason for a task that waits for its data. Each such

@@ -44,15 +44,25 @@ impl pb::ServiceSpec {
             let parent = targets.iter().filter(|target| path.starts_with(&format!("{target}/"))).max();
             let parent = parent.map(|it| format!(", which the mount at {} does not cover", it.escape_debug()));
             format!(
-                "the image of service {} has the VOLUME {}{}; the data there goes into an anonymous volume, which cannot \
-                 move, makes a single replica stop first in updates, and stays behind after a removal; to keep it, {}",
+                "service {} has an anonymous volume at the VOLUME {}{}; once written, it cannot move, and hides the \
+                 files of newer images; for data, {}; for a cache, {}",
                 self.name,
                 path.escape_debug(),
                 parent.unwrap_or_default(),
-                self.mount_advice(&path)
+                self.mount_advice(&path),
+                self.cache_advice(&path)
             )
         };
         paths.filter(|path| path != "/" && !targets.contains(path)).take(WARNINGS_MAX).map(warning).collect()
+    }
+
+    /// Returns the flag or the Compose line that mounts a tmpfs at a path.
+    fn cache_advice(&self, path: &str) -> String {
+        let path = path.escape_debug();
+        match stack_of(&self.labels) {
+            Some(_) => format!("add `tmpfs: {path}`"),
+            None => format!("use `--mount {}`", skep_common::terminal::quote(&format!("type=tmpfs,dst={path}"))),
+        }
     }
 
     /// Returns the flag or the Compose lines that mount a named volume at a path.

@@ -64,6 +64,9 @@ fn database(name: &str, source: &str, replicas: u32) -> ServiceSpec {
     spec.task.container.stop_grace = Duration::from_millis(500);
     (spec.task.restart.delay, spec.task.restart.max_delay) = (Duration::from_millis(300), Duration::from_secs(2));
     spec.task.placement.volume_move_after = (name == "cache").then_some(Duration::ZERO);
+    // The replicas of the other databases share one copy.
+    spec.task.placement.spread =
+        Vec::from_iter((name == "db" || name.starts_with(DOCKER_STACK)).then(|| "node.labels.zone".into()));
     spec.mode = if name == "each" { Mode::Global } else { spec.mode };
     (spec.update.monitor, spec.rollback.monitor) = (Duration::from_millis(500), Duration::from_millis(500));
     spec

@@ -4,6 +4,9 @@
 //! that have data and no running task. If there is none, it gets a new one. So a slot never has more
 //! volumes for a path than it had tasks at the same time. The engine keeps a volume that has data.
 //!
+//! A service of a stack continues with the volumes that it had before its removal. A named volume without files
+//! gets a copy of the volume at its path, as long as the managers list that volume for this node.
+//!
 //! A task is prepared while its predecessor still runs, on the assumption that the predecessor stops
 //! first. The start checks the rule, and prepares the task again if its volumes are the wrong ones.
 
@@ -14,20 +17,23 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
 use skep_engine::volume::{ANONYMOUS, LOST_BY, Volume, VolumeError};
+use skep_proto::model::data::image_volume_source;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Mount, MountKind, TaskId, one_off};
+use skep_runtime::container::MountAccess;
 use skep_runtime::rootfs::targets::clean;
 use tokio::task::spawn_blocking;
 
 use super::RuntimeExecutor;
 use crate::executor::container::{container_id, spec, task_id};
-use crate::order::{FaultKind, TaskOrder};
+use crate::order::{DATA_REFUSED, FaultKind, TaskOrder};
 use crate::sys::{ExecError, Executor};
 use crate::task_container::LABEL_PREFIX;
 
 /// Prefix of the labels of a kept volume. A service cannot set them.
 const KEPT: &str = "skep.kept.";
 const PATH: &str = "skep.kept.path";
+const SERVICE_ID: &str = "skep.kept.service-id";
 /// Orders the volumes of a slot and path by their last use.
 const TURN: &str = "skep.kept.turn";
 
@@ -76,12 +82,49 @@ struct SlotVolumes {
 impl SlotVolumes {
     /// Returns the volumes for a path, the last used one first.
     fn at(&self, path: &str) -> Vec<Volume> {
-        let keys = ["service-id", "slot"].map(|key| format!("{KEPT}{key}"));
+        let has = |volume: &Volume, key: &str| volume.labels.get(key) == self.labels.get(key);
+        let is_in_stack = |it: &Volume| self.labels.contains_key(NAMESPACE_LABEL) && has(it, NAMESPACE_LABEL);
+        let is_former =
+            |it: &Volume| has(it, &format!("{KEPT}service")) && (is_in_stack(it) || self.is_listed(it, path));
         let mut all = self.containers.volumes().list();
-        all.retain(|it| keys.iter().all(|key| it.labels.get(key) == self.labels.get(key)));
-        all.retain(|it| it.labels.get(PATH).is_some_and(|other| other == path));
+        all.retain(|it| it.labels.get(PATH).is_some_and(|other| other == path) && has(it, &format!("{KEPT}slot")));
+        all.retain(|it| has(it, SERVICE_ID) || is_former(it));
+        let newest = all.iter().max_by_key(|it| (has(it, SERVICE_ID), it.created_s));
+        let owner = newest.and_then(|it| it.labels.get(SERVICE_ID)).cloned();
+        all.retain(|it| it.labels.get(SERVICE_ID) == owner.as_ref());
         all.sort_by_key(|it| Reverse(turn(it)));
         all
+    }
+
+    /// Returns whether the managers have bound a slot to a kept volume.
+    fn is_listed(&self, volume: &Volume, path: &str) -> bool {
+        let source = volume.labels.get(SERVICE_ID).and_then(|id| Some(image_volume_source(id.parse().ok()?, path)));
+        source.is_some_and(|source| self.containers.volumes().bindings().copies.iter().any(|it| it.source == source))
+    }
+
+    /// Returns the volume whose files belong into a named volume, if that is empty.
+    fn predecessor_of(&self, mount: &VolumeMount) -> Option<Volume> {
+        let is_named = !mount.name.is_empty() && !mount.labels.contains_key(ANONYMOUS);
+        let is_plain = mount.driver_options.is_empty() && mount.subpath.is_empty();
+        let path = (is_named && is_plain && mount.access == MountAccess::Writable).then(|| clean(&mount.target))?;
+        let has_data = |it: &Volume| self.is_listed(it, &path) && self.containers.volumes().has_kept_data(&it.name);
+        self.at(&path).into_iter().find(has_data)
+    }
+
+    /// Copies the volumes of the image into the empty named volumes that take their places.
+    fn hand_over(&self, mounts: &[VolumeMount]) -> Result<(), ExecError> {
+        for (mount, old) in mounts.iter().filter_map(|mount| Some((mount, self.predecessor_of(mount)?))) {
+            if !self.is_free(&old) {
+                return Err(failure(format!(
+                    "another task still writes the files that volume {} must get",
+                    mount.name
+                )));
+            }
+            let (Some(parent), Some(name)) = (old.path.parent(), old.path.file_name()) else { continue };
+            let path = format!("/{}", name.to_string_lossy());
+            self.containers.volumes().fill(&mount.name, &[parent.to_owned()], &path).map_err(failure)?;
+        }
+        Ok(())
     }
 
     fn is_free(&self, volume: &Volume) -> bool {
@@ -168,6 +211,15 @@ impl RuntimeExecutor {
         config: &mut ContainerConfig,
     ) -> Result<(), ExecError> {
         config.volumes.iter_mut().for_each(|mount| mount.labels.retain(|key, _| !key.starts_with(KEPT)));
+        if config.volumes.iter().any(|mount| !mount.name.is_empty()) {
+            let (slot, mut mounts) = (self.slot_volumes(order.task, config), std::mem::take(&mut config.volumes));
+            // The files of the image must not take the place of those that the volume gets at the start.
+            let keep_empty = move || {
+                mounts.iter_mut().for_each(|mount| mount.no_copy |= slot.predecessor_of(mount).is_some());
+                mounts
+            };
+            config.volumes = spawn_blocking(keep_empty).await.map_err(failure)?;
+        }
         for path in self.declared_paths(&config.spec.image) {
             let own = config.volumes.iter().position(|mount| clean(&mount.target) == path);
             let is_chosen = own
@@ -201,6 +253,11 @@ impl RuntimeExecutor {
         for _ in 0..PREPARATIONS_MAX {
             let found = self.containers.get(container_id(&self.runtime, task).as_str());
             let Some(container) = found.ok().filter(|it| it.state == ContainerState::Created) else { return Ok(()) };
+            if container.config.volumes.iter().any(|mount| mount.no_copy) {
+                let (slot, mounts) = (self.slot_volumes(task, &container.config), container.config.volumes.clone());
+                let copied = spawn_blocking(move || slot.hand_over(&mounts)).await.map_err(failure)?;
+                copied.map_err(|error| failure(format!("{DATA_REFUSED}: {}", skep_proto::chain::chain(&error))))?;
+            }
             let mounts = self.image_volumes(&container);
             if mounts.is_empty() {
                 return Ok(());

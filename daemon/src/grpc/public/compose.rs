@@ -36,6 +36,7 @@ pub(super) async fn deploy(
     let mut deploy =
         pb::DeployStackRequest { spec, prune, no_rollback, allow_new_data, allow_second_writer, ..Default::default() };
     deploy.open_orders = std::mem::take(&mut stack.open_orders);
+    deploy.allow_new_data_for.clone_from(&request.allow_new_data_for);
     deploy.note.clone_from(&request.note);
     deploy.commit.clone_from(&request.commit);
     confirm_digests(channel, &deploy).await;

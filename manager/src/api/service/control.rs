@@ -354,12 +354,14 @@ impl Control for ControlService {
     async fn get_stack_plan(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
         let mut request = self.authorize(request)?;
         let warnings = specs::complete_stack(&self.store, &mut request)?;
+        stack::await_copied_files(&self.store, &request).await;
         Ok(Response::new(warnings.add_to(stack::plan(&self.store, &request)?)))
     }
 
     async fn deploy_stack(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
         let mut request = self.authorize(request)?;
         let warnings = specs::complete_stack(&self.store, &mut request)?;
+        stack::await_copied_files(&self.store, &request).await;
         Ok(Response::new(warnings.add_to(stack::apply(&self.store, &request).await?)))
     }
 

@@ -10,10 +10,10 @@ use tonic::Status;
 
 use super::control::{PAGE_MAX, PeerStatus, ReplyStream, propose, propose_newest, stream_entries};
 use super::service::{PROGRESS_MAX, pause_after, with_producer};
-use crate::api::data::explain::bound_data;
 use crate::api::node_progress::node_progress;
 use crate::api::single_writer::check_removal;
 use crate::api::{ApiError, lookup, validate};
+use crate::data::explain::bound_data;
 use crate::store::{Change, LeaderState, State, Store};
 use crate::sys;
 

@@ -7,9 +7,9 @@ use skep_proto::pb::service_spec::Mode as ModeMessage;
 
 use super::control::propose_newest;
 use super::service::{not_possible, reply};
-use crate::api::data::overlap::new_overlap;
 use crate::api::service_progress::warnings;
 use crate::api::{ApiError, lookup, rollout, validate};
+use crate::data::overlap::new_overlap;
 use crate::store::{Change, State, Store};
 
 pub(super) async fn scale(store: &Store, request: &pb::ScaleServiceRequest) -> Result<pb::ServiceReply, ApiError> {

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use super::specs;
 use crate::api::changes::login_change;
-use crate::api::data::{self, conflicts};
+use crate::api::data;
 use crate::api::rollout;
 use crate::api::service_progress::{
     JobCount, can_have_warnings, check_external_volumes, count_tasks, service_progress, warnings,
@@ -36,7 +36,7 @@ const PAUSE_FACTOR: u32 = 10;
 
 /// A user may choose a copy right after filling it. So a refusal waits this long for the node's next
 /// report.
-const REPORT_WAIT: Duration = Duration::from_secs(3);
+pub(super) const REPORT_WAIT: Duration = Duration::from_secs(3);
 
 /// Waits until no other deploy stores a service with mounts. Two deploys at the same moment would not see
 /// each other's writers.
@@ -64,7 +64,10 @@ pub(super) async fn create(
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();
     let login = login_change(service, &spec, request.registry_login)?;
-    let (claims, conflicts) = admit(store, (service, &spec), request.deployed_with.as_ref())?;
+    // Outside a deploy, a new service without data needs no lock on the state.
+    let deployed = request.deployed_with.as_ref();
+    let admitted = (needs_state || deployed.is_some()).then(|| data::admit(&store.read(), (service, &spec), deployed));
+    let (claims, conflicts) = admitted.transpose()?.unwrap_or_default();
     idle.extend(conflicts);
     let changes = [Change::CreateService { service, spec }].into_iter().chain(login).chain(claims).collect();
     let version = store.propose(Transaction { changes, at }).await?;
@@ -93,7 +96,7 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
         return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
     let login = login_change(service, &spec, request.registry_login)?;
-    let (claims, conflicts) = admit(store, (service, &spec), request.deployed_with.as_ref())?;
+    let (claims, conflicts) = data::admit(&store.read(), (service, &spec), request.deployed_with.as_ref())?;
     let idle = [spec.ineffective_warnings(), forgotten, Vec::from_iter(kept), conflicts].concat();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
@@ -106,18 +109,6 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
         warnings: [idle, warnings, routes::just_lost_rules(&state, name.as_str())].concat(),
         ..reply
     })
-}
-
-/// Checks what a spec does to data. Outside a deploy, a spec that mounts none needs no lock on the state.
-fn admit(
-    store: &Store,
-    (id, spec): (ServiceId, &ServiceSpec),
-    deployed: Option<&pb::DeployedServices>,
-) -> Result<(Option<Change>, Vec<String>), ApiError> {
-    if deployed.is_none() && spec.task.data_mounts().next().is_none() {
-        return Ok((None, Vec::new()));
-    }
-    conflicts::admit(&store.read(), (id, spec), deployed)
 }
 
 pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {
@@ -205,16 +196,17 @@ async fn restore_spec(store: &Store, request: pb::RollbackServiceRequest) -> Res
         return change_rollout(store, &request.r#ref, |state, service| rollout::checked_rollback(state, service, to))
             .await;
     }
-    let (id, mut change) = {
+    let (id, warnings, mut change) = {
         let state = store.read();
         let service = lookup::service(&state, &request.r#ref)?;
-        (service.id, rollout::checked_rollback(&state, service, to)?)
+        let change = rollout::checked_rollback(&state, service, to)?;
+        (service.id, data::admit_rollback(&state, service, &change)?, change)
     };
     if let Change::RollbackService { if_version, .. } = &mut change {
         *if_version = request.version;
     }
     propose(store, change).await?;
-    reply(store, id)
+    Ok(pb::ServiceReply { warnings, ..reply(store, id)? })
 }
 
 pub(super) async fn steer_update(
@@ -249,12 +241,15 @@ async fn change_rollout<E: Into<ApiError>>(
     change: impl Fn(&State, &Service) -> Result<Change, E>,
 ) -> Result<pb::ServiceReply, ApiError> {
     let id = lookup::service(&store.read(), word)?.id;
+    let warnings = parking_lot::Mutex::default();
     let change = |state: &State| -> Result<Change, ApiError> {
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
-        change(state, service).map_err(Into::into)
+        let change = change(state, service).map_err(Into::into)?;
+        *warnings.lock() = data::admit_rollback(state, service, &change)?;
+        Ok(change)
     };
     propose_newest(store, change).await?;
-    reply(store, id)
+    Ok(pb::ServiceReply { warnings: warnings.into_inner(), ..reply(store, id)? })
 }
 
 pub(super) async fn begin_run(store: &Store, word: &str) -> Result<pb::RunJobReply, ApiError> {

@@ -7,8 +7,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::control::ReplyStream;
-use super::service::{PROGRESS_MAX, with_producer};
-use crate::api::{ApiError, lookup};
+use super::service::{PROGRESS_MAX, REPORT_WAIT, with_producer};
+use crate::api::{ApiError, data, lookup};
 use crate::stack::progress::{pause_after_check, stack_progress};
 use crate::stack::{StackTransaction, deploy, rollback};
 use crate::store::run::review::author;
@@ -24,6 +24,23 @@ const TRIES_MAX: u32 = 16;
 /// report includes the reasons why tasks wait. These reasons are not in the replicated state, so a
 /// changed reason triggers no notification.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
+
+/// Waits for the next reports of the nodes, if a deploy would be refused and the user may just have filled one
+/// of its volumes.
+pub(super) async fn await_copied_files(store: &Store, request: &pb::DeployStackRequest) {
+    let deadline = tokio::time::Instant::now() + REPORT_WAIT;
+    let is_early = |state: &State| {
+        data::may_await_files(state, request)
+            && deploy::deploy(state, request, sys::now(), sys::seed()).is_ok_and(|it| !it.plan.problems.is_empty())
+    };
+    let mut subscription = store.subscribe_to(Topics { nodes: true, ..Topics::NONE });
+    loop {
+        let waits = is_early(&store.read());
+        if !waits || tokio::time::timeout_at(deadline, subscription.changed()).await.is_err() {
+            return;
+        }
+    }
+}
 
 pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
     let StackTransaction { changes, mut plan } = deploy::deploy(&store.read(), request, sys::now(), sys::seed())?;

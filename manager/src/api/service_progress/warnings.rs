@@ -2,7 +2,7 @@
 
 use skep_proto::model::{Node, Service, ServiceSpec};
 
-use super::data::data_warnings;
+use crate::data::warnings::data_warnings;
 use crate::store::State;
 
 /// Returns all warnings for an existing service.

@@ -21,16 +21,23 @@ fn with_check(web: pb::StackService, words: &[&str]) -> pb::StackService {
     edited(web, |spec| spec.task.as_mut().unwrap().container.as_mut().unwrap().health = Some(health))
 }
 
+fn as_database(web: pb::StackService) -> pb::StackService {
+    edited(with_volume(web), |it| {
+        it.task.as_mut().unwrap().container.as_mut().unwrap().mounts[0].target = "/var/lib/mysql".into();
+    })
+}
+
 #[test]
 fn service_starts_first_or_the_plan_says_why_not() {
     type Edit = fn(pb::StackService) -> pb::StackService;
-    let table: [(Edit, _, _); 9] = [
+    let table: [(Edit, _, _); 10] = [
         (|web| web, CHECKED, None),
         (|web| with_check(web, &["CMD", "true"]), PLAIN, None),
         (|web| with_port(web, 80), PLAIN, None),
         (|web| web, PLAIN, Some("add a `healthcheck`")),
         (|web| with_check(web, &["NONE"]), CHECKED, Some("add a `healthcheck`")),
         (with_volume, CHECKED, Some("it can write to /data")),
+        (as_database, CHECKED, Some("because it keeps its data in /var/lib/mysql")),
         (|web| web, VOLUME, Some("has a VOLUME")),
         (|web| with_port(web, 80), None, Some("could not be checked")),
         (|web| edited(web, |it| it.ports = vec![(&port(80, 80, PublishMode::Host)).into()]), CHECKED, Some("its node")),

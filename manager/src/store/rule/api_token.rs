@@ -23,13 +23,6 @@ impl State {
         self.api_tokens.values()
     }
 
-    /// Returns whether two stacks belong to different teams: each has tokens, and they share none.
-    pub(crate) fn are_separate_teams(&self, first: &str, second: &str) -> bool {
-        let limited = || self.api_tokens().map(|token| &token.rights).filter(|rights| !rights.covers(None));
-        let has_token = |stacks: &[&str]| limited().any(|rights| stacks.iter().all(|stack| rights.covers(Some(stack))));
-        has_token(&[first]) && has_token(&[second]) && !has_token(&[first, second])
-    }
-
     /// Returns the encoded records of the audit log. The records of each kind are in order.
     #[must_use]
     pub fn audit_records(&self) -> Vec<Bytes> {

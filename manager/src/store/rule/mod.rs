@@ -4,8 +4,8 @@
 mod api_token;
 mod attachment;
 mod certificates;
+mod claims;
 mod container;
-mod data_claim;
 mod network;
 mod node;
 pub(super) mod notify;

@@ -197,6 +197,7 @@ impl ApplyContext<'_> {
     /// Returns the node description without the fields that need a higher feature level than the
     /// cluster has.
     fn known_at_level(&self, mut description: NodeDescription) -> NodeDescription {
+        description.data.marks.hands_over &= self.state.feature_level() >= crate::feature::LEADER_CLAIMS;
         if self.state.feature_level() < crate::feature::DATA_IDENTITY {
             description.data.marks = DataMarks::default();
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_proto::model::{DesiredState, JobStatus, MoveStatus, Node, Service, ServiceId, TaskId, VolumeNode};
 
 use super::super::apply::ApplyContext;
-use super::super::data::prefers_last_node;
+use super::super::earlier::prefers_last_node;
 use super::super::error::Refusal;
 use super::super::task_table::Handle;
 use crate::feature;
@@ -108,12 +108,14 @@ impl ApplyContext<'_> {
         for handles in assigned.chunk_by(|a, b| group(a) == group(b)) {
             let (id, version) = group(&handles[0]);
             let has_volumes = |service: &&Arc<Service>| {
-                service.revisions.get(&version).is_some_and(|it| state.records_data_of(service, it))
+                service.revisions.get(&version).is_some_and(|it| state.earlier_records_data_of(service, it))
             };
             let Some(service) = state.service(id).filter(has_volumes) else { continue };
             for task in handles.iter().map(|handle| state.tasks.get(*handle)) {
-                let Some((number, node)) = state.volume_key(service, task.slot).zip(task.node) else { continue };
-                if state.volume_node_without(service, task.slot, Some(task.id)) != Some(node) {
+                let Some((number, node)) = state.earlier_volume_key(service, task.slot).zip(task.node) else {
+                    continue;
+                };
+                if state.earlier_volume_node_without(service, task.slot, Some(task.id)) != Some(node) {
                     let after = changed.entry(id).or_insert_with(|| Service::clone(service));
                     after.placement_status.volume_nodes.insert(number, VolumeNode { node, first_task: task.id });
                 }

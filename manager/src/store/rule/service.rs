@@ -144,6 +144,7 @@ impl ApplyContext<'_> {
         self.freed |= !before.virtual_addresses.is_empty();
         self.record_kept_volumes(&before);
         self.leave_claims(&before);
+        self.ask_for_claims();
         self.write_without_unused(after);
         Ok(())
     }

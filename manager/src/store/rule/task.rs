@@ -47,6 +47,7 @@ impl ApplyContext<'_> {
             self.edit_task(handle, |task| task.desired = desired);
             self.notify_node(handle);
             self.record_data_of_predecessor(handle);
+            self.ask_for_claims_of(handle);
         }
         Ok(())
     }
@@ -135,6 +136,7 @@ impl ApplyContext<'_> {
             }
             if has_started || (before.is_none() && item.node.is_some()) {
                 self.record_data_of_task(handle);
+                self.ask_for_claims_of(handle);
             }
         }
     }

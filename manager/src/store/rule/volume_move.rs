@@ -5,7 +5,7 @@ use std::time::Duration;
 use skep_proto::model::{DataKind, MovePhase, Node, NodeDescription, NodeId, Service, TaskId, VolumeMove, VolumeNode};
 
 use super::super::apply::ApplyContext;
-use super::super::data::is_tied_to_data;
+use super::super::earlier::is_tied_to_data;
 use super::super::error::Refusal;
 use super::check_version;
 use crate::feature;
@@ -69,12 +69,14 @@ impl ApplyContext<'_> {
 
     /// Makes the target's copy the current one.
     fn commit_move(&mut self, it: &VolumeMove) {
-        let users = self.state.node(it.source).map(|source| self.state.volume_users(source)).unwrap_or_default();
+        let users =
+            self.state.node(it.source).map(|source| self.state.earlier_volume_users(source)).unwrap_or_default();
         let slots: Vec<_> =
             users.iter().filter(|user| user.uses(it)).map(|user| (user.service.id, user.slot)).collect();
         for (id, slot) in slots {
             let Some(service) = self.state.service(id) else { continue };
-            let key = self.state.volume_key(service, slot).filter(|_| is_tied_to_data(service, service.current()));
+            let key =
+                self.state.earlier_volume_key(service, slot).filter(|_| is_tied_to_data(service, service.current()));
             let mut after = Service::clone(service);
             let status = &mut after.placement_status;
             // No task has this id, so the slot always counts as having data on the target.
@@ -135,7 +137,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    pub(super) fn edit_node_quietly(&mut self, id: NodeId, edit: impl FnOnce(&mut Node)) {
+    pub(in super::super) fn edit_node_quietly(&mut self, id: NodeId, edit: impl FnOnce(&mut Node)) {
         let Some(mut node) = self.state.node(id).map(|node| Node::clone(node)) else { return };
         edit(&mut node);
         self.write_node(id, Some(node));

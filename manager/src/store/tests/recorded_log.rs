@@ -28,12 +28,13 @@ use crate::fixture::network::create_network;
 
 /// The recorded feature levels. Each entry has the level, its Raft log and the expected digest. The
 /// digest covers the final state and all results.
-const RECORDED: [(u32, &[u8], &str); 5] = [
+const RECORDED: [(u32, &[u8], &str); 6] = [
     (1, include_bytes!("level-1.log"), "1aa292a00bdd85dec2bad2be0b13dcd2892c04ce42029f442719c1c30e5a8b17"),
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),
     (3, include_bytes!("level-3.log"), "57e9027a407813160427ad56a0297b561e0a60802df5e8369679d96368817773"),
     (4, include_bytes!("level-4.log"), "28ec5f1b14280593eae21d54a129cf9679356d924239341bc5e4783b5a3dd5a5"),
     (5, include_bytes!("level-5.log"), "0ea6431c23f25f96953786ac2786b138954cd228a82b3d770cec88bba1a48115"),
+    (6, include_bytes!("level-6.log"), "30b0f506613277a0b55c9ff83ce42cd8c5a601281306b358c62c295a2b8e18c2"),
 ];
 
 /// Number of transactions in a recorded log.
@@ -198,6 +199,13 @@ fn site_change(state: &State, draw: u64) -> Change {
     }
 }
 
+/// Returns the claims that the leader records from feature level 6. Some are repeated, and so outdated.
+fn claim_changes(state: &State, draw: u64) -> Vec<Change> {
+    let due = crate::data::record::due_changes(state);
+    let repeated = due.iter().filter(|_| draw.is_multiple_of(2)).cloned().collect();
+    [due, repeated].concat()
+}
+
 /// Creates a log with random changes that are allowed at this feature level.
 fn record(level: FeatureLevel) -> Vec<u8> {
     let mut world = World::new(0);
@@ -216,6 +224,7 @@ fn record(level: FeatureLevel) -> Vec<u8> {
             _ if level >= crate::feature::DATA_IDENTITY && index % 9 == 0 => {
                 identity_changes(&state, index / 9 * 7_919)
             }
+            _ if level >= crate::feature::LEADER_CLAIMS && index % 9 == 1 => claim_changes(&state, index),
             _ if level >= crate::feature::ROUTES && index % 11 == 0 => vec![site_change(&state, index / 11 / 2)],
             _ if index % 3 == 0 => vec![random().change(&state), random().change(&state)],
             _ => vec![random().change(&state)],
@@ -278,6 +287,19 @@ fn recorded_raft_log_of_level_5_has_claims_that_tasks_have_made() {
         made.extend(state.claims().iter().filter(|claim| claim.mark.id.is_some()).map(|claim| claim.since));
     }
     assert!(made.len() >= 5, "{made:?}");
+}
+
+#[test]
+fn only_the_leader_makes_claims_from_level_6() {
+    let has_claims = |with_updates: bool| {
+        let mut state = State::default();
+        entries(RECORDED[5].1).any(|(index, mut transactions)| {
+            transactions.retain(|it| with_updates || !matches!(it.changes[..], [Change::UpdateClaims(_), ..]));
+            drop(state.apply(index, transactions, &mut ChangedObjects::default()));
+            state.claims().iter().any(|claim| claim.mark.id.is_some())
+        })
+    };
+    assert_eq!([true, false].map(has_claims), [true, false]);
 }
 
 #[test]

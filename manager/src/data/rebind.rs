@@ -3,14 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use skep_proto::convert::ConvertError;
 use skep_proto::model::data::source_text;
 use skep_proto::model::{DataKind, DataMount, DesiredState, Node, Service, Slot, Task};
 use skep_proto::pb::{self, DataChoice};
 
 use super::explain::{DataStory, name_of};
-use crate::api::{ApiError, lookup};
-use crate::store::{Change, DataClaim, DataTie, DataView, State, TieCause, mark_on};
+use super::{DataClaim, DataTie, DataView, TieCause, mark_on};
+use crate::store::{Change, State};
 
 /// A source whose data the slot does not find on a node.
 struct OpenSource<'a> {
@@ -23,25 +22,22 @@ struct OpenSource<'a> {
 ///
 /// # Errors
 /// If no slot waits for its data, or if no node has suitable data.
-pub fn rebind(state: &State, request: &pb::RebindDataRequest) -> Result<(Vec<Change>, Vec<String>), ApiError> {
-    let service = lookup::service(state, &request.r#ref)?;
+pub(crate) fn rebind(
+    state: &State,
+    service: &Service,
+    request: &pb::RebindDataRequest,
+    node: Option<&Node>,
+) -> Result<(Vec<Change>, Vec<String>), String> {
     let choice = request.choice();
-    let action = match choice {
-        DataChoice::UseCopy => "choose a copy for",
-        DataChoice::StartEmpty => "give empty data to",
-        DataChoice::Unspecified => return Err(ConvertError::Missing { message: "request", field: "choice" }.into()),
-    };
-    let refuse = |reason: String| ApiError::NotPossible { action, name: service.spec.name.to_string(), reason };
-    let node = (!request.node.is_empty()).then(|| lookup::node(state, &request.node)).transpose()?;
     let view = DataView::of(state, service, service.current());
     let story = DataStory { state, view, spec: &service.spec, task: &service.current().task };
-    let (slots, is_waiting) = chosen_slots(&story, service, request, node).map_err(refuse)?;
+    let (slots, is_waiting) = chosen_slots(&story, service, request, node)?;
     let results = slots.iter().map(|slot| story.new_claims(*slot, choice, node));
     let (found, failed): (Vec<_>, Vec<_>) = results.partition(Result::is_ok);
     // The chosen node may have the copies of only some slots. The others keep waiting.
     let is_enough = choice == DataChoice::UseCopy && !found.is_empty();
     if let Some(reason) = failed.into_iter().find_map(Result::err).filter(|_| !is_enough) {
-        return Err(refuse(reason));
+        return Err(reason);
     }
     let claims: Vec<DataClaim> = found.into_iter().flatten().flatten().collect();
     let sentences = claims.iter().map(|claim| sentence(state, claim)).collect();
@@ -127,7 +123,7 @@ impl<'a> DataStory<'a> {
                     claims.extend(self.partners_of(old, &claim));
                 }
                 Some(TieCause::Rival(hold)) if hold.slot != slot => {
-                    claims.push(DataClaim { rival: String::new(), ..hold.clone() });
+                    claims.push(self.state.released(hold));
                 }
                 _ => {}
             }
@@ -184,7 +180,7 @@ impl<'a> DataStory<'a> {
         }
         let is_former = |node: &Node| {
             ties.iter()
-                .any(|tie| matches!(tie.cause, TieCause::Claim(it) | TieCause::Replaces(it) if it.node == node.id))
+                .any(|tie| matches!(tie.cause, TieCause::Claim(it) | TieCause::Replaces(it) | TieCause::HandsOver(it) if it.node == node.id))
         };
         let kept = |node: &Node| ties.iter().filter(|tie| tie.nodes.contains(&node.id)).count();
         let mut nodes: Vec<&Node> = self.state.nodes().map(AsRef::as_ref).collect();

@@ -4,14 +4,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use skep_proto::model::data::image_volume_path;
+use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::template::TaskValues;
-use skep_proto::model::{DataKind, DataMount, Moment, NodeId, Service, ServiceSpec, Slot, TaskId};
+use skep_proto::model::{DataKind, DataMount, Mode, Moment, NodeId, Service, ServiceSpec, Slot, TaskId};
 
 use super::binding::end_of_wait;
 use super::identity::mark_on;
+use super::overlap::is_database;
 use super::{DataClaim, DataView};
 
 /// Decides where a slot finds one of the sources that it writes.
@@ -33,6 +34,8 @@ pub(crate) enum TieCause<'a> {
     Claim(&'a DataClaim),
     /// The source would be new and empty, in place of this data.
     Replaces(&'a DataClaim),
+    /// The node copies this volume of the image into the source, before the slot starts.
+    HandsOver(&'a DataClaim),
     /// This node has an old copy, and no node has the newer one.
     Moved(NodeId),
     /// The rival in this claim still writes the data.
@@ -48,6 +51,11 @@ pub(crate) fn repository_of(spec: &ServiceSpec) -> &str {
 /// Returns the name that a service or a volume has in the files of its stack.
 pub(super) fn short_name<'n>(name: &'n str, stack: &str) -> &'n str {
     name.split_at_checked(stack.len()).filter(|(start, _)| start.eq_ignore_ascii_case(stack)).map_or(name, |it| it.1)
+}
+
+/// Returns whether two paths in a container are equal, apart from their spelling.
+pub(super) fn is_same_path(first: &str, second: &str) -> bool {
+    Path::new(first) == Path::new(second)
 }
 
 impl<'a> DataView<'a> {
@@ -68,11 +76,13 @@ impl<'a> DataView<'a> {
         let cause = match (self.hold(mount), own) {
             (Some(hold), _) => TieCause::Rival(hold),
             (None, Some(own)) if self.state.is_binding(own) => TieCause::Claim(own),
-            (None, Some(_)) => return None,
+            (None, Some(_)) => TieCause::Claim(self.common_copy(mount, &source)?),
             (None, None) => self.first_cause(mount, &source, target, slot)?,
         };
         let nodes = match cause {
-            TieCause::Claim(claim) if !self.state.is_given_up(claim) => self.state.nodes_with_data(claim),
+            TieCause::Claim(claim) | TieCause::HandsOver(claim) if !self.state.is_given_up(claim) => {
+                self.state.nodes_with_data(claim)
+            }
             _ => BTreeSet::new(),
         };
         Some(DataTie { source, target, nodes, cause })
@@ -80,18 +90,40 @@ impl<'a> DataView<'a> {
 
     /// Returns what ties a slot to a source that it has never used.
     fn first_cause(&self, mount: &DataMount, source: &str, target: &str, slot: Slot) -> Option<TieCause<'a>> {
-        if let Some(claim) = self.inherited_claim(mount, source, slot) {
+        if let Some(claim) = self.inherited_claim(mount, source, slot).or_else(|| self.common_copy(mount, source)) {
             return Some(TieCause::Claim(claim));
         }
         if let Some(node) = self.moved_from(source).filter(|_| !self.spec.mode.is_global()) {
             return Some(TieCause::Moved(node));
         }
-        // A user who changes a mount of a single service names the new source on purpose.
-        stack_of(&self.spec.labels)?;
-        let replaced = |slot| self.replaced_claim(source, target, slot, &|_| false);
+        let replaced = |slot| self.replaced_claim(source, target, slot);
         // A further replica must not make the decision for which the first one waits.
         let is_further = matches!(slot, Slot::Replica(2..)) && !mount.is_per_slot;
-        replaced(slot).or_else(|| replaced(Slot::Replica(1)).filter(|_| is_further)).map(TieCause::Replaces)
+        let old = replaced(slot).or_else(|| replaced(Slot::Replica(1)).filter(|_| is_further))?;
+        if self.can_hand_over(old) {
+            return Some(TieCause::HandsOver(old));
+        }
+        // A user who changes a mount of a single service names the new source on purpose.
+        let waits = stack_of(&self.spec.labels).is_some() && self.task.placement.volume_move_after.is_none();
+        waits.then_some(TieCause::Replaces(old))
+    }
+
+    /// Returns the only copy with files of a volume that all replicas mount, if they may all run beside it.
+    pub(super) fn common_copy(&self, mount: &DataMount, source: &str) -> Option<&'a DataClaim> {
+        let placement = &self.task.placement;
+        let stay_together = matches!(self.spec.mode, Mode::Replicated { replicas: 2.. })
+            && !is_path(source)
+            && image_volume_path(source).is_none()
+            && !mount.source.contains(".Node.")
+            && placement.spread.is_empty()
+            && placement.volume_move_after.is_none()
+            && !self.avoids(self.spec)
+            && self.fits_on_one_node()
+            && !self.task.data_targets().any(|(_, target)| is_database(self.spec, target));
+        let claims = stay_together.then(|| self.state.claims().of_service(&self.spec.name.folded()))?;
+        let mut filled = claims.filter(|it| it.source == source && it.is_filled());
+        let first = filled.next().filter(|it| !it.is_shared && matches!(it.slot, Slot::Replica(_)))?;
+        filled.all(|other| other.mark.id == first.mark.id).then_some(first)
     }
 
     /// Returns the source of a mount in a slot. It keeps the placeholders of an unknown node.
@@ -121,7 +153,7 @@ impl<'a> DataView<'a> {
         values.expand(&mount.source).unwrap_or_else(|_| mount.source.clone())
     }
 
-    fn is_mount_of(&self, mount: &DataMount, claim: &DataClaim) -> bool {
+    pub(super) fn is_mount_of(&self, mount: &DataMount, claim: &DataClaim) -> bool {
         self.source_on(mount, claim.slot, claim.node, &claim.hostname) == claim.source
     }
 
@@ -132,12 +164,12 @@ impl<'a> DataView<'a> {
 
     /// Returns the claim of a slot on the source of a mount.
     pub(crate) fn own_claim(&self, mount: &DataMount, slot: Slot) -> Option<&'a DataClaim> {
-        let claims = self.state.claims.of_slot(&self.spec.name.folded(), slot);
+        let claims = self.state.claims().of_slot(&self.spec.name.folded(), slot);
         claims.filter(|claim| !claim.is_void() && self.is_mount_of(mount, claim)).max_by_key(|claim| claim.since)
     }
 
     /// Returns the claim that keeps all slots of this service away from the data of a rival.
-    fn hold(&self, mount: &DataMount) -> Option<&'a DataClaim> {
+    pub(super) fn hold(&self, mount: &DataMount) -> Option<&'a DataClaim> {
         let claim = self.own_claim(mount, Slot::Replica(1)).filter(|claim| !claim.rival.is_empty())?;
         let rival = self.state.service_by_name(&claim.rival)?;
         let writes = DataView::of(self.state, rival, rival.current()).writes_data_of(claim);
@@ -146,13 +178,8 @@ impl<'a> DataView<'a> {
 
     /// Returns the claim of another service whose data a new slot uses: that of a single replica
     /// with the same source, or else the last one that a service has left behind.
-    pub(in crate::store) fn inherited_claim(
-        &self,
-        mount: &DataMount,
-        source: &str,
-        slot: Slot,
-    ) -> Option<&'a DataClaim> {
-        let claims = &self.state.claims;
+    pub(super) fn inherited_claim(&self, mount: &DataMount, source: &str, slot: Slot) -> Option<&'a DataClaim> {
+        let claims = self.state.claims();
         let is_alone = !self.spec.mode.is_global() && (self.spec.mode.is_single() || mount.is_per_slot);
         let candidates: Vec<&DataClaim> =
             if is_alone { claims.on_source(source).collect() } else { claims.on_slot(source, slot).collect() };
@@ -204,53 +231,20 @@ impl<'a> DataView<'a> {
         (!is_found && !is_deleted()).then_some(old)
     }
 
-    /// Counts the signs that this service of a stack is the service of a claim under a new name: the
-    /// same stack or name in the files, the same name of the source there, and the same image.
-    pub(crate) fn likeness(&self, old: &DataClaim, source: &str) -> usize {
-        let Some(stack) = stack_of(&self.spec.labels).filter(|_| !old.stack.is_empty()) else { return 0 };
-        let signs = [
-            old.stack == stack || short_name(&old.service, &old.stack) == short_name(&self.spec.name.folded(), stack),
-            short_name(&old.source, &old.stack) == short_name(source, stack),
-            old.image == repository_of(self.spec),
-        ];
-        signs.into_iter().filter(|sign| *sign).count()
-    }
-
-    /// Returns the data that a slot has had at this place in its container, if the new source is
-    /// empty. It may have had it under another name, in this stack or in a removed one. `leaves` says
-    /// which services no longer count as the users of their data.
-    pub(crate) fn replaced_claim(
-        &self,
-        source: &str,
-        target: &str,
-        slot: Slot,
-        leaves: &dyn Fn(&str) -> bool,
-    ) -> Option<&'a DataClaim> {
-        let claims = &self.state.claims;
+    /// Returns the data that a slot has had at this place in its container, if the new source is empty.
+    pub(super) fn replaced_claim(&self, source: &str, target: &str, slot: Slot) -> Option<&'a DataClaim> {
+        let claims = self.state.claims();
         let name = self.spec.name.folded();
-        let stack = stack_of(&self.spec.labels).unwrap_or_default();
-        let is_replaced = |old: &&DataClaim| {
-            old.slot == slot
-                && Path::new(&old.target) == Path::new(target)
-                && old.is_filled()
-                && !self.writes_data_of(old)
-        };
-        let is_renamed = |old: &&DataClaim| {
-            let is_left = self.state.service_by_name(&old.service).is_none() || leaves(&old.service);
-            is_left && self.likeness(old, source) >= 2 && !self.state.are_separate_teams(&old.stack, stack)
-        };
-        let own = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.since);
-        // One slot is enough to notice a new name, and the search reads all claims.
-        let others = claims.iter().map(AsRef::as_ref).take_while(|_| slot == Slot::Replica(1) && !stack.is_empty());
-        let old = own.or_else(|| others.filter(is_replaced).filter(is_renamed).max_by_key(|old| old.left))?;
+        let is_replaced =
+            |old: &&DataClaim| is_same_path(&old.target, target) && old.is_filled() && !self.writes_data_of(old);
+        let old = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.since)?;
         let is_usable = |node: NodeId| self.allows(node) && !matches!(slot, Slot::Node(own) if own != node);
         // The files that a new slot has written are not the old data.
         let is_new_slot =
             |it: &DataClaim| it.service == name && claims.of_slot(&name, it.slot).all(|it| it.source == source);
         let is_provided = |node: NodeId| self.has_files(node, source) && !claims.on_node(node).any(is_new_slot);
         let is_filled = self.state.data_holders(source).any(|(node, _)| is_usable(node) && is_provided(node));
-        let is_allowed = claims.get(source, slot, &name).is_some_and(|own| !own.is_void())
-            || self.task.placement.volume_move_after.is_some();
+        let is_allowed = claims.get(source, slot, &name).is_some_and(|own| !own.is_void());
         (!is_filled && !is_allowed && !source.contains("{{") && image_volume_path(source).is_none()).then_some(old)
     }
 
@@ -281,6 +275,9 @@ impl<'a> DataView<'a> {
             lost_at: Moment(0),
             left: 0,
             rival: String::new(),
+            is_abandoned: false,
+            partners: Vec::new(),
+            stack_shape: 0,
         }
     }
 }

@@ -13,8 +13,8 @@ use skep_proto::model::{
     DataKind, DataMount, Moment, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, Task,
 };
 
-use super::super::state::State;
 use super::{DataClaim, DataView};
+use crate::store::State;
 
 /// A source, and the nodes on which tasks find it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl State {
         let is_placed =
             |slot: Slot| self.slot(service.id, slot).last().is_some_and(|it| it.is_live() && it.holds_resources());
         let slots = self.next_slots(service).into_iter().filter(|slot| *slot != own && !is_placed(*slot));
-        let claims = slots.flat_map(|slot| self.claims.of_slot(&name, slot)).filter(|claim| !claim.is_shared);
+        let claims = slots.flat_map(|slot| self.claims().of_slot(&name, slot)).filter(|claim| !claim.is_shared);
         let nodes = |claim: &DataClaim| Some((*self.nodes_with_data(claim).first()?, claim.source.clone()));
         claims.filter(|claim| self.claimant(claim).is_some()).filter_map(nodes).collect()
     }
@@ -167,7 +167,7 @@ impl<'a> DataView<'a> {
             if is_shared || self.must_exist(&mount, &source) {
                 add(self.nodes_with(&mount, &source, is_shared), true);
             }
-            if self.has_vanished(&source) && self.state.claims.on_source(&source).next().is_none() {
+            if self.has_vanished(&source) && self.state.claims().on_source(&source).next().is_none() {
                 all.needs.push(DataNeed { source, nodes: BTreeSet::new(), admits_unknown: false, may_end });
             }
         }
@@ -183,13 +183,13 @@ impl<'a> DataView<'a> {
         let (state, is_written) = (self.state, mount.is_written);
         let is_strict = self.task.placement.volume_move_after.is_none();
         let counts = move |claim: &&DataClaim| state.has_lost(claim) && (is_written || state.claimant(claim).is_some());
-        state.claims.on_source(source).take_while(move |_| is_strict).filter(counts)
+        state.claims().on_source(source).take_while(move |_| is_strict).filter(counts)
     }
 
     /// Returns the nodes that see the shared storage which services write under this name.
     fn nodes_that_share(&self, source: &str) -> BTreeSet<NodeId> {
         let mut ids = BTreeSet::new();
-        let claims = self.state.claims.on_source(source).filter(|claim| claim.is_shared && claim.is_filled());
+        let claims = self.state.claims().on_source(source).filter(|claim| claim.is_shared && claim.is_filled());
         let claims = claims.filter(|claim| self.state.claimant(claim).is_some() && ids.insert(claim.mark.id));
         let nodes = claims.flat_map(|claim| self.state.nodes_with_data(claim));
         nodes.filter(|node| self.allows(*node)).collect()

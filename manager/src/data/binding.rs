@@ -1,19 +1,18 @@
 //! Binds a slot that owns data to a node.
 //!
 //! A claim decides if there is one (`tie.rs`). Otherwise the slot is bound to the node on which it has
-//! run. That covers the moment before the node's first report, nodes of older versions, and the logs of
-//! earlier feature levels, whose rules must never change.
+//! run. That covers the moment before the node's first report, and nodes of older versions.
 
 use std::time::Duration;
 
 use skep_proto::model::{
     Availability, DataKind, DesiredState, Mode, Moment, NodeId, NodeState, Revision, Service, Slot, Task, TaskId,
-    TaskState, VolumeNode,
+    TaskState,
 };
 
-use super::super::state::State;
 use super::{DataTie, DataView, TieCause};
 use crate::feature;
+use crate::store::State;
 
 /// Binds a task to the node that stores the data of the task's slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,14 +62,16 @@ fn used_node(task: &Task) -> Option<NodeId> {
 /// Returns the first tie to data on a disk, with the node that has it or has had it last.
 fn local_tie<'t, 'a>(ties: &'t [DataTie<'a>]) -> Option<(NodeId, &'t DataTie<'a>)> {
     ties.iter().find_map(|tie| match tie.cause {
-        TieCause::Claim(claim) if !claim.is_shared => Some((tie.nodes.first().copied().unwrap_or(claim.node), tie)),
+        TieCause::Claim(claim) | TieCause::HandsOver(claim) if !claim.is_shared => {
+            Some((tie.nodes.first().copied().unwrap_or(claim.node), tie))
+        }
         _ => None,
     })
 }
 
 impl State {
     /// Returns whether `apply` records the nodes of a revision's slots.
-    pub(in crate::store) fn records_data_of(&self, service: &Service, revision: &Revision) -> bool {
+    fn records_data_of(&self, service: &Service, revision: &Revision) -> bool {
         revision.task.has_slot_volumes()
             || (self.feature_level() >= feature::LOCAL_DATA && is_tied_to_data(service, revision))
     }
@@ -88,20 +89,10 @@ impl State {
     /// rejected all tasks of the slot, because they then wrote no data.
     #[must_use]
     pub fn volume_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
-        self.volume_node_without(service, slot, None)
-    }
-
-    /// Does the same as [`State::volume_node`], but ignores one task.
-    pub(in crate::store) fn volume_node_without(
-        &self,
-        service: &Service,
-        slot: Slot,
-        ignored: Option<TaskId>,
-    ) -> Option<NodeId> {
         let found = service.placement_status.volume_nodes.get(&self.volume_key(service, slot)?)?;
         // The volumes may hold data even if the first task was rejected. Another task of the slot
         // may have been assigned to this node before the managers learned of the rejection.
-        let may_have_run = |task: &Task| Some(task.id) != ignored && used_node(task) == Some(found.node);
+        let may_have_run = |task: &Task| used_node(task) == Some(found.node);
         let is_empty =
             self.task(found.first_task).is_some_and(never_ran) && !self.slot(service.id, slot).any(may_have_run);
         (!is_empty).then_some(found.node)
@@ -126,19 +117,6 @@ impl State {
         let stays = |task: &&Task| task.desired != DesiredState::Remove;
         let occupied = self.tasks_of(service.id).find(stays).map(|task| task.slot);
         occupied.or_else(|| self.slots_by_data_age(service).first().copied()).unwrap_or(Slot::Replica(1))
-    }
-
-    /// Returns a record of the node on which a single replica has last run, if the service lacks one.
-    /// That happens after an upgrade, after scaling down to 1, and after a cancelled move.
-    pub(in crate::store) fn missing_record(&self, service: &Service) -> Option<VolumeNode> {
-        let is_single = service.spec.mode.is_single() && !service.spec.task.has_slot_data();
-        if !is_single || !self.records_data_of(service, service.current()) {
-            return None;
-        }
-        let slot = self.only_slot(service);
-        let (node, _) = DataView::of(self, service, service.current()).home(slot, None)?;
-        let first_task = self.slot(service.id, slot).filter(|task| used_node(task) == Some(node)).last()?.id;
-        (self.volume_node(service, slot) != Some(node)).then_some(VolumeNode { node, first_task })
     }
 
     /// Returns the node on which a waiting task must run because the data of its slot is there.

@@ -1,40 +1,30 @@
 //! Treats the anonymous volume at a `VOLUME` of an image as a mount, once a single replica has written to it.
-//!
-//! The managers do not read images, so they know such a volume only from the report of a node, or from
-//! a claim. Several replicas are not bound: each has other files there, so these are rarely of value.
 
 use std::collections::BTreeSet;
 
 use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::mount::clean_path;
-use skep_proto::model::{DataMount, Mount, MountKind, Service, Slot};
+use skep_proto::model::{DataMount, Mount, MountKind};
 
-use super::{DataClaim, DataView};
-use crate::store::State;
+use super::super::{DataClaim, State};
+use super::EarlierView;
 
 impl State {
-    /// Returns whether a slot must pass a volume of its image on to its next task. Two running tasks never
-    /// share one, so the old task must stop first.
-    pub(crate) fn owns_image_volume(&self, service: &Service, slot: Slot) -> bool {
-        let mut claims = self.claims.of_slot(&service.spec.name.folded(), slot);
-        claims.any(|claim| self.has_image_volume(claim) && self.claimant(claim).is_some())
-    }
-
     /// Returns whether a claim is on the volume of an image, and the last report of its node shows that volume.
-    pub(crate) fn has_image_volume(&self, claim: &DataClaim) -> bool {
+    pub(in crate::store) fn earlier_has_image_volume(&self, claim: &DataClaim) -> bool {
         image_volume_path(&claim.source).is_some()
             && self.node(claim.node).is_some_and(|node| node.description.data.marks.sources.contains_key(&claim.source))
     }
 }
 
-impl<'a> DataView<'a> {
+impl<'a> EarlierView<'a> {
     /// Returns whether a slot gets a claim on the volumes of its image.
     pub(in crate::store) fn claims_image_volumes(&self) -> bool {
         self.spec.mode.is_single() && !self.spec.mode.is_job()
     }
 
     /// Returns the written volumes of the image at which the spec mounts nothing, with their paths.
-    pub(crate) fn image_volumes(&self) -> Vec<(DataMount, &'a str)> {
+    pub(in crate::store) fn image_volumes(&self) -> Vec<(DataMount, &'a str)> {
         let state = self.state;
         let with_prefix = |prefix: &str| state.claims.sources_with(prefix).chain(state.data.sources_with(prefix));
         // Most clusters have no such volume, and this function runs for each task.
@@ -60,7 +50,7 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns whether tasks write to a volume or a path.
-    pub(crate) fn writes_data(&self) -> bool {
+    pub(in crate::store) fn writes_data(&self) -> bool {
         self.written_targets().next().is_some()
     }
 }

@@ -1,13 +1,11 @@
-//! Finds the data of removed services. Volumes and paths stay on their nodes when a service is
-//! removed, and the nodes remember them. So a new service with the same sources starts on the right
-//! copy, also if several nodes have one.
+//! The records that nodes get of the data of removed services.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use skep_proto::model::{DataKind, KeptVolumes, Mode, NodeId, Service, ServiceSpec, Slot, Task, TaskSpec, TaskState};
 
 use super::super::state::State;
-use super::DataView;
+use super::EarlierView;
 use super::binding::prefers_last_node;
 use crate::feature;
 
@@ -26,24 +24,7 @@ fn is_same_in_all_services(name: &str) -> bool {
     !name.contains(".Service.")
 }
 
-/// Looks up the data that removed services have left on the nodes.
-#[derive(Debug)]
-pub struct KeptVolumeIndex<'a>(&'a State);
-
-impl<'a> KeptVolumeIndex<'a> {
-    /// Returns the index of a state.
-    #[must_use]
-    pub fn new(state: &'a State) -> Self {
-        Self(state)
-    }
-
-    /// Returns the node on which a removed service has left the data for a slot of this service.
-    pub fn node_of(&mut self, service: &Service, slot: u32) -> Option<NodeId> {
-        DataView::of(self.0, service, service.current()).kept_node(slot)
-    }
-}
-
-impl DataView<'_> {
+impl EarlierView<'_> {
     /// Returns the node on which a removed service has left the data for a slot.
     pub(super) fn kept_node(&self, slot: u32) -> Option<NodeId> {
         let names = source_names(self.task);
@@ -96,7 +77,7 @@ impl State {
     fn homes(&self, service: &Service) -> Vec<(u32, NodeId)> {
         // A service with several replicas has a home if it had only one before.
         let spec = ServiceSpec { mode: Mode::Replicated { replicas: 1 }, ..service.spec.clone() };
-        let view = DataView::of_spec(self, service.id, &spec);
+        let view = EarlierView::of_spec(self, service.id, &spec);
         if !spec.task.has_slot_data() {
             return view.only_home().map(|(node, _)| (1, node)).into_iter().collect();
         }
@@ -108,7 +89,7 @@ impl State {
     fn homes_at_level_3(&self, service: &Service) -> (Vec<String>, Vec<(u32, NodeId)>) {
         let (status, task) = (&service.placement_status, &service.spec.task);
         if task.has_slot_volumes() {
-            let node = |slot: &u32| Some((*slot, self.data_node(service, Slot::Replica(*slot))?));
+            let node = |slot: &u32| Some((*slot, self.earlier_data_node(service, Slot::Replica(*slot))?));
             let names = task.slot_volumes().map(str::to_owned).collect();
             return (names, status.volume_nodes.keys().filter_map(node).collect());
         }
@@ -118,26 +99,5 @@ impl State {
         let running = is_single.then(|| self.tasks_of(service.id).find(runs)?.node).flatten();
         let names = task.written_volumes().map(str::to_owned).collect();
         (names, running.or(status.last_node).map(|node| (1, node)).into_iter().collect())
-    }
-
-    /// Returns the node and the slot of each unfinished task of a removed service that wrote to this
-    /// service's data. Such a task may still write to it.
-    #[must_use]
-    pub fn slots_of_predecessors(&self, service: &Service) -> BTreeSet<(NodeId, Slot)> {
-        if self.removing.is_empty() {
-            return BTreeSet::new();
-        }
-        let names = source_names(&service.spec.task);
-        let is_predecessor = |other: &&Service| {
-            let is_same = |name: &String| other.spec.name == service.spec.name || is_same_in_all_services(name);
-            source_names(&other.spec.task).iter().any(|name| is_same(name) && names.contains(name))
-        };
-        let tasks = self.removed_services().filter(is_predecessor).flat_map(|other| self.tasks_of(other.id));
-        tasks.filter(|task| task.holds_resources()).filter_map(|task| Some((task.node?, task.slot))).collect()
-    }
-
-    /// Returns the services that are being removed, and still have tasks.
-    pub fn removed_services(&self) -> impl Iterator<Item = &Service> {
-        self.removing.iter().filter_map(|id| self.service(*id)).map(AsRef::as_ref)
     }
 }

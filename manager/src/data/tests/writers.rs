@@ -1,4 +1,4 @@
-//! Tests what deploys refuse and announce.
+//! Tests that a copy gets no writer that the user has not declared.
 
 use super::*;
 
@@ -22,79 +22,11 @@ fn deploy_refuses_a_second_writer_that_is_not_in_the_files() {
 }
 
 #[test]
-fn deploy_refuses_new_data_in_place_of_old_data_until_it_is_allowed() {
-    let table = [
-        (in_stack("a", "db", "other"), false),
-        (in_stack("a", "pg", "other"), false),
-        (in_stack("a", "db", "other"), true),
-        (in_stack("b", "db", "other"), true),
-    ];
-    for (next, is_removed) in table {
-        let (mut swarm, service, copy) = Swarm::with(in_stack("a", "db", "data"));
-        if is_removed {
-            swarm.remove(service);
-        }
-        let next = [next];
-        let problem = swarm.deploy(&next, pb::DeployStackRequest::default()).unwrap_err();
-        assert!(problem.contains(&format!("the data is in volume data on node n{}", copy.0)), "{problem}");
-        swarm.deploy(&next, pb::DeployStackRequest { allow_new_data: true, ..Default::default() }).unwrap();
-        assert_eq!(swarm.copies(swarm.named(next[0].name.as_str())).len(), 1);
-    }
-}
-
-#[test]
-fn deploy_refuses_a_renamed_stack_while_its_disk_is_missing() {
-    let (mut swarm, service, (home, _)) = Swarm::with(in_stack("a", "db", "a_data"));
-    swarm.reboot(home, Disk::new());
-    swarm.remove(service);
-    let problem = swarm.deploy(&[in_stack("b", "db", "b_data")], pb::DeployStackRequest::default()).unwrap_err();
-    assert!(problem.contains("the data is in volume a_data"), "{problem}");
-}
-
-#[test]
-fn removed_stack_of_another_team_causes_only_a_notice() {
-    for (tokens, is_refused) in [(&["a", "b"][..], false), (&["b"], true), (&["a", "a b"], true)] {
-        let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "a_data"));
-        swarm.remove(service);
-        for (stacks, number) in tokens.iter().zip(1..) {
-            let stacks = stacks.split(' ').map(str::to_owned).collect();
-            swarm.world.apply(vec![Change::CreateApiToken(Box::new(ApiToken {
-                id: ApiTokenId::new(number),
-                name: format!("team{number}"),
-                hash: [0; 32],
-                rights: ApiRights { stacks, ..ApiRights::of(ApiRole::Deployer) },
-                created_at: swarm.world.now,
-                expires_at: None,
-                last_used_at: None,
-            }))]);
-        }
-        let result = swarm.deploy(&[in_stack("b", "db", "b_data")], pb::DeployStackRequest::default());
-        let (Ok(text) | Err(text)) = &result;
-        assert!(result.is_err() == is_refused && text.contains("a new, empty volume b_data"), "{tokens:?}: {result:?}");
-    }
-}
-
-#[test]
-fn files_of_a_new_replica_do_not_pass_for_the_old_data() {
-    let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
-    swarm.send(in_stack("a", "db", "other"), &[]);
-    swarm.scale(service, 2);
-    assert!(swarm.reason(service).contains("its data is in volume data"), "{}", swarm.reason(service));
-}
-
-#[test]
 fn service_without_replicas_still_counts_as_a_writer() {
     let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
     swarm.scale(service, 0);
     let problem = swarm.deploy(&[in_stack("a", "pg", "data")], pb::DeployStackRequest::default()).unwrap_err();
     assert!(problem.contains("beside service a_db"), "{problem}");
-}
-
-#[test]
-fn second_stack_from_the_same_files_gets_its_own_data_without_a_question() {
-    let (mut swarm, ..) = Swarm::with(in_stack("a", "db", "a_data"));
-    swarm.deploy(&[in_stack("b", "db", "b_data")], pb::DeployStackRequest::default()).unwrap();
-    assert_eq!(swarm.copies(swarm.named("b_db")).len(), 1);
 }
 
 #[test]
@@ -151,48 +83,6 @@ fn services_of_one_docker_deploy_share_a_volume_in_either_order() {
 }
 
 #[test]
-fn task_of_a_docker_deploy_waits_if_its_new_source_is_empty() {
-    let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
-    swarm.send(in_stack("a", "db", "other"), &[]);
-    assert!(swarm.reason(service).contains("volume other is new and empty"), "{}", swarm.reason(service));
-    swarm.choose("a_db", DataChoice::StartEmpty, "").unwrap();
-    assert_eq!(swarm.copies(service).len(), 1);
-}
-
-#[test]
-fn update_that_needs_volumes_of_two_nodes_is_refused() {
-    let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
-    swarm.put(home % 3 + 1, "uploads", DataContent::Filled);
-    swarm.settle();
-    let mut next = db("data");
-    next.task.container.mounts.push(Mount { source: "uploads".into(), target: "/u".into(), ..Mount::default() });
-    let refusal = admit(&swarm.world.state, (service, &next), None).unwrap_err().to_string();
-    assert!(refusal.contains(&format!("volume uploads is on node n{}", home % 3 + 1)), "{refusal}");
-}
-
-#[test]
-fn deploy_refuses_a_stack_that_is_renamed_together_with_its_service_or_its_image() {
-    for (name, image) in [("pg", "postgres:17"), ("db", "b_db")] {
-        let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "a_data"));
-        swarm.remove(service);
-        let mut next = in_stack("b", name, "b_data");
-        next.task.container.image = image.into();
-        let problem = swarm.deploy(&[next], pb::DeployStackRequest::default()).unwrap_err();
-        assert!(problem.contains("the data is in volume a_data"), "{problem}");
-    }
-}
-
-#[test]
-fn second_stack_is_told_that_it_starts_without_the_data_of_the_first() {
-    for (hides_other_stacks, place) in [(false, "volume a_data on node"), (true, "another stack")] {
-        let (mut swarm, ..) = Swarm::with(in_stack("a", "db", "a_data"));
-        let flags = pb::DeployStackRequest { hides_other_stacks, ..Default::default() };
-        let notice = swarm.deploy(&[in_stack("b", "pg", "b_files")], flags).unwrap();
-        assert!(notice.contains(&format!("empty volume b_files, and not with the data in {place}")), "{notice}");
-    }
-}
-
-#[test]
 fn service_is_a_writer_before_its_first_report() {
     for source in ["data", "/srv/db", "data-{{.Task.Slot}}"] {
         let mut swarm = Swarm::new();
@@ -226,4 +116,118 @@ fn service_that_is_renamed_back_at_once_waits_for_its_successor() {
     swarm.world.remove(old);
     let third = swarm.send(in_stack("a", "db", "data"), &[]);
     assert_eq!([second, third].map(|service| swarm.copies(service)), [vec![copy], Vec::new()]);
+}
+
+#[test]
+fn stack_rollback_refuses_a_database_that_has_moved_to_another_stack() {
+    let (mut swarm, copy) = Swarm::with_stack(&[in_stack("a", "db", "pg"), stateless("a", "web")]);
+    swarm.deploy(&[stateless("a", "web")], pruning()).unwrap();
+    swarm.deploy(&[in_stack("b", "db", "pg")], pruning()).unwrap();
+    let problem = swarm.roll_back("a").unwrap_err();
+    assert!(problem.contains(&format!("volume pg on node n{} beside service b_db", copy.0)), "{problem}");
+    swarm.remove_stack("b");
+    swarm.roll_back("a").unwrap();
+    assert_eq!(swarm.copies(swarm.named("a_db")), [copy]);
+}
+
+#[test]
+fn second_server_waits_although_no_review_has_seen_it() {
+    for source in SOURCES {
+        let (mut swarm, first, copy) = Swarm::with(in_stack("b", "db", source));
+        let second = swarm.start(in_stack("a", "db", source));
+        assert!(
+            swarm.reason(second).starts_with("waits for service b_db, which still writes"),
+            "{}",
+            swarm.reason(second)
+        );
+        swarm.reboot(copy.0, swarm.disks[&copy.0].clone());
+        assert_eq!([first, second].map(|service| swarm.copies(service)), [vec![copy], Vec::new()]);
+        swarm.remove(first);
+        assert_eq!(swarm.copies(second), [copy]);
+    }
+}
+
+#[test]
+fn only_one_of_two_servers_that_are_created_at_once_starts() {
+    let mut swarm = Swarm::new();
+    let services = ["a", "b"].map(|stack| swarm.world.create(in_stack(stack, "db", "pg")));
+    swarm.settle();
+    assert_eq!(services.map(|service| swarm.copies(service).len()).iter().sum::<usize>(), 1);
+}
+
+#[test]
+fn service_that_returns_to_data_which_another_has_taken_waits() {
+    for stack in ["a", "b"] {
+        let (mut swarm, old, copy) = Swarm::with(in_stack("a", "db", "pg"));
+        swarm.world.update(old, |spec| spec.task.container.mounts.clear());
+        swarm.settle();
+        let new = swarm.start(in_stack(stack, "pg", "pg"));
+        let change = swarm.service_rollback(old);
+        let refusal = admit_rollback(&swarm.world.state, swarm.world.service(old), &change).unwrap_err().to_string();
+        assert!(refusal.contains(&format!("beside service {stack}_pg")), "{refusal}");
+        // An automatic rollback asks nobody, and a later restart declares nothing.
+        swarm.world.apply(vec![change]);
+        swarm.settle();
+        swarm.world.update(old, |spec| spec.task.force_update = 1);
+        swarm.settle();
+        assert_eq!([old, new].map(|service| swarm.copies(service)), [Vec::new(), vec![copy]]);
+    }
+}
+
+#[test]
+fn service_returns_to_the_writers_beside_which_it_has_run() {
+    let (mut swarm, copy) = Swarm::with_stack(&[in_stack("a", "web", "media"), in_stack("a", "worker", "media")]);
+    let web = swarm.named("a_web");
+    swarm.world.update(web, |spec| spec.task.container.mounts.clear());
+    swarm.settle();
+    let change = swarm.service_rollback(web);
+    admit_rollback(&swarm.world.state, swarm.world.service(web), &change).unwrap();
+    swarm.world.apply(vec![change]);
+    swarm.settle();
+    assert_eq!(swarm.copies(web), [copy]);
+}
+
+#[test]
+fn flag_declares_a_writer_of_another_stack() {
+    let (mut swarm, _, copy) = Swarm::with(in_stack("a", "db", "pg"));
+    swarm
+        .deploy(&[in_stack("b", "db", "pg")], pb::DeployStackRequest { allow_second_writer: true, ..pruning() })
+        .unwrap();
+    assert_eq!(swarm.copies(swarm.named("b_db")), [copy]);
+}
+
+#[test]
+fn command_declares_a_second_writer_unless_it_is_a_second_database_server() {
+    for (target, count) in [("/d", 1), ("/var/lib/postgresql/data", 0)] {
+        let [mut first, mut second] = [in_stack("a", "db", "pg"), db("pg")];
+        [&mut first, &mut second].into_iter().for_each(|spec| spec.task.container.mounts[0].target = target.into());
+        let (mut swarm, ..) = Swarm::with(first);
+        let service = ServiceId::new(7);
+        let (claims, warnings) = admit(&swarm.world.state, (service, &second), None).unwrap();
+        swarm.world.apply([crate::fixture::service(service, second)].into_iter().chain(claims).collect());
+        swarm.settle();
+        assert!(swarm.copies(service).len() == count && warnings[0].contains("beside service a_db"), "{warnings:?}");
+    }
+}
+
+#[test]
+fn service_takes_over_a_volume_only_after_the_task_of_its_former_writer_has_ended() {
+    let (mut swarm, old, copy) = Swarm::with(in_stack("a", "db", "pg"));
+    swarm.world.update(old, |spec| spec.task.container.mounts.clear());
+    let new = swarm.world.create(in_stack("b", "db", "pg"));
+    swarm.plan();
+    assert_eq!(swarm.copies(new), []);
+    swarm.settle();
+    assert_eq!(swarm.copies(new), [copy]);
+}
+
+#[test]
+fn deploy_refuses_another_image_on_the_directory_of_a_running_database() {
+    let [mut first, mut second] = ["a", "b"].map(|stack| in_stack(stack, "db", "pg"));
+    for spec in [&mut first, &mut second] {
+        spec.task.container.mounts[0].target = "/var/lib/postgresql/data".into();
+    }
+    second.task.container.image = "postgis/postgis".into();
+    let problem = Swarm::with(first).0.deploy(&[second], pruning()).unwrap_err();
+    assert!(problem.contains("beside service a_db"), "{problem}");
 }

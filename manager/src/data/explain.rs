@@ -3,11 +3,13 @@
 use skep_common::duration::human_duration;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::DataContent;
-use skep_proto::model::{Availability, DataKind, Mode, Moment, NodeId, NodeState, ServiceSpec, Slot, TaskId, TaskSpec};
+use skep_proto::model::{
+    Availability, DataKind, Mode, Moment, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, TaskId, TaskSpec,
+};
 
-use super::anonymous::copy_steps;
+use super::{DataClaim, DataNeed, DataTie, DataView, TieCause, mark_on};
 use crate::feature;
-use crate::store::{DataClaim, DataNeed, DataTie, DataView, State, TieCause, mark_on};
+use crate::store::State;
 
 /// Maximum number of sources that the list of a node's data names.
 const LISTED_MAX: usize = 10;
@@ -59,7 +61,17 @@ pub(crate) fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) ->
     all
 }
 
-impl DataStory<'_> {
+impl<'a> DataStory<'a> {
+    /// Returns the story of a spec that a service has, or is about to get.
+    pub(crate) fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
+        Self { state, view: DataView::of_spec(state, id, spec), spec, task: &spec.task }
+    }
+
+    /// Returns the service that has this name before the change.
+    pub(super) fn live(&self) -> Option<&'a Service> {
+        self.state.service_by_name(self.spec.name.as_str()).map(AsRef::as_ref)
+    }
+
     /// Returns the slots that the spec asks for.
     pub(crate) fn slots(&self) -> Vec<Slot> {
         let service = self.state.service_by_name(self.spec.name.as_str());
@@ -176,6 +188,10 @@ impl DataStory<'_> {
         let text = source_text(&tie.source);
         let (subject, cure) = match (tie.cause, tie.nodes.first()) {
             _ if self.is_available(tie) => return None,
+            (TieCause::HandsOver(old), node) => {
+                let wait = node.and_then(|node| self.wait_for_node(*node, &name_of(self.state, *node), &old.source));
+                return wait.or_else(|| self.wait_for_lost(old));
+            }
             (_, Some(node)) => return self.wait_for_node(*node, &name_of(self.state, *node), &tie.source),
             (TieCause::Claim(claim), _) if self.state.is_given_up(claim) => (
                 format!(
@@ -191,9 +207,7 @@ impl DataStory<'_> {
                     "a decision, because {text} is new and empty, and its data is in {}",
                     place_of(self.state, old)
                 ),
-                copy_steps(self.state, old, &tie.source, self.spec)
-                    .filter(|_| old.service == self.spec.name.folded())
-                    .map_or_else(|| "mount that data again".to_owned(), |steps| format!("{steps}, and deploy again")),
+                "mount that data again".to_owned(),
             ),
             (TieCause::Rival(claim), _) => (
                 format!("service {}, which still writes {}", claim.rival, place_of(self.state, claim)),

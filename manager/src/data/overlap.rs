@@ -7,7 +7,7 @@
 use skep_proto::model::data::source_text;
 use skep_proto::model::{Mode, ServiceSpec};
 
-use crate::store::repository_of;
+use super::repository_of;
 
 /// The places where common images keep the files of a database without a working lock.
 const DIRECTORIES: &str = "/var/lib/postgresql /var/lib/pgsql /home/postgres/pgdata /pgdata /bitnami/postgresql \
@@ -19,7 +19,7 @@ const DIRECTORIES: &str = "/var/lib/postgresql /var/lib/pgsql /home/postgres/pgd
 const IMAGES: &str = "redis redis-stack redis-stack-server valkey valkey-bundle keydb dragonfly nats zookeeper";
 
 /// Returns whether a mount holds the files of a database without a working lock.
-fn is_database(spec: &ServiceSpec, target: &str) -> bool {
+pub(crate) fn is_database(spec: &ServiceSpec, target: &str) -> bool {
     let target = std::path::Path::new(target);
     let image = repository_of(spec).rsplit('/').next().unwrap_or_default();
     let mut own = spec.task.container.env.iter().filter_map(|entry| entry.strip_prefix("PGDATA="));

@@ -3,7 +3,7 @@
 mod deploys;
 mod image_volumes;
 mod slots;
-mod unclaimed;
+mod writers;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,17 +13,18 @@ use skep_proto::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, Da
 use skep_proto::model::mount::BindOptions;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{
-    ApiRights, ApiRole, ApiToken, ApiTokenId, Availability, Cluster, DataKind, Meta, Mode, Mount, MountKind, Node,
-    NodeData, NodeState, ServiceId, ServiceName, ServiceSpec, Slot, Task, TaskState,
+    Availability, Cluster, DataKind, Meta, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName,
+    ServiceSpec, Slot, Task, TaskState,
 };
 use skep_proto::pb::{self, DataChoice};
 
-use super::conflicts::admit;
-use super::rebind;
+use crate::api::data::{admit, admit_rollback, rebind};
 use crate::api::service_progress::placement_reason;
 use crate::api::single_writer::check_removal;
 use crate::fixture::{World, node_id, nodes, replicated};
+use crate::stack::StackTransaction;
 use crate::stack::deploy::deploy;
+use crate::stack::rollback::rollback;
 use crate::store::{Change, DataView, State};
 use crate::{orchestrator, scheduler};
 
@@ -38,6 +39,8 @@ struct Swarm {
     deleted: Vec<DataId>,
     given_up: BTreeMap<u32, CopyEvents>,
     last_id: u64,
+    /// Whether the nodes pass on the volumes of images.
+    hands_over: bool,
 }
 
 fn spec(name: &str, mode: Mode, source: &str) -> ServiceSpec {
@@ -63,6 +66,24 @@ fn in_stack(stack: &str, service: &str, source: &str) -> ServiceSpec {
     spec
 }
 
+/// Returns a service whose replicas each take a node of their own.
+fn spread(mut spec: ServiceSpec) -> ServiceSpec {
+    spec.task.placement.spread = vec!["node.labels.zone".to_owned()];
+    spec
+}
+
+/// Returns a service of a stack that mounts nothing.
+fn stateless(stack: &str, service: &str) -> ServiceSpec {
+    let mut spec = in_stack(stack, service, "");
+    spec.task.container.image = "web".into();
+    spec.task.container.mounts.clear();
+    spec
+}
+
+fn pruning() -> pb::DeployStackRequest {
+    pb::DeployStackRequest { prune: true, ..Default::default() }
+}
+
 /// Returns a service whose tasks write to a `VOLUME` of their image.
 fn unmounted(mode: Mode) -> ServiceSpec {
     let mut spec = ServiceSpec { mode, ..in_stack("a", "db", "") };
@@ -84,6 +105,7 @@ impl Swarm {
             deleted: Vec::new(),
             given_up: BTreeMap::new(),
             last_id: 0,
+            hands_over: true,
         }
     }
 
@@ -129,6 +151,7 @@ impl Swarm {
                 sources,
                 given_up: given_up.clone(),
                 deleted: self.deleted.clone(),
+                hands_over: self.hands_over,
                 ..DataMarks::default()
             };
             disk.retain(|source, _| image_volume_path(source).is_none());
@@ -153,9 +176,10 @@ impl Swarm {
         let source = |task: &Task| {
             let view = DataView::of(state, service, service.revision_of(task).unwrap());
             let mount = service.revision_of(task).unwrap().task.data_mounts().next();
-            mount.map_or_else(|| image_volume_source(service.id, "/d"), |mount| view.source_in(&mount, task.slot))
+            let of_image = (service.spec.task.container.image != "web").then(|| image_volume_source(service.id, "/d"));
+            mount.map(|mount| view.source_in(&mount, task.slot)).or(of_image)
         };
-        tasks.map(|task| (number(task), source(task))).collect()
+        tasks.filter_map(|task| Some((number(task), source(task)?))).collect()
     }
 
     /// Lets the nodes report, and the orchestrator and the scheduler decide. Returns all services.
@@ -240,6 +264,16 @@ impl Swarm {
         let seed = self.world.seed();
         let planned =
             deploy(&self.world.state, &pb::DeployStackRequest { spec, ..flags }, self.world.now, seed).unwrap();
+        self.apply_plan(planned)
+    }
+
+    /// Rolls a stack back to its first revision. Returns the notices, or the first problem.
+    fn roll_back(&mut self, name: &str) -> Result<String, String> {
+        let (request, seed) = (pb::RollbackStackRequest { name: name.into(), revision: 1 }, self.world.seed());
+        self.apply_plan(rollback(&self.world.state, &request, self.world.now, seed).unwrap())
+    }
+
+    fn apply_plan(&mut self, planned: StackTransaction) -> Result<String, String> {
         if let Some(problem) = planned.plan.problems.first() {
             return Err(problem.message.clone());
         }
@@ -251,11 +285,14 @@ impl Swarm {
     /// Sends one service as `docker stack deploy` does, after the services in `before`.
     fn send(&mut self, spec: ServiceSpec, before: &[&str]) -> ServiceId {
         let deployed = pb::DeployedServices { names: before.iter().map(|name| (*name).to_owned()).collect() };
-        let live = self.world.state.service_by_name(spec.name.as_str()).map(|service| service.id);
-        let claims = admit(&self.world.state, (live.unwrap_or(ServiceId::new(0)), &spec), Some(&deployed)).unwrap().0;
-        self.world.apply(claims.into_iter().collect());
-        let service = live.unwrap_or_else(|| self.world.create(spec.clone()));
-        self.world.update(service, |stored| *stored = spec);
+        let live = self.world.state.service_by_name(spec.name.as_str()).map(|it| (it.id, it.meta.version));
+        let service = live.map_or_else(|| ServiceId::new(self.world.seed.draw()), |(id, _)| id);
+        let claims = admit(&self.world.state, (service, &spec), Some(&deployed)).unwrap().0;
+        let change = match live {
+            Some((_, if_version)) => Change::UpdateService { service, if_version, spec: Box::new(spec) },
+            None => crate::fixture::service(service, spec),
+        };
+        self.world.apply([change].into_iter().chain(claims).collect());
         self.settle();
         service
     }
@@ -267,6 +304,25 @@ impl Swarm {
         self.world.state = backup;
         self.world.apply(vec![Change::PutCluster(Box::new(cluster))]);
         self.settle();
+    }
+
+    /// Starts a stack, and returns the node and the id of the data of its first service.
+    fn with_stack(specs: &[ServiceSpec]) -> (Self, (u32, u64)) {
+        let mut swarm = Self::new();
+        swarm.deploy(specs, pruning()).unwrap();
+        let copy = swarm.copies(swarm.named(specs[0].name.as_str()))[0];
+        (swarm, copy)
+    }
+
+    fn remove_stack(&mut self, name: &str) {
+        let seed = self.world.seed();
+        self.world.apply(crate::stack::deploy::remove(&self.world.state, name, seed).unwrap());
+        self.settle();
+    }
+
+    /// Returns the change that takes a service back to its previous spec.
+    fn service_rollback(&self, service: ServiceId) -> Change {
+        crate::api::rollout::rollback(self.world.service(service), None).unwrap()
     }
 
     fn named(&self, name: &str) -> ServiceId {

@@ -6,8 +6,8 @@ use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::{DataKind, Mode, Node, NodeId, NodeState, Service, Slot};
 use skep_proto::pb;
 
-use super::super::state::State;
-use super::{ClaimTable, DataClaim, DataView};
+use super::{DataClaim, DataView};
+use crate::store::State;
 
 /// Returns the mark that a node has reported for a source, or `None` if it is unknown.
 pub(crate) fn mark_on(node: &Node, source: &str) -> Option<DataMark> {
@@ -33,11 +33,6 @@ fn slot_count(service: &Service) -> u32 {
 }
 
 impl State {
-    /// Returns the claims of all slots.
-    pub(crate) fn claims(&self) -> &ClaimTable {
-        &self.claims
-    }
-
     /// Returns the nodes that see the data of a claim at its newest generation. A node that is down
     /// counts with its last report.
     pub(crate) fn nodes_with_data(&self, claim: &DataClaim) -> BTreeSet<NodeId> {
@@ -98,7 +93,7 @@ impl State {
     pub(super) fn has_lost(&self, claim: &DataClaim) -> bool {
         let Some(node) = self.node(claim.node) else { return false };
         let is_unmet = |claim: &DataClaim| has_data(node, claim) == Some(false);
-        let mut others = self.claims.on_node(node.id).filter(|other| other.source == claim.source);
+        let mut others = self.claims().on_node(node.id).filter(|other| other.source == claim.source);
         is_unmet(claim) && self.is_binding(claim) && others.all(is_unmet)
     }
 
@@ -129,15 +124,15 @@ impl State {
     }
 
     /// Returns the slots with files that a service has or would fill, of a name which all replicas mount.
-    pub(in crate::store) fn next_slots(&self, service: &Service) -> Vec<Slot> {
+    pub(crate) fn next_slots(&self, service: &Service) -> Vec<Slot> {
         self.slots_by_data_age(service).into_iter().take(slot_count(service) as usize).collect()
     }
 
     /// Returns the claims that were made on a node, and those whose data the node sees.
     fn claims_concerning(&self, id: NodeId) -> Vec<&DataClaim> {
-        let mut all: Vec<&DataClaim> = self.claims.on_node(id).collect();
+        let mut all: Vec<&DataClaim> = self.claims().on_node(id).collect();
         for (source, mark) in self.node(id).iter().flat_map(|node| &node.description.data.marks.sources) {
-            let claims = self.claims.of_replicas(source);
+            let claims = self.claims().of_replicas(source);
             all.extend(claims.filter(|claim| claim.node != id && mark.id.is_some() && claim.mark.id == mark.id));
         }
         all
@@ -147,12 +142,12 @@ impl State {
     /// them even if it has lost their data since the placement.
     fn claims_arriving_on(&self, node: NodeId) -> Vec<&DataClaim> {
         let mut all: Vec<&DataClaim> = Vec::new();
-        if self.claims.iter().len() == 0 {
+        if self.claims().iter().len() == 0 {
             return all;
         }
         for task in self.starting_on(node) {
             if let Some(service) = self.service(task.service).filter(|it| !it.spec.task.container.mounts.is_empty()) {
-                all.extend(self.claims.of_slot(&service.spec.name.folded(), task.slot));
+                all.extend(self.claims().of_slot(&service.spec.name.folded(), task.slot));
             }
         }
         all.retain(|claim| claim.node != node && claim.is_filled());
@@ -164,6 +159,7 @@ impl State {
         let mut seen = BTreeSet::new();
         let mut claims = self.claims_concerning(node);
         claims.extend(self.claims_arriving_on(node));
+        claims.retain(|claim| !self.is_handed_over(claim));
         let restored = pb::CopyEvent::list(&self.restored_copies(&claims));
         claims.retain(|claim| {
             !claim.is_void() && seen.insert((&claim.source, &claim.service, claim.mark.id, claim.mark.content))
@@ -178,8 +174,9 @@ impl State {
         let mut copies: Vec<pb::BoundCopy> = claims.into_iter().map(copy).collect();
         // The machine may have joined again without its disk. A prune must keep the data when it returns.
         let hostname = self.node(node).map_or("", |node| &node.description.hostname);
-        let former = self.claims.nodes_named(hostname).filter(|id| self.node(*id).is_none_or(|it| !it.has_contact()));
-        for claim in former.filter(|id| *id != node).flat_map(|id| self.claims.on_node(id)).filter(|it| it.is_filled())
+        let former = self.claims().nodes_named(hostname).filter(|id| self.node(*id).is_none_or(|it| !it.has_contact()));
+        for claim in
+            former.filter(|id| *id != node).flat_map(|id| self.claims().on_node(id)).filter(|it| it.is_filled())
         {
             if !copies.iter().any(|known| known.source == claim.source) {
                 copies.push(pb::BoundCopy { id: 0, ..copy(claim) });
@@ -190,7 +187,7 @@ impl State {
 
     /// Returns whether a slot of the service has left files on the disk of a node.
     pub(crate) fn has_local_data(&self, service: &Service) -> bool {
-        let mut claims = self.claims.of_service(&service.spec.name.folded());
+        let mut claims = self.claims().of_service(&service.spec.name.folded());
         claims.any(|claim| claim.is_filled() && !claim.is_shared && self.claimant(claim).is_some())
     }
 
@@ -201,11 +198,11 @@ impl State {
         if !view.writes_data() || service.spec.task.has_slot_data() {
             return Vec::new();
         }
-        let claims = self.claims.of_service(&service.spec.name.folded());
+        let claims = self.claims().of_service(&service.spec.name.folded());
         let claims = claims.filter(|claim| matches!(claim.slot, Slot::Replica(_)) && claim.is_filled());
         let mut claims: Vec<&DataClaim> = claims.filter(|claim| view.writes_data_of(claim)).collect();
         // A renamed service begins with the slot of the copy that it takes over, so no copy changes its slot.
-        if service.spec.mode.is_single() && self.claims.of_service(&service.spec.name.folded()).next().is_none() {
+        if service.spec.mode.is_single() && self.claims().of_service(&service.spec.name.folded()).next().is_none() {
             let first = Slot::Replica(1);
             let inherited = view
                 .written_targets()

@@ -1,4 +1,4 @@
-//! Records which data each slot has used, and applies the choices of users.
+//! Records which data each slot has used.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,11 @@ use skep_proto::model::{
     DataKind, DataMount, DesiredState, Node, NodeId, NodeState, Service, Slot, Task, TaskState, VolumeMove,
 };
 
+use super::super::DataClaim;
 use super::super::apply::ApplyContext;
-use super::super::data::{DataClaim, DataView, TieCause, mark_on};
 use super::super::state::State;
 use super::super::task_table::Handle;
+use super::{EarlierCause, EarlierView, mark_on};
 use crate::feature;
 
 /// Maximum number of claims of removed services. The oldest ones are forgotten first.
@@ -25,7 +26,7 @@ fn has_run(task: &Task) -> bool {
 /// One slot's use of its data on a node.
 #[derive(Clone, Copy)]
 struct DataUse<'a> {
-    view: DataView<'a>,
+    view: EarlierView<'a>,
     service: &'a Service,
     slot: Slot,
     node: &'a Node,
@@ -84,7 +85,8 @@ impl DataUse<'_> {
         // The node may still reject a task that has not run, because it finds other data.
         let is_used = self.has_run || (seen.is_filled() && state.claims.on_source(&seen.source).next().is_none());
         // A service from an earlier level knows only the node of its original data.
-        let original = state.volume_node(self.service, Slot::Replica(1)).or(self.service.placement_status.last_node);
+        let original =
+            state.earlier_volume_node(self.service, Slot::Replica(1)).or(self.service.placement_status.last_node);
         let is_first = || state.claims.on_node(seen.node).all(|other| other.service != seen.service);
         let since = if original == Some(seen.node) && !self.service.spec.mode.is_single() && is_first() {
             0
@@ -105,7 +107,7 @@ impl State {
     fn claims_of_task(&self, task: &Task, is_reported: bool) -> Vec<DataClaim> {
         let find = || {
             let service = self.service(task.service)?;
-            let revision = service.revision_of(task).filter(|it| DataView::of(self, service, it).writes_data())?;
+            let revision = service.revision_of(task).filter(|it| EarlierView::of(self, service, it).writes_data())?;
             let mut later = self.slot(service.id, task.slot).skip_while(|other| other.id != task.id).skip(1);
             let is_replaced = service.removing && self.service_by_name(service.spec.name.as_str()).is_some();
             let is_cancelled = |next: &Task| task.is_live() && next.desired == DesiredState::Remove;
@@ -117,7 +119,7 @@ impl State {
             let is_last =
                 || !self.slot(service.id, task.slot).any(|it| it.id != task.id && it.is_live() && has_run(it));
             counts.then_some(DataUse {
-                view: DataView::of(self, service, revision),
+                view: EarlierView::of(self, service, revision),
                 service,
                 slot: task.slot,
                 node: self.node(task.node?)?,
@@ -134,9 +136,10 @@ impl State {
 
     /// Returns whether a slot was placed on another node while its copy was empty. Files that appear in
     /// the copy afterwards must not call the slot back from the data that it writes there.
-    fn has_left_empty_copy(&self, claim: &DataClaim) -> bool {
+    fn earlier_has_left_empty_copy(&self, claim: &DataClaim) -> bool {
         let is_elsewhere = |task: &Task| task.is_live() && task.holds_resources() && task.node != Some(claim.node);
-        !self.is_binding(claim) && self.claimant(claim).is_some_and(|it| self.slot(it.id, claim.slot).any(is_elsewhere))
+        !self.earlier_is_binding(claim)
+            && self.earlier_claimant(claim).is_some_and(|it| self.slot(it.id, claim.slot).any(is_elsewhere))
     }
 
     /// Returns the claims for the slots that an earlier level has bound to a node, and that have no task.
@@ -145,11 +148,11 @@ impl State {
         let names_node =
             |service: &Service| service.placement_status.volume_nodes.values().any(|it| it.node == node.id);
         for service in self.services().filter(|service| !service.removing && names_node(service)) {
-            let view = DataView::of(self, service, service.current());
+            let view = EarlierView::of(self, service, service.current());
             for slot in service.placement_status.volume_nodes.keys().copied().map(Slot::Replica) {
                 let is_idle = self.slot(service.id, slot).next().is_none()
                     && (service.spec.task.has_slot_data() || self.tasks_of(service.id).next().is_none());
-                if is_idle && self.volume_node(service, slot) == Some(node.id) {
+                if is_idle && self.earlier_volume_node(service, slot) == Some(node.id) {
                     all.extend(DataUse { view, service, slot, node, has_run: true, is_current: false }.claims(self));
                 }
             }
@@ -159,10 +162,6 @@ impl State {
 }
 
 impl ApplyContext<'_> {
-    pub(in super::super) fn set_data_claims(&mut self, claims: Vec<DataClaim>) {
-        claims.into_iter().for_each(|claim| self.put_claim(claim));
-    }
-
     fn put_claim(&mut self, claim: DataClaim) {
         self.write_claim(claim.key(), Some(claim));
     }
@@ -197,15 +196,18 @@ impl ApplyContext<'_> {
 
     /// Gives the slot of a new task the claims that it takes over from removed services. So the slot
     /// keeps its rank in a scale-down, also if it must wait for this data.
-    pub(super) fn inherit_claims(&mut self, handle: Handle) {
+    pub(in crate::store) fn inherit_claims(&mut self, handle: Handle) {
+        if self.state.feature_level() >= feature::LEADER_CLAIMS {
+            return;
+        }
         let (state, task) = (&*self.state, self.state.tasks.get(handle));
         let Some(service) = state.service(task.service) else { return };
         let Some(revision) = service.revision_of(task).filter(|it| !it.task.container.mounts.is_empty()) else {
             return;
         };
-        let view = DataView::of(state, service, revision);
+        let view = EarlierView::of(state, service, revision);
         let inherited = view.ties(task.slot).into_iter().filter_map(|tie| match tie.cause {
-            TieCause::Claim(old) if state.service_by_name(&old.service).is_none() => {
+            EarlierCause::Claim(old) if state.service_by_name(&old.service).is_none() => {
                 let DataClaim { mark, is_shared, lost_at, .. } = *old;
                 let new = view.new_claim(&tie.source, tie.target, task.slot, old.node);
                 Some(DataClaim { hostname: old.hostname.clone(), mark, is_shared, lost_at, ..new }.with_history_of(old))
@@ -216,8 +218,8 @@ impl ApplyContext<'_> {
     }
 
     /// Records the data of a task whose state a node has reported.
-    pub(super) fn record_data_of_task(&mut self, handle: Handle) {
-        if self.state.feature_level() >= feature::DATA_IDENTITY {
+    pub(in crate::store) fn record_data_of_task(&mut self, handle: Handle) {
+        if self.state.feature_level() == feature::DATA_IDENTITY {
             let claims = self.state.claims_of_task(self.state.tasks.get(handle), true);
             claims.into_iter().for_each(|claim| self.record(claim));
         }
@@ -225,9 +227,9 @@ impl ApplyContext<'_> {
 
     /// Returns a slot to the data of its older task, if that task stays in place of this one. This happens
     /// when a lost node returns soon after its task has started elsewhere.
-    pub(super) fn record_data_of_predecessor(&mut self, handle: Handle) {
+    pub(in crate::store) fn record_data_of_predecessor(&mut self, handle: Handle) {
         let task = self.state.tasks.get(handle);
-        if self.state.feature_level() >= feature::DATA_IDENTITY && task.desired == DesiredState::Remove {
+        if self.state.feature_level() == feature::DATA_IDENTITY && task.desired == DesiredState::Remove {
             let older = self.state.slot(task.service, task.slot).take_while(|other| other.id != task.id);
             let staying = older.filter(|other| other.is_live()).last();
             let claims = staying.map(|other| self.state.claims_of_task(other, false)).unwrap_or_default();
@@ -236,10 +238,15 @@ impl ApplyContext<'_> {
     }
 
     /// Updates the claims after a node has reported other data than `before`.
-    pub(super) fn record_data_of_node(&mut self, before: &Node) {
+    pub(in crate::store) fn record_data_of_node(&mut self, before: &Node) {
         let Some(node) = self.state.node(before.id).cloned() else { return };
         let marks = &node.description.data.marks;
         if *marks == before.description.data.marks {
+            return;
+        }
+        self.effects.changed.assignments.insert(node.id);
+        self.freed = true;
+        if self.state.feature_level() >= feature::LEADER_CLAIMS {
             return;
         }
         let deleted: BTreeSet<_> = marks.deleted.iter().collect();
@@ -253,7 +260,7 @@ impl ApplyContext<'_> {
             if is_gone || claim.mark.id.is_some_and(|id| deleted.contains(&id)) {
                 self.write_claim(claim.key(), None);
             } else if let Some(content) = mark.map(|mark| mark.content).filter(|it| *it > claim.mark.content)
-                && !self.state.has_left_empty_copy(&claim)
+                && !self.state.earlier_has_left_empty_copy(&claim)
             {
                 self.put_claim(DataClaim { mark: DataMark { content, ..claim.mark }, ..claim });
             }
@@ -268,16 +275,15 @@ impl ApplyContext<'_> {
         if marks.given_up != before.description.data.marks.given_up {
             self.stop_tasks_on_given_up_data();
         }
-        self.effects.changed.assignments.insert(node.id);
-        self.freed = true;
     }
 
     /// Stops the tasks that restored managers have placed before they heard of a user's choice.
     fn stop_tasks_on_given_up_data(&mut self) {
         let state = &*self.state;
         let mut stale = Vec::new();
-        for claim in state.claims.iter().filter(|claim| state.is_given_up(claim)) {
-            let tasks = state.claimant(claim).into_iter().flat_map(|service| state.slot(service.id, claim.slot));
+        for claim in state.claims.iter().filter(|claim| state.earlier_is_given_up(claim)) {
+            let tasks =
+                state.earlier_claimant(claim).into_iter().flat_map(|service| state.slot(service.id, claim.slot));
             stale.extend(tasks.filter(|it| it.is_live() && it.holds_resources()).map(|it| (it.id, it.meta.version)));
         }
         for (task, version) in stale {
@@ -286,19 +292,11 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Tells the nodes that a service has begun or ceased to use its claims. Wakes its rivals.
-    pub(in super::super) fn announce_claims(&mut self, service: &Service) {
-        for claim in self.state.claims.of_service(&service.spec.name.folded()) {
-            self.effects.changed.assignments.insert(claim.node);
-            self.freed = true;
-        }
-    }
-
     /// Ends the waits for a removed service, so that a later one with its name counts as a new writer. If
     /// the service has waited itself, the others wait for its rival.
     fn end_waits_for(&mut self, removed: &Service) {
         let name = removed.spec.name.folded();
-        let view = DataView::of(self.state, removed, removed.current());
+        let view = EarlierView::of(self.state, removed, removed.current());
         let sources = view.written_targets().map(|(mount, _)| view.source_in(&mount, Slot::Replica(1)));
         let claims = sources.flat_map(|source| self.state.claims.on_slot(&source, Slot::Replica(1)));
         for claim in claims.filter(|claim| claim.rival == name).cloned().collect::<Vec<_>>() {
@@ -310,15 +308,15 @@ impl ApplyContext<'_> {
     }
 
     /// Keeps the claims of a removed service on its files, so that a later service finds them.
-    pub(super) fn leave_claims(&mut self, removed: &Service) {
+    pub(in crate::store) fn leave_claims(&mut self, removed: &Service) {
         self.end_waits_for(removed);
         let claims: Vec<DataClaim> = self.state.claims.of_service(&removed.spec.name.folded()).cloned().collect();
         for claim in claims {
             // No other service can mount an anonymous volume, but the next deploy of its stack must know of it.
             let is_last_used =
-                || claim.left > 0 || DataView::of(self.state, removed, removed.current()).writes_data_of(&claim);
+                || claim.left > 0 || EarlierView::of(self.state, removed, removed.current()).writes_data_of(&claim);
             let matters = image_volume_path(&claim.source).is_none()
-                || (!claim.stack.is_empty() && self.state.has_image_volume(&claim) && is_last_used());
+                || (!claim.stack.is_empty() && self.state.earlier_has_image_volume(&claim) && is_last_used());
             // A service that has waited for a rival has never used the rival's data. If the rival has
             // none, the data is from an earlier service with this name.
             let is_rivals =
@@ -339,7 +337,7 @@ impl ApplyContext<'_> {
 
     /// Records in the claims of a removed node since when it is gone. The slots of global services end
     /// with their node.
-    pub(super) fn orphan_claims(&mut self, removed: &Node) {
+    pub(in crate::store) fn orphan_claims(&mut self, removed: &Node) {
         let lost_at = if removed.status.state == NodeState::Down { removed.status.since } else { self.at };
         for claim in self.state.claims.on_node(removed.id).cloned().collect::<Vec<_>>() {
             let is_kept = matches!(claim.slot, Slot::Replica(_));
@@ -348,12 +346,12 @@ impl ApplyContext<'_> {
     }
 
     /// Lets the claims and the marks follow the volumes of a committed move.
-    pub(super) fn move_claims(&mut self, it: &VolumeMove) {
+    pub(in crate::store) fn move_claims(&mut self, it: &VolumeMove) {
         for name in &it.volumes {
             let Some(old) = self.state.node(it.source).and_then(|node| mark_on(node, name)) else { continue };
             let generation = old.generation.saturating_add(1);
             let is_moved = |claim: &&DataClaim| {
-                self.state.nodes_with_data(claim).contains(&it.source) && matches!(claim.slot, Slot::Replica(_))
+                self.state.earlier_nodes_with_data(claim).contains(&it.source) && matches!(claim.slot, Slot::Replica(_))
             };
             let claims: Vec<DataClaim> = self.state.claims.on_source(name).filter(is_moved).cloned().collect();
             let hostname = self.hostname(it.target);

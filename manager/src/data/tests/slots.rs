@@ -117,7 +117,7 @@ fn slot_fails_over_only_to_nodes_that_see_the_same_shared_data() {
 
 #[test]
 fn service_that_shrinks_to_one_replica_keeps_its_original_data() {
-    let (mut swarm, service, copy) = Swarm::with(db("data"));
+    let (mut swarm, service, copy) = Swarm::with(spread(db("data")));
     swarm.scale(service, 2);
     swarm.world.set_availability(copy.0, Availability::Drain);
     swarm.settle();
@@ -131,7 +131,7 @@ fn service_that_shrinks_to_one_replica_keeps_its_original_data() {
 
 #[test]
 fn drain_needs_only_the_data_of_the_remaining_slots() {
-    let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
+    let (mut swarm, service, (home, _)) = Swarm::with(spread(db("data")));
     swarm.scale(service, 3);
     swarm.scale(service, 1);
     let needed = [1, 2, 3].map(|node| swarm.world.state.claims_needed_on(node_id(node)).len());
@@ -314,13 +314,13 @@ fn restore_does_not_return_a_slot_to_a_copy_that_was_given_up() {
 
 #[test]
 fn copy_keeps_its_slot_in_a_rename() {
-    let (mut swarm, old, _) = Swarm::with(db("data"));
+    let (mut swarm, old, _) = Swarm::with(spread(db("data")));
     swarm.scale(old, 2);
     let copies = swarm.copies(old);
     swarm.remove(old);
     swarm.deleted.extend(DataId::new(copies[0].1));
     swarm.reboot(copies[0].0, Disk::new());
-    let service = swarm.start(spec("pg", replicas(1), "data"));
+    let service = swarm.start(spread(spec("pg", replicas(1), "data")));
     swarm.scale(service, 2);
     assert_eq!(swarm.copies(service)[1], copies[1]);
 }
@@ -412,4 +412,47 @@ fn path_that_vanishes_before_its_first_report_has_a_way_out() {
     assert!(swarm.reason(service).contains("skep service start-empty db"), "{}", swarm.reason(service));
     swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
     assert_eq!(swarm.copies(service).len(), 1);
+}
+
+#[test]
+fn new_replicas_share_the_only_copy_unless_their_settings_part_them() {
+    let edits: [(fn(&mut ServiceSpec), bool); 4] = [
+        (|_| (), true),
+        (|spec| *spec = spread(spec.clone()), false),
+        (|spec| spec.task.placement.max_replicas_per_node = Some(1), false),
+        (|spec| spec.task.placement.volume_move_after = Some(Duration::ZERO), false),
+    ];
+    for (row, (edit, is_shared)) in edits.into_iter().enumerate() {
+        let (mut swarm, service, copy) = Swarm::with(db("media"));
+        swarm.world.update(service, edit);
+        swarm.scale(service, 3);
+        let copies = swarm.copies(service);
+        assert_eq!((copies.len(), copies == [copy; 3]), (3, is_shared), "row {row}");
+    }
+}
+
+#[test]
+fn scheduler_stores_the_claims_before_it_places_a_task_with_data() {
+    let (mut swarm, old, _) = Swarm::with(db("data"));
+    swarm.remove(old);
+    let service = swarm.world.create(spec("pg", replicas(1), "data"));
+    let world = &mut swarm.world;
+    let plan = orchestrator::plan(&world.state, service, (world.now, world.led_since), world.seed);
+    world.commit_only(&plan.transactions);
+    let mut passes = Vec::new();
+    while let Some(next) = scheduler::Scheduler::default().run_pass(&world.state, world.now, world.seed).transaction {
+        passes.push(next.changes.iter().map(|it| matches!(it, Change::Assign(_))).collect::<Vec<_>>());
+        world.commit_only(&[next]);
+    }
+    assert_eq!(passes, [[false], [true]]);
+}
+
+#[test]
+fn outdated_decision_of_the_leader_does_not_undo_the_choice_of_a_user() {
+    let (mut swarm, _, (home, _)) = Swarm::with(db("data"));
+    let before = swarm.world.state.claims().get("data", Slot::Replica(1), "db").cloned();
+    swarm.lose(home);
+    swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
+    swarm.world.apply(vec![Change::UpdateClaims(vec![crate::store::ClaimUpdate { after: before.clone(), before }])]);
+    assert_ne!(swarm.world.state.claims().get("data", Slot::Replica(1), "db").unwrap().node, node_id(home));
 }

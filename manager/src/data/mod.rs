@@ -1,14 +1,20 @@
-//! Decides on which nodes a task finds its data.
+//! Makes all decisions about the data of tasks. Three rules guard it:
+//!
+//! 1. **A slot starts on its data, or waits and says why** (`tie.rs`, `identity.rs`, `explain.rs`). So a
+//!    failed mount, a deleted volume, a namesake and an old state of the managers need no rules of their
+//!    own. Only a user lets a slot leave its files (`rebind.rs`), and a restore does not take that back
+//!    (`given_up.rs`). Each node gets its claims, and checks them again before a start.
+//! 2. **A copy has no writer that the user has not declared** (`writers.rs`). The scheduler decides this
+//!    before it places a task, so the origin of a spec does not matter.
+//! 3. **A stack is compared only with itself** (`review.rs`), for every client and for rollbacks.
 //!
 //! - **Input.** Each node reports the identity of its volumes, and of the host paths that services
-//!   mount ([`skep_proto::model::NodeData`]). `apply` records in a claim which data each slot has used
-//!   (`store/rule/data_claim.rs`).
-//! - **The rule.** A slot starts only on a node that sees the data of its claim (`tie.rs`,
-//!   `identity.rs`). So a failed mount, a deleted volume, a namesake and an old state of the managers
-//!   need no rules of their own. Each node gets its claims, and checks them again before a start.
+//!   mount ([`skep_proto::model::NodeData`]). The leader derives from the reports which data each slot has
+//!   used (`record.rs`). `apply` only stores these claims, so a mend here needs no new feature level. The
+//!   rules of earlier levels are in `store/earlier`.
+//! - **Crash and leader change.** The claims follow from the stored state, so a new leader makes the
+//!   missing ones.
 //! - **Names** find the data only the first time, and for tasks that only read (`needs.rs`).
-//! - **Invariant.** A slot leaves its files only if a user has said so, once or in the spec. A restore
-//!   does not take that back (`given_up.rs`).
 //! - **Why a claim names its service.** It must outlive the service and the node, so it cannot be a
 //!   part of either.
 //! - **Without identities.** Nodes of older versions report none, and earlier feature levels store
@@ -17,29 +23,32 @@
 //! The scheduler, the orchestrator and the API all ask a [`DataView`], so they get the same answers.
 
 mod binding;
-mod claim;
+pub(crate) mod explain;
 mod given_up;
 mod identity;
 mod image_volumes;
-mod index;
 mod kept;
+mod losses;
 mod needs;
+pub(crate) mod overlap;
+pub(crate) mod rebind;
+pub(crate) mod record;
+pub(crate) mod review;
+#[cfg(test)]
+mod tests;
 mod tie;
-mod unclaimed;
+pub(crate) mod warnings;
+mod writers;
 
 use skep_proto::model::{DataKind, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
 pub use binding::{VolumeBinding, is_tied_to_data, prefers_last_node};
-pub(super) use claim::ClaimKey;
-pub(crate) use claim::ClaimTable;
-pub use claim::DataClaim;
 pub(crate) use identity::mark_on;
-pub(super) use index::DataIndex;
 pub use kept::KeptVolumeIndex;
 pub use needs::{DataNeed, DataNeeds};
-pub(crate) use tie::{DataTie, TieCause, repository_of};
+use tie::{DataTie, TieCause, repository_of};
 
-use super::state::State;
+use crate::store::{DataClaim, State};
 
 /// The data of one revision of a service. The service does not have to exist yet.
 #[derive(Clone, Copy, Debug)]

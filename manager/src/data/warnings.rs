@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{is_path, source_text};
-use skep_proto::model::{DataKind, Mode, NodeId, Service, ServiceId, ServiceSpec, Task};
+use skep_proto::model::{DataKind, DataMount, Mode, NodeId, Service, ServiceId, ServiceSpec, Task};
 
-use crate::api::ApiError;
-use crate::api::data::explain::{DataStory, name_of};
-use crate::store::{DataView, State};
+use super::DataView;
+use super::explain::{DataStory, name_of, place_of};
+use crate::store::State;
 
 /// Maximum number of nodes, and of slots, that a message names.
 const NAMED_MAX: usize = 3;
@@ -16,7 +16,7 @@ const NAMED_MAX: usize = 3;
 const CHECKED_MAX: usize = 256;
 
 /// Returns a message if a task waits for its data.
-pub(super) fn wait_reason(state: &State, service: &Service, task: &Task) -> Option<String> {
+pub(crate) fn wait_reason(state: &State, service: &Service, task: &Task) -> Option<String> {
     let revision = service.revision_of(task)?;
     let view = DataView::of(state, service, revision);
     if revision.task.data_mounts().next().is_none() && !view.writes_data() {
@@ -27,7 +27,7 @@ pub(super) fn wait_reason(state: &State, service: &Service, task: &Task) -> Opti
 
 /// Returns whether a user has given other data to the slot of a task since its end. Its error then says
 /// nothing about its successor.
-pub(super) fn has_chosen_since(state: &State, ended: &Task) -> bool {
+pub(crate) fn has_chosen_since(state: &State, ended: &Task) -> bool {
     let Some(service) = state.service(ended.service) else { return false };
     let mut claims = state.claims().of_slot(&service.spec.name.folded(), ended.slot);
     claims.any(|claim| claim.replaces.is_some() && claim.since >= ended.meta.version)
@@ -38,23 +38,6 @@ fn names(state: &State, nodes: &BTreeSet<NodeId>) -> String {
     names.sort();
     let more = if nodes.len() > NAMED_MAX { format!(" and {} more", nodes.len() - NAMED_MAX) } else { String::new() };
     format!("node{} {}{more}", if nodes.len() == 1 { "" } else { "s" }, names.join(", "))
-}
-
-/// Refuses a service of a stack if no node has one of its external volumes.
-///
-/// # Errors
-/// If all nodes have listed their volumes, and one of the volumes is in no list.
-pub(crate) fn check_external_volumes(state: &State, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let is_missing = |volume: &str| {
-        state.nodes().next().is_some()
-            && state
-                .nodes()
-                .all(|node| matches!(node.description.data.kind(volume), Some(DataKind::Missing | DataKind::Old)))
-    };
-    match spec.task.data_mounts().find(|mount| mount.is_external(spec) && is_missing(&mount.source)) {
-        Some(mount) => Err(ApiError::NoExternalVolume { volume: mount.source }),
-        None => Ok(()),
-    }
 }
 
 /// Returns the warnings about the data of a service. `planned` contains the specs of the stack that
@@ -74,7 +57,7 @@ pub(crate) fn data_warnings(
     for (mount, source) in check.view.common_mounts() {
         let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
         if !is_shared && seen.insert(source.clone()) {
-            all.extend(check.warning(&source, mount.is_written));
+            all.extend(check.warning(&mount, &source));
         }
     }
     all
@@ -124,7 +107,8 @@ impl DataCheck<'_> {
     }
 
     /// Returns the most important warning about one source that is not on shared storage.
-    fn warning(&self, source: &str, is_written: bool) -> Option<String> {
+    fn warning(&self, mount: &DataMount, source: &str) -> Option<String> {
+        let is_written = mount.is_written;
         let (partners, has_writer) = self.partners(source);
         let (name, text) = (&self.spec.name, source_text(source));
         let holders: BTreeSet<NodeId> =
@@ -140,15 +124,7 @@ impl DataCheck<'_> {
             ));
         }
         if !self.spec.mode.is_single() {
-            return Some(match partners.iter().find(|other| other.mode.is_single()) {
-                Some(other) => {
-                    format!("all tasks of service {name} run beside {}, because they share {text}", other.name)
-                }
-                None => format!(
-                    "each node has its own copy of {text}, so tasks of service {name} on different nodes do not see \
-                     the same files, while tasks on one node write the same copy; use one replica, or shared storage"
-                ),
-            });
+            return Some(self.replicas_sentence(mount, source, &partners));
         }
         let copies = self.view.copies(source);
         if let Some((home, _)) = self.view.only_home() {
@@ -179,6 +155,25 @@ impl DataCheck<'_> {
                 names(self.state, &copies)
             )
         })
+    }
+
+    /// Says which copies of a source the replicas use.
+    fn replicas_sentence(&self, mount: &DataMount, source: &str, partners: &[&ServiceSpec]) -> String {
+        let (name, text) = (&self.spec.name, source_text(source));
+        if let Some(other) = partners.iter().find(|other| other.mode.is_single()) {
+            return format!("all tasks of service {name} run beside {}, because they share {text}", other.name);
+        }
+        if let Some(copy) = self.view.common_copy(mount, source).filter(|_| mount.is_written) {
+            return format!("all replicas of service {name} share {}, so they run there", place_of(self.state, copy));
+        }
+        let effect = match self.spec.routes.is_empty() {
+            true => format!(
+                "tasks of service {name} on different nodes do not see the same files, while tasks on one node write \
+                 the same copy"
+            ),
+            false => format!("visitors of service {name} will see different files"),
+        };
+        format!("each node has its own copy of {text}, so {effect}; use one replica, or shared storage")
     }
 
     /// Returns why this service and another one cannot use the same copy of a source.

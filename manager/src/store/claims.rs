@@ -8,6 +8,8 @@ use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{Moment, NodeId, Slot};
 use skep_proto::pb;
 
+use super::state::State;
+
 /// Binds a slot to the copy of a source that it has used. A claim names its service, so it outlives
 /// the service and the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,16 +48,38 @@ pub struct DataClaim {
     pub left: u64,
     /// The service waits while this other service writes the data. Usually empty.
     pub rival: String,
+    /// Whether the service has ceased to mount the data. It is then no longer one of its writers.
+    pub is_abandoned: bool,
+    /// The services beside which this one may write, in lower case.
+    pub partners: Vec<String>,
+    /// A hash of the names of the stack's services, or 0.
+    pub stack_shape: u64,
+}
+
+/// Replaces, adds or removes a claim. Both sides have the same key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimUpdate {
+    /// The claim from which the leader has computed the update.
+    pub before: Option<DataClaim>,
+    /// The new claim.
+    pub after: Option<DataClaim>,
+}
+
+impl State {
+    /// Returns the claims of all slots.
+    pub(crate) fn claims(&self) -> &ClaimTable {
+        &self.claims
+    }
 }
 
 /// The source, the slot and the service of a claim.
-pub(in crate::store) type ClaimKey = (String, Slot, String);
+pub(crate) type ClaimKey = (String, Slot, String);
 
 impl DataClaim {
     /// The node of a claim that lets its slot start on new data on any node.
     pub(crate) const ANY_NODE: NodeId = NodeId::new(0);
 
-    pub(in crate::store) fn key(&self) -> ClaimKey {
+    pub(crate) fn key(&self) -> ClaimKey {
         (self.source.clone(), self.slot, self.service.clone())
     }
 
@@ -71,7 +95,7 @@ impl DataClaim {
 
     /// Returns whether the service was removed before it wrote a file. Such a claim counts only if
     /// the last report of its node still shows files.
-    pub(super) fn is_void(&self) -> bool {
+    pub(crate) fn is_void(&self) -> bool {
         self.left > 0 && !self.is_filled()
     }
 }
@@ -89,7 +113,7 @@ pub(crate) struct ClaimTable {
 
 impl ClaimTable {
     /// Stores a claim, or removes it if `claim` is `None`. Returns the previous one.
-    pub(in crate::store) fn set(&mut self, key: ClaimKey, claim: Option<Arc<DataClaim>>) -> Option<Arc<DataClaim>> {
+    pub(super) fn set(&mut self, key: ClaimKey, claim: Option<Arc<DataClaim>>) -> Option<Arc<DataClaim>> {
         let reversed = (key.2.clone(), key.1, key.0.clone());
         let before = self.claims.remove(&key);
         self.by_service.remove(&reversed);
@@ -123,12 +147,12 @@ impl ClaimTable {
     }
 
     /// Returns the claims on a source, without those of global services, which never leave their nodes.
-    pub(super) fn of_replicas<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+    pub(crate) fn of_replicas<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
         self.on_source(source).take_while(|claim| matches!(claim.slot, Slot::Replica(_)))
     }
 
     /// Returns the source of each claim whose source has this prefix.
-    pub(super) fn sources_with<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    pub(crate) fn sources_with<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         let prefix = prefix.to_owned();
         let later = self.claims.range((prefix.clone(), Slot::Replica(0), String::new())..);
         later.map(|(key, _)| key.0.as_str()).take_while(move |source| source.starts_with(&prefix))
@@ -150,7 +174,7 @@ impl ClaimTable {
     }
 
     /// Returns the nodes with this hostname that have or had claims.
-    pub(super) fn nodes_named(&self, hostname: &str) -> impl Iterator<Item = NodeId> + use<'_> {
+    pub(crate) fn nodes_named(&self, hostname: &str) -> impl Iterator<Item = NodeId> + use<'_> {
         self.by_hostname.get(hostname).into_iter().flatten().copied()
     }
 
@@ -191,6 +215,9 @@ impl From<&DataClaim> for pb::DataClaim {
             epoch: claim.epoch,
             replaces: claim.replaces.map_or(0, DataId::get),
             rival: claim.rival.clone(),
+            is_abandoned: claim.is_abandoned,
+            partners: claim.partners.clone(),
+            stack_shape: claim.stack_shape,
         }
     }
 }
@@ -218,6 +245,24 @@ impl TryFrom<pb::DataClaim> for DataClaim {
             epoch: claim.epoch,
             replaces: DataId::new(claim.replaces),
             rival: claim.rival,
+            is_abandoned: claim.is_abandoned,
+            partners: claim.partners,
+            stack_shape: claim.stack_shape,
         })
+    }
+}
+
+impl From<&ClaimUpdate> for pb::ClaimUpdate {
+    fn from(update: &ClaimUpdate) -> Self {
+        Self { before: update.before.as_ref().map(Into::into), after: update.after.as_ref().map(Into::into) }
+    }
+}
+
+impl TryFrom<pb::ClaimUpdate> for ClaimUpdate {
+    type Error = ConvertError;
+
+    fn try_from(update: pb::ClaimUpdate) -> Result<Self, ConvertError> {
+        let before = update.before.map(TryInto::try_into).transpose()?;
+        Ok(Self { before, after: update.after.map(TryInto::try_into).transpose()? })
     }
 }

@@ -7,8 +7,8 @@ use skep_proto::model::NodeId;
 use skep_proto::model::data_mark::CopyEvents;
 use skep_proto::pb::BackupTargetMode;
 
-use super::super::state::State;
 use super::DataClaim;
+use crate::store::State;
 
 impl State {
     pub(super) fn epoch_of_claims(&self) -> u64 {
@@ -30,13 +30,13 @@ impl State {
             return CopyEvents::new();
         }
         let sources = self.node(node).into_iter().flat_map(|node| node.description.data.marks.sources.keys());
-        let others = sources.flat_map(|source| self.claims.of_replicas(source));
+        let others = sources.flat_map(|source| self.claims().of_replicas(source));
         let given_up = |claim: &DataClaim| {
             let id = claim.replaces?;
-            let is_used = self.claims.on_source(&claim.source).any(|other| other.mark.id == Some(id));
+            let is_used = self.claims().on_source(&claim.source).any(|other| other.mark.id == Some(id));
             (!is_used).then_some((id, (claim.epoch, claim.since)))
         };
-        others.chain(self.claims.on_node(node)).filter_map(given_up).collect()
+        others.chain(self.claims().on_node(node)).filter_map(given_up).collect()
     }
 
     /// Returns the copies whose newest claim is from an earlier epoch.

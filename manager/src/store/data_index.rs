@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_proto::model::data::is_path;
 use skep_proto::model::{DataKind, Mode, Node, NodeId, Service, ServiceId};
 
-use super::super::state::State;
+use super::state::State;
 
 /// Maximum number of slots of a service about whose own paths the nodes are asked. The paths of
 /// further slots count as local data.
@@ -14,7 +14,7 @@ const SLOT_PATHS_MAX: u32 = 256;
 
 /// The indexes of the sources.
 #[derive(Clone, Debug, Default)]
-pub(in crate::store) struct DataIndex {
+pub(super) struct DataIndex {
     holders: BTreeMap<String, BTreeMap<NodeId, DataKind>>,
     /// The services whose newest spec mounts a source.
     users: BTreeMap<String, BTreeSet<ServiceId>>,
@@ -25,7 +25,7 @@ pub(in crate::store) struct DataIndex {
 }
 
 impl DataIndex {
-    pub(in crate::store) fn update_node(&mut self, id: NodeId, before: Option<&Node>, after: Option<&Node>) {
+    pub(super) fn update_node(&mut self, id: NodeId, before: Option<&Node>, after: Option<&Node>) {
         let [old, new] = [before, after].map(|node| node.map(|it| (&it.description.data, &it.status.kept_volumes)));
         if old == new {
             return;
@@ -48,7 +48,7 @@ impl DataIndex {
         }
     }
 
-    pub(in crate::store) fn update_service(&mut self, id: ServiceId, services: [Option<&Service>; 2]) {
+    pub(super) fn update_service(&mut self, id: ServiceId, services: [Option<&Service>; 2]) {
         let [old, new] = services.map(|service| service.map(sources).unwrap_or_default());
         for source in old.difference(&new) {
             if self.users.get_mut(source).is_some_and(|users| users.remove(&id) && users.is_empty()) {
@@ -99,6 +99,21 @@ fn sources(service: &Service) -> BTreeSet<String> {
 }
 
 impl State {
+    /// Returns the reported sources with this prefix.
+    pub(crate) fn reported_sources<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.data.sources_with(prefix)
+    }
+
+    /// Returns the nodes on which a removed service has left a source.
+    pub(crate) fn nodes_that_keep(&self, name: &str) -> impl Iterator<Item = NodeId> + use<'_> {
+        self.data.nodes_that_keep(name)
+    }
+
+    /// Returns the services that are being removed, and still have tasks.
+    pub fn removed_services(&self) -> impl Iterator<Item = &Service> {
+        self.removing.iter().filter_map(|id| self.service(*id)).map(AsRef::as_ref)
+    }
+
     /// Returns the nodes that have reported a source, ordered by id.
     pub fn data_holders(&self, source: &str) -> impl Iterator<Item = (NodeId, DataKind)> + use<'_> {
         self.data.holders.get(source).into_iter().flatten().map(|(node, kind)| (*node, *kind))

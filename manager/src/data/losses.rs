@@ -1,0 +1,262 @@
+//! Finds the data that a new spec of a service would leave behind.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use skep_proto::model::data::{image_volume_path, is_path, source_text};
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
+use skep_proto::model::{DataKind, Mount, MountKind, Slot};
+use skep_proto::pb::DataChoice;
+
+use super::explain::{DataStory, name_of, place_of};
+use super::overlap::is_database;
+use super::tie::is_same_path;
+use super::{DataClaim, DataView, TieCause};
+use crate::store::State;
+
+/// A service would start without data that it, or its stack, has written.
+pub(super) struct DataLoss {
+    /// The words after "starts with".
+    pub(super) message: String,
+    /// How to keep the data. `None` if the user has provided for it, so a notice is enough.
+    pub(super) cure: Option<String>,
+    /// The claims that let the service start, or the reason why it cannot.
+    pub(super) permit: Result<Vec<DataClaim>, String>,
+}
+
+impl DataLoss {
+    pub(super) fn new(message: String, cure: Option<String>) -> Self {
+        Self { message, cure, permit: Ok(Vec::new()) }
+    }
+}
+
+/// Returns the place of a claim's data. For an anonymous volume, adds the command that prints its name.
+pub(super) fn whereabouts(state: &State, claim: &DataClaim) -> String {
+    let place = place_of(state, claim);
+    match claim.source.split(':').nth(1).filter(|_| image_volume_path(&claim.source).is_some()) {
+        Some(id) => format!("{place} (see `skep volume ls --filter label=skep.kept.service-id={id}` there)"),
+        None => place,
+    }
+}
+
+/// Returns whether a claim is on a path into which a user has put files. It often holds only settings or code.
+pub(super) fn is_provided_path(state: &State, claim: &DataClaim) -> bool {
+    let kind = state.node(claim.node).and_then(|node| node.description.data.kind(&claim.source));
+    is_path(&claim.source) && kind == Some(DataKind::Local)
+}
+
+impl<'a> DataStory<'a> {
+    /// Returns what the service would lose. `has_image_volume` says that its image has an unmounted `VOLUME`.
+    /// `is_shared` says whether another service mounts a source, and so could fill it first.
+    pub(super) fn losses(&self, has_image_volume: bool, is_shared: &dyn Fn(&str) -> bool) -> Vec<DataLoss> {
+        let has_data = self.state.claims().of_service(&self.spec.name.folded()).any(DataClaim::is_filled);
+        if !has_data || self.task.placement.volume_move_after.is_some() {
+            return Vec::new();
+        }
+        let slots: BTreeSet<Slot> = self.slots().into_iter().collect();
+        let mut all = Vec::new();
+        let mut decided = BTreeSet::new();
+        for slot in &slots {
+            for (mount, target) in self.view.written_targets() {
+                let source = self.view.source_in(&mount, *slot);
+                let Some(old) = self.view.replaced_claim(&source, target, *slot) else { continue };
+                decided.insert((*slot, Path::new(target)));
+                all.extend(match self.view.can_hand_over(old) && !is_shared(&source) {
+                    true => Some(DataLoss::new(
+                        format!("a copy of its {} in {}", source_text(&old.source), source_text(&source)),
+                        None,
+                    )),
+                    false => self.empty_source(old, &source, target),
+                });
+            }
+        }
+        let mut written = self.last_written();
+        // The slots of a scale-down keep their claims, and lose nothing.
+        if written.iter().any(|(old, _)| slots.contains(&old.slot)) {
+            written.retain(|(old, _)| slots.contains(&old.slot));
+        }
+        written.retain(|(old, target)| !decided.contains(&(old.slot, Path::new(*target))));
+        all.extend(written.into_iter().filter_map(|(old, target)| self.fate(old, target, has_image_volume)));
+        all
+    }
+
+    /// Returns the data that the service has written last, also before its removal, with its paths.
+    fn last_written(&self) -> Vec<(&'a DataClaim, &'a str)> {
+        let claims = self.state.claims().of_service(&self.spec.name.folded());
+        let claims: Vec<&'a DataClaim> = claims.filter(|it| it.is_filled() && it.rival.is_empty()).collect();
+        if let Some(live) = self.live() {
+            let before = DataView::of(self.state, live, live.current());
+            let target = |old: &DataClaim| before.written_targets().find(|(it, _)| before.is_mount_of(it, old));
+            return claims.into_iter().filter_map(|old| Some((old, target(old)?.1))).collect();
+        }
+        // Feature level 5 has not marked the abandoned data.
+        let is_last = |old: &DataClaim| {
+            let mut others = self.state.claims().of_slot(&old.service, old.slot).filter(|it| !it.is_abandoned);
+            !others.any(|it| it.since > old.since && is_same_path(&it.target, &old.target))
+        };
+        claims
+            .into_iter()
+            .filter(|old| !old.is_abandoned && is_last(old))
+            .map(|old| (old, old.target.as_str()))
+            .collect()
+    }
+
+    /// Describes a source without files at the path of old data.
+    fn empty_source(&self, old: &DataClaim, source: &str, target: &str) -> Option<DataLoss> {
+        let (state, text) = (self.state, source_text(source));
+        // The nodes report on a path only after a service has begun to mount it.
+        let is_unknown = is_path(source) && !state.watched_paths().contains(source);
+        // The user may have renamed the directory. If not, the task waits.
+        if is_unknown && stack_of(&self.spec.labels).is_some() && state.nodes_with_data(old).is_empty() {
+            return None;
+        }
+        let message = format!(
+            "a new, {}empty {text} at {}, while the data is in {}",
+            if is_unknown { "perhaps " } else { "" },
+            target.escape_debug(),
+            whereabouts(state, old)
+        );
+        let node = if let Slot::Node(node) = old.slot { node } else { DataClaim::ANY_NODE };
+        let permit = Ok(vec![self.view.new_claim(source, target, old.slot, node)]);
+        Some(DataLoss { message, cure: Some(self.cure(old, source)), permit })
+    }
+
+    /// Says how to keep the data of a claim, whose place a source without files would take.
+    pub(super) fn cure(&self, old: &DataClaim, source: &str) -> String {
+        if image_volume_path(&old.source).is_some() {
+            return "first give its writer a named volume of its own there, with one replica on an upgraded node"
+                .into();
+        }
+        let again = format!(
+            "mount that data again {}",
+            if is_path(&old.source) { "by its absolute path" } else { "with \"name:\"" }
+        );
+        if source.is_empty() || is_path(source) {
+            return again;
+        }
+        let writer = self.state.service_by_name(&old.service);
+        let stop = writer.map(|it| format!("run `skep service scale {}=0` and ", it.spec.name)).unwrap_or_default();
+        let label = stack_of(&self.spec.labels).map(|it| format!(",volume-label={NAMESPACE_LABEL}={it}"));
+        format!(
+            "{again}, or {stop}copy it on that node with `skep run --rm -v {}:/from --mount src={source},dst=/to{} \
+             busybox cp -a /from/. /to`",
+            old.source.escape_debug(),
+            label.unwrap_or_default()
+        )
+    }
+
+    /// Returns what becomes of old data whose path gets no empty source, or `None` if it stays there.
+    fn fate(&self, old: &DataClaim, target: &str, has_image_volume: bool) -> Option<DataLoss> {
+        let (state, view) = (self.state, self.view);
+        let mounts: Vec<_> = self.task.data_targets().chain(view.image_volumes()).collect();
+        let places: Vec<&str> = mounts.iter().filter(|(it, _)| view.is_mount_of(it, old)).map(|it| it.1).collect();
+        let other = self.task.container.mounts.iter().find(|it| is_same_path(&it.target, target));
+        let is_anonymous = image_volume_path(&old.source).is_some();
+        let is_cache = matches!(other, Some(Mount { kind: MountKind::Tmpfs(_), .. }));
+        // The client says so itself if files that travel with the stack take the place of a volume.
+        let travels = matches!(other, Some(Mount { kind: MountKind::Image, .. }));
+        if travels
+            || places.iter().any(|at| is_same_path(at, target))
+            || (is_anonymous && (is_cache || !state.has_image_volume(old)))
+        {
+            return None;
+        }
+        let (at, place) = (target.escape_debug(), whereabouts(state, old));
+        let is_data = !is_provided_path(state, old) || has_image_volume || is_database(self.spec, target);
+        let again = |cure: &str| is_data.then(|| cure.to_owned());
+        if let Some(moved) = places.first() {
+            let message = format!("{place} at {}, and not at {at}, where it has written it", moved.escape_debug());
+            return Some(DataLoss::new(message, again("mount it at its old path")));
+        }
+        let next = mounts.iter().find(|(it, at)| is_same_path(at, target) && !it.source.starts_with(':'));
+        let Some(source) = next.map(|(mount, _)| view.source_on(mount, old.slot, old.node, &old.hostname)) else {
+            // The managers cannot look into a volume on a file server.
+            let is_on_server = other.is_some_and(|it| matches!(it.kind, MountKind::Volume(_)) && !it.source.is_empty());
+            let message = format!(
+                "{} at {at}, while the data is in {place}",
+                if is_on_server { "other storage" } else { "no volume" }
+            );
+            let cure = if is_anonymous { self.cure(old, "") } else { format!("mount it at {at} again") };
+            return Some(DataLoss::new(message, again(&cure).filter(|_| !is_on_server)));
+        };
+        let text = source_text(&source);
+        let is_earlier = |it: &DataClaim| {
+            it.is_filled()
+                && (it.service == old.service || (it.stack == old.stack && it.left > 0 && it.since < old.since))
+        };
+        let has_files = state.data_holders(&source).any(|(node, _)| view.has_files(node, &source));
+        // A deploy that was rolled back can leave a copy on which no task has run.
+        let mut earlier_specs = self.live().into_iter().flat_map(|live| &live.history.past);
+        let is_stale_copy = is_anonymous
+            && has_files
+            && earlier_specs.any(|it| it.spec.task.data_mounts().any(|it| it.source == source));
+        if is_stale_copy || state.claims().on_source(&source).any(is_earlier) {
+            let message = format!("the older data of {text} at {at}, while the newer data is in {place}");
+            let cure = match is_anonymous {
+                true => format!("remove {text} to get a new copy"),
+                false => "mount the newer data again".to_owned(),
+            };
+            return Some(DataLoss::new(message, again(&cure)));
+        }
+        // The user has copied the data, or has chosen a source that the service only reads.
+        let cure = again(&self.cure(old, &source)).filter(|_| !has_files);
+        Some(DataLoss::new(format!("{text} at {at}, while its earlier data stays in {place}"), cure))
+    }
+
+    /// Returns the data that a service had before its removal, and that no node has any more.
+    pub(super) fn lost_data(&self) -> Vec<DataLoss> {
+        let is_careful =
+            self.live().is_none() && self.view.writes_data() && self.task.placement.volume_move_after.is_none();
+        let slots = if is_careful { self.slots() } else { Vec::new() };
+        slots.into_iter().filter_map(|slot| self.lost_in(slot)).collect()
+    }
+
+    fn lost_in(&self, slot: Slot) -> Option<DataLoss> {
+        let message = self.view.ties(slot).into_iter().filter(|tie| tie.nodes.is_empty()).find_map(|tie| {
+            let text = source_text(&tie.source);
+            match tie.cause {
+                // A machine that has joined again reports on a path only after this deploy.
+                TieCause::Claim(old)
+                    if is_path(&old.source) && !self.state.node(old.node).is_some_and(|it| it.has_contact()) =>
+                {
+                    None
+                }
+                TieCause::Claim(old) if self.state.is_given_up(old) => None,
+                TieCause::Claim(old) => Some(format!("new data, because its {text} on node {} is gone", old.hostname)),
+                TieCause::Moved(old) => {
+                    Some(format!("new data, because node {} has only an old copy of {text}", name_of(self.state, old)))
+                }
+                _ => None,
+            }
+        })?;
+        let claims = |choice| self.new_claims(slot, choice, None);
+        Some(DataLoss {
+            message,
+            cure: Some("mount its disk or restore its files".to_owned()),
+            permit: claims(DataChoice::StartEmpty).or_else(|_| claims(DataChoice::UseCopy)),
+        })
+    }
+
+    /// Returns why a running service would stop for a task that no node can take, because its new
+    /// sources are not where its data is.
+    pub(super) fn split(&self) -> Option<String> {
+        let live = self.live().filter(|_| self.task.placement.volume_move_after.is_none())?;
+        let task = self.state.tasks_of(live.id).find(|task| task.is_live() && task.holds_resources())?;
+        let (home, kept) = self.view.home(task.slot, None).filter(|(home, _)| task.node == Some(*home))?;
+        let node = self.state.node(home)?;
+        let elsewhere =
+            self.view.ties(task.slot).into_iter().find(|tie| !tie.nodes.is_empty() && !tie.nodes.contains(&home));
+        let needs = self.view.needs(Some(home));
+        let source = elsewhere.map(|tie| tie.source).or_else(|| needs.lacking(node).map(str::to_owned))?;
+        let before = DataView::of(self.state, live, live.current());
+        let is_new = !live.spec.task.data_mounts().any(|mount| before.source_in(&mount, task.slot) == source);
+        let (other, _) = self.state.data_holders(&source).find(|(other, _)| is_new && *other != home)?;
+        Some(format!(
+            "its {} is on node {}, but {} is on node {}; bring both to one node first, for example with `skep volume move`",
+            source_text(&kept),
+            node.description.hostname,
+            source_text(&source),
+            name_of(self.state, other)
+        ))
+    }
+}

@@ -1,0 +1,403 @@
+//! Derives from the reports of the nodes which data each slot has used.
+//!
+//! The rules compare states, so they must reach a state in which nothing is due: no rule may undo another.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::data::{image_volume_path, image_volume_source};
+use skep_proto::model::data_mark::{DataContent, DataMark};
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{
+    DataKind, DataMount, DesiredState, Node, NodeState, Service, ServiceSpec, Slot, Task, TaskState,
+};
+
+use super::tie::short_name;
+use super::{DataClaim, DataView, TieCause, mark_on};
+use crate::feature;
+use crate::store::{Change, ClaimKey, ClaimUpdate, State};
+
+/// Number of updates at which a proposal is full. The next one follows at once.
+const UPDATES_MAX: usize = 2_048;
+
+/// Returns the next changes that the claims need. No task with data may be placed until there are none.
+pub(crate) fn due_changes(state: &State) -> Vec<Change> {
+    if state.feature_level() < feature::LEADER_CLAIMS {
+        return Vec::new();
+    }
+    let mut batch = ClaimBatch { state, claims: BTreeMap::new() };
+    // Each step builds on the stored result of the steps before it.
+    for step in [ClaimBatch::follow_reports, ClaimBatch::follow_tasks, ClaimBatch::prepare_placements] {
+        step(&mut batch);
+        if !batch.claims.is_empty() {
+            return vec![batch.into_change()];
+        }
+    }
+    stop_tasks_on_given_up_data(state)
+}
+
+/// Returns a hash of the names that the services have in the files of their stack. *Source:* FNV-1a.
+pub(super) fn stack_shape<'a>(stack: &str, specs: impl Iterator<Item = &'a ServiceSpec>) -> u64 {
+    let names: BTreeSet<String> = specs.map(|spec| short_name(&spec.name.folded(), stack).to_owned()).collect();
+    let bytes = names.iter().flat_map(|name| name.bytes().chain([0]));
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
+}
+
+/// Stops the tasks that restored managers have placed before they heard of a user's choice.
+fn stop_tasks_on_given_up_data(state: &State) -> Vec<Change> {
+    let mut stale = BTreeMap::new();
+    for claim in state.claims().iter().filter(|claim| state.is_given_up(claim)) {
+        let tasks = state.claimant(claim).into_iter().flat_map(|service| state.slot(service.id, claim.slot));
+        stale.extend(tasks.filter(|it| it.is_live() && it.holds_resources()).map(|it| (it.id, it.meta.version)));
+    }
+    let stop = |(task, if_version)| Change::SetDesired { task, if_version, desired: DesiredState::Shutdown };
+    stale.into_iter().map(stop).collect()
+}
+
+/// Returns whether the program of a task has started.
+fn has_run(task: &Task) -> bool {
+    task.status.running_since.is_some() || matches!(task.status.state, TaskState::Complete | TaskState::Failed)
+}
+
+/// The updates of one proposal.
+struct ClaimBatch<'a> {
+    state: &'a State,
+    claims: BTreeMap<ClaimKey, Option<DataClaim>>,
+}
+
+impl ClaimBatch<'_> {
+    /// Adds writes that belong together. If one of their claims has a write already, they must wait.
+    fn add(&mut self, writes: Vec<(ClaimKey, Option<DataClaim>)>) {
+        if self.claims.len() < UPDATES_MAX && writes.iter().all(|(key, _)| !self.claims.contains_key(key)) {
+            self.claims.extend(writes);
+        }
+    }
+
+    fn into_change(self) -> Change {
+        let update = |((source, slot, service), after): (ClaimKey, _)| ClaimUpdate {
+            before: self.state.claims().get(&source, slot, &service).cloned(),
+            after,
+        };
+        Change::UpdateClaims(self.claims.into_iter().map(update).collect())
+    }
+
+    /// Lets each claim follow the last report of its node, and the spec of its service.
+    fn follow_reports(&mut self) {
+        let state = self.state;
+        let mut shapes = BTreeMap::new();
+        for claim in state.claims().iter() {
+            if state.is_deleted(claim) {
+                self.add(vec![(claim.key(), None)]);
+                continue;
+            }
+            let mut next = DataClaim::clone(claim);
+            next.mark.content =
+                state.reported_mark(claim).map_or(next.mark.content, |it| it.content.max(next.mark.content));
+            match state.service_by_name(&claim.service) {
+                // The service was removed between the decision on this claim and its commit.
+                None if claim.left == 0 => next.left = state.index(),
+                None => {}
+                Some(service) => {
+                    if let Some(stack) = stack_of(&service.spec.labels) {
+                        let specs = state.services_of_stack(stack).filter(|it| !it.removing).map(|it| &it.spec);
+                        next.stack_shape = *shapes.entry(stack).or_insert_with(|| stack_shape(stack, specs));
+                    }
+                    if !claim.is_abandoned && state.claimant(claim).is_none() {
+                        next.is_abandoned = true;
+                        // A rollback may return the service to the writers beside which it has run.
+                        let others =
+                            state.steady_writers(&claim.source).filter(|_| claim.rival.is_empty() && claim.left == 0);
+                        let all: BTreeSet<&String> =
+                            others.filter(|it| **it != claim.service).chain(&claim.partners).collect();
+                        next.partners = all.into_iter().cloned().collect();
+                    }
+                }
+            }
+            if next != **claim {
+                self.add(vec![(claim.key(), Some(next))]);
+            }
+        }
+    }
+
+    /// Records the data of the tasks that have a node.
+    fn follow_tasks(&mut self) {
+        let state = self.state;
+        let has_image_volumes = state.reported_sources(":").next().is_some();
+        for service in state.services() {
+            let has_mounts = service.revisions.values().any(|it| !it.task.container.mounts.is_empty());
+            if !(has_mounts || has_image_volumes) || state.has_successor(service) {
+                continue;
+            }
+            if service.revisions.values().any(|it| DataView::of(state, service, it).writes_data()) {
+                let uses = state.slots(service.id).flat_map(|(_, tasks)| DataUse::of_slot(state, service, &tasks));
+                let uses = uses.chain(DataUse::of_idle_slots(state, service));
+                uses.flat_map(|it| it.claims()).for_each(|claim| self.record(claim));
+            }
+        }
+    }
+
+    /// Holds a service that would be an undeclared writer. Otherwise gives its waiting slots the claims that
+    /// they take over from removed services. So a slot keeps its rank in a scale-down, also while it waits.
+    fn prepare_placements(&mut self) {
+        let state = self.state;
+        for ((service, version), tasks) in state.unassigned() {
+            let Some(service) = state.service(service).filter(|it| !it.removing) else { continue };
+            let Some(revision) = service.revisions.get(&version) else { continue };
+            if revision.task.container.mounts.is_empty() {
+                continue;
+            }
+            let view = DataView::of(state, service, revision);
+            let holds = view.missing_holds(service);
+            if !holds.is_empty() {
+                self.add(holds.into_iter().map(|hold| (hold.key(), Some(hold))).collect());
+                continue;
+            }
+            for (slot, tie) in tasks.flat_map(|task| view.ties(task.slot).into_iter().map(|tie| (task.slot, tie))) {
+                if let TieCause::Claim(old) = tie.cause
+                    && state.service_by_name(&old.service).is_none()
+                {
+                    let DataClaim { mark, is_shared, lost_at, .. } = *old;
+                    let new = view.new_claim(&tie.source, tie.target, slot, old.node);
+                    let hostname = old.hostname.clone();
+                    self.record(DataClaim { hostname, mark, is_shared, lost_at, ..new }.with_history_of(old));
+                }
+            }
+        }
+    }
+
+    /// Adds the claim of a slot that uses its data. The slot's service takes over from the removed
+    /// services that have left this data behind, with the copies of their other slots.
+    fn record(&mut self, claim: DataClaim) {
+        let (state, claims) = (self.state, self.state.claims());
+        let is_left =
+            |other: &&DataClaim| other.service != claim.service && state.service_by_name(&other.service).is_none();
+        let is_same = |it: &&DataClaim| it.node == claim.node || (it.slot, it.mark.id) == (claim.slot, claim.mark.id);
+        let former = claims.on_source(&claim.source).filter(is_same).filter(is_left).filter(|_| claim.left == 0);
+        let former: BTreeSet<&String> = former.map(|other| &other.service).collect();
+        let mut writes = BTreeMap::new();
+        for old in claims.on_source(&claim.source).filter(|other| former.contains(&other.service)) {
+            writes.insert(old.key(), None);
+            let is_free = claims.get(&old.source, old.slot, &claim.service).is_none();
+            if is_free && old.slot != claim.slot && (old.node != claim.node || old.since > claim.since) {
+                let heir = DataClaim {
+                    service: claim.service.clone(),
+                    stack: claim.stack.clone(),
+                    left: 0,
+                    // Files that are reported late must not outrank the copy on which the service has begun.
+                    since: if old.is_filled() { old.since } else { state.index() + 1 },
+                    is_abandoned: false,
+                    partners: Vec::new(),
+                    ..old.clone()
+                };
+                writes.entry(heir.key()).or_insert(Some(heir));
+            }
+        }
+        writes.insert(claim.key(), Some(claim));
+        self.add(writes.into_iter().collect());
+    }
+}
+
+impl State {
+    /// Returns whether the node of a claim has said that a user has deleted the data.
+    fn is_deleted(&self, claim: &DataClaim) -> bool {
+        let Some(data) = self.node(claim.node).map(|node| &node.description.data) else { return false };
+        let is_there =
+            data.marks.sources.get(&claim.source).is_some_and(|it| it.id.is_some() && it.id == claim.mark.id);
+        // The list of deleted copies has no anonymous volumes.
+        let is_listed = match image_volume_path(&claim.source) {
+            Some(_) => data.is_complete && (claim.is_abandoned || (claim.left > 0 && claim.mark.id.is_some())),
+            None => claim.mark.id.is_some_and(|id| data.marks.deleted.contains(&id)),
+        };
+        is_listed && !is_there
+    }
+
+    /// Returns what the node of a claim has reported on its data, if the claim must follow that.
+    fn reported_mark(&self, claim: &DataClaim) -> Option<DataMark> {
+        let node = self.node(claim.node).filter(|node| !is_outdated(node, claim.slot))?;
+        let mark = node.description.data.marks.sources.get(&claim.source)?;
+        let is_news = mark.id.is_some() && mark.id == claim.mark.id && mark.content > claim.mark.content;
+        (is_news && !self.has_left_empty_copy(claim)).then_some(*mark)
+    }
+
+    /// Returns whether a slot was placed on another node while its copy was empty. Files that appear in
+    /// the copy afterwards must not call the slot back from the data that it writes there.
+    fn has_left_empty_copy(&self, claim: &DataClaim) -> bool {
+        let is_elsewhere = |task: &Task| task.is_live() && task.holds_resources() && task.node != Some(claim.node);
+        !self.is_binding(claim) && self.claimant(claim).is_some_and(|it| self.slot(it.id, claim.slot).any(is_elsewhere))
+    }
+
+    /// Returns whether a later service has taken the name of a removed one, and with it the claims.
+    fn has_successor(&self, service: &Service) -> bool {
+        let name = service.spec.name.as_str();
+        let is_later =
+            |it: &Service| it.spec.name.as_str().eq_ignore_ascii_case(name) && it.meta.version > service.meta.version;
+        service.removing && (self.service_by_name(name).is_some() || self.removed_services().any(is_later))
+    }
+}
+
+/// Returns whether the last report of a lost node counts no longer. A restore can take the files of a global
+/// service away from such a node.
+fn is_outdated(node: &Node, slot: Slot) -> bool {
+    matches!(slot, Slot::Node(_)) && node.status.state == NodeState::Down
+}
+
+/// One slot's use of its data on a node.
+#[derive(Clone, Copy)]
+struct DataUse<'a> {
+    view: DataView<'a>,
+    service: &'a Service,
+    slot: Slot,
+    node: &'a Node,
+    /// `None` for a slot that has run at a feature level without claims.
+    task: Option<&'a Task>,
+}
+
+impl<'a> DataUse<'a> {
+    /// Returns the uses of the last task of a slot that has run, and of a task that is about to run.
+    fn of_slot(state: &'a State, service: &'a Service, tasks: &[&'a Task]) -> Vec<Self> {
+        let counts = |position: usize| {
+            let task = tasks[position];
+            // A lost node can return soon after its task has started elsewhere. Its task then stays.
+            let is_cancelled = |next: &Task| task.is_live() && next.desired == DesiredState::Remove;
+            let has_moved_on = |next: &&Task| {
+                !is_cancelled(next) && (has_run(next) || (next.holds_resources() && next.node != task.node))
+            };
+            (!tasks[position + 1..].iter().any(has_moved_on)).then_some(task)
+        };
+        let counted = || (0..tasks.len()).filter_map(counts);
+        let last = counted().find(|task| has_run(task));
+        let next = counted().find(|task| !has_run(task) && task.holds_resources());
+        let used = |task: &'a Task| {
+            let view = DataView::of(state, service, service.revision_of(task)?);
+            Some(Self { view, service, slot: task.slot, node: state.node(task.node?)?, task: Some(task) })
+        };
+        last.into_iter().chain(next).filter_map(used).collect()
+    }
+
+    /// Returns the uses of the slots that an earlier level has bound to a node, and that have no task.
+    fn of_idle_slots(state: &'a State, service: &'a Service) -> Vec<Self> {
+        let (name, has_slot_data) = (service.spec.name.folded(), service.spec.task.has_slot_data());
+        let is_idle = |slot: &Slot| match has_slot_data {
+            true => {
+                state.slot(service.id, *slot).next().is_none() && state.claims().of_slot(&name, *slot).next().is_none()
+            }
+            false => state.tasks_of(service.id).next().is_none() && state.claims().of_service(&name).next().is_none(),
+        };
+        let view = DataView::of(state, service, service.current());
+        let used =
+            |slot| Some(Self { view, service, slot, node: state.node(state.volume_node(service, slot)?)?, task: None });
+        let slots = service.placement_status.volume_nodes.keys().copied().map(Slot::Replica);
+        slots.filter(|slot| !service.removing && is_idle(slot)).filter_map(used).collect()
+    }
+
+    fn has_run(&self) -> bool {
+        self.task.is_none_or(has_run)
+    }
+
+    fn is_running(&self) -> bool {
+        self.task.is_some_and(|task| has_run(task) && task.desired.is_live() && task.holds_resources())
+    }
+
+    /// Returns the claims that differ from the stored ones.
+    fn claims(&self) -> Vec<DataClaim> {
+        let mut seen = BTreeSet::new();
+        // The node renames the volume of a former service when the task takes it.
+        let is_former = |source: &str| {
+            image_volume_path(source).is_some_and(|path| source != image_volume_source(self.service.id, path))
+        };
+        let written = self.view.written_targets().filter(|(it, _)| !is_former(&it.source));
+        let written = written.filter(|(mount, _)| seen.insert(self.view.source_on(mount, self.slot, self.node.id, "")));
+        written.filter_map(|(mount, target)| self.claim(&mount, target)).collect()
+    }
+
+    /// Returns the new claim on the source of a mount, or `None` if the stored one stays.
+    fn claim(&self, mount: &DataMount, target: &str) -> Option<DataClaim> {
+        let state = self.view.state;
+        let source = self.view.source_on(mount, self.slot, self.node.id, "");
+        let reported = mark_on(self.node, &source);
+        let mark = reported.unwrap_or_default();
+        let seen = DataClaim {
+            mark,
+            since: state.index() + 1,
+            ..self.view.new_claim(&source, target, self.slot, self.node.id)
+        };
+        let stored = state.claims().get(&source, self.slot, &seen.service);
+        let own = self.view.own_claim(mount, self.slot).filter(|own| own.node != DataClaim::ANY_NODE);
+        let known = own.or_else(|| self.view.inherited_claim(mount, &source, self.slot));
+        let is_held = stored.is_some_and(|it| !it.rival.is_empty()) && !self.is_running();
+        if self.node.description.data.kind(&source) == Some(DataKind::Old) || is_held {
+            return None;
+        }
+        let next = match known {
+            None => self.first_claim(seen, mount)?,
+            Some(_) if !self.has_run() || is_outdated(self.node, self.slot) => return None,
+            Some(_) if self.service.removing && own.is_none() => return None,
+            Some(known) if known.mark.id.is_none() && known.node == self.node.id => seen.with_history_of(known),
+            Some(known) if !self.is_newer_than(known, mark) => return None,
+            Some(known) if known.mark.id.is_some() && mark.satisfies(known.mark) => {
+                let mark = DataMark { content: mark.content.max(known.mark.content), ..mark };
+                DataClaim { mark, ..seen }.with_history_of(known)
+            }
+            // The disk can vanish below a running task, so only the spec lets a slot leave its files.
+            Some(known) if self.may_leave(known) && (reported.is_some() || known.node != self.node.id) => seen,
+            Some(_) => return None,
+        };
+        let is_kept = !self.service.removing || next.is_filled();
+        let is_used = self.is_running() && state.claimant(&next).is_some();
+        let next = DataClaim {
+            left: if self.service.removing { own.map_or(state.index(), |own| own.left) } else { 0 },
+            is_abandoned: stored.is_some_and(|it| it.is_abandoned) && !is_used,
+            partners: stored.map(|it| it.partners.clone()).unwrap_or_default(),
+            stack_shape: stored.map_or(0, |it| it.stack_shape),
+            ..next
+        };
+        (is_kept && Some(&next) != stored).then_some(next)
+    }
+
+    /// Returns whether the task has used its data after a claim was made. The leader may see a short task
+    /// only after its end. It then counts if it has left files, and no user has chosen other data.
+    fn is_newer_than(&self, known: &DataClaim, seen: DataMark) -> bool {
+        let is_later = self.task.is_some_and(|task| task.meta.version > known.since);
+        match self.is_running() {
+            true => is_later || known.replaces.is_none() || known.node == self.node.id,
+            false => {
+                is_later && known.replaces.is_none() && known.mark.id.is_some() && seen.content != DataContent::Empty
+            }
+        }
+    }
+
+    fn may_leave(&self, known: &DataClaim) -> bool {
+        let is_empty = !known.is_filled() && known.mark.id.is_some();
+        is_empty || self.service.spec.task.placement.volume_move_after.is_some()
+    }
+
+    /// Returns the claim of a slot that has none yet.
+    fn first_claim(&self, seen: DataClaim, mount: &DataMount) -> Option<DataClaim> {
+        let (state, service) = (self.view.state, self.service);
+        if image_volume_path(&seen.source).is_some() && (service.removing || !self.view.claims_image_volumes()) {
+            return None;
+        }
+        // The successor of a removed service has taken this copy over already.
+        let is_taken = |other: &DataClaim| other.left == 0 && other.mark.id == seen.mark.id;
+        if service.removing && state.claims().on_source(&seen.source).any(is_taken) {
+            return None;
+        }
+        // A task that has failed to get the files of its image's volume must leave them to the next one.
+        let awaits_files = || {
+            let old = self.view.replaced_claim(&seen.source, &seen.target, self.slot);
+            old.is_some_and(|old| self.view.can_hand_over(old))
+        };
+        if !seen.is_filled() && self.task.is_some_and(|task| task.status.running_since.is_none()) && awaits_files() {
+            return None;
+        }
+        // A node reports a path that depends on the node only after a claim has named it.
+        let is_unwatched = self.view.source_in(mount, Slot::Replica(1)).contains("{{");
+        let is_known = seen.mark.id.is_some() || (is_unwatched && mark_on(self.node, &seen.source).is_none());
+        // The node may still reject a task that has not run, because it finds other data.
+        let is_used = self.has_run() || (seen.is_filled() && state.claims().on_source(&seen.source).next().is_none());
+        // A service from an earlier level knows only the node of its original data.
+        let original = state.volume_node(service, Slot::Replica(1)).or(service.placement_status.last_node);
+        let is_first = || state.claims().on_node(seen.node).all(|other| other.service != seen.service);
+        let is_original = original == Some(seen.node) && !service.spec.mode.is_single() && is_first();
+        (is_known && is_used).then_some(DataClaim { since: if is_original { 0 } else { seen.since }, ..seen })
+    }
+}

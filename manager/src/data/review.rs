@@ -1,0 +1,410 @@
+//! Reviews a change of specs before it is stored. Every client and every rollback passes [`review`].
+//!
+//! The rule: a stack is compared only with itself, also after its removal. A new stack that starts empty has
+//! lost nothing, so the data of other stacks causes no refusal. A refusal is only an early answer: the
+//! scheduler keeps rules 1 and 2 for each spec, however it was stored.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::data::{image_volume_path, is_path, source_text};
+use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
+use skep_proto::model::{Mount, Service, ServiceId, ServiceSpec, Slot};
+
+use super::explain::{DataStory, place_of};
+use super::losses::{DataLoss, is_provided_path, whereabouts};
+use super::overlap::{is_database, new_overlap};
+use super::record::stack_shape;
+use super::tie::{is_same_path, short_name};
+use super::writers::OtherWriter;
+use super::{DataClaim, DataView};
+use crate::feature;
+use crate::store::State;
+
+const FIRST: Slot = Slot::Replica(1);
+
+/// Says where new specs come from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum SpecOrigin {
+    /// The files of a whole stack.
+    Files,
+    /// One service from the files of a stack, as `docker stack deploy` sends it. That client has no flags.
+    PartOfFiles,
+    /// A command for one service.
+    #[default]
+    Command,
+    /// A rollback that a user has asked for.
+    Rollback,
+    /// The rollback of a failed deploy. No user can answer a refusal.
+    AutomaticRollback,
+}
+
+/// New specs for the services of one stack, or for one service. All names are in lower case.
+#[derive(Debug, Default)]
+pub(crate) struct SpecChange<'a> {
+    pub(crate) origin: SpecOrigin,
+    pub(crate) specs: Vec<(ServiceId, &'a ServiceSpec)>,
+    /// The services that the user deploys together.
+    pub(crate) declared: BTreeSet<String>,
+    /// The services that the change removes.
+    pub(crate) removed: BTreeSet<String>,
+    /// The services that may start without their data.
+    pub(crate) new_data: BTreeSet<String>,
+    /// The services whose image has a `VOLUME` without a mount.
+    pub(crate) image_volumes: BTreeSet<String>,
+    pub(crate) allows_second_writer: bool,
+    pub(crate) hides_other_stacks: bool,
+}
+
+/// The result of a review. Each text comes with the name of its service.
+#[derive(Debug, Default)]
+pub(crate) struct DataReview {
+    /// The reasons why services must not get their specs.
+    pub(crate) refusals: Vec<(String, String)>,
+    pub(crate) notices: Vec<(String, String)>,
+    /// The claims that belong into the same transaction.
+    pub(crate) claims: Vec<DataClaim>,
+}
+
+/// Finds what a change would do to data.
+pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
+    let mut reviewer = DataReviewer { state, change, found: DataReview::default() };
+    let stack = change.specs.first().and_then(|(_, spec)| stack_of(&spec.labels)).filter(|_| change.is_deploy());
+    let adds_service = change.specs.iter().any(|(_, spec)| state.service_by_name(spec.name.as_str()).is_none());
+    let dropped = stack.filter(|_| adds_service).map(|stack| reviewer.dropped_data(stack)).unwrap_or_default();
+    for (id, spec) in &change.specs {
+        let story = DataStory::of_spec(state, *id, spec);
+        reviewer.check_own_tasks(&story);
+        let is_shared = |source: &str| {
+            let planned = change.specs.iter().map(|(_, other)| *other);
+            let mut others =
+                planned.chain(state.data_users(source).map(|it| &it.spec)).filter(|it| it.name != spec.name);
+            others.any(|other| other.task.data_mounts().any(|mount| mount.source == source))
+        };
+        let mut losses = story.losses(change.image_volumes.contains(&spec.name.folded()), &is_shared);
+        // A client without flags gets a task that waits for its lost data.
+        if change.origin == SpecOrigin::Files {
+            losses.extend(story.lost_data());
+        }
+        if change.is_deploy() {
+            losses.extend(reviewer.replaced_service(&story, &dropped));
+        }
+        reviewer.decide(spec, losses);
+        reviewer.check_writers(&story);
+    }
+    reviewer.announce_removals();
+    if let Some(stack) = stack.filter(|_| change.origin == SpecOrigin::Files && !change.hides_other_stacks) {
+        reviewer.announce_removed_twin(stack);
+    }
+    reviewer.found
+}
+
+impl SpecChange<'_> {
+    fn is_deploy(&self) -> bool {
+        matches!(self.origin, SpecOrigin::Files | SpecOrigin::PartOfFiles)
+    }
+
+    fn is_rollback(&self) -> bool {
+        matches!(self.origin, SpecOrigin::Rollback | SpecOrigin::AutomaticRollback)
+    }
+}
+
+/// Data of a service that the files of its stack no longer have.
+struct DroppedData<'a> {
+    claim: &'a DataClaim,
+    /// Whether this deploy drops the service for certain. Otherwise it may be in other files, or come later.
+    is_certain: bool,
+}
+
+impl DroppedData<'_> {
+    /// Returns whether the service of another claim was removed while this one went on.
+    fn has_outlived(&self, other: &DataClaim) -> bool {
+        let DataClaim { left, since, .. } = *self.claim;
+        // `docker stack rm` removes the services one after the other.
+        let is_later = if self.is_certain { left == 0 || left > other.left } else { since >= other.left };
+        other.stack == self.claim.stack && other.left > 0 && is_later
+    }
+}
+
+struct DataReviewer<'a> {
+    state: &'a State,
+    change: &'a SpecChange<'a>,
+    found: DataReview,
+}
+
+impl<'a> DataReviewer<'a> {
+    fn refuse(&mut self, spec: &ServiceSpec, reason: String) {
+        self.found.refusals.push((spec.name.to_string(), reason));
+    }
+
+    fn notice(&mut self, spec: &ServiceSpec, text: &str) {
+        self.found.notices.push((spec.name.to_string(), format!("service {} {text}", spec.name)));
+    }
+
+    /// Refuses a spec whose tasks could not start, or would corrupt their own data.
+    fn check_own_tasks(&mut self, story: &DataStory<'_>) {
+        let overlap = || new_overlap(story.spec, story.live().map(|live| &live.spec));
+        let reason = story.split().or_else(|| overlap().filter(|_| !self.change.allows_second_writer));
+        if let Some(reason) = reason.filter(|_| self.change.origin != SpecOrigin::AutomaticRollback) {
+            self.refuse(story.spec, reason);
+        }
+    }
+
+    /// Refuses a deploy that loses data, unless the user allows it. Otherwise says which data is left.
+    fn decide(&mut self, spec: &ServiceSpec, losses: Vec<DataLoss>) {
+        let change = self.change;
+        let name =
+            spec.labels.get(PRE_START_LABEL).map_or_else(|| spec.name.folded(), |main| main.to_ascii_lowercase());
+        let is_allowed = change.new_data.contains(&name) || change.new_data.contains(&spec.name.folded());
+        let mut told = BTreeSet::new();
+        for DataLoss { message, cure, permit } in losses {
+            let short = short_name(&name, stack_of(&spec.labels).unwrap_or_default()).trim_start_matches('_');
+            let reason = match (cure.filter(|_| change.is_deploy()), permit) {
+                (Some(cure), _) if !is_allowed && change.origin == SpecOrigin::Files => {
+                    format!("{cure}, or use --allow-new-data={short}")
+                }
+                (Some(cure), _) if !is_allowed => {
+                    format!("{cure}, or use `skep stack deploy --allow-new-data={short}`")
+                }
+                (Some(_), Err(reason)) => reason,
+                (None, Ok(permit)) if !permit.is_empty() && stack_of(&spec.labels).is_some() => {
+                    return self.notice(spec, &format!("would get {message}, so it waits"));
+                }
+                (cure, permit) => {
+                    self.found.claims.extend(permit.into_iter().flatten().filter(|_| cure.is_some()));
+                    // A service with many slots would fill the screen.
+                    if told.len() < 3 && told.insert(message.clone()) {
+                        self.notice(spec, &format!("starts with {message}"));
+                    }
+                    continue;
+                }
+            };
+            return self.refuse(spec, format!("it would get {message}; {reason}"));
+        }
+    }
+
+    /// Returns the data that no service of a stack would mount any more.
+    fn dropped_data(&self, stack: &str) -> Vec<DroppedData<'a>> {
+        let (state, change) = (self.state, self.change);
+        let claims: Vec<&DataClaim> =
+            state.claims().iter().map(|it| &**it).filter(|it| it.stack.eq_ignore_ascii_case(stack)).collect();
+        let is_whole = change.origin == SpecOrigin::Files;
+        let is_removed = state.services_of_stack(stack).all(|it| it.removing);
+        let last_removal = claims.iter().map(|it| it.left).max();
+        let is_dropped = |name: &String| !change.declared.contains(name);
+        let is_mounted = |old: &DataClaim| {
+            let mounts = |(id, spec): &(ServiceId, &ServiceSpec)| {
+                spec.task.data_mounts().any(|it| DataView::of_spec(state, *id, spec).is_mount_of(&it, old))
+            };
+            let stays = |it: &Service| !it.removing && stack_of(&it.spec.labels) != Some(stack);
+            change.specs.iter().any(mounts) || state.data_users(&old.source).any(stays)
+        };
+        let dropped = |claim: &'a DataClaim| {
+            let is_certain = match state.service_by_name(&claim.service) {
+                Some(live) => {
+                    state
+                        .claimant(claim)
+                        .filter(|_| is_whole && live.spec.task.placement.volume_move_after.is_none())?;
+                    change.removed.contains(&claim.service) && !live.spec.mode.is_job()
+                }
+                None => {
+                    let is_replaced =
+                        |it: &&DataClaim| it.since > claim.left && is_same_path(&it.target, &claim.target);
+                    let is_last = !claim.is_abandoned && !claims.iter().any(is_replaced) && (is_removed || !is_whole);
+                    is_last.then_some(is_whole && Some(claim.left) == last_removal)?
+                }
+            };
+            Some(DroppedData { claim, is_certain: is_certain && !is_provided_path(state, claim) })
+        };
+        let with_data =
+            claims.iter().copied().filter(|it| it.is_filled() && it.rival.is_empty() && is_dropped(&it.service));
+        with_data.filter(|it| !is_mounted(it)).filter_map(dropped).collect()
+    }
+
+    /// Returns the loss if a new service starts without data, while the deploy drops one with data.
+    fn replaced_service(&self, story: &DataStory<'a>, dropped: &[DroppedData<'a>]) -> Option<DataLoss> {
+        if story.live().is_some() || story.task.placement.volume_move_after.is_some() {
+            return None;
+        }
+        let own = || self.state.claims().of_service(&story.spec.name.folded());
+        let counts = |old: &&DroppedData<'a>| {
+            !self.change.new_data.contains(&old.claim.service) && own().all(|it| old.has_outlived(it))
+        };
+        let losses = dropped.iter().filter(counts).filter_map(|old| Some((old.claim, self.new_data_for(story, old)?)));
+        let (old, (what, source)) = losses.max_by_key(|(old, _)| story.view.is_twin(&old.target, old))?;
+        let place = whereabouts(self.state, old);
+        let message = format!("{what}, while the data is in {place}, which service {} leaves", old.service);
+        Some(DataLoss::new(message, Some(story.cure(old, &source))))
+    }
+
+    /// Describes the data that a new service gets in place of dropped data, and returns its source. Unless
+    /// the drop is certain, only the same image at the same path counts.
+    fn new_data_for(&self, story: &DataStory<'a>, dropped: &DroppedData<'a>) -> Option<(String, String)> {
+        let (state, view, old) = (self.state, story.view, dropped.claim);
+        let is_certain = dropped.is_certain && !story.spec.mode.is_job();
+        for (mount, target) in view.written_targets() {
+            let source = view.source_in(&mount, FIRST);
+            let is_in_place = view.is_twin(target, old) || (is_certain && is_same_path(target, &old.target));
+            let mut filled = state.claims().on_source(&source).filter(|it| it.is_filled()).peekable();
+            let kind = match filled.peek() {
+                _ if state.data_users(&source).any(|it| !it.removing) => continue,
+                Some(_) if !is_in_place => continue,
+                Some(_) => filled.all(|it| dropped.has_outlived(it)).then_some("the older data of"),
+                None if state.data_holders(&source).any(|(node, _)| view.has_files(node, &source)) => continue,
+                None if is_path(&source) => is_in_place.then_some("a new, perhaps empty"),
+                None => (is_in_place || is_certain).then_some("a new, empty"),
+            };
+            if let Some(kind) = kind {
+                return Some((format!("{kind} {} at {}", source_text(&source), target.escape_debug()), source));
+            }
+        }
+        let covers = |mount: &Mount| is_same_path(&mount.target, &old.target) && !mount.source.is_empty();
+        let is_covered = story.task.container.mounts.iter().any(covers);
+        let is_twin = view.is_twin(&old.target, old) && !is_covered && !story.spec.mode.is_job();
+        let has_volume =
+            self.change.image_volumes.contains(&story.spec.name.folded()) && view.image_volumes().is_empty();
+        let is_new =
+            if has_volume { is_twin || is_certain } else { is_twin && image_volume_path(&old.source).is_some() };
+        is_new.then(|| ("a new, empty volume from its image".to_owned(), String::new()))
+    }
+
+    /// Decides on the services that write data which a spec begins to write.
+    fn check_writers(&mut self, story: &DataStory<'a>) {
+        let (state, change, view) = (self.state, self.change, story.view);
+        let name = story.spec.name.folded();
+        let is_declared = |other: &String| change.is_deploy() && change.declared.contains(other);
+        for (mount, target) in view.written_targets() {
+            let source = view.source_in(&mount, FIRST);
+            let holds = || state.claims().on_slot(&source, FIRST).filter(|it| !it.rival.is_empty());
+            let is_released = |it: &&DataClaim| {
+                let other =
+                    [(&it.service, &it.rival), (&it.rival, &it.service)].into_iter().find(|(own, _)| **own == name);
+                other.is_some_and(|(_, other)| change.allows_second_writer || is_declared(other))
+            };
+            self.found.claims.extend(holds().filter(is_released).map(|hold| state.released(hold)));
+            let is_held = holds().any(|it| it.service == name);
+            let is_writer = story.live().is_some_and(|live| {
+                let view = DataView::of(state, live, live.current());
+                view.written_targets().any(|(mount, _)| view.source_in(&mount, FIRST) == source)
+            });
+            // A task that waits for a rival says so itself, and a command that keeps the mount declares nothing.
+            if is_writer && (!is_held || !change.is_deploy()) {
+                continue;
+            }
+            for other in view.other_writers(&source, target, mount.is_per_slot) {
+                if !change.declared.contains(&other.claim.service) && !change.removed.contains(&other.claim.service) {
+                    self.decide_on_writer(story, &other);
+                }
+            }
+        }
+    }
+
+    fn decide_on_writer(&mut self, story: &DataStory<'a>, other: &OtherWriter<'_>) {
+        let (state, change, view, spec) = (self.state, self.change, story.view, story.spec);
+        let text = format!("{} beside service {}", place_of(state, &other.claim), other.service.spec.name);
+        let is_same_stack = stack_of(&spec.labels) == Some(&other.claim.stack);
+        let is_server = view.is_same_server(other.target, &other.claim);
+        // A job is no server, but it may be a copy of one.
+        let is_second = if spec.mode.is_job() { view.is_twin(other.target, &other.claim) } else { is_server };
+        let is_undeclared = match change.origin {
+            SpecOrigin::Files | SpecOrigin::PartOfFiles => (is_second || is_same_stack) && !change.allows_second_writer,
+            SpecOrigin::Command => is_second && is_database(spec, other.target) && !spec.mode.is_job(),
+            SpecOrigin::Rollback | SpecOrigin::AutomaticRollback => is_server && !view.are_partners(other.service),
+        };
+        if !is_undeclared {
+            let is_foreign = stack_of(&spec.labels) != stack_of(&other.service.spec.labels);
+            if is_server && is_foreign && state.feature_level() >= feature::LEADER_CLAIMS {
+                self.declare(view.hold_for(other));
+            }
+            let risk =
+                if change.origin == SpecOrigin::Files { "" } else { "; most databases lose data with two writers" };
+            return self.notice(spec, &format!("writes {text}{risk}"));
+        }
+        let cure = match change.origin {
+            SpecOrigin::Files if is_same_stack => {
+                ", which is not in the files; deploy with --prune to replace that service, or use --allow-second-writer"
+            }
+            SpecOrigin::Files => {
+                ", which is not in the files; give one of them other data, or use --allow-second-writer"
+            }
+            SpecOrigin::Rollback => "; remove that service first, or deploy the files that you need",
+            // Without claims, a task cannot wait.
+            _ if state.feature_level() < feature::DATA_IDENTITY => {
+                "; remove that service first, or use `skep stack deploy`"
+            }
+            _ => {
+                self.found.claims.push(view.hold_for(other));
+                let end = if change.is_deploy() { " unless this deploy has both services" } else { "" };
+                return self.notice(spec, &format!("would write {text}, so it waits{end}"));
+            }
+        };
+        self.refuse(spec, format!("it would write {text}{cure}"));
+    }
+
+    /// Records that a service may write beside the rival of a hold.
+    fn declare(&mut self, mut hold: DataClaim) {
+        let earlier = self.found.claims.iter().rfind(|it| it.key() == hold.key());
+        if earlier.is_none_or(|it| it.rival.is_empty()) {
+            hold.partners = earlier.map_or(hold.partners, |it| it.partners.clone());
+            self.found.claims.push(self.state.released(&hold));
+        }
+    }
+
+    /// Says which data the removed services leave. A deploy names only the volumes that are hard to find.
+    fn announce_removals(&mut self) {
+        let (state, change) = (self.state, self.change);
+        for live in change.removed.iter().filter_map(|name| state.service_by_name(name)) {
+            let is_left = |old: &&DataClaim| {
+                let is_taken =
+                    |(id, spec): &(ServiceId, &ServiceSpec)| DataView::of_spec(state, *id, spec).writes_data_of(old);
+                let is_named = state.has_image_volume(old) || (change.is_rollback() && !is_provided_path(state, old));
+                is_named && old.is_filled() && state.claimant(old).is_some() && !change.specs.iter().any(is_taken)
+            };
+            let claims = state.claims().of_service(&live.spec.name.folded()).filter(is_left);
+            let places: BTreeSet<String> = claims.map(|old| whereabouts(state, old)).collect();
+            for place in places.iter().take(3) {
+                self.notice(&live.spec, &format!("leaves its data in {place}"));
+            }
+        }
+    }
+
+    /// Adds one notice if a new stack has the same services and volumes as a removed one with data.
+    fn announce_removed_twin(&mut self, stack: &str) {
+        let (state, specs) = (self.state, &self.change.specs);
+        if state.services_of_stack(stack).any(|it| !it.removing) {
+            return;
+        }
+        let is_volume = |source: &str| !is_path(source) && image_volume_path(source).is_none();
+        let in_files =
+            |it: &DataClaim| [&it.service, &it.source, &it.target].map(|name| short_name(name, &it.stack).to_owned());
+        let mut own = BTreeSet::new();
+        for (id, spec) in specs {
+            let view = DataView::of_spec(state, *id, spec);
+            for (mount, target) in view.written_targets().filter(|(mount, _)| is_volume(&mount.source)) {
+                let source = view.source_in(&mount, FIRST);
+                if state.data_holders(&source).next().is_some() || state.claims().on_source(&source).next().is_some() {
+                    return;
+                }
+                own.insert(in_files(&view.new_claim(&source, target, FIRST, DataClaim::ANY_NODE)));
+            }
+        }
+        let shape = stack_shape(stack, specs.iter().map(|(_, spec)| *spec));
+        let mut others: BTreeMap<&str, Vec<&DataClaim>> = BTreeMap::new();
+        for claim in state.claims().iter().filter(|it| it.stack_shape == shape && it.left > 0 && !it.is_abandoned) {
+            if claim.slot == FIRST && is_volume(&claim.source) && !claim.stack.eq_ignore_ascii_case(stack) {
+                others.entry(&claim.stack).or_default().push(claim);
+            }
+        }
+        others.retain(|name, claims| {
+            state.services_of_stack(name).all(|it| it.removing)
+                && claims.iter().map(|it| in_files(it)).collect::<BTreeSet<_>>() == own
+        });
+        if let Some(old) = others.into_values().flatten().filter(|it| it.is_filled()).max_by_key(|it| it.left) {
+            let text = format!(
+                "stack {stack} starts empty; the removed stack {} has left {}",
+                old.stack,
+                place_of(state, old)
+            );
+            self.found.notices.push((specs[0].1.name.to_string(), text));
+        }
+    }
+}

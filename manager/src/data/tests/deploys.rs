@@ -1,0 +1,212 @@
+//! Tests what deploys and rollbacks refuse and announce.
+
+use super::*;
+
+fn allowing(service: &str) -> pb::DeployStackRequest {
+    pb::DeployStackRequest { allow_new_data_for: vec![service.to_owned()], ..pruning() }
+}
+
+fn edited(mut spec: ServiceSpec, edit: impl FnOnce(&mut ServiceSpec)) -> ServiceSpec {
+    edit(&mut spec);
+    spec
+}
+
+/// Returns the specs that would no longer have volume `data` at `/d`, with the words of their refusals.
+fn losing_specs() -> [(ServiceSpec, &'static str); 5] {
+    let db = || in_stack("a", "db", "data");
+    let other_image = |spec: &mut ServiceSpec| spec.task.container.image = "mysql".into();
+    [
+        (in_stack("a", "db", "other"), "empty volume other at /d, while the data is in volume data on node"),
+        (
+            edited(in_stack("a", "pg", "other"), other_image),
+            "empty volume other at /d, while the data is in volume data",
+        ),
+        (edited(db(), |spec| spec.task.container.mounts.clear()), "no volume at /d, while the data is in volume data"),
+        (edited(db(), |spec| spec.task.container.mounts[0].target = "/e".into()), "at /e, and not at /d"),
+        (edited(db(), |spec| spec.task.container.mounts[0].source = "d{{.Task.Slot}}".into()), "empty volume d1"),
+    ]
+}
+
+#[test]
+fn deploy_refuses_to_leave_data_until_it_is_allowed_for_that_service() {
+    for is_removed in [false, true] {
+        for (next, words) in losing_specs() {
+            let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data"), stateless("a", "web")]);
+            if is_removed {
+                swarm.remove_stack("a");
+            }
+            let name = next.name.to_string();
+            let specs = [next, stateless("a", "web")];
+            let problem = swarm.deploy(&specs, allowing("web")).unwrap_err();
+            let flag = format!("--allow-new-data={}", &name[2..]);
+            assert!(problem.contains(words) && problem.ends_with(&flag), "{problem}");
+            assert!(swarm.deploy(&specs, allowing(&name[2..])).unwrap().contains(words));
+            assert_eq!(swarm.copies(swarm.named(&name)).len(), 1);
+            swarm.deploy(&specs, pruning()).expect("the permission is needed once");
+            swarm.remove_stack("a");
+            swarm.deploy(&specs, pruning()).expect("the stack has left that data before its removal");
+        }
+    }
+}
+
+#[test]
+fn docker_deploy_gets_the_refusals_of_a_deploy() {
+    for (next, words) in losing_specs().into_iter().filter(|(spec, _)| spec.name.as_str() == "a_db") {
+        let (swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
+        let refusal = admit(&swarm.world.state, (service, &next), Some(&pb::DeployedServices::default())).unwrap_err();
+        assert!(refusal.to_string().contains(words), "{refusal}");
+    }
+}
+
+#[test]
+fn service_update_says_which_data_it_leaves() {
+    for (next, words) in losing_specs().into_iter().filter(|(spec, _)| spec.name.as_str() == "a_db") {
+        let (swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
+        let (_, warnings) = admit(&swarm.world.state, (service, &next), None).unwrap();
+        assert!(warnings.concat().contains(words), "{warnings:?}");
+    }
+}
+
+#[test]
+fn flag_for_an_unknown_service_is_refused() {
+    let problem = Swarm::new().deploy(&[in_stack("a", "db", "data")], allowing("bd")).unwrap_err();
+    assert!(problem.contains("for bd: the stack has no such service"), "{problem}");
+}
+
+#[test]
+fn old_file_does_not_return_a_stack_to_the_data_that_it_has_left() {
+    for (name, is_removed) in [("db", false), ("db", true), ("pg", false), ("pg", true)] {
+        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+        swarm.deploy(&[in_stack("a", name, "pg16")], allowing(name)).unwrap();
+        if is_removed {
+            swarm.remove_stack("a");
+        }
+        let problem = swarm.deploy(&[in_stack("a", "db", "pg15")], pruning()).unwrap_err();
+        assert!(
+            problem.contains("the older data of volume pg15") && problem.contains("is in volume pg16"),
+            "{problem}"
+        );
+    }
+}
+
+#[test]
+fn rollback_says_which_volume_is_newer() {
+    let (mut swarm, copy) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    let notice = swarm.roll_back("a").unwrap();
+    assert!(notice.contains("while the newer data is in volume pg16"), "{notice}");
+    assert_eq!(swarm.copies(swarm.named("a_db")), [copy]);
+}
+
+#[test]
+fn harmless_deploy_is_not_refused() {
+    let db = || in_stack("a", "db", "data");
+    let cache = || edited(in_stack("a", "cache", "cache"), |spec| spec.task.container.image = "redis".into());
+    let table = [
+        ("the same files", vec![db()], false),
+        ("a further service with a volume", vec![db(), cache()], true),
+        ("a second database", vec![db(), in_stack("a", "db2", "data2")], true),
+        ("a new name for the service", vec![in_stack("a", "pg", "data")], true),
+        ("a database that only reads", vec![edited(db(), |it| it.task.container.mounts[0].read_only = true)], true),
+        ("a pruned database", vec![stateless("a", "web")], true),
+    ];
+    for (what, specs, prune) in table {
+        for is_removed in [false, true] {
+            let (mut swarm, _) = Swarm::with_stack(&[db()]);
+            if is_removed {
+                swarm.remove_stack("a");
+            }
+            let result = swarm.deploy(&specs, pb::DeployStackRequest { prune, ..Default::default() });
+            assert!(result.as_ref().is_ok_and(|notice| !notice.contains("starts with")), "{what}: {result:?}");
+        }
+    }
+    let (mut swarm, _) = Swarm::with_stack(&[db()]);
+    swarm.deploy(&[cache()], pb::DeployStackRequest::default()).expect("a part of the files drops no service");
+}
+
+#[test]
+fn deploy_accepts_a_volume_into_which_the_user_has_copied_the_data() {
+    let (mut swarm, (home, _)) = Swarm::with_stack(&[in_stack("a", "db", "data")]);
+    let copy = (home, swarm.put(home, "other", DataContent::Filled));
+    swarm.settle();
+    let notice = swarm.deploy(&[in_stack("a", "db", "other")], pruning()).unwrap();
+    assert!(notice.contains("its earlier data stays in volume data"), "{notice}");
+    assert_eq!(swarm.copies(swarm.named("a_db")), [copy]);
+}
+
+#[test]
+fn path_with_files_of_the_user_may_be_unmounted_unless_it_holds_a_database() {
+    for (target, is_refused) in [("/etc/app", false), ("/var/lib/postgresql/data", true)] {
+        let mut swarm = Swarm::new();
+        swarm.put(1, "/srv/db", DataContent::Filled);
+        swarm.disk(1).get_mut("/srv/db").unwrap().0 = DataKind::Local;
+        let spec = edited(in_stack("a", "db", "/srv/db"), |spec| spec.task.container.mounts[0].target = target.into());
+        swarm.deploy(&[spec], pruning()).unwrap();
+        let result = swarm.deploy(&[unmounted(replicas(1))], pruning());
+        let (Ok(text) | Err(text)) = &result;
+        assert!(result.is_err() == is_refused && text.contains("the data is in path /srv/db"), "{result:?}");
+    }
+}
+
+#[test]
+fn other_stack_causes_a_notice_only_if_it_was_removed_and_has_the_same_services_and_volumes() {
+    let hiding = pb::DeployStackRequest { hides_other_stacks: true, ..pruning() };
+    let table = [
+        (["db", "b_data", "web"], true, pruning(), true),
+        (["db", "b_data", "web"], false, pruning(), false),
+        (["db", "b_data", "web"], true, hiding, false),
+        (["db", "b_data", "api"], true, pruning(), false),
+        (["db", "b_files", "web"], true, pruning(), false),
+        (["pg", "b_data", "web"], true, pruning(), false),
+    ];
+    for ([db, volume, web], is_removed, flags, is_noticed) in table {
+        let (mut swarm, (home, _)) = Swarm::with_stack(&[in_stack("a", "db", "a_data"), stateless("a", "web")]);
+        if is_removed {
+            swarm.remove_stack("a");
+        }
+        let notices = swarm.deploy(&[in_stack("b", db, volume), stateless("b", web)], flags).unwrap();
+        let notice = format!("stack b starts empty; the removed stack a has left volume a_data on node n{home}");
+        assert_eq!(notices, if is_noticed { &notice } else { "" });
+        assert_eq!(swarm.copies(swarm.named(&format!("b_{db}"))).len(), 1);
+    }
+}
+
+#[test]
+fn task_of_an_unreviewed_spec_waits_if_its_new_source_is_empty() {
+    let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
+    swarm.world.update(service, |spec| *spec = in_stack("a", "db", "other"));
+    swarm.scale(service, 2);
+    assert!(swarm.reason(service).contains("volume other is new and empty"), "{}", swarm.reason(service));
+    assert_eq!(swarm.copies(service), []);
+    swarm.scale(service, 1);
+    swarm.choose("a_db", DataChoice::StartEmpty, "").unwrap();
+    assert_eq!(swarm.copies(service).len(), 1);
+}
+
+#[test]
+fn plan_says_whether_replicas_share_their_files() {
+    let web = |count| ServiceSpec { mode: replicas(count), ..in_stack("a", "web", "media") };
+    let routed = |spec| {
+        let route = pb::HttpRoute { host: "shop.test".into(), port: 80, ..Default::default() };
+        ServiceSpec { routes: vec![route], ..spec }
+    };
+    for (next, words) in [
+        (web(2), "all replicas of service a_web share volume media on node"),
+        (routed(spread(web(2))), "visitors of service a_web will see different files"),
+    ] {
+        let (swarm, _) = Swarm::with_stack(&[web(1)]);
+        let warnings = crate::data::warnings::data_warnings(&swarm.world.state, (swarm.named("a_web"), &next), &[]);
+        assert!(warnings.concat().contains(words), "{warnings:?}");
+    }
+}
+
+#[test]
+fn update_that_needs_volumes_of_two_nodes_is_refused() {
+    let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
+    swarm.put(home % 3 + 1, "uploads", DataContent::Filled);
+    swarm.settle();
+    let mut next = db("data");
+    next.task.container.mounts.push(Mount { source: "uploads".into(), target: "/u".into(), ..Mount::default() });
+    let refusal = admit(&swarm.world.state, (service, &next), None).unwrap_err().to_string();
+    assert!(refusal.contains(&format!("volume uploads is on node n{}", home % 3 + 1)), "{refusal}");
+}

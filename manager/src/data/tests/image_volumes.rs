@@ -1,0 +1,116 @@
+//! Tests the data in a `VOLUME` of an image.
+
+use super::*;
+
+#[test]
+fn single_replica_waits_for_the_volume_of_its_image_until_it_may_start_empty() {
+    let (mut swarm, service, copy) = Swarm::with(unmounted(replicas(1)));
+    for count in [3, 0, 1] {
+        swarm.scale(service, count);
+    }
+    assert_eq!(swarm.copies(service), [copy]);
+    swarm.disks.iter_mut().filter(|(node, _)| **node != copy.0).for_each(|(_, disk)| disk.clear());
+    swarm.lose(copy.0);
+    assert!(swarm.reason(service).contains("has anonymous volume /d and is down"), "{}", swarm.reason(service));
+    swarm.choose("a_db", DataChoice::StartEmpty, "").unwrap();
+    assert_eq!(swarm.copies(service).len(), 1);
+}
+
+#[test]
+fn several_replicas_do_not_wait_for_the_volumes_of_their_image() {
+    let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(2)));
+    swarm.lose(home);
+    assert_eq!(swarm.copies(service).len(), 2);
+}
+
+#[test]
+fn service_returns_to_the_volume_of_its_image_or_gets_a_copy_in_a_named_volume() {
+    for (next, is_removed) in
+        [(unmounted(replicas(1)), true), (in_stack("a", "db", "data"), false), (in_stack("a", "db", "data"), true)]
+    {
+        let (mut swarm, (home, _)) = Swarm::with_stack(&[unmounted(replicas(1))]);
+        if is_removed {
+            swarm.remove_stack("a");
+        }
+        swarm.world.set_availability(home, Availability::Drain);
+        swarm.deploy(&[next], pruning()).unwrap();
+        let service = swarm.named("a_db");
+        assert!(swarm.reason(service).contains("has anonymous volume /d and is drained"), "{}", swarm.reason(service));
+        swarm.world.set_availability(home, Availability::Active);
+        swarm.settle();
+        assert_eq!(swarm.copies(service)[0].0, home);
+    }
+}
+
+#[test]
+fn node_copies_the_volume_of_the_image_only_once() {
+    let (mut swarm, (home, _)) = Swarm::with_stack(&[unmounted(replicas(1))]);
+    let is_listed = |swarm: &Swarm| {
+        swarm.world.state.bound_copies(node_id(home)).copies.iter().any(|it| it.source.ends_with(":/d"))
+    };
+    swarm.world.update(swarm.named("a_db"), |spec| *spec = in_stack("a", "db", "data"));
+    assert!(is_listed(&swarm));
+    swarm.settle();
+    assert!(!is_listed(&swarm));
+}
+
+#[test]
+fn deploy_is_refused_if_no_node_would_pass_the_volume_of_the_image_on() {
+    let renamed = ServiceSpec { name: ServiceName::new("a_pg").unwrap(), ..unmounted(replicas(1)) };
+    let table = [
+        (vec![renamed.clone()], false, true),
+        (vec![renamed], true, true),
+        (vec![unmounted(Mode::Global)], false, true),
+        (vec![ServiceSpec { mode: replicas(2), ..in_stack("a", "db", "data") }], false, true),
+        (vec![in_stack("a", "db", "data"), in_stack("a", "worker", "data")], false, true),
+        (vec![unmounted(replicas(1))], true, false),
+        (vec![in_stack("a", "db", "data")], false, false),
+    ];
+    for (specs, is_removed, hands_over) in table {
+        let (mut swarm, service, _) = Swarm::with(unmounted(replicas(1)));
+        swarm.hands_over = hands_over;
+        swarm.report();
+        if is_removed {
+            swarm.remove(service);
+        }
+        let flags = |allow_new_data| pb::DeployStackRequest { allow_new_data, ..pruning() };
+        for text in [swarm.deploy(&specs, flags(false)).unwrap_err(), swarm.deploy(&specs, flags(true)).unwrap()] {
+            assert!(text.contains(&format!("label=skep.kept.service-id={service}")), "{text}");
+        }
+        swarm.deploy(&specs, flags(false)).unwrap();
+    }
+}
+
+#[test]
+fn docker_cannot_deploy_a_successor_without_the_volume_of_the_image() {
+    let (mut swarm, service, _) = Swarm::with(unmounted(replicas(1)));
+    swarm.remove(service);
+    let renamed = ServiceSpec { name: ServiceName::new("a_pg").unwrap(), ..unmounted(replicas(1)) };
+    let deployed = pb::DeployedServices::default();
+    let error = admit(&swarm.world.state, (ServiceId::new(0), &renamed), Some(&deployed)).unwrap_err().to_string();
+    assert!(error.contains("which service a_db leaves"), "{error}");
+}
+
+#[test]
+fn deleted_volume_of_an_image_stops_no_deploy() {
+    for spec in [unmounted(replicas(1)), in_stack("a", "db", "data")] {
+        let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(1)));
+        swarm.remove(service);
+        swarm.disk(home).clear();
+        swarm.report();
+        swarm.deploy(&[spec], pb::DeployStackRequest::default()).unwrap();
+    }
+}
+
+#[test]
+fn task_that_fails_before_its_copy_leaves_the_volume_of_the_image_to_the_next_one() {
+    let (mut swarm, (home, _)) = Swarm::with_stack(&[unmounted(replicas(1))]);
+    let service = swarm.named("a_db");
+    swarm.world.update(service, |spec| *spec = in_stack("a", "db", "data"));
+    swarm.plan();
+    swarm.put(home, "data", DataContent::Empty);
+    swarm.report();
+    let next = swarm.world.state.tasks_of(service).find(|task| task.is_live() && task.holds_resources()).unwrap().id;
+    swarm.world.report(next, TaskState::Failed);
+    assert!(swarm.world.state.bound_copies(node_id(home)).copies.iter().any(|it| it.source.ends_with(":/d")));
+}
