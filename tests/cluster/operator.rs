@@ -1,36 +1,48 @@
-//! Plays an operator who does everyday work, in random order, on a swarm with default settings.
+//! Plays an operator who does everyday work, in random order, with `skep` and `docker`. After each action:
 //!
-//! After each action, every database has all its acknowledged rows or waits with a true reason. It
-//! must run if nothing keeps it from its data. It never has two writers, and a refused command
-//! changes nothing. The test uses only commands that the release 1bdd662d has too, and fails with it.
+//! - Every database has all its acknowledged rows, unless a command has said otherwise, and never two
+//!   writers. It runs, or waits with a true reason.
+//! - The shop answers with the deployed version, on its schema. After a refusal or a rollback, it answers
+//!   with the previous version.
+//! - No harmless command was refused, and a refused command has changed nothing.
+//! - `skep problems` has all that does not work.
+//!
+//! The test uses only commands that the release 0.2.0 has too, and fails with it.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
 //! | `SKEP_OPERATOR_BINARY` | the binary of the daemons and commands | this build |
 //! | `SKEP_OPERATOR_SEED` | the seed of the first swarm | 5 |
+//! | `SKEP_OPERATOR_PLAY` | the only actions of the short form, in order, as in `release,restore` | all |
 //! | `SKEP_OPERATOR_ACTIONS` | the number of actions of the long form, in all swarms | 1000 |
 //! | `SKEP_OPERATOR_SWARMS` | the number of swarms that the long form runs at once | 4 |
 //!
 //! A seed fixes the choices of the operator. The scheduler still makes its own, so two runs can differ.
 //!
-//! Read next: [`actions`] for the work, [`checks`] for the rules, [`site`] for the machines, and
-//! [`servers`] for the databases.
+//! Read next: [`actions`] for the work and how to add to it, [`checks`] for the rules, [`site`] for the
+//! machines, [`servers`] for the databases, and [`shop`] for the web site.
 
 mod actions;
 mod checks;
+mod commands;
+mod dice;
+mod knowledge;
+mod project;
+mod reports;
 mod servers;
+mod shop;
 mod site;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{env, thread};
 
-use self::actions::{Action, Operator};
+use self::actions::{Action, REPAIRS};
+use self::knowledge::Operator;
 use self::servers::Engine;
 use self::site::Site;
 use crate::support::can_run;
 
-/// With this seed, the release 1bdd662d loses rows in the short form.
 const SEED: u64 = 5;
 
 /// The short form fails if some kind of action has never met data in this many rounds.
@@ -58,14 +70,36 @@ fn play(engine: Engine, seed: u64, work: impl FnOnce(&mut Operator)) {
     thread::scope(|scope| {
         scope.spawn(|| servers::watch_for_second_writer(&cgroups, &second_writer, &is_done));
         let _stop = StopWatching(&is_done);
-        operator.deploy_databases();
+        operator.begin();
         work(&mut operator);
-        for action in Action::REPAIRS {
-            while let Some(is_accepted) = operator.act(action) {
-                assert!(is_accepted, "seed {seed}: {action:?} is refused");
+        repair(&mut operator);
+    });
+}
+
+fn repair(operator: &mut Operator) {
+    for action in REPAIRS {
+        while operator.act(*action).is_some() {}
+    }
+}
+
+/// Plays rounds until each action has met data.
+fn play_each_action(operator: &mut Operator) {
+    let mut missing: BTreeSet<_> = Action::all().map(|action| action.name).collect();
+    for _ in 0..ROUNDS_MAX {
+        // A restore can undo an obstacle before its repair has had a turn.
+        let causes = missing.iter().filter_map(|name| Action::named(name).cause);
+        let repairs = REPAIRS.iter().map(|action| action.name);
+        let round: BTreeSet<_> = missing.iter().copied().chain(causes).chain(repairs).collect();
+        for name in operator.dice.shuffled(round) {
+            if operator.act(Action::named(name)) == Some(true) {
+                missing.remove(name);
             }
         }
-    });
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("these actions have never met data: {missing:?}");
 }
 
 #[test]
@@ -73,22 +107,13 @@ fn everyday_work_loses_no_rows() {
     if !can_run() {
         return;
     }
-    play(Engine::File, setting("SEED", SEED), |operator| {
-        let mut missing = BTreeSet::from(Action::ALL);
-        for _ in 0..ROUNDS_MAX {
-            // A restore can undo an obstacle before its repair has had a turn.
-            let causes = missing.iter().filter_map(|action| action.cause());
-            let round: BTreeSet<_> = missing.iter().copied().chain(causes).chain(Action::REPAIRS).collect();
-            for action in operator.dice.shuffled(round) {
-                if operator.act(action) == Some(true) {
-                    missing.remove(&action);
-                }
-            }
-            if missing.is_empty() {
-                return;
+    play(Engine::File, setting("SEED", SEED), |operator| match env::var("SKEP_OPERATOR_PLAY") {
+        Ok(names) => {
+            for name in names.split(',') {
+                assert!(operator.act(Action::named(name)).is_some(), "{name} has nothing to do");
             }
         }
-        panic!("these actions have never met data: {missing:?}");
+        Err(_) => play_each_action(operator),
     });
 }
 
@@ -103,7 +128,7 @@ fn postgres_loses_no_rows_in_a_thousand_actions() {
         let mut left = setting("ACTIONS", 1_000).div_ceil(swarms);
         while left > 0 {
             // More repairs than faults keep most databases running.
-            for action in operator.dice.shuffled(Action::ALL.into_iter().chain(Action::REPAIRS)) {
+            for action in operator.dice.shuffled(Action::all().chain(REPAIRS.repeat(2))) {
                 if left > 0 && operator.act(action).is_some() {
                     left -= 1;
                 }

@@ -12,15 +12,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, setns};
-
+use super::site::connect_from;
 use crate::support::{Machine, SOON};
 
 /// Pause between two searches for a second writer.
 const WATCH_PAUSE: Duration = Duration::from_millis(50);
 
-/// Tells the test which server a container runs.
-const INTRODUCTION: &str = r#"echo "$DATABASE $REVISION $SKEP_TASK" >/operator-task"#;
+/// Tells the test which server a container runs. Like a real database, a server also starts without a mount.
+const INTRODUCTION: &str = r#"[ -d /data ] || busybox mkdir /data
+echo "$DATABASE $REVISION $SKEP_TASK" >/operator-task"#;
 
 /// Needs a moment to stop, as a real database does. So the test sees a successor that starts too early.
 const FILE_SERVER: &str = ": >>/data/rows; trap 'sleep 0.3; exit 0' TERM; sleep 1000000 & wait";
@@ -84,7 +84,7 @@ pub(super) struct Server {
     pub(super) node: usize,
     pub(super) database: String,
     /// The number of the deploy that has defined it.
-    pub(super) revision: String,
+    pub(super) revision: u64,
     /// Its name, as `SERVICE.SLOT.ID`.
     pub(super) task: String,
     /// Device and inode of its data.
@@ -100,13 +100,17 @@ impl Server {
             return None;
         };
         let data = fs::metadata(format!("/proc/{pid}/root/data")).ok()?;
-        let (database, revision, task) = (database.to_owned(), revision.to_owned(), task.to_owned());
+        let (database, revision, task) = (database.to_owned(), revision.parse().ok()?, task.to_owned());
         Some(Self { node, database, revision, task, directory: (data.dev(), data.ino()), pid })
     }
 
     /// Returns whether it is the first replica, which has the rows. A second one has a copy of its own.
     pub(super) fn is_first(&self) -> bool {
         self.task.split('.').nth(1) == Some("1")
+    }
+
+    pub(super) fn belongs_to(&self, service: &str) -> bool {
+        self.task.split('.').next() == Some(service)
     }
 
     fn path(&self, name: &str) -> String {
@@ -116,14 +120,8 @@ impl Server {
     /// Runs a statement, and returns the only column of its result.
     /// *Source:* the manual of PostgreSQL, "Frontend/Backend Protocol".
     fn sql(&self, statement: &str) -> io::Result<Vec<String>> {
-        let network = File::open(format!("/proc/{}/ns/net", self.pid))?;
-        let connect = || {
-            setns(&network, CloneFlags::CLONE_NEWNET)?;
-            TcpStream::connect("127.0.0.1:5432")
-        };
-        let stream = thread::scope(|scope| scope.spawn(connect).join().unwrap())?;
-        stream.set_read_timeout(Some(SOON))?;
-        let mut stream = BufReader::new(stream);
+        let network = format!("/proc/{}/ns/net", self.pid);
+        let mut stream = BufReader::new(connect_from(Path::new(&network), "127.0.0.1:5432", SOON)?);
         exchange(&mut stream, b"", b"\0\x03\0\0user\0postgres\0\0")?;
         exchange(&mut stream, b"Q", format!("{statement}\0").as_bytes())
     }

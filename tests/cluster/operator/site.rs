@@ -4,11 +4,17 @@
 //! separate disk has the folder `disk` in there, and the volumes. Without the disk, both are bare
 //! directories.
 
+use std::fs::File;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::{env, fs, thread};
+use std::time::Duration;
+use std::{env, fs, io, thread};
+
+use nix::sched::{CloneFlags, setns};
 
 use super::servers::Engine;
+use crate::docker_swarm::docker_program;
 use crate::support::disk::Disk;
 use crate::support::{CommandResult, ELECTION, Machine, SKEP, SOON, TestNetwork, wait_for, write_script};
 
@@ -18,6 +24,13 @@ pub(super) const MANAGER: usize = 0;
 pub(super) const MACHINES: usize = 4;
 
 const DISK_MEGABYTES: u32 = 2_048;
+
+/// A program that sends commands to a daemon.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Client {
+    Skep,
+    Docker,
+}
 
 /// A machine, with the facts against which the test checks Skep's reasons.
 pub(super) struct Host {
@@ -29,9 +42,14 @@ pub(super) struct Host {
 }
 
 impl Host {
+    /// Returns whether it is a running member of the swarm.
+    pub(super) fn is_connected(&self) -> bool {
+        self.machine.runs() && self.id.is_some()
+    }
+
     /// Returns whether it is a running member of the swarm that accepts tasks.
     pub(super) fn is_available(&self) -> bool {
-        self.machine.runs() && self.id.is_some() && !self.is_drained
+        self.is_connected() && !self.is_drained
     }
 }
 
@@ -41,7 +59,8 @@ pub(super) struct Site {
     pub(super) engine: Engine,
     binary: PathBuf,
     srv: tempfile::TempDir,
-    _network: TestNetwork,
+    share: tempfile::TempDir,
+    network: TestNetwork,
 }
 
 impl Site {
@@ -49,7 +68,8 @@ impl Site {
     pub(super) fn new(engine: Engine) -> Self {
         let binary = env::var_os("SKEP_OPERATOR_BINARY").map_or(SKEP.into(), |path| fs::canonicalize(path).unwrap());
         let (network, srv) = (TestNetwork::new(), tempfile::tempdir().unwrap());
-        let host = |_| {
+        let image = srv.path().join("image.tar").display().to_string();
+        let host = |node| {
             let machine = network.machine_with(|machine| {
                 machine.disk = Some(Disk::small(&machine.scratch("disk"), DISK_MEGABYTES));
                 for folder in ["disk/files", "disk/volumes", "srv/disk", "data/volumes"] {
@@ -57,11 +77,17 @@ impl Site {
                 }
                 install(machine, &binary, srv.path(), true);
             });
-            engine.import(&machine);
+            // Two imports of one archive would be two images.
+            if node == MANAGER {
+                engine.import(&machine);
+                machine.skep(&["image", "save", "-o", &image, "database"]).ok();
+            } else {
+                machine.skep(&["image", "load", "-i", &image]).ok();
+            }
             Host { machine, id: None, is_drained: false, has_disk: true }
         };
         let hosts = (0..MACHINES).map(host).collect();
-        let mut site = Self { hosts, engine, binary, srv, _network: network };
+        let mut site = Self { hosts, engine, binary, srv, share: tempfile::tempdir().unwrap(), network };
         site.ask(&format!("swarm init --advertise-addr {}", site.hosts[MANAGER].machine.address));
         site.record_id(MANAGER);
         (1..MACHINES).for_each(|node| site.join(node));
@@ -71,6 +97,20 @@ impl Site {
     /// Returns a path that has other files on each machine.
     pub(super) fn srv(&self) -> &Path {
         self.srv.path()
+    }
+
+    /// Returns a folder that all machines share.
+    pub(super) fn share(&self) -> &Path {
+        self.share.path()
+    }
+
+    pub(super) fn has_available_node(&self) -> bool {
+        self.hosts.iter().any(Host::is_available)
+    }
+
+    /// Connects to a machine from outside the swarm.
+    pub(super) fn connect(&self, node: usize, port: u16, timeout: Duration) -> io::Result<TcpStream> {
+        connect_from(&self.network.namespace(), &format!("{}:{port}", self.hosts[node].machine.address), timeout)
     }
 
     pub(super) fn hostname(&self, node: usize) -> &str {
@@ -86,10 +126,19 @@ impl Site {
 
     /// Runs `skep` on a machine. The words of the command are separated by spaces.
     pub(super) fn run(&self, node: usize, line: &str) -> CommandResult {
+        self.run_with(Client::Skep, node, line)
+    }
+
+    pub(super) fn run_with(&self, client: Client, node: usize, line: &str) -> CommandResult {
         let machine = &self.hosts[node].machine;
+        let (program, socket) = match client {
+            Client::Skep => (self.binary.clone(), "skep.sock"),
+            Client::Docker => (docker_program(), "docker.sock"),
+        };
         let mut command = Command::new("nsenter");
-        command.args(["--net", "--mount", "--target", &machine.pid().to_string(), "timeout", "5m"]).arg(&self.binary);
-        command.arg("-H").arg(format!("unix://{}/skep.sock", machine.run_dir().display()));
+        command.args(["--net", "--mount", "--target", &machine.pid().to_string(), "timeout", "5m"]).arg(program);
+        command.arg("-H").arg(format!("unix://{}/{socket}", machine.run_dir().display()));
+        command.env("DOCKER_CONFIG", machine.scratch("docker"));
         CommandResult::of(command.args(line.split_whitespace()).stdin(Stdio::null()).output().unwrap())
     }
 
@@ -149,7 +198,7 @@ impl Drop for Site {
         let mut state = String::new();
         if self.hosts[MANAGER].machine.runs() {
             let tasks = format!("service ps --no-trunc {}", self.run(MANAGER, "service ls -q").out);
-            for line in ["node ls", "service ls", "volume ls --cluster", &tasks] {
+            for line in ["node ls", "service ls", "volume ls --cluster", "problems", &tasks] {
                 state += &self.run(MANAGER, line).out;
             }
         }
@@ -159,6 +208,18 @@ impl Drop for Site {
         }
         eprintln!("{state}The logs of the daemons are in {}.", logs.display());
     }
+}
+
+/// Opens a connection from a network namespace. The timeout also applies to each read.
+pub(super) fn connect_from(namespace: &Path, address: &str, timeout: Duration) -> io::Result<TcpStream> {
+    let namespace = File::open(namespace)?;
+    let connect = || {
+        setns(&namespace, CloneFlags::CLONE_NEWNET)?;
+        TcpStream::connect_timeout(&address.parse().unwrap(), timeout)
+    };
+    let stream = thread::scope(|scope| scope.spawn(connect).join().unwrap())?;
+    stream.set_read_timeout(Some(timeout))?;
+    Ok(stream)
 }
 
 /// Makes the next daemon of a machine start in a new mount namespace, with or without the disk.

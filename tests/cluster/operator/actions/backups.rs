@@ -1,0 +1,111 @@
+//! Snapshots of volumes, backups of the manager's state, and their restores.
+
+use std::fs;
+
+use super::Outcome;
+use crate::operator::knowledge::{BackupNotes, Database, Operator, Storage};
+use crate::operator::site::Client::Skep;
+use crate::operator::site::MANAGER;
+use crate::support::{SOON, wait_for};
+
+const TARGET: &str = "vault";
+
+impl Operator {
+    pub(super) fn add_backup_target(&self) {
+        self.command(MANAGER, &format!("backup-target add {TARGET} {}", self.site.share().display()));
+    }
+
+    pub(super) fn take_snapshot(&mut self) -> Outcome {
+        let index = self.database(|database| database.storage == Storage::Volume && database.runs)?;
+        self.snapshot_of(index);
+        Some(true)
+    }
+
+    pub(super) fn snapshot_of(&mut self, index: usize) {
+        let Database { source, home, rows, .. } = &self.databases[index];
+        let line = format!("volume snapshot create -q --from {} {source}", self.site.hostname(home.unwrap()));
+        // The managers learn of the first files with the next report of the node.
+        let result = wait_for("a snapshot", SOON, || Some(self.run(Skep, &line)).filter(|result| result.code == 0));
+        self.databases[index].snapshot = Some((result.out.trim().to_owned(), rows.clone()));
+    }
+
+    pub(super) fn restore_snapshot(&mut self) -> Outcome {
+        let project = self.any_project(|_, it, service| it.snapshot.is_some() && it.runs && service.replicas == 1)?;
+        self.return_to_snapshot(project.database, self.databases[project.database].home?, "");
+        Some(true)
+    }
+
+    /// Switches the machine of a database off, unless it is lost already. Its copy must stay unused when it returns.
+    pub(super) fn restore_snapshot_of_lost_node(&mut self) -> Outcome {
+        let project = self.any_project(|_, database, service| {
+            database.snapshot.is_some() && !database.is_home_forgotten && service.replicas == 1
+        })?;
+        let home = self.databases[project.database].home?;
+        let lost = self.site.hostname(home).to_owned();
+        let target = self.node(|host| host.machine.hostname != lost && host.has_disk && host.is_available())?;
+        // The swarm does not survive the loss of its only manager.
+        if home != MANAGER && self.site.hosts[home].machine.runs() {
+            self.cut_power(home);
+            self.check();
+        }
+        self.return_to_snapshot(project.database, target, &format!("--to {}", self.site.hostname(target)));
+        Some(true)
+    }
+
+    fn return_to_snapshot(&mut self, index: usize, node: usize, flags: &str) {
+        let (id, rows) = self.databases[index].snapshot.clone().unwrap();
+        self.harmless(Skep, &format!("volume snapshot restore {flags} {} {id}", self.databases[index].source));
+        self.databases[index].keep_only(rows);
+        self.databases[index].home = Some(node);
+        self.check();
+        // Older backups lead to the replaced copy.
+        self.back_up();
+    }
+
+    /// Returns the arguments with which `backup` and `restore` find the backup.
+    fn backup_files(&self) -> String {
+        let [key, file] = ["backup-key", "backup"].map(|name| self.site.hosts[MANAGER].machine.scratch(name));
+        fs::write(&key, "the key of the operator").unwrap();
+        format!("--key-file {} {}", key.display(), file.display())
+    }
+
+    pub(super) fn back_up(&mut self) -> Outcome {
+        self.command(MANAGER, &format!("backup --force {}", self.backup_files()));
+        let nodes = self.site.hosts.iter().map(|host| (host.id.clone(), host.is_drained)).collect();
+        let homes = self.databases.iter().map(|database| database.home.filter(|_| !database.is_home_forgotten));
+        self.backup = BackupNotes { nodes, homes: homes.collect(), version: self.version };
+        Some(true)
+    }
+
+    /// Replaces the state of the manager with the last backup. Then removes the nodes of the backup that
+    /// no machine is any more. Machines that have joined since the backup are outside the swarm.
+    pub(super) fn restore(&mut self) -> Outcome {
+        let BackupNotes { nodes, homes, version } = self.backup.clone();
+        self.command(MANAGER, "swarm leave --force");
+        let address = &self.site.hosts[MANAGER].machine.address;
+        self.command(MANAGER, &format!("restore --advertise-addr {address} {}", self.backup_files()));
+        self.site.record_id(MANAGER);
+        for (node, (id, is_drained)) in nodes.into_iter().enumerate() {
+            if let Some(id) = id.as_ref().filter(|id| Some(*id) != self.site.hosts[node].id.as_ref()) {
+                let remove = format!("node rm --force {id}");
+                wait_for(&remove, SOON, || self.site.run(MANAGER, &remove).ok_unless(&["wait until it is down"]));
+            }
+            let host = &mut self.site.hosts[node];
+            if node != MANAGER {
+                host.id = host.id.take().filter(|own| Some(own) == id.as_ref());
+                host.is_drained = is_drained;
+            }
+            match (host.machine.runs(), host.id.is_some()) {
+                (true, true) => self.site.wait_until_ready(node),
+                (true, false) => self.site.leave(node),
+                (false, _) => {}
+            }
+        }
+        self.command(MANAGER, &format!("backup-target resume {TARGET}"));
+        for (database, home) in self.databases.iter_mut().zip(homes) {
+            database.is_home_forgotten = database.home != home;
+        }
+        self.version = version;
+        Some(true)
+    }
+}

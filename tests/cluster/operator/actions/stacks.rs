@@ -1,0 +1,158 @@
+//! Everyday changes of the stacks with databases.
+
+use std::collections::BTreeSet;
+
+use super::Outcome;
+use crate::operator::knowledge::{Database, Operator, SHOP, Storage};
+use crate::operator::project::{FOLDERS, Project};
+use crate::operator::reports::services;
+use crate::operator::site::Client::{Docker, Skep};
+use crate::operator::site::{Host, MANAGER};
+use crate::support::{SOON, wait_for};
+
+impl Operator {
+    pub(super) fn deploy_again(&mut self) -> Outcome {
+        let project = self.project(|_, _| true)?;
+        self.harmless(Skep, &self.deploy(&project, "-d"));
+        Some(true)
+    }
+
+    pub(super) fn deploy_with_docker(&mut self) -> Outcome {
+        let project = self.project(|_, _| true)?;
+        self.harmless(Docker, &self.deploy(&project, "-d"));
+        Some(true)
+    }
+
+    /// A relative path belongs to the stack, so it must keep its place.
+    pub(super) fn deploy_from_another_folder(&mut self) -> Outcome {
+        let project = self.project(|database, _| database.storage == Storage::ProjectPath)?;
+        let folder = self.dice.pick(FOLDERS[1..].iter().copied())?;
+        self.harmless(Skep, &self.deploy(&Project { folder, ..project }, "-d"));
+        Some(true)
+    }
+
+    pub(super) fn update_service(&mut self) -> Outcome {
+        let (project, client) = (self.any_project(|_, _, _| true)?, self.client());
+        self.harmless(
+            client,
+            &format!("service update -d --env-add REVISION={} {}", project.revision, project.service()),
+        );
+        Some(true)
+    }
+
+    /// Returns whether a new service could start on the data of a project at once.
+    fn is_within_reach(&self, project: &Project) -> bool {
+        let database = &self.databases[project.database];
+        !database.is_blocked(&self.site) && !database.is_home_forgotten && project.replicas <= 1
+    }
+
+    /// Forgets `--prune` at first.
+    pub(super) fn rename_service(&mut self) -> Outcome {
+        let old = self.project(|_, _| true)?;
+        let new = Project { key: format!("db{}", old.revision), ..old };
+        if self.attempt(Skep, &self.deploy(&new, "-d")).code == 0 {
+            self.check();
+        }
+        Some(self.harmless_if(self.is_within_reach(&new), Skep, &self.deploy(&new, "-d --prune")))
+    }
+
+    pub(super) fn recreate_stack(&mut self) -> Outcome {
+        let project = self.project(|_, _| true)?;
+        self.replace_stack(&project, &project)
+    }
+
+    /// The files name the old volume. Without that, the new stack would be an unrelated one.
+    pub(super) fn rename_stack(&mut self) -> Outcome {
+        let old = self.project(|_, _| true)?;
+        let stack = format!("{}{}", self.databases[old.database].name, old.revision);
+        self.replace_stack(&old, &Project { stack, ..old.clone() })
+    }
+
+    pub(super) fn remove_stack(&mut self, stack: &str, database: &str) {
+        let client = self.client();
+        self.harmless(client, &format!("stack rm -d {stack}"));
+        // The servers must have ended before the next command, or else it seems to have stopped them.
+        wait_for("the stack to end", SOON, || {
+            let is_listed = services(&self.site).iter().any(|service| service.stack_and_key().0 == stack);
+            (!is_listed && self.servers(database).is_empty()).then_some(())
+        });
+    }
+
+    /// Removes a stack, and deploys another one on its data. After a refusal, the operator returns to the old one.
+    fn replace_stack(&mut self, old: &Project, new: &Project) -> Outcome {
+        let Database { name, home, .. } = self.databases[old.database];
+        let home = home?;
+        self.remove_stack(&old.stack, name);
+        if self.site.hosts[home].machine.runs() && self.dice.coin() {
+            self.prune_on(home);
+        }
+        if self.harmless_if(self.is_within_reach(old), Skep, &self.deploy(new, "-d")) {
+            return Some(true);
+        }
+        // A deploy may insist on seeing the data. The copy of a second replica can be gone for good.
+        let line = self.deploy(&Project { replicas: old.replicas.min(1), ..old.clone() }, "-d");
+        let Host { id, has_disk, .. } = &self.site.hosts[home];
+        if !self.harmless_if(id.is_some() && *has_disk, Skep, &line) {
+            self.boot(home, true);
+            if self.site.hosts[home].id.is_none() {
+                self.site.join(home);
+            }
+            wait_for("the stack to return", SOON, || (self.attempt(Skep, &line).code == 0).then_some(()));
+        }
+        Some(false)
+    }
+
+    pub(super) fn scale_to_zero(&mut self) -> Outcome {
+        self.scale(0)
+    }
+
+    pub(super) fn scale_back(&mut self) -> Outcome {
+        self.scale(1)
+    }
+
+    fn scale(&mut self, replicas: u64) -> Outcome {
+        let (project, client) = (self.any_project(|_, _, service| service.replicas != replicas)?, self.client());
+        self.harmless(client, &format!("service scale -d {}={replicas}", project.service()));
+        Some(true)
+    }
+
+    /// Two replicas on one node would share a directory. If Skep refuses this, the operator follows its advice.
+    pub(super) fn scale_to_two(&mut self) -> Outcome {
+        let (service, client) = (self.project(|_, service| service.replicas != 2)?.service(), self.client());
+        if self.attempt(client, &format!("service scale -d {service}=2")).code != 0 {
+            self.command(MANAGER, &format!("service update -d --replicas-max-per-node 1 --replicas 2 {service}"));
+        }
+        Some(true)
+    }
+
+    /// Chooses a database that runs as one replica, on a volume.
+    pub(super) fn upgradable(&mut self) -> Option<Project> {
+        self.project(|database, service| database.storage == Storage::Volume && database.runs && service.replicas == 1)
+    }
+
+    pub(super) fn upgrade_to_new_volume(&mut self) -> Outcome {
+        let project = self.upgradable()?;
+        self.start_on_new_volume(project);
+        Some(true)
+    }
+
+    /// Gives a database an empty volume on purpose, as for a new major version.
+    pub(super) fn start_on_new_volume(&mut self, old: Project) {
+        self.mount_missing_disks(None);
+        let (index, revision) = (old.database, self.number());
+        let new = Project { volume: format!("{}-v{revision}", self.databases[index].name), revision, ..old };
+        self.must_be_refused(&self.deploy(&new, "-d"));
+        self.harmless(Skep, &self.deploy(&new, "--allow-new-data"));
+        let database = &mut self.databases[index];
+        database.keep_only(BTreeSet::new());
+        database.abandoned = Some(std::mem::replace(&mut database.source, new.volume));
+        database.home = None;
+        if index == SHOP {
+            self.check_shop_at_once();
+        }
+        self.check();
+        // Older backups lead to the abandoned volume.
+        self.snapshot_of(index);
+        self.back_up();
+    }
+}
