@@ -416,7 +416,8 @@ fn path_that_vanishes_before_its_first_report_has_a_way_out() {
 
 #[test]
 fn new_replicas_share_the_only_copy_unless_their_settings_part_them() {
-    let edits: [(fn(&mut ServiceSpec), bool); 4] = [
+    type Edit = fn(&mut ServiceSpec);
+    let edits: [(Edit, bool); 4] = [
         (|_| (), true),
         (|spec| *spec = spread(spec.clone()), false),
         (|spec| spec.task.placement.max_replicas_per_node = Some(1), false),
