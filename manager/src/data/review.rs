@@ -233,7 +233,10 @@ impl<'a> DataReviewer<'a> {
         let (old, (what, source)) = losses.max_by_key(|(old, _)| story.view.is_twin(&old.target, old))?;
         let place = whereabouts(self.state, old);
         let message = format!("{what}, while the data is in {place}, which service {} leaves", old.service);
-        Some(DataLoss::new(message, Some(story.cure(old, &source))))
+        // Docker sends one service at a time, so the former one may still follow. Its users cannot rely on the
+        // volume of an image, and have no flag against a refusal.
+        let is_refused = self.change.origin != SpecOrigin::PartOfFiles || !source.is_empty();
+        Some(DataLoss::new(message, is_refused.then(|| story.cure(old, &source))))
     }
 
     /// Describes the data that a new service gets in place of dropped data, and returns its source. Unless

@@ -82,13 +82,13 @@ fn deploy_is_refused_if_no_node_would_pass_the_volume_of_the_image_on() {
 }
 
 #[test]
-fn docker_cannot_deploy_a_successor_without_the_volume_of_the_image() {
+fn docker_gets_a_notice_for_a_successor_without_the_volume_of_the_image() {
     let (mut swarm, service, _) = Swarm::with(unmounted(replicas(1)));
     swarm.remove(service);
     let renamed = ServiceSpec { name: ServiceName::new("a_pg").unwrap(), ..unmounted(replicas(1)) };
     let deployed = pb::DeployedServices::default();
-    let error = admit(&swarm.world.state, (ServiceId::new(0), &renamed), Some(&deployed)).unwrap_err().to_string();
-    assert!(error.contains("which service a_db leaves"), "{error}");
+    let (_, warnings) = admit(&swarm.world.state, (ServiceId::new(0), &renamed), Some(&deployed)).unwrap();
+    assert!(warnings.concat().contains("which service a_db leaves"), "{warnings:?}");
 }
 
 #[test]
