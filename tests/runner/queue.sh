@@ -1,7 +1,7 @@
 # Builds test programs, and runs them from one queue. The scripts of `tests/run` use it in the root of
 # the repository.
 #
-# A job is a line `PROGRAM [TEST]`, and runs as one process. Each test of `cluster` is a job of its
+# A job is a line `PROGRAM [ARGUMENT...]`, and runs as one process. Each test of `cluster` is a job of its
 # own, because these tests take most of the time. Every other program is one job.
 
 TARGET=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -53,14 +53,7 @@ tests_of() {
 
 # Prints the jobs for a program's tests. Usage: jobs_of PROGRAM [NAME]
 jobs_of() {
-  if [ "$1" = cluster ]; then tests_of "$@" | sed 's/^/cluster /'; else echo "$1${2:+ $2}"; fi
-}
-
-# Reads jobs, and prints the number of their tests.
-count_tests() {
-  while read -r program name; do
-    if [ "$program" = cluster ]; then echo "$name"; else tests_of "$program" "$name"; fi
-  done | wc -l
+  if [ "$1" = cluster ]; then tests_of "$@" | sed 's/^/cluster /'; else echo "$1${2:+ ${2// /_}}"; fi
 }
 
 # Reads the output of test programs, and prints the numbers of passed, failed and skipped tests. A
@@ -73,7 +66,7 @@ count_results() {
     END { if (skipped > passed) skipped = passed; print passed - skipped, failed + 0, skipped + 0 }'
 }
 
-# Runs one job, records its result, and prints a line about it. Usage: run_job PROGRAM [TEST]
+# Runs one job, records its result, and prints a line about it. Usage: run_job PROGRAM [ARGUMENT...]
 run_job() {
   local log=$LOGS/${1//\//-}${2:+-${2//\//-}}.log begun=$SECONDS status=0 exact= passed failed skipped
   case $1 in
@@ -114,7 +107,7 @@ run_jobs() {
   export BUILT LOGS PROGRAMS RESULTS SCRATCH RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 1))}
   export -f start_program count_results run_job
   echo "tests/run: the programs were ready after $SECONDS s"
-  sort_jobs | tr '\n' '\0' | xargs -0 -r -n 1 -P "$WORKERS" bash -c 'read -r program name <<<"$0"; run_job "$program" ${name:+"$name"}'
+  sort_jobs | tr '\n' '\0' | xargs -0 -r -n 1 -P "$WORKERS" bash -c 'set -f; run_job $0'
 }
 
 # Runs `cargo test` with the arguments of the user, and records its results.
