@@ -7,7 +7,7 @@
 //! - No harmless command was refused, and a refused command has changed nothing.
 //! - `skep problems` has all that does not work.
 //!
-//! The test uses only commands that the release 0.2.0 has too, and fails with it.
+//! The test fails with the release 0.2.0.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|

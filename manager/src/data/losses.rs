@@ -191,10 +191,17 @@ impl<'a> DataStory<'a> {
             && has_files
             && earlier_specs.any(|it| it.spec.task.data_mounts().any(|it| it.source == source));
         if is_stale_copy || state.claims().on_source(&source).any(is_earlier) {
-            let message = format!("the older data of {text} at {at}, while the newer data is in {place}");
+            // After a rollback, each of the two copies has writes that the other one lacks.
+            let is_return = !is_stale_copy && state.claims().on_source(&source).any(|it| it.since > old.since);
+            let message = match is_return {
+                true => {
+                    format!("the data that it has left in {text} at {at}, without its writes since then in {place}")
+                }
+                false => format!("the older data of {text} at {at}, while the newer data is in {place}"),
+            };
             let cure = match is_anonymous {
                 true => format!("remove {text} to get a new copy"),
-                false => "mount the newer data again".to_owned(),
+                false => format!("mount {} again", source_text(&old.source)),
             };
             return Some(DataLoss::new(message, again(&cure)));
         }

@@ -235,8 +235,15 @@ impl<'a> DataReviewer<'a> {
         let message = format!("{what}, while the data is in {place}, which service {} leaves", old.service);
         // Docker sends one service at a time, so the former one may still follow. Its users cannot rely on the
         // volume of an image, and have no flag against a refusal.
-        let is_refused = self.change.origin != SpecOrigin::PartOfFiles || !source.is_empty();
-        Some(DataLoss::new(message, is_refused.then(|| story.cure(old, &source))))
+        let cure = story.cure(old, &source);
+        let cure = match self.change.origin {
+            SpecOrigin::PartOfFiles if source.is_empty() => None,
+            SpecOrigin::PartOfFiles => {
+                Some(format!("deploy with `skep stack deploy` if the files still have that service, or {cure}"))
+            }
+            _ => Some(cure),
+        };
+        Some(DataLoss::new(message, cure))
     }
 
     /// Describes the data that a new service gets in place of dropped data, and returns its source. Unless
@@ -247,6 +254,7 @@ impl<'a> DataReviewer<'a> {
         for (mount, target) in view.written_targets() {
             let source = view.source_in(&mount, FIRST);
             let is_in_place = view.is_twin(target, old) || (is_certain && is_same_path(target, &old.target));
+            let is_created = state.data_holders(&source).next().is_some();
             let mut filled = state.claims().on_source(&source).filter(|it| it.is_filled()).peekable();
             let kind = match filled.peek() {
                 _ if state.data_users(&source).any(|it| !it.removing) => continue,
@@ -254,6 +262,8 @@ impl<'a> DataReviewer<'a> {
                 Some(_) => filled.all(|it| dropped.has_outlived(it)).then_some("the older data of"),
                 None if state.data_holders(&source).any(|(node, _)| view.has_files(node, &source)) => continue,
                 None if is_path(&source) => is_in_place.then_some("a new, perhaps empty"),
+                // An earlier task of the stack has created this volume, so it has stood beside the dropped one.
+                None if !is_certain && is_created && !mount.is_external(story.spec) => continue,
                 None => (is_in_place || is_certain).then_some("a new, empty"),
             };
             if let Some(kind) = kind {
@@ -308,13 +318,15 @@ impl<'a> DataReviewer<'a> {
         let is_server = view.is_same_server(other.target, &other.claim);
         // A job is no server, but it may be a copy of one.
         let is_second = if spec.mode.is_job() { view.is_twin(other.target, &other.claim) } else { is_server };
+        let is_foreign = stack_of(&spec.labels) != stack_of(&other.service.spec.labels);
         let is_undeclared = match change.origin {
             SpecOrigin::Files | SpecOrigin::PartOfFiles => (is_second || is_same_stack) && !change.allows_second_writer,
             SpecOrigin::Command => is_second && is_database(spec, other.target) && !spec.mode.is_job(),
-            SpecOrigin::Rollback | SpecOrigin::AutomaticRollback => is_server && !view.are_partners(other.service),
+            SpecOrigin::Rollback | SpecOrigin::AutomaticRollback => {
+                (is_server || (is_foreign && view.is_succeeded_by(other))) && !view.are_partners(other.service)
+            }
         };
         if !is_undeclared {
-            let is_foreign = stack_of(&spec.labels) != stack_of(&other.service.spec.labels);
             if is_server && is_foreign && state.feature_level() >= feature::LEADER_CLAIMS {
                 self.declare(view.hold_for(other));
             }

@@ -73,6 +73,15 @@ impl<'a> DataView<'a> {
         self.is_twin(target, other) || (is_same_path(&other.target, target) && is_database(self.spec, target))
     }
 
+    /// Returns whether another writer has taken this service's place. A removed service keeps its claim while
+    /// the writers beside it go on, but loses it to one that begins later.
+    pub(super) fn is_succeeded_by(&self, other: &OtherWriter<'_>) -> bool {
+        let name = self.spec.name.folded();
+        let has_kept_claim =
+            self.state.claims().on_source(&other.claim.source).any(|it| it.service == name && it.left > 0);
+        other.claim.is_filled() && is_same_path(&other.claim.target, other.target) && !has_kept_claim
+    }
+
     /// Returns whether a claim records that this service may write beside another one.
     pub(super) fn are_partners(&self, other: &Service) -> bool {
         let names = |of: &str, name: &String| self.state.claims().of_service(of).any(|it| it.partners.contains(name));

@@ -99,6 +99,29 @@ fn rollback_says_which_volume_is_newer() {
 }
 
 #[test]
+fn deploy_after_a_rollback_does_not_call_the_later_volume_older() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    swarm.roll_back("a").unwrap();
+    let problem = swarm.deploy(&[in_stack("a", "db", "pg16")], pruning()).unwrap_err();
+    assert!(problem.contains("left in volume pg16 at /d, without its writes since then in volume pg15"), "{problem}");
+}
+
+#[test]
+fn docker_may_send_a_service_whose_volume_has_stayed_empty_before_its_twin() {
+    let (mut swarm, (home, _)) = Swarm::with_stack(&[in_stack("a", "db", "a_data")]);
+    swarm.remove_stack("a");
+    let spare = in_stack("a", "spare", "a_spare");
+    let sent = |swarm: &Swarm| {
+        admit(&swarm.world.state, (ServiceId::new(99), &spare), Some(&pb::DeployedServices::default())).map(|it| it.1)
+    };
+    assert!(sent(&swarm).is_err(), "a new volume may be a renamed one");
+    swarm.put(home, "a_spare", DataContent::Empty);
+    swarm.settle();
+    assert_eq!(sent(&swarm).unwrap(), Vec::<String>::new());
+}
+
+#[test]
 fn harmless_deploy_is_not_refused() {
     let db = || in_stack("a", "db", "data");
     let cache = || edited(in_stack("a", "cache", "cache"), |spec| spec.task.container.image = "redis".into());

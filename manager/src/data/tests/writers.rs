@@ -231,3 +231,21 @@ fn deploy_refuses_another_image_on_the_directory_of_a_running_database() {
     let problem = Swarm::with(first).0.deploy(&[second], pruning()).unwrap_err();
     assert!(problem.contains("beside service a_db"), "{problem}");
 }
+
+#[test]
+fn rollback_returns_another_image_only_to_a_writer_beside_which_it_has_run() {
+    for has_run_beside in [true, false] {
+        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data"), stateless("a", "web")]);
+        let mut other = in_stack("b", "db", "data");
+        other.task.container.image = "b_db".into();
+        let mut deploys = [[stateless("a", "web")], [other]];
+        if has_run_beside {
+            deploys.reverse();
+        }
+        for specs in deploys {
+            swarm.deploy(&specs, pruning()).unwrap();
+        }
+        let result = swarm.roll_back("a");
+        assert_eq!(result.is_ok(), has_run_beside, "{result:?}");
+    }
+}

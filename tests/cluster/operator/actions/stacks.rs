@@ -142,7 +142,10 @@ impl Operator {
         let (index, revision) = (old.database, self.number());
         let new = Project { volume: format!("{}-v{revision}", self.databases[index].name), revision, ..old };
         self.must_be_refused(&self.deploy(&new, "-d"));
-        self.harmless(Skep, &self.deploy(&new, "--allow-new-data"));
+        self.must_be_refused(&self.deploy(&new, "-d --allow-new-data=tools"));
+        let flag =
+            if self.dice.coin() { format!("--allow-new-data={}", new.key) } else { "--allow-new-data".to_owned() };
+        self.harmless(Skep, &self.deploy(&new, &flag));
         let database = &mut self.databases[index];
         database.keep_only(BTreeSet::new());
         database.abandoned = Some(std::mem::replace(&mut database.source, new.volume));
