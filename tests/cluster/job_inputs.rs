@@ -52,6 +52,44 @@ fn migration_runs_again_whenever_its_mounted_files_change() {
 }
 
 #[test]
+fn deploy_from_elsewhere_is_refused_if_the_migration_would_miss_its_files() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let manager = &swarm.machines[0];
+    let [first, second] = ["first", "second"].map(|name| Checkout::new(&swarm, name, "--role admin"));
+    let job = "{image: busybox, restart: 'no', command: sh -c 'cat /sql/*', volumes: ['./sql:/sql']}";
+    for user in [&first, &second] {
+        user.write(
+            "compose.yaml",
+            &format!("services:\n  migrate: {job}\n  web: {{image: busybox, {IDLE}, {AWAITS}}}"),
+        );
+        user.shell("mkdir sql; echo a >sql/1");
+    }
+    let on_node = |folder: &str| {
+        manager.skep(&[
+            "stack",
+            "deploy",
+            "-c",
+            &manager.scratch(folder).join("compose.yaml").display().to_string(),
+            "s",
+        ])
+    };
+    on_node("first").ok();
+    on_node("second").ok();
+    second.skep("stack deploy s").ok();
+    second.shell("echo b >sql/2");
+    for result in [on_node("second"), second.skep("stack deploy s")] {
+        assert_eq!(result.code, 1);
+        has(&result.err, "job s_migrate would not see your files");
+    }
+    first.shell("echo b >sql/2");
+    on_node("second").ok();
+    assert_eq!(printed(manager, "s"), "a a b");
+}
+
+#[test]
 fn migration_runs_again_whenever_its_database_gets_new_data() {
     if !can_run() {
         return;

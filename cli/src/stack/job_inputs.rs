@@ -1,16 +1,17 @@
 //! Makes an awaited job run again if the project's files change at a path that it mounts from the node.
 //!
 //! The spec names only the path. So a label of the job's container gets the fingerprint of its files.
-//! Files that travel need no label, because their mount has the fingerprint.
+//! Files that travel need no label, because their mount has the fingerprint. A relative path keeps its
+//! place on the node, so a deploy from elsewhere is refused if the job would miss the client's files.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use ring::digest::{Context, SHA256};
-use skep_compose::{LocalFiles, Stack};
+use ring::digest::{Context, SHA256, digest};
+use skep_compose::{LocalFiles, Remark, Stack};
 use skep_proto::pb::{self, MountKind};
 
 use super::archive::local_files;
@@ -36,19 +37,34 @@ pub(super) fn label_jobs(stack: &mut Stack, running: &RunningServices) {
     let is_written = |mount: &&pb::Mount| mount.kind() == MountKind::Bind && !mount.read_only;
     let written: Vec<&Path> = mounts.filter(is_written).map(|mount| Path::new(&mount.source)).collect();
     let mut labels = BTreeMap::<String, BTreeMap<String, String>>::new();
-    for (job, mount) in inputs.into_iter().filter(|_| running.is_on_node) {
+    let mut refusals = Vec::new();
+    for (job, mount) in inputs {
         if stack.project_mounts.iter().any(|it| it.service == job && it.target == mount.target) {
             continue;
         }
         let (key, source) = (format!("{LABEL_PREFIX}{}", mount.target), Path::new(&mount.source));
-        let was_data = deployed_labels(running, job).any(|(name, value)| *name == key && value == DATA);
-        let is_empty = !matches!(local_files(&mount.source), LocalFiles::Folder | LocalFiles::File);
-        let is_data = written.contains(&source) && (was_data || is_empty);
-        let value = if is_data { DATA.to_owned() } else { fingerprint(source) };
-        labels.entry(job.to_owned()).or_default().insert(key, value);
+        let deployed = deployed_labels(running, job).find(|(name, _)| **name == key).map(|(_, value)| value.as_str());
+        let project = stack.relative_source(job, &mount.target);
+        let is_own = project.is_none_or(|(own, _)| own == mount.source);
+        let is_visible = running.is_on_node && (is_own || source.exists());
+        if let Some((own, place)) = project.filter(|(own, _)| has_content(own) && !written.contains(&source)) {
+            let is_missed = match is_visible {
+                true => !is_own && !is_part_of(Path::new(own), source),
+                false => deployed.is_some_and(|it| it != DATA && it != fingerprint(Path::new(own))),
+            };
+            if is_missed {
+                refusals.push(Remark { place: place.clone(), message: refusal(job, &mount.source) });
+            }
+        }
+        if is_visible {
+            let is_data = written.contains(&source) && (deployed == Some(DATA) || !has_content(&mount.source));
+            let value = if is_data { DATA.to_owned() } else { fingerprint(source) };
+            labels.entry(job.to_owned()).or_default().insert(key, value);
+        }
     }
+    stack.remarks.missing.extend(refusals);
     for (name, container) in containers_mut(&mut stack.spec) {
-        // A deploy from another folder or machine changes no file at these paths.
+        // A deploy from another machine changes no file at these paths.
         let is_bound = |key: &str| {
             let target = key.strip_prefix(LABEL_PREFIX);
             container.mounts.iter().any(|it| it.kind() == MountKind::Bind && Some(it.target.as_str()) == target)
@@ -59,6 +75,17 @@ pub(super) fn label_jobs(stack: &mut Stack, running: &RunningServices) {
     }
 }
 
+fn has_content(path: &str) -> bool {
+    matches!(local_files(path), LocalFiles::Folder | LocalFiles::File)
+}
+
+fn refusal(job: &str, stored: &str) -> String {
+    format!(
+        "job {job} would not see your files, because it mounts {stored} on the node, which has others; to send yours, \
+         add \"read_only: true\" and \"x-skep: {{send: true}}\" in the long syntax of the mount, or else write that absolute path"
+    )
+}
+
 fn deployed_labels<'r>(
     running: &'r RunningServices,
     service: &str,
@@ -66,10 +93,26 @@ fn deployed_labels<'r>(
     running.service(service).and_then(container).into_iter().flat_map(|container| &container.labels)
 }
 
-/// Returns a hash of the names and contents at a path, without `.git`. A file that cannot be read
-/// counts with its size and time.
+/// Returns whether `whole` has each file of `part`, with the same content.
+fn is_part_of(part: &Path, whole: &Path) -> bool {
+    let whole = entries(whole);
+    entries(part).iter().all(|(name, hash)| whole.get(name) == Some(hash))
+}
+
+/// Returns a hash of the names and contents at a path.
 fn fingerprint(top: &Path) -> String {
-    let (mut hash, mut open, mut budget) = (Context::new(&SHA256), vec![top.to_owned()], READ_BYTES_MAX);
+    let mut all = Context::new(&SHA256);
+    for (name, hash) in entries(top) {
+        all.update(&[name.as_os_str().as_bytes(), &[0], &hash].concat());
+    }
+    all.finish().as_ref()[..12].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns a hash for each name at a path, without `.git`. A file that cannot be read counts with its size and time.
+fn entries(top: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut all = BTreeMap::new();
+    let mut open = vec![top.to_owned()];
+    let mut budget = READ_BYTES_MAX;
     for _ in 0..ENTRIES_MAX {
         let Some(path) = open.pop() else { break };
         // A mount follows a link only at its source.
@@ -89,12 +132,9 @@ fn fingerprint(top: &Path) -> String {
         } else {
             fs::read_link(&path).unwrap_or_default().into_os_string().into_encoded_bytes()
         };
-        for part in [path.as_os_str().as_bytes(), &content] {
-            hash.update(&(part.len() as u64).to_le_bytes());
-            hash.update(part);
-        }
+        all.insert(path.strip_prefix(top).unwrap_or(&path).to_owned(), digest(&SHA256, &content).as_ref().to_vec());
     }
-    hash.finish().as_ref()[..12].iter().map(|byte| format!("{byte:02x}")).collect()
+    all
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use skep_proto::pb::{self, MountKind};
 use super::choose::{PathChoice, choose};
 use super::{KEPT_LABEL, PathFacts, PathHome, ProjectPath, RelativeMount, SENT_LABEL, awaited_jobs, below, mounts};
 use crate::convert::{ProjectMount, Stack};
-use crate::remark::Remark;
+use crate::remark::{Place, Remark};
 
 /// Maximum number of relative paths. A stack with more is refused, because each is compared with all.
 const PATHS_MAX: usize = 2_048;
@@ -29,13 +29,21 @@ impl Stack {
     #[must_use]
     pub fn inputs_of_jobs(&self) -> Vec<(&str, &pb::Mount)> {
         let jobs = awaited_jobs(&self.spec);
-        let is_input = |mount: &&pb::Mount| {
+        let is_input = |(job, mount): &(&str, &pb::Mount)| {
             let is_inside = self.folder != "/" && below(&self.folder, &mount.source).is_some();
-            let is_relative = self.relative_mounts.iter().any(|it| it.source == mount.source);
+            let is_relative = self.relative_mounts.iter().any(|it| it.service == *job && it.target == mount.target);
             mount.kind() == MountKind::Bind && (is_inside || is_relative)
         };
         let specs = self.spec.services.iter().flat_map(|it| &it.spec).filter(|it| jobs.contains(it.name.as_str()));
-        specs.flat_map(|spec| mounts(spec).filter(is_input).map(|mount| (spec.name.as_str(), mount))).collect()
+        specs.flat_map(|spec| mounts(spec).map(|mount| (spec.name.as_str(), mount))).filter(is_input).collect()
+    }
+
+    /// Returns the client's path and the line of a relative mount, unless it has `send: false`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn relative_source(&self, service: &str, target: &str) -> Option<(&str, &Place)> {
+        let mount = self.relative_mounts.iter().find(|it| it.service == service && it.target == target)?;
+        (mount.send != Some(false)).then_some((&mount.source, &mount.place))
     }
 
     /// Replaces the client's folder in the mounts with relative paths, and updates `project_mounts`.
