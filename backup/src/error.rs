@@ -4,6 +4,7 @@
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use skep_common::terminal::escape_line;
 
@@ -42,17 +43,42 @@ pub enum RepoErrorKind {
 pub struct RepoError {
     kind: RepoErrorKind,
     message: String,
+    is_archived: bool,
+    /// The time for which a busy server wants no further request.
+    retry_after: Duration,
 }
 
 impl RepoError {
     /// Returns an error with this text.
     pub fn new(kind: RepoErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: escape_line(&message.into()) }
+        Self { kind, message: escape_line(&message.into()), is_archived: false, retry_after: Duration::ZERO }
     }
 
     /// Returns the cause.
     pub fn kind(&self) -> RepoErrorKind {
         self.kind
+    }
+
+    /// Returns whether the object exists, but in an archive from which it cannot be read.
+    #[doc(hidden)]
+    pub fn is_archived(&self) -> bool {
+        self.is_archived
+    }
+
+    pub(crate) fn archived(name: &str) -> Self {
+        let message = format!(
+            "{name} is archived in the target (Glacier); remove the lifecycle rule that does this, and restore the \
+             archived objects at the provider"
+        );
+        Self { is_archived: true, ..Self::new(RepoErrorKind::Damaged, message) }
+    }
+
+    pub(crate) fn retry_after(&self) -> Duration {
+        self.retry_after
+    }
+
+    pub(crate) fn with_retry_after(self, retry_after: Duration) -> Self {
+        Self { retry_after, ..self }
     }
 
     /// Returns whether the target has answered, and its data is missing or wrong.

@@ -24,6 +24,6 @@ pub use format::{ContentId, RepositoryKey, new_recovery_key};
 pub use job::Meter;
 pub use repository::{CheckOptions, CheckSummary, PruneReport, Repository, SnapshotInfo, SnapshotList};
 pub use storage::{
-    FolderStorage, S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage, Storage, StoredObject,
-    TARGET_MARKER, is_object_name, probe, retrying,
+    FolderList, FolderStorage, S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage, Storage,
+    StoredObject, TARGET_MARKER, decode_text, is_object_name, probe, retrying,
 };

@@ -69,6 +69,9 @@ pub(super) fn check(files: &RepoFiles, options: CheckOptions) -> Result<CheckSum
             _ => broken.push(id.short()),
         }
     }
+    if broken.is_empty() {
+        files.refuse_changed_password()?;
+    }
     if !files.has_key_file()? {
         finding = Some(format!("the key file of {}", files.path()));
     }

@@ -68,7 +68,8 @@ impl RepoFiles {
     pub(super) fn create(repository: Repository, job: Job) -> Result<Self> {
         let files = Self { repository, job };
         let exists = files.exists()?;
-        if !files.has_key_file()? {
+        // A user who has replaced the key file on purpose must not find the old password working again.
+        if !files.has_key_file()? && !(exists && files.has_other_key_file()?) {
             files.job.wait(files.put(Section::Keys, files.key().file.clone()))?;
         }
         if !exists {
@@ -97,6 +98,24 @@ impl RepoFiles {
     pub(super) fn has_key_file(&self) -> Result<bool> {
         let file = &self.key().file;
         Ok(unless(RepoErrorKind::NotFound, self.get(Section::Keys, ContentId::of(file), None))?.as_ref() == Some(file))
+    }
+
+    fn has_other_key_file(&self) -> Result<bool> {
+        Ok(self.ids(Section::Keys)?.iter().any(|id| *id != ContentId::of(&self.key().file)))
+    }
+
+    /// Fails if restic has replaced the key file. The recovery key still gives the master key.
+    pub(super) fn refuse_changed_password(&self) -> Result<()> {
+        if self.has_key_file()? || !self.has_other_key_file()? {
+            return Ok(());
+        }
+        let message = format!(
+            "the password of {0} was changed with restic, but the recovery key still decrypts its data; to replace a \
+             leaked key, add a new target and delete this one; to let restic accept the recovery key again, delete \
+             {0}/keys and take a snapshot",
+            self.path()
+        );
+        Err(RepoError::new(RepoErrorKind::WrongKey, message))
     }
 
     pub(super) fn path(&self) -> &str {

@@ -9,6 +9,7 @@ mod probe;
 mod retry;
 mod s3;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use async_trait::async_trait;
@@ -19,7 +20,7 @@ pub(crate) use self::folder::TEMPORARY_INFIX;
 pub use self::probe::probe;
 pub(crate) use self::probe::put_verified;
 pub use self::retry::retrying;
-pub use self::s3::{S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage};
+pub use self::s3::{S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage, decode_text};
 use crate::error::{RepoError, RepoErrorKind, Result};
 
 /// The object that [`probe()`] leaves in a target. A folder without it is not mounted.
@@ -37,6 +38,16 @@ pub struct StoredObject {
     pub size: u64,
 }
 
+/// The objects below a folder.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FolderList {
+    /// All objects, also the archived ones.
+    pub objects: Vec<StoredObject>,
+    /// The names of the objects that cannot be read until their owner restores them at the provider.
+    pub archived: BTreeSet<String>,
+}
+
 /// A set of named objects.
 #[async_trait]
 pub trait Storage: Send + Sync {
@@ -48,6 +59,18 @@ pub trait Storage: Send + Sync {
     async fn list(&self, folder: &str) -> Result<Vec<StoredObject>>;
     /// Removes an object, if it exists.
     async fn delete(&self, name: &str) -> Result<()>;
+
+    /// Like [`Self::list`], and also says which objects are archived.
+    #[doc(hidden)]
+    async fn list_whole(&self, folder: &str) -> Result<FolderList> {
+        Ok(FolderList { objects: self.list(folder).await?, archived: BTreeSet::new() })
+    }
+
+    /// Like [`Self::put`]. Returns whether the target has answered with the right checksum of the data.
+    #[doc(hidden)]
+    async fn put_confirmed(&self, name: &str, data: Bytes) -> Result<bool> {
+        self.put(name, data).await.map(|()| false)
+    }
 }
 
 /// Returns whether every storage accepts this name. Such a name cannot leave its folder.

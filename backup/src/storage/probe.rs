@@ -25,7 +25,8 @@ pub async fn probe(storage: Arc<dyn Storage>) -> Result<()> {
     let name = format!("{PROBE_FOLDER}/{}", ContentId::random());
     let data = Bytes::from(name.repeat(100));
     let object = StoredObject { name: name.clone(), size: data.len() as u64 };
-    put_verified(&*storage, &name, data.clone()).await?;
+    storage.put(&name, data.clone()).await?;
+    read_back(&*storage, &name, &data, 0).await?;
     let part = storage.get(&name, Some(100..300)).await;
     let listed = storage.list(PROBE_FOLDER).await;
     storage.delete(&name).await?;
@@ -41,10 +42,16 @@ pub async fn probe(storage: Arc<dyn Storage>) -> Result<()> {
     Err(RepoError::new(RepoErrorKind::Damaged, format!("the target {fault}, so it cannot hold backups")))
 }
 
-/// Writes an object and reads it back. An object that differs is removed.
+/// Writes an object and reads it back. Downloads cost money, so after the target has confirmed the
+/// checksum, only the last byte must show that the object is there.
 pub(crate) async fn put_verified(storage: &dyn Storage, name: &str, data: Bytes) -> Result<()> {
-    storage.put(name, data.clone()).await?;
-    for start in (0..data.len()).step_by(READ_BACK_BYTES) {
+    let is_confirmed = storage.put_confirmed(name, data.clone()).await?;
+    read_back(storage, name, &data, if is_confirmed { data.len().saturating_sub(1) } else { 0 }).await
+}
+
+/// Compares an object with `data`, from the offset `from` on. An object that differs is removed.
+async fn read_back(storage: &dyn Storage, name: &str, data: &[u8], from: usize) -> Result<()> {
+    for start in (from..data.len()).step_by(READ_BACK_BYTES) {
         // The additional byte shows an object that is too long.
         let end = data.len().min(start + READ_BACK_BYTES) + 1;
         let stored = unless(RepoErrorKind::NotFound, storage.get(name, Some(start as u64..end as u64)).await)?;

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, TcpListener};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -47,6 +48,32 @@ impl WebClient for PlainClient {
     }
 }
 
+/// Refuses a write without a checksum, as AWS does in a bucket with default retention. Counts downloads.
+#[derive(Debug, Default)]
+struct StrictClient {
+    downloaded: Arc<AtomicUsize>,
+    changes_bodies: bool,
+}
+
+impl WebClient for StrictClient {
+    fn send(&self, request: Request<Bytes>, options: &WebOptions) -> WebFuture<Response<Bytes>> {
+        let writes = request.method() == "PUT";
+        assert!(!writes || request.headers().contains_key("content-md5"));
+        let request = request.map(|body| if writes { flip(&body, self.changes_bodies) } else { body });
+        let answer = PlainClient.send(request, options);
+        let downloaded = self.downloaded.clone();
+        Box::pin(async move {
+            let answer = answer.await?;
+            downloaded.fetch_add(answer.body().len(), Ordering::Relaxed);
+            Ok(answer)
+        })
+    }
+
+    fn look_up(&self, name: &str) -> WebFuture<Vec<IpAddr>> {
+        PlainClient.look_up(name)
+    }
+}
+
 struct Minio {
     url: String,
     _server: Running,
@@ -68,10 +95,22 @@ impl Minio {
     }
 
     fn storage(&self, path: &str, secret_key: &str) -> Arc<dyn Storage> {
+        self.storage_through(path, secret_key, StrictClient::default())
+    }
+
+    /// Sends a request that Skep never sends, and returns the answer.
+    fn curl(&self, method: &str, path: &str, arguments: &[&str]) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--fail-with-body", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "-X", method]);
+        curl.args(["-u", &format!("{ACCESS_KEY}:{SECRET_KEY}"), "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+        run(curl.args(arguments).arg(format!("{}/{path}", self.url)))
+    }
+
+    fn storage_through(&self, path: &str, secret_key: &str, web: StrictClient) -> Arc<dyn Storage> {
         let credentials =
             S3Credentials { access_key: ACCESS_KEY.into(), secret_key: secret_key.into(), ..Default::default() };
         let location = S3Location::parse(&format!("{}/{path}", self.url), &credentials).unwrap();
-        Arc::new(S3Storage::new(Arc::new(S3Bucket::new(location, &credentials).unwrap()), Arc::new(PlainClient)))
+        Arc::new(S3Storage::new(Arc::new(S3Bucket::new(location, &credentials).unwrap()), Arc::new(web)))
     }
 }
 
@@ -138,4 +177,62 @@ async fn list_has_all_pages() {
         storage.put(&format!("many/{number}"), "x".into()).await.unwrap();
     }
     assert_eq!(storage.list("many").await.unwrap().len(), 1010);
+}
+
+#[tokio::test]
+async fn buckets_with_versions_and_with_default_retention_work() {
+    if lacks(&["minio"]) {
+        return;
+    }
+    let mut bed = bed_on_disk().await;
+    let minio = Minio::start(&bed);
+    let versions = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    let retention = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+                     <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    minio.curl("PUT", "bucket?versioning=", &["-d", versions]);
+    minio.curl("PUT", "locked", &["-H", "x-amz-bucket-object-lock-enabled: true"]);
+    minio.curl("PUT", "locked?object-lock=", &["-d", retention]);
+    for bucket in ["bucket", "locked"] {
+        let storage = minio.storage(bucket, SECRET_KEY);
+        probe(storage.clone()).await.unwrap();
+        bed.repository = repository(storage, "db").await;
+        bed.write("file", 100_000);
+        let old = bed.snapshot().await.unwrap().id;
+        bed.write("file", 200_000);
+        let new = bed.snapshot().await.unwrap().id;
+        bed.repository.forget(&[old]).await.unwrap();
+        assert_eq!(bed.prune(new).await.unwrap().deleted_packs, 2);
+        assert_eq!(bed.check().await.unwrap().snapshots, 1);
+        bed.assert_is_current(new).await;
+        assert!(minio.curl("GET", &format!("{bucket}?versions="), &[]).contains(&format!("snapshots/{old}")));
+    }
+    assert!(minio.curl("GET", "locked/skep-target?retention=", &[]).contains("COMPLIANCE"));
+}
+
+#[tokio::test]
+async fn confirmed_upload_is_not_downloaded_again() {
+    if lacks(&["minio"]) {
+        return;
+    }
+    let mut bed = bed_on_disk().await;
+    let minio = Minio::start(&bed);
+    let downloaded = Arc::new(AtomicUsize::new(0));
+    let web = StrictClient { downloaded: downloaded.clone(), changes_bodies: false };
+    bed.repository = repository(minio.storage_through("bucket", SECRET_KEY, web), "db").await;
+    bed.write("file", 2_000_000);
+    bed.snapshot().await.unwrap();
+    assert!(downloaded.load(Ordering::Relaxed) < 50_000, "{downloaded:?}");
+}
+
+#[tokio::test]
+async fn server_refuses_a_body_that_was_changed_on_its_way() {
+    if lacks(&["minio"]) {
+        return;
+    }
+    let bed = bed_on_disk().await;
+    let minio = Minio::start(&bed);
+    let storage =
+        minio.storage_through("bucket", SECRET_KEY, StrictClient { changes_bodies: true, ..Default::default() });
+    assert!(storage.put("file", "data".into()).await.unwrap_err().to_string().contains("changed on its way"));
+    assert_eq!(storage.list("").await.unwrap(), []);
 }

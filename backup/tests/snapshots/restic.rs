@@ -139,3 +139,20 @@ async fn tar_unpacks_an_export() {
     bed.sh("mkdir out; tar -C out --xattrs --xattrs-include='*' -xf tar");
     assert_eq!(bed.describe("out"), bed.describe("data"));
 }
+
+#[tokio::test]
+async fn password_that_restic_has_changed_is_reported_and_stays() {
+    if lacks(&["restic"]) {
+        return;
+    }
+    let bed = Bed::new().await;
+    bed.snapshot().await.unwrap();
+    bed.sh("echo another password >new");
+    run(&mut bed.restic("key passwd --new-password-file new"));
+    bed.snapshot().await.unwrap();
+    assert!(!bed.restic("snapshots").output().unwrap().status.success());
+    assert!(bed.check().await.unwrap_err().to_string().contains("was changed with restic"));
+    bed.sh("rm -r target/db/keys");
+    bed.snapshot().await.unwrap();
+    run(&mut bed.restic("snapshots"));
+}

@@ -49,6 +49,12 @@ impl S3Request {
 pub trait S3Signer: Send + Sync {
     /// Returns a URL that permits this request.
     async fn sign(&self, request: &S3Request) -> Result<String>;
+
+    /// Returns a URL that permits a write. It may demand the header `Content-MD5` with the value `md5`.
+    #[doc(hidden)]
+    async fn sign_upload(&self, name: &str, _md5: &str) -> Result<String> {
+        self.sign(&S3Request::Put(name.into())).await
+    }
 }
 
 /// A bucket with its credentials.
@@ -102,12 +108,29 @@ impl S3Bucket {
         };
         Ok(url.into())
     }
+
+    /// Returns a URL that permits a write with this value of the header `Content-MD5`.
+    ///
+    /// # Errors
+    /// If the name is invalid.
+    #[doc(hidden)]
+    pub fn upload_url(&self, name: &str, md5: &str) -> Result<String> {
+        check_name(name)?;
+        let key = format!("{}{name}", self.location.prefix);
+        let mut put = self.bucket.put_object(Some(&self.credentials), &key);
+        put.headers_mut().insert("content-md5", md5);
+        Ok(put.sign(URL_LIFETIME).into())
+    }
 }
 
 #[async_trait]
 impl S3Signer for S3Bucket {
     async fn sign(&self, request: &S3Request) -> Result<String> {
         self.url(request)
+    }
+
+    async fn sign_upload(&self, name: &str, md5: &str) -> Result<String> {
+        self.upload_url(name, md5)
     }
 }
 

@@ -3,22 +3,29 @@
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use http::request::Builder;
 use http::{Request, Response, StatusCode, header};
 use percent_encoding::percent_decode_str;
 use rusty_s3::actions::ListObjectsV2;
 use skep_common::web::{WebClient, WebOptions};
 
+use super::md5::md5;
 use super::{S3Request, S3Signer};
 use crate::error::{RepoError, RepoErrorKind, Result, unless};
-use crate::storage::{OBJECT_BYTES_MAX, Storage, StoredObject, is_object_name, missing};
+use crate::storage::{FolderList, OBJECT_BYTES_MAX, Storage, StoredObject, is_object_name, missing};
 
 /// A longer list fails. A page has up to 1,000 objects.
 const PAGES_MAX: usize = 10_000;
 /// The limit for an answer whose length is not known beforehand.
 const ANSWER_BYTES_MAX: usize = 128 << 20;
+/// The storage classes whose objects are listed, but cannot be read.
+const ARCHIVE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 
 /// A bucket that is reached through signed URLs.
 pub struct S3Storage {
@@ -32,16 +39,13 @@ impl S3Storage {
         Self { signer, web }
     }
 
-    async fn call(&self, call: S3Request, body: Bytes, range: Option<Range<u64>>) -> Result<Bytes> {
-        self.send(&call, &self.signer.sign(&call).await?, body, range).await
-    }
-
-    async fn send(&self, call: &S3Request, url: &str, body: Bytes, range: Option<Range<u64>>) -> Result<Bytes> {
-        let mut request = match call {
-            S3Request::Put(_) => Request::put(url).header(header::CONTENT_LENGTH, body.len()),
-            S3Request::Delete(_) => Request::delete(url),
-            S3Request::Get(_) | S3Request::List { .. } => Request::get(url),
-        };
+    async fn send(
+        &self,
+        call: &S3Request,
+        mut request: Builder,
+        body: Bytes,
+        range: Option<Range<u64>>,
+    ) -> Result<Response<Bytes>> {
         let mut options = WebOptions { answer_bytes_max: ANSWER_BYTES_MAX, ..WebOptions::default() };
         if let Some(range) = &range {
             request = request.header(header::RANGE, format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
@@ -54,8 +58,8 @@ impl S3Storage {
             |error| RepoError::new(RepoErrorKind::Unreachable, format!("failed to reach {host}: {error}"));
         let response = self.web.send(request, &options).await.map_err(unreachable)?;
         match response.status() {
-            StatusCode::RANGE_NOT_SATISFIABLE if range.is_some() => Ok(Bytes::new()),
-            status if status.is_success() => Ok(response.into_body()),
+            StatusCode::RANGE_NOT_SATISFIABLE if range.is_some() => Ok(Response::default()),
+            status if status.is_success() => Ok(response),
             _ => Err(explain(&host, call, &response)),
         }
     }
@@ -64,42 +68,68 @@ impl S3Storage {
 #[async_trait]
 impl Storage for S3Storage {
     async fn put(&self, name: &str, data: Bytes) -> Result<()> {
-        self.call(S3Request::Put(name.into()), data, None).await.map(drop)
+        self.put_confirmed(name, data).await.map(drop)
+    }
+
+    async fn put_confirmed(&self, name: &str, data: Bytes) -> Result<bool> {
+        let copy = data.clone();
+        let sum = tokio::task::spawn_blocking(move || md5(&copy)).await.map_err(|_| RepoError::cancelled())?;
+        let encoded = STANDARD.encode(sum);
+        let url = self.signer.sign_upload(name, &encoded).await?;
+        let mut request = Request::put(&url).header(header::CONTENT_LENGTH, data.len());
+        // An older leader does not sign the header, and servers may refuse an unsigned one.
+        if parameter(&url, "X-Amz-SignedHeaders=").contains("content-md5") {
+            request = request.header("content-md5", encoded);
+        }
+        let response = self.send(&S3Request::Put(name.into()), request, data, None).await?;
+        let tag = text_of(&response, "etag").unwrap_or_default().trim_matches('"');
+        Ok(u128::from_str_radix(tag, 16) == Ok(u128::from_be_bytes(sum)))
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
-        self.call(S3Request::Get(name.into()), Bytes::new(), range).await
+        let call = S3Request::Get(name.into());
+        let request = Request::get(self.signer.sign(&call).await?);
+        Ok(self.send(&call, request, Bytes::new(), range).await?.into_body())
     }
 
     async fn list(&self, folder: &str) -> Result<Vec<StoredObject>> {
+        Ok(self.list_whole(folder).await?.objects)
+    }
+
+    async fn list_whole(&self, folder: &str) -> Result<FolderList> {
         let invalid = || RepoError::new(RepoErrorKind::Refused, "the target sent no valid S3 list; check its URL");
-        let mut objects = Vec::new();
+        let mut list = FolderList::default();
         let mut token = None;
         for _ in 0..PAGES_MAX {
             let call = S3Request::List { folder: folder.into(), token };
             let url = self.signer.sign(&call).await?;
             // Only the signer knows the prefix of the target.
-            let prefix = url.split(['?', '&']).find_map(|pair| pair.strip_prefix("prefix=")).unwrap_or_default();
-            let prefix = percent_decode_str(prefix).decode_utf8_lossy();
-            let body = self.send(&call, &url, Bytes::new(), None).await?;
+            let prefix = percent_decode_str(parameter(&url, "prefix=")).decode_utf8_lossy();
+            let body = self.send(&call, Request::get(&url), Bytes::new(), None).await?.into_body();
             let page = ListObjectsV2::parse_response(&with_usual_namespace(&body)).map_err(|_| invalid())?;
             for object in page.contents {
                 let rest = object.key.strip_prefix(&*prefix).ok_or_else(invalid)?;
                 let name = if folder.is_empty() { rest.to_owned() } else { format!("{folder}/{rest}") };
-                if is_object_name(&name) {
-                    objects.push(StoredObject { name, size: object.size.ok_or_else(invalid)? });
+                if !is_object_name(&name) {
+                    continue;
                 }
+                if object.storage_class.as_deref().is_some_and(|class| ARCHIVE_CLASSES.contains(&class)) {
+                    list.archived.insert(name.clone());
+                }
+                list.objects.push(StoredObject { name, size: object.size.ok_or_else(invalid)? });
             }
             token = page.next_continuation_token;
             if token.is_none() {
-                return Ok(objects);
+                return Ok(list);
             }
         }
         Err(invalid())
     }
 
     async fn delete(&self, name: &str) -> Result<()> {
-        unless(RepoErrorKind::NotFound, self.call(S3Request::Delete(name.into()), Bytes::new(), None).await).map(drop)
+        let call = S3Request::Delete(name.into());
+        let request = Request::delete(self.signer.sign(&call).await?);
+        unless(RepoErrorKind::NotFound, self.send(&call, request, Bytes::new(), None).await).map(drop)
     }
 }
 
@@ -107,6 +137,15 @@ impl fmt::Debug for S3Storage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("S3Storage").finish_non_exhaustive()
     }
+}
+
+/// Returns the value in the query of a URL that follows `start`, or an empty text.
+fn parameter<'a>(url: &'a str, start: &str) -> &'a str {
+    url.split(['?', '&']).find_map(|pair| pair.strip_prefix(start)).unwrap_or_default()
+}
+
+fn text_of<'a>(response: &'a Response<Bytes>, header: &str) -> Option<&'a str> {
+    response.headers().get(header)?.to_str().ok()
 }
 
 /// Gives a list the XML namespace that the parser requires. Some servers send another one, or none.
@@ -132,18 +171,28 @@ fn explain(host: &str, call: &S3Request, response: &Response<Bytes>) -> RepoErro
     let body = String::from_utf8_lossy(response.body());
     let status = response.status();
     let code = word(&body, "Code").or(status.canonical_reason()).unwrap_or_default();
-    let region = response.headers().get("x-amz-bucket-region").and_then(|value| value.to_str().ok());
+    let region = text_of(response, "x-amz-bucket-region");
     let set_region = format!("end the URL with ?region={}", word(&body, "Region").or(region).unwrap_or("REGION"));
     let (kind, advice) = match (status.as_u16(), code) {
         (404, "NoSuchKey") if matches!(call, S3Request::Get(_) | S3Request::Delete(_)) => return missing(call.name()),
+        (_, "InvalidObjectState") => return RepoError::archived(call.name()),
+        (_, "BadDigest") => (Unreachable, "the data was changed on its way, so check the proxies"),
         (_, "NoSuchBucket") => (Refused, "create the bucket, or correct its name"),
         (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch") => (Refused, "the credentials are wrong"),
         (_, "ExpiredToken" | "InvalidToken") => (Refused, "use credentials that do not expire"),
-        (_, "AuthorizationQueryParametersError" | "PermanentRedirect" | "InvalidRegion") => (Refused, &*set_region),
+        (
+            _,
+            "AuthorizationQueryParametersError"
+            | "AuthorizationHeaderMalformed"
+            | "PermanentRedirect"
+            | "InvalidRegion",
+        ) => (Refused, &*set_region),
         _ if status == 507 || code.contains("Quota") => {
             (Refused, "the target is full, so add space or raise its quota")
         }
-        (400, _) if body.to_lowercase().contains("content-md5") => (Refused, "use a bucket without Object Lock"),
+        (400, _) if body.to_lowercase().contains("content-md5") => {
+            (Refused, "Object Lock needs a checksum, so upgrade all nodes and check the proxies")
+        }
         (401 | 403, _) => (Refused, "check the credentials, their rights, and the clocks"),
         (408 | 429 | 500.., _) | (_, "RequestTimeout") => (Unreachable, "the server is busy or broken"),
         _ => (Refused, "check that the URL names the S3 port of the server and a bucket"),
@@ -154,21 +203,29 @@ fn explain(host: &str, call: &S3Request, response: &Response<Bytes>) -> RepoErro
         S3Request::Delete(_) => "remove",
         S3Request::List { .. } => "list",
     };
+    let seconds = text_of(response, "retry-after").and_then(|text| text.parse().ok());
     RepoError::new(kind, format!("{host} refused to {verb} {} ({} {code}); {advice}", call.name(), status.as_u16()))
+        .with_retry_after(Duration::from_secs(seconds.unwrap_or(0)))
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_common::web::WebFuture;
+
     use super::*;
+    use crate::storage::{S3Bucket, S3Credentials, S3Location};
 
     #[test]
     fn failures_name_their_remedy_and_no_credentials() {
-        use RepoErrorKind::{NotFound, Refused, Unreachable};
+        use RepoErrorKind::{Damaged, NotFound, Refused, Unreachable};
         for (status, body, kind, text) in [
             (404, "<Code>NoSuchKey</Code>", NotFound, "is missing"),
             (404, "<html>a proxy</html>", Refused, "check that the URL"),
             (403, "<Code>InvalidAccessKeyId</Code><Message>SECRET</Message>", Refused, "credentials are wrong"),
             (400, "<Code>AuthorizationQueryParametersError</Code><Region>eu-west-1</Region>", Refused, "=eu-west-1"),
+            (400, "<Code>AuthorizationHeaderMalformed</Code><Region>garage</Region>", Refused, "?region=garage"),
+            (403, "<Code>InvalidObjectState</Code>", Damaged, "is archived"),
+            (400, "<Code>BadDigest</Code><Message>Content-MD5</Message>", Unreachable, "changed on its way"),
             (507, "<Code>XMinioStorageFull</Code>", Refused, "is full"),
             (400, "<Message>Content-MD5 is required</Message>", Refused, "Object Lock"),
             (503, "<Code>GET /?key=SECRET</Code>", Unreachable, "busy"),
@@ -178,6 +235,56 @@ mod tests {
             assert_eq!(error.kind(), kind, "{error}");
             assert!(error.to_string().contains(text) && !error.to_string().contains("SECRET"), "{error}");
         }
+    }
+
+    /// A server with one answer for all requests.
+    #[derive(Debug)]
+    struct FixedServer(u16, [&'static str; 2], String);
+
+    impl WebClient for FixedServer {
+        fn send(&self, _: Request<Bytes>, _: &WebOptions) -> WebFuture<Response<Bytes>> {
+            let Self(status, [name, value], body) = self;
+            let answer = Response::builder().status(*status).header(*name, *value).body(body.clone().into()).unwrap();
+            Box::pin(async move { Ok(answer) })
+        }
+
+        fn look_up(&self, _: &str) -> WebFuture<Vec<std::net::IpAddr>> {
+            unreachable!("a storage looks up no names")
+        }
+    }
+
+    fn storage(status: u16, header: [&'static str; 2], body: &str) -> S3Storage {
+        let credentials = S3Credentials::default();
+        let bucket = S3Bucket::new(S3Location::parse("http://127.0.0.1/b", &credentials).unwrap(), &credentials);
+        S3Storage::new(Arc::new(bucket.unwrap()), Arc::new(FixedServer(status, header, body.into())))
+    }
+
+    #[tokio::test]
+    async fn list_names_the_objects_that_cannot_be_read() {
+        let entry =
+            |it| format!("<Contents><Key>d/{it}</Key><Size>1</Size><StorageClass>{it}</StorageClass></Contents>");
+        let entries = ["STANDARD", "GLACIER_IR", "GLACIER", "DEEP_ARCHIVE"].map(entry).concat();
+        let body = format!("<ListBucketResult>{entries}</ListBucketResult>");
+        let list = storage(200, ["server", "test"], &body).list_whole("d").await.unwrap();
+        assert_eq!(list.objects.len(), 4);
+        assert_eq!(Vec::from_iter(list.archived), ["d/DEEP_ARCHIVE", "d/GLACIER"]);
+    }
+
+    #[tokio::test]
+    async fn only_the_checksum_of_the_data_confirms_a_write() {
+        for (header, expected) in [
+            (["etag", "\"900150983cd24fb0d6963f7d28e17f72\""], true),
+            (["etag", "\"d41d8cd98f00b204e9800998ecf8427e\""], false),
+            (["server", "test"], false),
+        ] {
+            assert_eq!(storage(200, header, "").put_confirmed("a", "abc".into()).await.unwrap(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn busy_server_names_its_wait() {
+        let error = storage(503, ["retry-after", "7"], "").get("a", None).await.unwrap_err();
+        assert_eq!(error.retry_after(), Duration::from_secs(7));
     }
 
     #[test]

@@ -44,7 +44,7 @@ impl S3Credentials {
     /// # Errors
     /// If the file or its profile does not have exactly one pair of keys.
     pub fn parse(file: &[u8], profile: Option<&str>) -> Result<Self> {
-        let text = decode(file);
+        let text = decode_text(file);
         let settings = match serde_json::from_str(&text) {
             Ok(json) => json_settings(&json),
             Err(error) if text.lines().any(|line| line.trim_start().starts_with('{')) => {
@@ -68,7 +68,7 @@ impl S3Credentials {
             let folder = PathBuf::from(variable("HOME").unwrap_or_default()).join(".aws");
             let files = [("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config")];
             let paths = files.map(|(name, file)| variable(name).map_or_else(|| folder.join(file), PathBuf::from));
-            let texts: Vec<String> = paths.iter().flat_map(fs::read).map(|file| decode(&file)).collect();
+            let texts: Vec<String> = paths.iter().flat_map(fs::read).map(|file| decode_text(&file)).collect();
             if texts.is_empty() {
                 return Err(RepoError::invalid(
                     "the target needs credentials; name a file with them, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
@@ -106,7 +106,8 @@ impl fmt::Debug for S3Credentials {
 }
 
 /// Returns the text of a file in UTF-8 or UTF-16, with the line ends of Unix.
-fn decode(file: &[u8]) -> String {
+#[doc(hidden)]
+pub fn decode_text(file: &[u8]) -> String {
     let wide = |unit: fn([u8; 2]) -> u16| {
         String::from_utf16_lossy(&file.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
     };

@@ -1,6 +1,7 @@
 //! Reads the usual forms of a bucket's URL.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 
 use http::uri::Authority;
 
@@ -33,6 +34,15 @@ impl S3Location {
         ["s3:", "http://", "https://"].iter().any(|scheme| text.starts_with(scheme))
     }
 
+    /// Returns a sentence for a failed URL whose first part was taken as a server, but may mean a bucket.
+    #[doc(hidden)]
+    pub fn doubt(url: &str) -> Option<String> {
+        let first = url.trim().strip_prefix("s3://")?.split(['/', '?']).next()?;
+        (first.contains('.') && !is_server(first) && !url.contains('@') && !url.contains("endpoint=")).then(|| {
+            format!("if {first} is a bucket and not a server, write s3://s3.REGION.amazonaws.com/{first}, or add ?endpoint=URL")
+        })
+    }
+
     /// Reads `s3://HOST/BUCKET`, `s3://BUCKET`, `http[s]://HOST/BUCKET` or restic's `s3:…`. A folder and
     /// the options `region`, `endpoint` and `style` may follow. `credentials` has their defaults.
     ///
@@ -46,16 +56,20 @@ impl S3Location {
         let mut region = None;
         let mut endpoint = credentials.endpoint.as_deref();
         let mut is_virtual_host = false;
+        let mut names_server = false;
         for option in query.split('&').filter(|option| !option.is_empty()) {
             match option.split_once('=') {
                 Some(("region", value)) => region = Some(value),
-                Some(("endpoint", value)) => endpoint = Some(value),
+                Some(("endpoint", value)) => {
+                    endpoint = Some(value);
+                    names_server = true;
+                }
                 Some(("style", style @ ("path" | "virtual"))) => is_virtual_host = style == "virtual",
                 _ => return Err(invalid("has another option than region=, endpoint= or style=virtual")),
             }
         }
         let usual_region = credentials.region.as_deref().unwrap_or(DEFAULT_REGION);
-        let address = with_host(address, endpoint, region.unwrap_or(usual_region));
+        let address = with_host(address, endpoint, names_server, region.unwrap_or(usual_region));
         let (scheme, rest) = address.split_once("://").unwrap_or(("https", &address));
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
         if !Self::is_url(url.trim()) || !matches!(scheme, "http" | "https") || host.parse::<Authority>().is_err() {
@@ -65,7 +79,10 @@ impl S3Location {
         let (host_bucket, host_region) = provider_parts(&host);
         let host = &host[host_bucket.map_or(0, |bucket| bucket.len() + 1)..];
         let mut parts = path.split('/').filter(|part| !part.is_empty());
-        let bucket = host_bucket.or_else(|| parts.next()).ok_or_else(|| invalid("names no bucket"))?;
+        let bucket = host_bucket.or_else(|| parts.next()).ok_or_else(|| {
+            let with_doubt = |doubt| RepoError::invalid(format!("the URL of the target names no bucket; {doubt}"));
+            Self::doubt(url).map_or_else(|| invalid("names no bucket"), with_doubt)
+        })?;
         let prefix: String = parts.flat_map(|part| [part, "/"]).collect();
         let region = region.or(host_region).unwrap_or(usual_region);
         if !is_object_name(&format!("{bucket}/{prefix}{region}")) {
@@ -98,13 +115,21 @@ fn amazon_host(region: &str) -> String {
     format!("s3.{region}.amazonaws.com{}", if region.starts_with("cn-") { ".cn" } else { "" })
 }
 
-/// Removes the scheme `s3`. If the address starts with a bucket, puts the server before it.
-fn with_host(address: &str, endpoint: Option<&str>, region: &str) -> String {
+/// Returns whether the first part of an address cannot be a bucket.
+fn is_server(first: &str) -> bool {
+    let is_provider = S3_DOMAINS.iter().chain(&REGION_DOMAINS).any(|domain| first.ends_with(domain));
+    is_provider || first.contains(':') || first == "localhost" || first.parse::<Ipv4Addr>().is_ok()
+}
+
+/// Removes the scheme `s3`. If the address starts with a bucket, puts the server before it. A name with
+/// dots is a server, unless the URL itself names the endpoint, or no bucket follows.
+fn with_host(address: &str, endpoint: Option<&str>, names_server: bool, region: &str) -> String {
     let Some(rest) = address.strip_prefix("s3://") else { return address.trim_start_matches("s3:").to_owned() };
     let first = rest.split('/').next().unwrap_or_default();
+    let is_bucket = endpoint.is_some() && (names_server || rest.trim_end_matches('/') == first);
     match endpoint.map(|endpoint| endpoint.trim_end_matches('/')) {
         Some(endpoint) if endpoint.rsplit('/').next() == Some(first) => format!("{endpoint}{}", &rest[first.len()..]),
-        _ if first.contains(['.', ':']) || first == "localhost" => rest.to_owned(),
+        _ if is_server(first) || (first.contains('.') && !is_bucket) => rest.to_owned(),
         Some(endpoint) => format!("{endpoint}/{rest}"),
         None => format!("{}/{rest}", amazon_host(region)),
     }
@@ -136,6 +161,8 @@ mod tests {
             ("s3:http://127.0.0.1:9000/b/", local),
             ("s3://b?endpoint=http://127.0.0.1:9000/", local),
             ("s3://127.0.0.1:9000/b?endpoint=http://127.0.0.1:9000", local),
+            ("s3://b.example.com/x?endpoint=http://h:9000", "http://h:9000/b.example.com/x?region=us-east-1"),
+            ("s3://s3.eu-west-1.amazonaws.com/a.b", "https://s3.eu-west-1.amazonaws.com/a.b?region=eu-west-1"),
             ("https://b.fra1.digitaloceanspaces.com", "https://fra1.digitaloceanspaces.com/b?region=fra1"),
             ("s3://example.com/b?style=virtual", "https://example.com/b?region=us-east-1&style=virtual"),
         ] {
@@ -143,6 +170,24 @@ mod tests {
             assert_eq!(location.to_string(), expected);
             let other = S3Credentials { region: Some("r".into()), endpoint: Some("e".into()), ..Default::default() };
             assert_eq!(S3Location::parse(expected, &other).unwrap(), location);
+        }
+    }
+
+    #[test]
+    fn bucket_with_dots_is_at_the_endpoint_of_the_credentials() {
+        let credentials = S3Credentials { endpoint: Some("http://h:9000".into()), ..Default::default() };
+        let location = S3Location::parse("s3://b.example.com/", &credentials).unwrap();
+        assert_eq!(location.to_string(), "http://h:9000/b.example.com?region=us-east-1");
+    }
+
+    #[test]
+    fn only_a_name_that_can_be_a_bucket_gets_the_form_for_buckets_with_dots() {
+        let error = S3Location::parse("s3://b.example.com", &S3Credentials::default()).unwrap_err().to_string();
+        assert!(error.contains("s3://s3.REGION.amazonaws.com/b.example.com"), "{error}");
+        assert!(S3Location::doubt("s3://b.example.com/prod").is_some());
+        for url in ["s3://b/x", "s3://10.0.0.1/b", "s3://h.example:9000/b", "s3://s3.wasabisys.com/b", "https://a.b/c"]
+        {
+            assert_eq!(S3Location::doubt(url), None, "{url}");
         }
     }
 

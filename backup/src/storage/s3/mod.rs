@@ -7,8 +7,9 @@ mod bucket;
 mod client;
 mod credentials;
 mod location;
+mod md5;
 
 pub use self::bucket::{S3Bucket, S3Request, S3Signer};
 pub use self::client::S3Storage;
-pub use self::credentials::S3Credentials;
+pub use self::credentials::{S3Credentials, decode_text};
 pub use self::location::S3Location;
