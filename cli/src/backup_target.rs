@@ -1,11 +1,11 @@
 //! `skep backup-target`: manages the places that get the snapshots of volumes and the state of the swarm.
 
-use std::fs::File;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use rustix::fs::{FileType, OFlags};
 use serde_json::json;
 use skep_backup::{S3Credentials, S3Location, new_recovery_key};
 use skep_proto::model::backup::NODES;
@@ -18,18 +18,21 @@ use crate::error::{all, usage};
 use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
+use crate::key_file::{read_key, read_small};
 use crate::list::ListFlags;
-use crate::output::{now, print, print_to_stderr};
+use crate::output::{now, print, print_exact, print_to_stderr};
 use crate::volume::snapshot::age;
-
-/// Maximum number of bytes that are read from a file with a key or with credentials.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The subcommands of `backup-target`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TargetCommand {
     /// Test and add a target, or give an existing one new credentials
     Add(NewTargetFlags),
+    /// Print the recovery key of a target; the audit log records this
+    Key {
+        /// Name of the target
+        name: String,
+    },
     /// List targets
     #[command(visible_alias = "list")]
     Ls(ListFlags),
@@ -62,6 +65,9 @@ pub(crate) struct NewTargetFlags {
     /// Use the text in this file as the recovery key, instead of a new one
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
+    /// Let the daily checks read all stored data once in this many days (default: 30)
+    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
+    check_days: Option<u32>,
     /// Print only the recovery key and warnings
     #[arg(short, long)]
     quiet: bool,
@@ -87,12 +93,6 @@ const COLUMNS: [Column; 6] = [
     Column { header: "ERROR", field: "Error" },
 ];
 
-pub(crate) fn read_small(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    read.map(|_| bytes).with_context(|| format!("read {}", path.display()))
-}
-
 impl CredentialFlags {
     /// Returns the stored form of a target's location, and its secrets without the recovery key.
     pub(crate) fn resolve(&self, text: &str) -> anyhow::Result<(String, pb::BackupSecrets)> {
@@ -104,7 +104,10 @@ impl CredentialFlags {
             };
         }
         let credentials = match &self.credentials {
-            Some(path) => S3Credentials::parse(&read_small(path)?, self.profile.as_deref()),
+            Some(path) => {
+                let file = read_small(path).with_context(|| format!("read {}", path.display()))?;
+                S3Credentials::parse(&file, self.profile.as_deref())
+            }
             None => S3Credentials::from_environment(self.profile.as_deref()),
         };
         let credentials = credentials.context("use the target")?;
@@ -123,6 +126,7 @@ impl CredentialFlags {
 pub(crate) async fn run(daemon: &Daemon, command: TargetCommand) -> anyhow::Result<Exit> {
     match command {
         TargetCommand::Add(flags) => add(daemon, &flags).await?,
+        TargetCommand::Key { name } => print_stored_key(daemon, &name).await?,
         TargetCommand::Ls(flags) => list(daemon, &flags).await?,
         TargetCommand::Resume { name } => {
             daemon.backups().resume_backup_target(pb::BackupTargetRequest { name: name.clone(), force: false }).await?;
@@ -144,26 +148,36 @@ pub(crate) async fn run(daemon: &Daemon, command: TargetCommand) -> anyhow::Resu
 }
 
 async fn add(daemon: &Daemon, flags: &NewTargetFlags) -> anyhow::Result<()> {
-    let NewTargetFlags { name, key_file, .. } = flags;
+    let NewTargetFlags { name, key_file, check_days, .. } = flags;
     let (location, secrets) = flags.access.resolve(&flags.target)?;
     let is_temporary = !secrets.session_token.is_empty();
-    let key = match key_file {
-        Some(path) => String::from_utf8(read_small(path)?).context("read the key file as text")?.trim().to_owned(),
-        None => new_recovery_key(),
+    let key = key_file.as_deref().map_or_else(|| Ok(new_recovery_key()), read_key)?;
+    let is_generated = key_file.is_none();
+    let mut request = pb::AddBackupTargetRequest {
+        name: name.clone(),
+        location,
+        secrets: Some(pb::BackupSecrets { recovery_key: key.clone(), ..secrets }),
+        keeps_key: is_generated,
+        // The user must have a new key before anything is encrypted with it.
+        only_tests: is_generated,
+        check_days: *check_days,
     };
-    let secrets = Some(pb::BackupSecrets { recovery_key: key.clone(), ..secrets });
-    let request = pb::AddBackupTargetRequest { name: name.clone(), location, secrets, keeps_key: key_file.is_none() };
-    let added = daemon.backups().add_backup_target(request).await;
-    let is_unsure = |code| matches!(code, Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal);
-    if key_file.is_none() && added.as_ref().is_err_and(|status| is_unsure(status.code())) {
-        print_to_stderr(&format!(
-            "If this command has added target {name} despite the error, its recovery key is {key}"
-        ))?;
-    }
-    let mut added = added?.into_inner();
-    let has_new_key = added.is_new && key_file.is_none();
-    if has_new_key {
-        print(&format!("{key}\n"))?;
+    let mut has_new_key = false;
+    let mut added = loop {
+        let added = send(daemon, flags, &request).await?;
+        if added.is_new && request.keeps_key {
+            print_new_key(name, &key, !added.is_only_tested)?;
+            has_new_key = true;
+            request.keeps_key = false;
+        }
+        if !(request.only_tests && added.is_only_tested) {
+            break added;
+        }
+        request.only_tests = false;
+    };
+    // The shell has emptied the file in which the same command line has once saved the key.
+    if is_generated && !has_new_key && is_output_an_emptied_file() {
+        print_stored_key(daemon, name).await?;
     }
     if is_temporary {
         added.warnings.push("the credentials have a session token, so the backups fail when it expires".to_owned());
@@ -174,14 +188,59 @@ async fn add(daemon: &Daemon, flags: &NewTargetFlags) -> anyhow::Result<()> {
     }
     if has_new_key {
         print_to_stderr(
-            "\nStore this recovery key now, away from the swarm. It is not shown again, and after the loss of all\n\
-             managers, the backups cannot be read without it.\n",
+            "\nStore this recovery key now, away from the swarm. After the loss of all managers, the backups\n\
+             cannot be read without it.\n",
         )?;
     }
-    print_to_stderr(&match added.is_new {
+    print_to_stderr(&match added.is_new || has_new_key {
         true => format!("Added target {name}. The first snapshots begin now; `skep backup-target ls` shows them."),
-        false => format!("Target {name} exists and works. It keeps its recovery key."),
+        false => format!("Target {name} exists and works. It keeps its recovery key: `skep backup-target key {name}`."),
     })
+}
+
+async fn send(
+    daemon: &Daemon,
+    flags: &NewTargetFlags,
+    request: &pb::AddBackupTargetRequest,
+) -> anyhow::Result<pb::AddedBackupTarget> {
+    let status = match daemon.backups().add_backup_target(request.clone()).await {
+        Ok(added) => return Ok(added.into_inner()),
+        Err(status) => status,
+    };
+    let is_unsure = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal);
+    if let Some(secrets) = request.secrets.as_ref().filter(|_| is_unsure && flags.key_file.is_none()) {
+        print_to_stderr(&format!(
+            "If this command has added target {} despite the error, its recovery key is {}",
+            flags.name, secrets.recovery_key
+        ))?;
+    }
+    if let Some(doubt) = S3Location::doubt(&flags.target).filter(|_| status.code() == Code::FailedPrecondition) {
+        print_to_stderr(&format!("NOTICE: {doubt}"))?;
+    }
+    Err(status.into())
+}
+
+/// Prints a generated key. `exists` is true if an older leader has already added the target.
+fn print_new_key(name: &str, key: &str, exists: bool) -> anyhow::Result<()> {
+    let printed = print(&format!("{key}\n"));
+    let files = rustix::fs::fstat(io::stdout()).ok().zip(rustix::fs::stat("/dev/null").ok());
+    let is_discarded = files.is_some_and(|(output, null)| output.st_rdev == null.st_rdev);
+    if is_discarded || (exists && printed.is_err()) {
+        return print_to_stderr(&format!("The recovery key of target {name} is {key}"));
+    }
+    printed.map_err(|_| anyhow::anyhow!("add backup target {name}: its recovery key cannot be written to the output"))
+}
+
+fn is_output_an_emptied_file() -> bool {
+    let is_empty_file =
+        |it: rustix::fs::Stat| FileType::from_raw_mode(it.st_mode) == FileType::RegularFile && it.st_size == 0;
+    let appends = rustix::fs::fcntl_getfl(io::stdout()).is_ok_and(|flags| flags.contains(OFlags::APPEND));
+    !appends && rustix::fs::fstat(io::stdout()).is_ok_and(is_empty_file)
+}
+
+async fn print_stored_key(daemon: &Daemon, name: &str) -> anyhow::Result<()> {
+    let request = pb::BackupTargetRequest { name: name.to_owned(), force: false };
+    print_exact(&format!("{}\n", daemon.backups().get_recovery_key(request).await?.into_inner().key))
 }
 
 async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
@@ -205,6 +264,7 @@ fn row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> Row {
         "Name": target.name,
         "Target": target.location,
         "Folder": target.prefix,
+        "CheckDays": target.check_parts(),
         "Status": match target.mode() {
             BackupTargetMode::ReadOnly => "read-only",
             BackupTargetMode::Trial => "trial",

@@ -11,7 +11,7 @@ use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::list::ListFlags;
-use crate::output::print;
+use crate::output::{print, print_to_stderr};
 
 /// Flags of `problems`.
 #[derive(Args, Clone, Debug)]
@@ -29,8 +29,9 @@ pub(crate) async fn run(daemon: &Daemon, flags: &ProblemsFlags) -> anyhow::Resul
     let mut filters = flags.list.filters(&["severity"])?;
     filters.expect_words("severity", &["error", "warning"])?;
     let mut client = AutomationClient::new(daemon.channel()).max_decoding_message_size(usize::MAX);
-    let mut problems = client.list_problems(pb::ListProblemsRequest {}).await?.into_inner().problems;
+    let pb::ProblemList { mut problems, notes } = client.list_problems(pb::ListProblemsRequest {}).await?.into_inner();
     let nothing = if problems.is_empty() { "No problems.\n" } else { "No problems of this severity.\n" };
+    let is_filtered = !filters.is_exact("severity", "warning");
     problems.retain(|problem| filters.is_exact("severity", severity(problem)));
     if !flags.list.is_table() {
         flags.list.show_whole(&Listing {
@@ -42,6 +43,10 @@ pub(crate) async fn run(daemon: &Daemon, flags: &ProblemsFlags) -> anyhow::Resul
         print(nothing)?;
     } else {
         print(&Vec::from_iter(problems.iter().map(paragraph)).join("\n"))?;
+    }
+    if flags.list.is_table() && !is_filtered {
+        // A closed standard error must not change the exit code.
+        drop(notes.iter().try_for_each(|note| print_to_stderr(&format!("NOTE: {}", escape_line(note)))));
     }
     Ok(if problems.is_empty() { Exit::Done } else { Exit::PROBLEMS })
 }

@@ -1,12 +1,13 @@
 //! Reads a key or passphrase from a pipe or a terminal. The terminal does not show the typed text.
 //! For the command `skep secret`, see [`object`](super::object).
 
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, BufRead, IsTerminal, Read};
 
 use anyhow::Context;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use super::error::{silent, usage};
+use super::key_file::key_text;
 use super::output::{print_to_stderr, prompt};
 
 /// Maximum number of bytes that are read from a pipe. Keys have about fifty characters.
@@ -41,13 +42,12 @@ pub(crate) async fn ask(question: &str, what: &'static str) -> anyhow::Result<St
 
 /// Reads one line from a terminal. From a pipe, reads everything up to [`INPUT_LEN_MAX`].
 fn read(what: &str, from_person: bool) -> anyhow::Result<String> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let read = match from_person {
-        true => io::stdin().read_line(&mut text),
-        false => io::stdin().lock().take(INPUT_LEN_MAX).read_to_string(&mut text),
+        true => io::stdin().lock().read_until(b'\n', &mut bytes),
+        false => io::stdin().lock().take(INPUT_LEN_MAX).read_to_end(&mut bytes),
     };
-    read.with_context(|| format!("read the {what}"))?;
-    Ok(text)
+    read.map_err(anyhow::Error::from).and_then(|_| key_text(bytes)).with_context(|| format!("read the {what}"))
 }
 
 /// A guard that turns off terminal echo until it is dropped.

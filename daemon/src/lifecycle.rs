@@ -104,6 +104,8 @@ fn mount_hidden_cgroups() {
 async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for signals")?;
+    // restic sends this signal to learn whether the owner of a lock still runs.
+    let _hangup = signal(SignalKind::hangup()).context("listen for signals")?;
     let registry_settings = options.registry_settings()?;
     let default_log = options.container_logs.choice()?;
     let units = NodeUnits::discover(&options.node_generic_resource, &options.cdi_spec_dir)?.into();

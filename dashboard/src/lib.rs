@@ -32,5 +32,5 @@ mod view;
 pub use client::ApiLink;
 pub use diff::SpecFormat;
 #[doc(hidden)]
-pub use problems::{UNDELIVERED_ID, find_problems};
+pub use problems::{UNDELIVERED_ID, find_problems, list_problems};
 pub use server::{Dashboard, TokenCheck};

@@ -77,6 +77,10 @@ pub(crate) const RESTORED_BUILDS: FeatureLevel = FeatureLevel(6);
 /// The first level at which the leader decides the claims on data, and `apply` only stores them.
 pub(crate) const LEADER_CLAIMS: FeatureLevel = FeatureLevel(6);
 
+/// The level that stores how often a target is checked, which volumes hold a target, and whether the note
+/// about missing backups is off.
+pub(crate) const TARGET_SETTINGS: FeatureLevel = FeatureLevel(6);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

@@ -7,6 +7,7 @@ mod support;
 mod acme;
 mod api;
 mod attacks;
+mod backup_targets;
 mod build_clients;
 mod build_steps;
 mod certificates;

@@ -13,6 +13,7 @@ use crate::network::NodeNetworks;
 use parking_lot::Mutex;
 use skep_engine::container::{ContainerConfig, ContainerState, Containers, HealthState, HealthStatus};
 use skep_proto::chain::chain;
+use skep_proto::model::redact::without_secrets;
 use skep_proto::model::{MountKind, OnChange, TaskId};
 use skep_proto::pb;
 use skep_runtime::container::{ExecSpec, STOP_GRACE_MAX, signal};
@@ -266,7 +267,7 @@ impl Supervisor {
         let results = [HealthStatus::Healthy, HealthStatus::Unhealthy];
         match self.containers.wait_for_health(container_id(self.containers.runtime(), task).as_str(), &results).await {
             Some(health) if health.status == HealthStatus::Unhealthy => {
-                Err(format!("{}; {SLOW_START}", unhealthy(&health)))
+                Err(format!("{}; {SLOW_START}", self.unhealthy(task, &health)))
             }
             _ => Ok(()),
         }
@@ -280,7 +281,7 @@ impl Supervisor {
         }
         let id = container_id(self.containers.runtime(), task);
         tokio::select! {
-            Some(health) = self.containers.wait_for_health(id.as_str(), &[HealthStatus::Unhealthy]) => unhealthy(&health),
+            Some(health) = self.containers.wait_for_health(id.as_str(), &[HealthStatus::Unhealthy]) => self.unhealthy(task, &health),
             never = self.follow_files(task) => match never {},
         }
     }
@@ -308,13 +309,27 @@ impl Supervisor {
         let pb::Hook { command, user, dir, env, privileged } = hook;
         let program = command.first().cloned().unwrap_or_default();
         let [user, workdir] = [user, dir].map(|text| Some(text).filter(|text| !text.is_empty()));
+        let id = container_id(self.containers.runtime(), task);
+        let variables = [self.variables(id.as_str()), env.clone()].concat();
         let spec = ExecSpec { command, env, user, workdir, privileged, ..ExecSpec::default() };
-        match self.containers.run_command(container_id(self.containers.runtime(), task).as_str(), spec, limit).await {
+        match self.containers.run_command(id.as_str(), spec, limit).await {
             Ok((Some(0), _)) => Ok(()),
-            Ok((Some(code), output)) => Err(with_output(format!("{program} exited with {code}"), &output)),
+            Ok((Some(code), output)) => Err(with_output(format!("{program} exited with {code}"), &output, &variables)),
             Ok((None, _)) => Err(format!("{program} did not end in time")),
             Err(error) => Err(chain(&error).to_string()),
         }
+    }
+
+    /// Returns the variables of a container, as `NAME=VALUE`.
+    pub(super) fn variables(&self, container: &str) -> Vec<String> {
+        self.containers.get(container).map(|details| details.config.spec.env.clone()).unwrap_or_default()
+    }
+
+    /// Returns the error message for an unhealthy task. The message has the same prefix as Docker's.
+    fn unhealthy(&self, task: TaskId, health: &HealthState) -> String {
+        let text = format!("unhealthy container: the health check failed {} times in a row", health.failing_streak);
+        let variables = self.variables(container_id(self.containers.runtime(), task).as_str());
+        with_output(text, health.log.last().map_or("", |result| &result.output), &variables)
     }
 
     async fn follow_files(&self, task: TaskId) -> Infallible {
@@ -393,15 +408,9 @@ fn find_source(containers: &Containers, source: &str, may_create: bool) -> Resul
 const SLOW_START: &str = "if the program needs longer to start, raise start_period (--health-start-period); if the check \
                           does not fit it, write `healthcheck: {disable: true}` (--no-healthcheck)";
 
-/// Returns the error message for an unhealthy task. The message has the same prefix as Docker's.
-fn unhealthy(health: &HealthState) -> String {
-    let text = format!("unhealthy container: the health check failed {} times in a row", health.failing_streak);
-    with_output(text, health.log.last().map_or("", |result| &result.output))
-}
-
-/// Appends the last line of a command's output to `text`.
-pub(super) fn with_output(text: String, output: &str) -> String {
-    match output.lines().map(str::trim).rfind(|line| !line.is_empty()) {
+/// Appends the last line of a command's output to `text`, without the values of its variables.
+pub(super) fn with_output(text: String, output: &str, variables: &[String]) -> String {
+    match without_secrets(output, variables).lines().map(str::trim).rfind(|line| !line.is_empty()) {
         Some(line) => format!("{text}: {}", line.chars().take(OUTPUT_SHOWN).collect::<String>()),
         None => text,
     }

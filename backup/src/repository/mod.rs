@@ -15,6 +15,7 @@
 mod api;
 mod check;
 mod files;
+mod inside;
 mod inventory;
 mod lock;
 mod prune;

@@ -236,3 +236,16 @@ async fn server_refuses_a_body_that_was_changed_on_its_way() {
     assert!(storage.put("file", "data".into()).await.unwrap_err().to_string().contains("changed on its way"));
     assert_eq!(storage.list("").await.unwrap(), []);
 }
+
+#[tokio::test]
+async fn data_folder_of_the_server_holds_the_repository() {
+    if lacks(&["minio"]) {
+        return;
+    }
+    let bed = bed_on_disk().await;
+    let minio = Minio::start(&bed);
+    let repository = repository(minio.storage("bucket/folder", SECRET_KEY), "db").await;
+    bed.write("file", 100_000);
+    assert!(repository.is_stored_in(&bed.path("minio")).await.unwrap());
+    assert!(!repository.is_stored_in(&bed.path("data")).await.unwrap());
+}

@@ -3,18 +3,19 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::Args;
 use skep_proto::pb;
 use skep_proto::pb::rescue_client::RescueClient;
 use skep_proto::pb::restore_swarm_event::Event;
 
-use crate::backup_target::{CredentialFlags, read_small};
+use crate::backup_target::CredentialFlags;
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::flags::since::since;
 use crate::format::progress::{Screen, bar};
 use crate::format::units::{decimal_size, parse_duration};
+use crate::key_file::read_key;
 use crate::output::{draw_progress, now, print, print_to_stderr, progress_output, zone};
 use crate::secret;
 
@@ -55,7 +56,7 @@ impl FromTargetFlags {
         let (location, mut secrets) = self.access.resolve(self.from.as_deref().unwrap_or_default())?;
         let before = self.before.as_deref().map(|text| since(text, now(), &zone())).transpose()?;
         secrets.recovery_key = match key_file {
-            Some(path) => String::from_utf8(read_small(path)?).context("read the key file as text")?.trim().to_owned(),
+            Some(path) => read_key(path)?,
             None => secret::ask("Recovery key: ", "recovery key").await?.trim().to_owned(),
         };
         Ok(pb::RestoreSwarmRequest {

@@ -1,15 +1,17 @@
 //! The secret that encrypts a backup. It is either a generated recovery key, or a key or passphrase
 //! that the user provides in a file.
 
-use std::fs::File;
-use std::io::Read;
 use std::num::NonZeroU32;
 use std::path::Path;
 
 use anyhow::{Context, bail};
 use ring::pbkdf2::{PBKDF2_HMAC_SHA256, derive as pbkdf2};
 use ring::rand::{SecureRandom, SystemRandom};
+use skep_proto::model::recovery_key::{spellings, to_store};
 use zeroize::Zeroizing;
+
+use super::format::FileHeader;
+use crate::key_file::read_key;
 
 /// Length of a salt in bytes.
 pub(super) const SALT_LEN: usize = 32;
@@ -34,9 +36,6 @@ const DIGITS: usize = 32;
 
 /// Minimum length of a secret, in characters.
 const SECRET_LEN_MIN: usize = 12;
-
-/// Maximum number of bytes that are read from a key file.
-const FILE_LEN_MAX: u64 = 64 << 10;
 
 /// The secret as text. Its memory is overwritten on drop. The type does not implement `Debug`, so
 /// the secret cannot be logged.
@@ -83,12 +82,10 @@ impl Secret {
         (Self::new(&text), text)
     }
 
-    /// Reads the secret from a file.
+    /// Reads the secret for a new backup from a file.
     pub(super) fn from_file(path: &Path) -> anyhow::Result<Self> {
-        let mut text = Zeroizing::new(String::new());
-        let opened = File::open(path).with_context(|| format!("read the key file {}", path.display()))?;
-        let read = opened.take(FILE_LEN_MAX).read_to_string(&mut text);
-        read.with_context(|| format!("read the key file {}", path.display()))?;
+        let input = read_key(path)?;
+        let text = Zeroizing::new(to_store(&input).unwrap_or(input));
         Self::checked(&text).with_context(|| format!("use the key in {}", path.display()))
     }
 
@@ -109,6 +106,15 @@ fn replace_lookalike(letter: char) -> char {
         'i' | 'l' => '1',
         other => other,
     }
+}
+
+/// Derives the key of an existing file from the spelling of `input` that has the file's check value. If
+/// there is none, the result does not open the file.
+pub(super) fn derive_for(input: &str, header: &FileHeader) -> anyhow::Result<DerivedKey> {
+    let key_of = |secret: &Secret| derive(secret, &header.salt, header.rounds);
+    let exact = Secret::checked(input).context("use the recovery key")?;
+    let mut keys = spellings(input).into_iter().map(|text| key_of(&Secret::new(&text)));
+    Ok(keys.find(|key| key.check == header.check).unwrap_or_else(|| key_of(&exact)))
 }
 
 /// Generates the salt of a new file.
@@ -150,6 +156,18 @@ mod tests {
         assert_eq!(key("correct horse\n", 1), key(" correct horse", 1));
         assert_ne!(key("correct horse", 1), key("Correct horse", 1));
         assert_ne!(key("correct horse", 1), key("correct horse", 2));
+    }
+
+    #[test]
+    fn backup_opens_with_its_key_however_that_was_saved() {
+        let generated = Secret::generate().1;
+        for (used, input) in [
+            (generated.as_str(), format!("\u{feff}{generated}\r\nthe key of the swarm")),
+            ("\u{feff}correct horse", "correct horse".to_owned()),
+        ] {
+            let check = derive(&Secret::new(used), &[1; SALT_LEN], 2).check;
+            assert_eq!(derive_for(&input, &FileHeader { rounds: 2, salt: [1; SALT_LEN], check }).unwrap().check, check);
+        }
     }
 
     #[test]

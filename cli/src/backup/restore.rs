@@ -15,10 +15,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::NOT_INCLUDED;
 use super::format::{BackupFileError, FileHeader, FrameReader};
 use super::from_target::{self, FromTargetFlags};
-use super::key::{Secret, derive};
+use super::key::derive_for;
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::json::id_text;
+use crate::key_file::read_key;
 use crate::output::{print, print_to_stderr};
 use crate::secret;
 use crate::swarm::AddressFlags;
@@ -64,13 +65,11 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
             "restore a swarm on this node: it is already part of a swarm; run `skep swarm leave` first, or use another machine"
         );
     }
-    let secret = match &flags.key_file {
-        Some(path) => Secret::from_file(path)?,
-        None => {
-            Secret::checked(&secret::ask("Recovery key: ", "recovery key").await?).context("use the recovery key")?
-        }
+    let input = match &flags.key_file {
+        Some(path) => read_key(path)?,
+        None => secret::ask("Recovery key: ", "recovery key").await?,
     };
-    let key = derive(&secret, &header.salt, header.rounds);
+    let key = derive_for(&input, &header)?;
     let reader = FrameReader::begin(file, &header, &key).with_context(reading)?;
     let (out, parts) = mpsc::channel(PARTS_MAX);
     out.try_send(request(Part::Options(flags.options()))).context("begin to restore")?;

@@ -13,6 +13,7 @@ use skep_backup::CaptureSource;
 use skep_engine::container::{ContainerDetails, ContainerState, Containers, VolumeMount};
 use skep_engine::volume::Volume;
 use skep_proto::model::one_off;
+use skep_proto::model::redact::without_secrets;
 use skep_runtime::ContainerId;
 use skep_runtime::container::{ExecSpec, RunningExec, StreamSelection};
 use tokio::runtime::Handle;
@@ -22,6 +23,9 @@ use super::{RepoResult, local, refused};
 
 /// An error has this many of the last bytes of the command's standard error.
 const MESSAGE_BYTES_MAX: usize = 512;
+
+/// Secrets are searched in this many of the last bytes, so that the cut leaves no part of one.
+const KEPT_BYTES_MAX: usize = 64 << 10;
 
 /// Kills a command that still runs when its job ends.
 pub(super) struct TarCommand {
@@ -61,7 +65,9 @@ pub(super) async fn start(
     let RunningExec { pid, streams, exit, .. } = running.map_err(local)?;
     let command = TarCommand { pid, exit: exit.clone() };
     let errors = blocking_file(streams.stderr)?;
-    let messages = thread::Builder::new().name("tar-command".to_owned()).spawn(move || last_words(errors)).ok();
+    let variables = task.config.spec.env.clone();
+    let messages =
+        thread::Builder::new().name("tar-command".to_owned()).spawn(move || last_words(errors, &variables)).ok();
     let stream =
         Box::new(TarOutput { output: blocking_file(streams.stdout)?, messages, exit, runtime: Handle::current() });
     Ok(Some((CaptureSource::Tar { stream, volume: volume.path.clone(), below }, command)))
@@ -84,14 +90,17 @@ fn blocking_file(stream: Option<OwnedFd>) -> RepoResult<File> {
     stream.map(File::from).ok_or_else(|| refused("the output of tar_command cannot be read"))
 }
 
-fn last_words(mut stream: File) -> String {
+fn last_words(mut stream: impl Read, variables: &[String]) -> String {
     let mut text = Vec::new();
-    let mut buffer = [0; MESSAGE_BYTES_MAX];
+    let mut buffer = [0; 8 << 10];
     while let Ok(count @ 1..) = stream.read(&mut buffer) {
         text.extend_from_slice(&buffer[..count]);
-        text.drain(..text.len().saturating_sub(MESSAGE_BYTES_MAX));
+        text.drain(..text.len().saturating_sub(KEPT_BYTES_MAX));
     }
-    String::from_utf8_lossy(&text).trim().replace(char::is_control, " ")
+    let shown = without_secrets(&String::from_utf8_lossy(&text), variables);
+    String::from_utf8_lossy(&shown.as_bytes()[shown.len().saturating_sub(MESSAGE_BYTES_MAX)..])
+        .trim()
+        .replace(char::is_control, " ")
 }
 
 impl Read for TarOutput {
@@ -118,5 +127,17 @@ impl Drop for TarCommand {
             // This fails only if the command has just ended.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_has_no_part_of_a_value_that_is_longer_than_the_error() {
+        let value = "secret".repeat(MESSAGE_BYTES_MAX);
+        let output = format!("cannot connect\nto {value}\n");
+        assert_eq!(last_words(output.as_bytes(), &[format!("URL={value}")]), "cannot connect to <hidden>");
     }
 }

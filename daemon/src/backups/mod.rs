@@ -12,10 +12,12 @@
 mod command;
 mod holder;
 mod listing;
+mod own_storage;
 mod pause;
 mod permits;
 mod restore;
 mod snapshot;
+mod target_rules;
 mod targets;
 mod worker;
 
@@ -23,7 +25,7 @@ use skep_backup::{RepoError, RepoErrorKind};
 use skep_proto::chain::chain;
 
 pub(crate) use holder::Holder;
-pub(crate) use targets::{Targets, check_writer, direct_storage, repository_key};
+pub(crate) use targets::{Targets, check_writer, direct_storage, open_state, repository_key};
 pub(crate) use worker::BackupWorker;
 
 type RepoResult<T> = Result<T, RepoError>;

@@ -85,7 +85,7 @@ impl Targets {
 impl Permits {
     fn request(&self, method: TargetMethod, path: &str) -> pb::RepositoryRequest {
         let Self { job, target, .. } = self.clone();
-        pb::RepositoryRequest { job, target, path: path.to_owned(), method: method.into(), page: None }
+        pb::RepositoryRequest { job, target, path: path.to_owned(), method: method.into(), ..Default::default() }
     }
 
     async fn get(&self, request: &pb::RepositoryRequest) -> RepoResult<String> {
@@ -103,6 +103,10 @@ impl S3Signer for Permits {
             S3Request::Delete(_) => (TargetMethod::Delete, None),
         };
         self.get(&pb::RepositoryRequest { page, ..self.request(method, request.name()) }).await
+    }
+
+    async fn sign_upload(&self, name: &str, md5: &str) -> RepoResult<String> {
+        self.get(&pb::RepositoryRequest { content_md5: md5.to_owned(), ..self.request(TargetMethod::Put, name) }).await
     }
 }
 

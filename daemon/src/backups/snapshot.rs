@@ -26,7 +26,7 @@ const CHECK_PARTS: u32 = 30;
 const PRUNE_GRACE: Duration = Duration::from_secs(23 * 3_600);
 
 /// Returns the volume with the data that the leader means. Other data must not enter its repository.
-fn find(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResult<Volume> {
+pub(super) fn find(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResult<Volume> {
     let gone = || refused(format!("the data of volume {} is no longer on this node", wanted.volume));
     if image_volume_path(&wanted.source).is_some() {
         let all = anonymous_volumes(volumes, &wanted.labels);
@@ -90,6 +90,7 @@ impl BackupWorker {
     /// Takes one snapshot of all volumes of a job.
     pub(super) async fn snapshot(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
         let repositories = self.open_all(job).await;
+        let repositories = self.without_own_storage(job, repositories).await;
         let mut request = CaptureRequest { volumes: Vec::new(), pause: None, hostname: job.node_name.clone() };
         let mut paused = Vec::new();
         let mut limit = Duration::ZERO;

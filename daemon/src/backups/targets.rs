@@ -6,19 +6,20 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use skep_backup::{
-    FolderStorage, Meter, RepoErrorKind, Repository, RepositoryKey, S3Bucket, S3Credentials, S3Location, S3Request,
-    S3Storage, Storage, probe, retrying,
+    FolderStorage, Meter, RepoError, RepoErrorKind, Repository, RepositoryKey, S3Bucket, S3Credentials, S3Location,
+    S3Request, S3Storage, Storage, probe, retrying,
 };
 use skep_common::web::WebClient;
 use skep_image::registry::PooledWebClient;
 use skep_manager::store::run::TargetAccess;
+use skep_proto::model::recovery_key::spellings;
 use skep_proto::pb::{self, TargetMethod};
 use tokio::sync::watch;
 use tokio_util::io::{ReaderStream, SyncIoBridge};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 
-use super::listing::describe;
+use super::target_rules::{check_writer_text, key_to_keep, listed};
 use super::{Holder, RepoResult, refused};
 
 /// Size of the parts of an export. The reader of the repository waits while one is unsent.
@@ -51,12 +52,20 @@ pub(crate) fn direct_storage(target: &pb::BackupTarget, web: Arc<dyn WebClient>)
     }
 }
 
-fn recovery_key(target: &pb::BackupTarget) -> &str {
-    target.secrets.as_ref().map_or("", |secrets| &secrets.recovery_key)
+pub(crate) async fn repository_key(target: &pb::BackupTarget, path: &str) -> RepoResult<RepositoryKey> {
+    RepositoryKey::derive(target.recovery_key(), target.prefix.as_bytes(), path).await
 }
 
-pub(crate) async fn repository_key(target: &pb::BackupTarget, path: &str) -> RepoResult<RepositoryKey> {
-    RepositoryKey::derive(recovery_key(target), target.prefix.as_bytes(), path).await
+/// Opens the repository with the state of a swarm. The recovery key in `target` may have any of its
+/// spellings, and is replaced by the exact one, from which the keys of all repositories are derived.
+pub(crate) async fn open_state(storage: &Arc<dyn Storage>, target: &mut pb::BackupTarget) -> RepoResult<Repository> {
+    for key in spellings(target.recovery_key()) {
+        match Repository::with_password(Arc::clone(storage), &target.state_path(), &key).await {
+            Err(error) if error.kind() == RepoErrorKind::WrongKey => {}
+            opened => return opened.inspect(|_| target.secrets.get_or_insert_default().recovery_key = key),
+        }
+    }
+    Err(RepoError::new(RepoErrorKind::WrongKey, "the recovery key is wrong"))
 }
 
 /// Fails unless the target names this swarm as its writer.
@@ -64,15 +73,7 @@ pub(crate) async fn check_writer(storage: Arc<dyn Storage>, target: &pb::BackupT
     if target.is_nodes() {
         return Ok(());
     }
-    let problem = match retrying(storage).get(&target.writer_path(), None).await {
-        Ok(text) if text == target.writer.as_bytes() => return Ok(()),
-        Ok(_) => "a restored swarm has taken it over; if that swarm is gone",
-        Err(error) if error.kind() == RepoErrorKind::NotFound => {
-            "the files of this swarm are gone from it; to begin anew"
-        }
-        Err(error) => return Err(error),
-    };
-    Err(refused(format!("{problem}, run `skep backup-target resume {}`", target.name)))
+    check_writer_text(target, retrying(storage).get(&target.writer_path(), None).await)
 }
 
 impl Targets {
@@ -101,18 +102,17 @@ impl Targets {
         Ok(Repository::new(storage, &path, repository_key(target, &path).await?))
     }
 
-    async fn become_writer(&self, target: &pb::BackupTarget) -> RepoResult<()> {
+    async fn become_writer(&self, target: &pb::BackupTarget) -> RepoResult<String> {
+        if target.is_nodes() {
+            return key_to_keep(target, Err(RepoError::new(RepoErrorKind::NotFound, "")));
+        }
         let storage = self.storage(target, &[], "").await?;
         probe(Arc::clone(&storage)).await?;
-        let state = target.state_path();
-        let earlier = Repository::with_password(Arc::clone(&storage), &state, recovery_key(target)).await;
-        if earlier.is_err_and(|error| error.kind() == RepoErrorKind::WrongKey) {
-            return Err(refused(
-                "it has backups of this swarm with another recovery key; give that key with --key-file",
-            ));
-        }
+        let mut earlier = target.clone();
+        let opened = open_state(&storage, &mut earlier).await;
+        let key = key_to_keep(target, opened.map(|_| earlier.recovery_key().to_owned()))?;
         retrying(Arc::clone(&storage)).put(&target.writer_path(), Bytes::from(target.writer.clone())).await?;
-        check_writer(storage, target).await
+        check_writer(storage, target).await.map(|()| key)
     }
 
     async fn test_credentials(&self, target: &pb::BackupTarget) -> RepoResult<()> {
@@ -126,8 +126,8 @@ impl Targets {
 
 #[tonic::async_trait]
 impl TargetAccess for Targets {
-    async fn claim(&self, target: &pb::BackupTarget) -> Result<(), String> {
-        if target.is_nodes() { Ok(()) } else { self.become_writer(target).await.map_err(|error| error.to_string()) }
+    async fn claim(&self, target: &pb::BackupTarget) -> Result<String, String> {
+        self.become_writer(target).await.map_err(|error| error.to_string())
     }
 
     async fn test(&self, target: &pb::BackupTarget) -> Result<(), String> {
@@ -146,6 +146,10 @@ impl TargetAccess for Targets {
         let request = match request.method() {
             TargetMethod::Get => S3Request::Get(name),
             TargetMethod::List => S3Request::List { folder: name, token: request.page.clone() },
+            TargetMethod::Put if !request.content_md5.is_empty() => {
+                let url = bucket(target).and_then(|bucket| bucket.upload_url(&name, &request.content_md5));
+                return url.map_err(|error| error.to_string());
+            }
             TargetMethod::Put => S3Request::Put(name),
             TargetMethod::Delete => S3Request::Delete(name),
         };
@@ -153,32 +157,11 @@ impl TargetAccess for Targets {
     }
 
     async fn list(&self, target: &pb::BackupTarget, volume: &pb::VolumeBackup) -> pb::VolumeSnapshots {
-        let mut found = pb::VolumeSnapshots::default();
-        let has_saved = volume.status(&target.name).is_some_and(|status| status.saved_at > 0);
-        if target.is_nodes() && !has_saved {
-            return found;
+        if target.is_nodes() && volume.status(&target.name).is_none_or(|status| status.saved_at == 0) {
+            return pb::VolumeSnapshots::default();
         }
-        let place = format!("volume {} in target {}", volume.volume, target.name);
-        match async { self.repository(target, volume).await?.snapshots().await }.await {
-            Ok(list) => {
-                found
-                    .errors
-                    .extend(list.damaged.iter().map(|id| format!("{place}: snapshot {} is damaged", id.short())));
-                if has_saved && list.snapshots.is_empty() {
-                    found.errors.push(format!("{place}: its snapshots are gone"));
-                }
-                found.snapshots.extend(list.snapshots.iter().map(|info| pb::VolumeSnapshot {
-                    volume: volume.volume.clone(),
-                    backup: volume.name.clone(),
-                    target: target.name.clone(),
-                    repository: target.repository_path(&volume.name),
-                    ..describe(info)
-                }));
-            }
-            Err(error) if error.kind() == RepoErrorKind::NotFound && !has_saved => {}
-            Err(error) => found.errors.push(format!("{place}: {error}")),
-        }
-        found
+        let list = async { self.repository(target, volume).await?.snapshots().await }.await;
+        listed(target, volume, &list)
     }
 
     fn export(

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::archive::{self, STATE_FILE, blob_file, saved_at};
 use super::remembering::remembering;
 use super::{POLL_EVERY, RestoreEvents, ago};
-use crate::backups::{direct_storage, repository_key};
+use crate::backups::{direct_storage, open_state, repository_key};
 
 /// After this time, another target of the swarm counts as unreadable.
 const OTHER_TARGET_TIME_MAX: Duration = Duration::from_secs(15);
@@ -77,7 +77,6 @@ impl SavedSwarm {
             !place.is_nodes(),
             "copy the folder DATA/backups of a surviving node to this machine, and give its path"
         );
-        let key = request.secrets.clone().unwrap_or_default().recovery_key;
         let storage = direct_storage(&place, Arc::new(PooledWebClient::default()))?;
         let folder = if request.swarm.len() == SWARM_ID_CHARS { request.swarm.as_str() } else { "" };
         let paths = match Repository::find(Arc::clone(&storage), folder).await {
@@ -90,12 +89,12 @@ impl SavedSwarm {
         let mut found = Vec::new();
         let mut refusal = "it has no backup of a swarm; give the location that `skep backup-target add` got".to_owned();
         for path in &paths {
-            let target =
+            let mut target =
                 pb::BackupTarget { prefix: path.split('/').next().unwrap_or_default().to_owned(), ..place.clone() };
             if *path != target.state_path() {
                 continue;
             }
-            let repository = match Repository::with_password(Arc::clone(&storage), path, &key).await {
+            let repository = match open_state(&storage, &mut target).await {
                 Err(error) if error.kind() == RepoErrorKind::WrongKey => {
                     refusal = "the recovery key is wrong; use the key with which this target was added".to_owned();
                     continue;

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use skep_proto::pb;
 use tonic::Status;
 
-use crate::html::{Tone, missing, url};
+use crate::html::{Tone, missing, prose, url};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::summary::{NodeSummary, ServiceSummary};
@@ -19,8 +19,9 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let (services, nodes) = tokio::try_join!(view.services(), view.nodes())?;
     let shown = &nodes[..nodes.len().min(NODES_MAX)];
     let limit = u32::try_from(TASKS_MAX / shown.len().max(8)).unwrap_or(1);
-    let (found, cards) = tokio::join!(
+    let (found, note, cards) = tokio::join!(
         problems::of_swarm(view, &services, &nodes, problems::SHOWN_MAX),
+        problems::backup_note(view),
         join_all(shown.iter().map(|node| card(view, node, limit))),
     );
     let body = html! {
@@ -33,6 +34,7 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
                 } }
             }
         } @else { (found.map_or_else(|status| missing(&status), problems::list)) }
+        @if let Some(note) = note { #note .card.padded.muted { (prose(&note)) } }
         (totals(&services, &nodes))
         h2 { "Nodes and their tasks" }
         .grid.map { @for card in cards { (card) } }

@@ -47,7 +47,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
     if volume.name.is_empty() {
         return vec![unprotected(volume, !targets.is_empty())];
     }
-    let mut found = Vec::new();
+    let mut found = held_targets(volume);
     let subject = format!("volume {} on {}", volume.volume, volume.node_name);
     let command =
         |verb: &str| format!("remove the cause, and run `skep volume snapshot {verb} {}`", quote(&volume.volume));
@@ -74,6 +74,22 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
         found.push(problem("snapshot", tone, title).because(&reason, &command("create")).passing(may_pass));
     }
     found
+}
+
+fn held_targets(volume: &pb::VolumeBackup) -> Vec<Finding> {
+    let held = volume.repositories.iter().filter(|status| status.holds_target && volume.protected_since > 0);
+    let reason = format!(
+        "volume {} on {} holds its files, so the backups are lost with that node; this volume gets no snapshots there",
+        volume.volume, volume.node_name
+    );
+    let advice = "use a target outside the swarm, or accept this with `x-skep: {backup: false}` on the volume; if the \
+                  target's files have moved, repeat `skep backup-target add`";
+    let finding = |pb::RepositoryStatus { target, .. }: &pb::RepositoryStatus| {
+        let title = format!("Backup target {target} is stored in the swarm itself");
+        Finding::new(format!("inside/{}/{target}", volume.name), Tone::Warning, title, "/ui/backups")
+            .because(&reason, advice)
+    };
+    held.map(finding).collect()
 }
 
 fn unprotected(data: &pb::VolumeBackup, has_target: bool) -> Finding {

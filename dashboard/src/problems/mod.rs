@@ -37,6 +37,13 @@ const BACKUPS_AND_ROUTES_LEVEL: u32 = 5;
 /// Returns the current problems, worst first. Fails if the managers do not answer every question.
 #[must_use]
 pub fn find_problems(daemon: ApiLink) -> BoxFuture<'static, Result<Vec<pb::SwarmProblem>, Status>> {
+    Box::pin(async move { Ok(list_problems(daemon).await?.problems) })
+}
+
+/// Like [`find_problems`], with the notes for people.
+#[doc(hidden)]
+#[must_use]
+pub fn list_problems(daemon: ApiLink) -> BoxFuture<'static, Result<pb::ProblemList, Status>> {
     Box::pin(async move {
         let cache = ReplyCache::default();
         let client = UserClient { daemon, authorization: None, peer: None };
@@ -44,8 +51,19 @@ pub fn find_problems(daemon: ApiLink) -> BoxFuture<'static, Result<Vec<pb::Swarm
         let (services, nodes) = tokio::try_join!(view.services(), view.nodes())?;
         let mut found = of_swarm(&view, &services, &nodes, EXPLAINED_MAX).await?;
         found.sort_by_key(|problem| problem.tone);
-        view.outage.get().cloned().map_or_else(|| Ok(found.into_iter().map(Finding::into_message).collect()), Err)
+        view.outage.get().cloned().map_or(Ok(()), Err)?;
+        let problems = found.into_iter().map(Finding::into_message).collect();
+        Ok(pb::ProblemList { problems, notes: Vec::from_iter(backup_note(&view).await) })
     })
+}
+
+/// Returns the sentence that data has no backup, if the swarm has no target.
+pub(crate) async fn backup_note(view: &ClusterView<'_>) -> Option<String> {
+    let has_backups = view.cluster().await.ok()?.cluster?.feature_level >= BACKUPS_AND_ROUTES_LEVEL;
+    if !has_backups || !view.backup_targets().await.ok()?.is_empty() {
+        return None;
+    }
+    view.backup_note().await.ok().filter(|note| !note.is_empty())
 }
 
 /// Applies all rules.

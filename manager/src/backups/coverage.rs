@@ -93,6 +93,7 @@ impl CoveredCopy<'_> {
         let targets = state.backup_targets().filter(|it| !it.is_copy_of_nodes());
         wanted.extend(targets.map(|it| &it.name).filter(|name| self.policy.uses(name)));
         want(&mut record, &wanted, now);
+        super::own_storage::skip_held_targets(state, &mut record);
         for status in &mut record.repositories {
             // The snapshots on a removed holder are out of reach.
             if NodeId::from_bytes(&status.holder).is_ok_and(|holder| state.node(holder).is_none()) {
@@ -211,12 +212,15 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> 
         let subject = source_text(&source);
         let targets: Vec<_> =
             state.backup_targets().filter(|it| policy.uses(&it.name) && !it.is_copy_of_nodes()).collect();
+        let (held, targets): (Vec<_>, Vec<_>) =
+            targets.into_iter().partition(|it| super::own_storage::holds(state, &source, &it.name));
         let active: Vec<&str> = targets.iter().filter(|it| it.is_active()).map(|it| it.name.as_str()).collect();
         let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
         let obstacles = [
             (policy.mode == CaptureMode::Off, "its backup is turned off"),
             (is_path(&source), "it is a host path (put the data into a named volume)"),
             (is_shared || !is_plain_volume(spec, &source, path), "it has mount options"),
+            (targets.is_empty() && !held.is_empty(), "it holds the files of its target"),
             (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
             (active.is_empty(), "its targets are read-only (see `skep backup-target resume --help`)"),
         ];

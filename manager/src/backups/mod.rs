@@ -20,6 +20,8 @@ mod coverage;
 mod holders;
 mod jobs;
 mod losses;
+mod note;
+mod own_storage;
 mod rebind;
 mod removal;
 mod restore;

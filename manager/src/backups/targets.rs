@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_proto::model::recovery_key::{CHARS_MIN as KEY_CHARS_MIN, spellings};
 use skep_proto::model::{Moment, Seed, ServiceName};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
@@ -10,8 +11,8 @@ use super::SnapshotError;
 use crate::feature;
 use crate::store::{Change, ProposeError, Refusal, State};
 
-/// Minimum length of a recovery key in characters.
-const KEY_CHARS_MIN: usize = 12;
+/// The checks must read all data of a target within this many days.
+const CHECK_DAYS_MAX: u32 = 3_650;
 
 pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a pb::BackupTarget, SnapshotError> {
     let missing = || SnapshotError::Missing(format!("find backup target {name}: see `skep backup-target ls`"));
@@ -25,13 +26,15 @@ pub(super) fn requested(
     now: Moment,
     mut seed: Seed,
 ) -> Result<pb::BackupTarget, SnapshotError> {
-    let pb::AddBackupTargetRequest { name, location, secrets, keeps_key } = request;
+    let pb::AddBackupTargetRequest { name, location, secrets, keeps_key, check_days, .. } = request;
     let invalid = |reason: &str| Err(SnapshotError::Invalid(format!("add backup target {name}: {reason}")));
     let mut secrets = secrets.unwrap_or_default();
-    if state.feature_level() < feature::BACKUPS {
-        return Err(
-            ProposeError::Refused(Refusal::Level { needed: feature::BACKUPS, level: state.feature_level() }).into()
-        );
+    let needed = if check_days.is_some() { feature::TARGET_SETTINGS } else { feature::BACKUPS };
+    if state.feature_level() < needed {
+        return Err(ProposeError::Refused(Refusal::Level { needed, level: state.feature_level() }).into());
+    }
+    if check_days.is_some_and(|days| days > CHECK_DAYS_MAX) {
+        return invalid(&format!("the checks must read all data within {CHECK_DAYS_MAX} days"));
     }
     if ServiceName::new(&name).is_err() {
         return invalid("a name has only letters, digits, '-' and '_', and begins and ends with a letter or digit");
@@ -41,11 +44,12 @@ pub(super) fn requested(
         if stored.location != location {
             return invalid(&format!("this name is taken by {}; choose another one", stored.location));
         }
-        if !keeps_key && key != secrets.recovery_key {
+        if !keeps_key && key != secrets.recovery_key && !spellings(&secrets.recovery_key).contains(&key) {
             return invalid("it exists with another recovery key, which cannot change");
         }
         secrets.recovery_key = key;
-        return Ok(pb::BackupTarget { secrets: Some(secrets), ..stored.clone() });
+        let check_days = check_days.unwrap_or(stored.check_days);
+        return Ok(pb::BackupTarget { secrets: Some(secrets), check_days, ..stored.clone() });
     }
     if let Some(other) = state.backup_targets().find(|other| other.location == location) {
         return invalid(&format!("target {} has the same location", other.name));
@@ -59,6 +63,7 @@ pub(super) fn requested(
         prefix: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
         writer: format!("{:032x}", seed.draw()),
         created_at: now.0,
+        check_days: check_days.unwrap_or(0),
         secrets: Some(secrets),
         ..Default::default()
     })
@@ -80,6 +85,7 @@ pub(super) fn resumed(state: &State, name: &str, mut seed: Seed) -> Result<pb::B
 }
 
 /// Returns the changes that store a tested target, and repeat the snapshots that have failed in it.
+/// A volume that has held the target is examined again.
 pub(super) fn storing(state: &State, target: &pb::BackupTarget) -> Vec<Change> {
     let mut next = target.clone();
     // The copy of the state may have been saved during the test.
@@ -88,9 +94,13 @@ pub(super) fn storing(state: &State, target: &pb::BackupTarget) -> Vec<Change> {
         next.state.clone_from(&stored.state);
     }
     let mut changes = vec![Change::put_backup(Record::Target(next))];
-    for record in state.volume_backups().filter(|it| it.status(&target.name).is_some_and(|it| it.failures > 0)) {
+    let is_stuck = |it: &pb::RepositoryStatus| it.failures > 0 || it.holds_target;
+    for record in state.volume_backups().filter(|it| it.status(&target.name).is_some_and(is_stuck)) {
         let mut record = record.clone();
-        record.repositories.iter_mut().filter(|it| it.target == target.name).for_each(|it| it.tried_at = 0);
+        for status in record.repositories.iter_mut().filter(|it| it.target == target.name) {
+            status.tried_at = 0;
+            status.holds_target = false;
+        }
         changes.push(Change::put_backup(Record::Volume(record)));
     }
     changes
@@ -102,11 +112,12 @@ pub(super) fn removal(state: &State, request: &pb::BackupTargetRequest) -> Resul
     let mut lacking = BTreeSet::<(bool, String)>::new();
     let mut changes = vec![Change::remove_backup(Record::Target(find(state, name)?.without_secrets()))];
     for record in state.volume_backups().filter(|it| it.status(name).is_some()) {
+        let is_lost = record.status(name).is_some_and(|it| !it.holds_target);
         let mut record = record.clone();
         record.repositories.retain(|status| status.target != *name);
         let takes_over =
             |it: &pb::RepositoryStatus| it.saved_at > 0 && (it.wanted_since > 0 || record.protected_since == 0);
-        if !request.force && !record.repositories.iter().any(takes_over) {
+        if is_lost && !request.force && !record.repositories.iter().any(takes_over) {
             let copy = if record.protected_since == 0 { "an earlier copy of " } else { "" };
             lacking.insert((record.protected_since == 0, format!("{copy}volume {}", record.volume)));
         }

@@ -55,7 +55,7 @@ fn database(policy: &str) -> World {
 }
 
 /// Lets the leader decide, and returns the active jobs.
-fn lead(world: &mut World) -> Vec<pb::BackupJob> {
+pub(super) fn lead(world: &mut World) -> Vec<pb::BackupJob> {
     for _ in 0..6 {
         let seed = world.seed();
         let mut steps = jobs::advance(&world.state, world.now, &BTreeSet::new());

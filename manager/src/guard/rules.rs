@@ -111,7 +111,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Volumes/MoveVolumes" | "Volumes/CancelVolumeMoves" | "Tunnels/GetNetworkReport" => Admin, _, _;
         "Tunnels/TestPorts" => Admin, _, _;
         "Rights/CreateApiToken" | "Rights/ListApiTokens" | "Rights/RemoveApiToken" | "Rights/ListAudit" => Admin, _, _;
-        "Control/GetUnlockKey" | "Control/GetBackup" => Export, _, _;
+        "Control/GetUnlockKey" | "Control/GetBackup" | "Backups/GetRecoveryKey" => Export, _, _;
     }
 }
 

@@ -45,7 +45,24 @@ impl Change {
         {
             return Some(feature::LEADER_CLAIMS);
         }
+        if level < feature::TARGET_SETTINGS && self.has_target_settings() {
+            return Some(feature::TARGET_SETTINGS);
+        }
         Some(self.first_level()).filter(|needed| *needed > level)
+    }
+
+    fn has_target_settings(&self) -> bool {
+        match self {
+            Self::PutCluster(cluster) => {
+                cluster.feature_level < feature::TARGET_SETTINGS && cluster.spec.hides_backup_note
+            }
+            Self::SetBackupRecord(change) => match &change.record {
+                Some(pb::backup_record::Record::Target(target)) => target.check_days > 0,
+                Some(pb::backup_record::Record::Volume(volume)) => volume.repositories.iter().any(|it| it.holds_target),
+                _ => false,
+            },
+            _ => false,
+        }
     }
 
     fn has_route_fields(&self) -> bool {

@@ -8,6 +8,8 @@ use crate::pb::{self, BackupJobPhase};
 /// The location of the target that consists of the other nodes.
 pub const NODES: &str = "nodes";
 
+const CHECK_DAYS_DEFAULT: u32 = 30;
+
 impl fmt::Debug for pb::BackupSecrets {
     /// Omits all fields, because logs must not contain them.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -57,6 +59,25 @@ impl pb::BackupTarget {
     #[must_use]
     pub fn writer_path(&self) -> String {
         format!("{}/writer", self.prefix)
+    }
+
+    /// Returns the number of parts in which the daily checks read all data.
+    #[must_use]
+    pub fn check_parts(&self) -> u32 {
+        if self.check_days == 0 { CHECK_DAYS_DEFAULT } else { self.check_days }
+    }
+
+    /// Returns the recovery key, or an empty text if the target lacks its secrets.
+    #[must_use]
+    pub fn recovery_key(&self) -> &str {
+        self.secrets.as_ref().map_or("", |secrets| &secrets.recovery_key)
+    }
+
+    /// Returns the target with another recovery key.
+    #[must_use]
+    pub fn with_recovery_key(mut self, key: String) -> Self {
+        self.secrets.get_or_insert_default().recovery_key = key;
+        self
     }
 
     /// Returns the form that may leave the managers.

@@ -152,6 +152,9 @@ pub struct ClusterSpec {
     pub certificate_life: Duration,
     /// Whether a restarted manager stays locked until it receives the unlock key.
     pub autolock: bool,
+    /// Whether the list of problems lacks the note that the swarm has no backup target.
+    #[doc(hidden)]
+    pub hides_backup_note: bool,
     /// Dangerous options that new service containers must not use.
     pub denied: DeniedOptions,
     /// Timing of Raft.
@@ -220,6 +223,7 @@ impl Default for ClusterSpec {
             task_history_limit: 5,
             heartbeat: Duration::from_secs(1),
             daemon_grace: DAEMON_GRACE_DEFAULT,
+            hides_backup_note: false,
             certificate_life: Duration::from_secs(90 * 24 * 3600),
             autolock: false,
             denied: DeniedOptions::default(),

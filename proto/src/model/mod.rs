@@ -62,6 +62,10 @@ pub mod object;
 #[doc(hidden)]
 pub mod one_off;
 pub mod placement;
+#[doc(hidden)]
+pub mod recovery_key;
+#[doc(hidden)]
+pub mod redact;
 pub mod rights;
 pub mod rollout;
 #[doc(hidden)]

@@ -163,7 +163,14 @@ impl RuntimeExecutor {
             Some(error) => Err(error),
             None if exit.code == 0 => Ok(()),
             None if exit.oom_killed => Err("it used more memory than its limit".to_owned()),
-            None => Err(with_output(format!("it exited with {}", exit.code), &self.last_line(id).await)),
+            None => {
+                let output = self.last_line(id).await;
+                Err(with_output(
+                    format!("it exited with {}", exit.code),
+                    &output,
+                    &self.supervisor.variables(id.as_str()),
+                ))
+            }
         }
     }
 

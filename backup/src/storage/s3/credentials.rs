@@ -113,7 +113,7 @@ pub fn decode_text(file: &[u8]) -> String {
     };
     let text = match file {
         [0xff, 0xfe, ..] | [_, 0, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
+        [0xfe, 0xff, ..] | [0, _, ..] => wide(u16::from_be_bytes),
         _ => String::from_utf8_lossy(file).into_owned(),
     };
     text.replace(['\u{feff}', '\u{200b}', '\u{1a}'], "").replace('\r', "\n")

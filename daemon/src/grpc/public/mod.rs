@@ -20,7 +20,7 @@ mod wait;
 
 use std::sync::Arc;
 
-use skep_dashboard::{ApiLink, find_problems};
+use skep_dashboard::{ApiLink, list_problems};
 use skep_proto::model::rights::PLAN_FOR_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::automation_server::{self, Automation, AutomationServer};
@@ -80,8 +80,7 @@ impl Automation for PublicApi {
 
     async fn list_problems(&self, request: Request<pb::ListProblemsRequest>) -> RpcResult<pb::ProblemList> {
         let channel = self.channel(&request);
-        let problems = find_problems(ApiLink::Inside(Arc::new(move |request| channel.clone().call(request)))).await?;
-        Ok(Response::new(pb::ProblemList { problems }))
+        list_problems(ApiLink::Inside(Arc::new(move |request| channel.clone().call(request)))).await.map(Response::new)
     }
 
     async fn wait_for_service(&self, request: Request<pb::WaitForServiceRequest>) -> RpcResult<pb::ServiceProgress> {

@@ -18,7 +18,7 @@ use crate::backups::coverage::{covered, uncovered_records, uncovered_warning, up
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::{cancellation, removal_jobs};
 use crate::backups::restore::RestoreDraft;
-use crate::backups::{SnapshotError, holders, schedule, targets};
+use crate::backups::{SnapshotError, holders, note, schedule, targets};
 use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::store::run::review::unreviewed;
@@ -174,18 +174,32 @@ impl Backups for BackupService {
     ) -> RpcResult<pb::AddedBackupTarget> {
         let (_, request) = self.admit(request)?;
         let _turn = self.claiming.lock().await;
+        let is_only_tested = request.only_tests;
         let target = targets::requested(&self.store.read(), request, sys::now(), sys::seed())?;
         let is_new = target.version == 0;
         let access = self.access()?;
-        let tested = if is_new { access.claim(&target).await } else { access.test(&target).await };
-        tested.map_err(|error| SnapshotError::Refused(format!("add backup target {}: {error}", target.name)))?;
+        let tested = match is_new {
+            true => access.claim(&target).await,
+            false => access.test(&target).await.map(|()| target.recovery_key().to_owned()),
+        };
+        let key =
+            tested.map_err(|error| SnapshotError::Refused(format!("add backup target {}: {error}", target.name)))?;
+        let target = target.with_recovery_key(key);
         let mut warnings = if is_new && target.is_folder() { self.probe_folder(&target).await? } else { Vec::new() };
         if target.is_nodes() && self.store.read().nodes().count() < 2 {
             warnings.push("the swarm has one node, so all snapshots fail until a second one joins".to_owned());
         }
         warnings.extend(uncovered_warning(&self.store.read()));
-        self.write(|state| Ok(targets::storing(state, &target))).await?;
-        Ok(Response::new(pb::AddedBackupTarget { is_new, warnings }))
+        if !is_only_tested {
+            self.write(|state| Ok(targets::storing(state, &target))).await?;
+        }
+        Ok(Response::new(pb::AddedBackupTarget { is_new, warnings, is_only_tested }))
+    }
+
+    async fn get_recovery_key(&self, request: Request<pb::BackupTargetRequest>) -> RpcResult<pb::TargetRecoveryKey> {
+        let (_, request) = self.admit(request)?;
+        let key = targets::find(&self.store.read(), &request.name)?.recovery_key().to_owned();
+        Ok(Response::new(pb::TargetRecoveryKey { key }))
     }
 
     async fn remove_backup_target(&self, request: Request<pb::BackupTargetRequest>) -> RpcResult<pb::BackupTargets> {
@@ -229,7 +243,7 @@ impl Backups for BackupService {
             }
         }
         volumes.extend(uncovered_records(&state).into_iter().filter(|it| is_visible(call.stacks(), it)));
-        Ok(Response::new(pb::VolumeBackups { volumes }))
+        Ok(Response::new(pb::VolumeBackups { volumes, note: note::of_missing_target(&state, call.stacks()) }))
     }
 
     async fn list_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::VolumeSnapshots> {

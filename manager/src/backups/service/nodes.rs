@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 
 use super::{BackupService, RpcResult};
 use crate::backups::jobs::after_report;
-use crate::backups::{SnapshotError, may_use, targets};
+use crate::backups::{SnapshotError, may_use, own_storage, targets};
 use crate::caller::Caller;
 use crate::store::{Store, Watch};
 use crate::sys;
@@ -80,6 +80,8 @@ impl BackupAgent for BackupService {
         let is_own = self.store.read().backup_jobs_on(node).any(|job| job.id == report.id);
         if is_own {
             self.store.backup_link().note_report(&report.id, report.done_bytes);
+            self.write(|state| Ok(own_storage::findings(state, node, &report))).await?;
+            let report = own_storage::remainder(&self.store.read(), &report);
             self.write(|state| Ok(after_report(state, node, &report, sys::now()))).await?;
         }
         Ok(Response::new(pb::BackupReportReply {}))

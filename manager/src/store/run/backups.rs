@@ -21,8 +21,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 #[doc(hidden)]
 #[async_trait::async_trait]
 pub trait TargetAccess: Debug + Send + Sync {
-    /// Tests a target, and makes this swarm its writer.
-    async fn claim(&self, target: &pb::BackupTarget) -> Result<(), String>;
+    /// Tests a target, and makes this swarm its writer. Returns the spelling of the recovery key to store.
+    async fn claim(&self, target: &pb::BackupTarget) -> Result<String, String>;
 
     /// Tests the credentials of a target that has a writer.
     async fn test(&self, target: &pb::BackupTarget) -> Result<(), String>;
