@@ -1,5 +1,5 @@
-//! Interprets the progress of a service. Decides whether the service has converged, what to
-//! display, and why the service is stuck. This file does no I/O.
+//! Interprets the progress of a service. Decides what to display, and describes a wait that has
+//! timed out. This file does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,6 +7,8 @@ use std::time::Duration;
 use skep_proto::model::UpdateConfig;
 use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::pb;
+use skep_proto::verdict::service::reasons;
+use skep_proto::verdict::stack::pending_route;
 
 use super::format::progress::{Overall, ProgressSnapshot, SlotLine, SlotState, WaitPhase, node_label, slot_label};
 use super::json::id_text;
@@ -16,9 +18,6 @@ use super::{outcome, service};
 /// Maximum number of slots in a progress snapshot. For a larger service, the display shows only
 /// totals.
 const SLOTS_MAX: u32 = 64;
-/// Maximum number of failure reasons in one message. Usually all stuck tasks have the same reason,
-/// and a long list does not help.
-const REASONS_MAX: usize = 3;
 
 /// The service version for which a command waits.
 #[derive(Clone, Debug, PartialEq)]
@@ -80,21 +79,6 @@ pub(crate) fn all_run(progress: &pb::ServiceProgress, target: &ConvergenceTarget
     progress.spec_version >= target.spec_version && served == progress.desired && progress.leftover == 0
 }
 
-/// Returns why a task of the target version failed, or `None` if no task has failed. The text is
-/// printed after the words "failed to".
-pub(crate) fn failure_message(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> Option<String> {
-    let failure = progress.failure.as_ref().filter(|_| progress.spec_version >= target.spec_version)?;
-    let (name, what) = (&target.name, outcome::failed_task(&target.name, failure));
-    let logs = format!("see `skep service logs {name}` and `skep service ps {name}`, then update the service again");
-    Some(if progress.update() == pb::UpdateState::Paused {
-        format!(
-            "update service {name}: {what}; the update is paused and replaces no more tasks: {logs}, or use --resume or --abort"
-        )
-    } else {
-        format!("start service {name}: {what}; the service still exists: {logs}, or remove it")
-    })
-}
-
 /// Returns a warning if the update order is `start-first`, but an old task had to stop before its
 /// replacement could start.
 pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> Option<String> {
@@ -118,22 +102,6 @@ pub(crate) fn data_warning(progress: &pb::ServiceProgress, target: &ConvergenceT
             reasons(progress).join("; ")
         )
     })
-}
-
-/// Returns whether the service can no longer converge. This is the case if at least one task has
-/// failed, and no more tasks will be started or restarted.
-pub(crate) fn cannot_converge(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
-    progress.spec_version >= target.spec_version && skep_proto::verdict::service::is_stuck(progress)
-}
-
-/// Returns why the service cannot converge. The text is printed after the words "failed to".
-pub(crate) fn cannot_converge_message(name: &str, progress: &pb::ServiceProgress) -> String {
-    let mut parts = vec![format!("{} of {} tasks are running", progress.running, progress.desired)];
-    parts.extend(reasons(progress));
-    format!(
-        "bring service {name} to its desired state: {}; the restart policy does not start the other tasks again: update the service, or remove it",
-        parts.join("; ")
-    )
 }
 
 /// Returns the progress in the form that the display needs.
@@ -203,6 +171,7 @@ pub(crate) fn timeout_message(name: &str, waited: &str, progress: Option<&pb::Se
         parts.push(not_stopped("old task", progress.leftover));
     }
     parts.extend(reasons(progress));
+    parts.extend(pending_route(progress));
     format!("{begin}: {}; {more}", parts.join("; "))
 }
 
@@ -221,39 +190,6 @@ fn not_stopped(what: &str, count: u32) -> String {
     }
 }
 
-/// Returns the reasons why tasks do not run. Slots with the same reason are listed together.
-fn reasons(progress: &pb::ServiceProgress) -> Vec<String> {
-    let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for slot in progress.slots.iter().filter(|slot| slot.state != i32::from(pb::TaskState::Running)) {
-        let reason = if slot.error.is_empty() { state_word(slot.state) } else { &slot.error };
-        by_reason.entry(reason.to_owned()).or_default().push(place(slot));
-    }
-    let mut reasons: Vec<(String, Vec<String>)> = by_reason.into_iter().collect();
-    // The most frequent reason comes first.
-    reasons.sort_by_key(|(_, places)| std::cmp::Reverse(places.len()));
-    reasons
-        .into_iter()
-        .take(REASONS_MAX)
-        .map(|(reason, places)| format!("{}: {reason}", places_text(&places)))
-        .collect()
-}
-
-fn place(slot: &pb::SlotProgress) -> String {
-    match (slot.slot, slot.node_name.as_str()) {
-        (0, "") => format!("node {}", id_text(&slot.node)),
-        (0, name) => format!("node {name}"),
-        (number, _) => format!("slot {number}"),
-    }
-}
-
-fn places_text(places: &[String]) -> String {
-    match places {
-        [first, rest @ ..] if !rest.is_empty() => format!("{first} and {} more", rest.len()),
-        [only] => only.clone(),
-        _ => String::new(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -267,6 +203,13 @@ mod tests {
             global,
             monitor: Duration::from_secs(5),
         }
+    }
+
+    /// Returns why the wait for this version of the service has failed.
+    fn failure(progress: &pb::ServiceProgress, spec_version: u64) -> Option<String> {
+        let spec = Some(pb::ServiceSpec { name: "web".into(), ..Default::default() });
+        let asked = pb::Service { spec, spec_version, ..Default::default() };
+        outcome::is_done(progress, &asked).err().map(|error| error.to_string())
     }
 
     fn slot(slot: u32, state: pb::TaskState, error: &str) -> pb::SlotProgress {
@@ -295,16 +238,16 @@ mod tests {
     #[test]
     fn permanently_failed_tasks_prevent_convergence() {
         let given_up = pb::ServiceProgress { ended: 3, ..progress() };
-        assert!(cannot_converge(&given_up, &target(2, false)));
         assert!(
-            cannot_converge_message("web", &given_up)
+            failure(&given_up, 2)
+                .unwrap()
                 .starts_with("bring service web to its desired state: 1 of 4 tasks are running; slot 3 and 1 more: no")
         );
         let beginning = pb::ServiceProgress { ended: 2, ..progress() };
         let all_done = pb::ServiceProgress { done: 3, ..given_up.clone() };
         let others = [progress(), beginning, all_done, pb::ServiceProgress { converged: true, ..given_up.clone() }];
-        assert!(!others.iter().any(|progress| cannot_converge(progress, &target(2, false))));
-        assert!(!cannot_converge(&given_up, &target(3, false)), "the progress is of an older version");
+        assert!(!others.iter().any(|progress| failure(progress, 2).is_some()));
+        assert_eq!(failure(&given_up, 3), None, "the progress is of an older version");
     }
 
     #[test]
@@ -320,15 +263,15 @@ mod tests {
     #[test]
     fn failure_message_explains_why_the_task_failed() {
         let mut failed = progress();
-        assert_eq!(failure_message(&failed, &target(2, false)), None);
-        let failure = slot(3, pb::TaskState::Failed, "it ended after 1.0s: task: non-zero exit (1)");
-        failed.failure = Some(pb::SlotProgress { node_name: "n1".into(), ..failure });
-        assert_eq!(failure_message(&failed, &target(3, false)), None, "the progress is of an older version");
-        let message = failure_message(&failed, &target(2, false)).unwrap_or_default();
+        assert_eq!(failure(&failed, 2), None);
+        let task = slot(3, pb::TaskState::Failed, "it ended after 1.0s: task: non-zero exit (1)");
+        failed.failure = Some(pb::SlotProgress { node_name: "n1".into(), ..task });
+        assert_eq!(failure(&failed, 3), None, "the progress is of an older version");
+        let message = failure(&failed, 2).unwrap_or_default();
         let start = "start service web: task web.3 on node n1 did not keep running: it ended after 1.0s: task: non-zero exit (1); ";
         assert!(message.starts_with(start) && message.contains("skep service logs web"), "{message}");
         failed.update = pb::UpdateState::Paused.into();
-        let message = failure_message(&failed, &target(2, false)).unwrap_or_default();
+        let message = failure(&failed, 2).unwrap_or_default();
         assert!(message.starts_with("update service web: ") && message.contains("the update is paused"), "{message}");
     }
 

@@ -5,7 +5,7 @@ use anyhow::anyhow;
 use skep_proto::model::ServiceSpec;
 use skep_proto::pb;
 use skep_proto::verdict::Verdict;
-use skep_proto::verdict::service::ending;
+use skep_proto::verdict::service::{ROUTES_FAILED, verdict};
 pub(crate) use skep_proto::verdict::service::{failed_task, is_undone, rollback_reason};
 
 use super::error::CommandError;
@@ -24,20 +24,24 @@ pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &
     }
     let Some(reason) = reason else { return };
     for failure in progress.failure.iter_mut().chain(&mut progress.rollback_cause) {
-        if failure.node.is_empty() {
+        if failure.node.is_empty() && !failure.error.starts_with(ROUTES_FAILED) {
             failure.error = format!("{}: {reason}", failure.error);
         }
     }
 }
 
-/// Returns an error if the requested service version can no longer converge.
-pub(crate) fn error(progress: &pb::ServiceProgress, asked: &pb::Service) -> Option<anyhow::Error> {
-    match ending(progress, asked)? {
-        Verdict::Failed(why) => Some(anyhow!(why)),
+/// Returns whether the requested service version has converged.
+///
+/// # Errors
+/// If it has failed, or was rolled back.
+pub(crate) fn is_done(progress: &pb::ServiceProgress, asked: &pb::Service) -> anyhow::Result<bool> {
+    match verdict(progress, asked) {
+        Verdict::Failed(why) => Err(anyhow!(why)),
         Verdict::RolledBack(why) => {
-            Some(CommandError { exit: Exit::RolledBack, message: format!("failed to {why}") }.into())
+            Err(CommandError { exit: Exit::RolledBack, message: format!("failed to {why}") }.into())
         }
-        Verdict::Waiting | Verdict::Done => None,
+        Verdict::Waiting => Ok(false),
+        Verdict::Done => Ok(true),
     }
 }
 
@@ -67,7 +71,9 @@ mod tests {
 
     fn ending(progress: &pb::ServiceProgress, spec_version: u64) -> Option<(Exit, String)> {
         let spec = Some(pb::ServiceSpec { name: "web".into(), ..Default::default() });
-        error(progress, &pb::Service { spec, spec_version, ..Default::default() }).map(|it| (exit(&it), message(&it)))
+        is_done(progress, &pb::Service { spec, spec_version, ..Default::default() })
+            .err()
+            .map(|it| (exit(&it), message(&it)))
     }
 
     fn rolled_back(update: pb::UpdateState) -> pb::ServiceProgress {

@@ -1,6 +1,6 @@
 //! Waits until a service has converged, which means that its running tasks match its spec.
 //!
-//! The wait succeeds when the daemon reports that the requested service version has converged. The
+//! The wait succeeds when the leader reports that the requested service version has converged. The
 //! managers watch each new task for the monitor time. If they report a failure, the command prints
 //! the task's last log lines and exits with code 1. If a task cannot be scheduled, the command
 //! prints the reason. It then keeps waiting until the task's deadline, `--timeout` or Ctrl-C. If the
@@ -11,7 +11,6 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
 use clap::Args;
 use skep_proto::pb;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -26,7 +25,7 @@ use super::last_lines::LastLines;
 use super::output::{draw_progress, print, print_to_stderr, progress_output};
 use super::{outcome, service};
 use crate::exit::Exit;
-use crate::route::wait::{RouteOwner, announce, has_routes};
+use crate::route::wait::{announce, has_routes};
 
 /// Maximum number of consecutive retries after the connection to the leader was lost. With
 /// [`RETRY_DELAY`] between them, the retries take 15 seconds, much longer than a leader election.
@@ -69,17 +68,12 @@ pub(crate) async fn converge(daemon: &Daemon, service: &pb::Service, flags: &Wai
     if flags.detach {
         return Ok(Exit::Done);
     }
-    let deadline = flags.deadline();
-    match converge_until(daemon, service, flags, deadline).await? {
-        Exit::Done if has_routes(service) => {
-            announce(daemon, RouteOwner::Service(service::name(service)), flags, deadline).await
-        }
-        other => Ok(other),
-    }
+    let wait = ServiceWait { awaits_routes: has_routes(service), ..ServiceWait::new(service, flags.quiet) };
+    wait_and_explain(daemon, wait, flags, flags.deadline()).await
 }
 
 /// Same as [`converge`], but with a given deadline, so that several services can share it. Waits
-/// even if `--detach` is set.
+/// even if `--detach` is set, and ignores the routes.
 ///
 /// # Errors
 /// Same as [`converge`].
@@ -138,11 +132,14 @@ async fn wait_for_version(
     let id = service::id(service);
     tokio::select! {
         done = follow(daemon, &id, &mut wait) => done?,
-        () = sleep_until(deadline) => return Err(timed_out(wait.timeout_message(flags))),
+        () = sleep_until(deadline) => wait.end_at_timeout(flags)?,
         _ = tokio::signal::ctrl_c() => return interrupted(&id),
     }
-    if wait.last.is_some_and(|last| last.spec_version > service.spec_version) {
+    if wait.last.as_ref().is_some_and(|last| last.spec_version > service.spec_version) {
         outcome::check_not_overwritten(service, &service::get(daemon, &id).await?)?;
+    }
+    if wait.awaits_routes {
+        announce(daemon, ("service", service::name(service)), Vec::from_iter(wait.last), (flags, deadline)).await?;
     }
     Ok(Exit::Done)
 }
@@ -204,6 +201,8 @@ struct ServiceWait {
     watches: bool,
     /// Whether the wait may end while some tasks wait for their data.
     skips_missing_data: bool,
+    /// Whether the routes must work, too.
+    awaits_routes: bool,
 }
 
 impl ServiceWait {
@@ -218,27 +217,20 @@ impl ServiceWait {
             pending_reason: None,
             watches: true,
             skips_missing_data: false,
+            awaits_routes: false,
         }
     }
 
     /// Handles a progress message. Returns whether the wait is over.
     fn update(&mut self, mut progress: pb::ServiceProgress) -> anyhow::Result<bool> {
         outcome::explain_missing_node(&mut progress, &mut self.pending_reason);
-        let done = self.target.is_met(&progress) || (!self.watches && convergence::all_run(&progress, &self.target));
-        let is_stuck = convergence::cannot_converge(&progress, &self.target);
+        progress.routes.take_if(|_| !self.awaits_routes);
         let phase = if self.watches { convergence::phase(&progress, &self.target) } else { WaitPhase::Working };
         if !self.quiet {
             draw_progress(&mut self.screen, &lines(&convergence::snapshot(&progress, &self.target, phase)))?;
         }
-        if let Some(error) = outcome::error(&progress, &self.asked) {
-            return Err(error);
-        }
-        if let Some(why) = convergence::failure_message(&progress, &self.target).filter(|_| !done) {
-            bail!(why);
-        }
-        if is_stuck {
-            bail!(convergence::cannot_converge_message(&self.target.name, &progress));
-        }
+        let done = outcome::is_done(&progress, &self.asked)?
+            || (!self.watches && convergence::all_run(&progress, &self.target));
         if let Some(warning) = convergence::warning(&progress, &self.target).filter(|_| done) {
             print_to_stderr(&warning)?;
         }
@@ -249,9 +241,16 @@ impl ServiceWait {
         Ok(done)
     }
 
-    fn timeout_message(&self, flags: &WaitFlags) -> String {
+    /// Fails, unless only a certificate is missing.
+    fn end_at_timeout(&mut self, flags: &WaitFlags) -> anyhow::Result<()> {
+        if let Some(last) = &mut self.last {
+            last.forgo_certificates();
+            if outcome::is_done(last, &self.asked)? {
+                return Ok(());
+            }
+        }
         let waited = go_duration(flags.timeout.unwrap_or_default());
-        convergence::timeout_message(&self.target.name, &waited, self.last.as_ref())
+        Err(timed_out(convergence::timeout_message(&self.target.name, &waited, self.last.as_ref())))
     }
 }
 

@@ -3,6 +3,7 @@
 mod clients;
 mod load;
 mod site;
+mod verdicts;
 
 use std::{fs, thread};
 

@@ -118,7 +118,9 @@ impl ReceivedRoutes {
         self.items.values().for_each(|item| add_item(&mut config, item));
         let mut faults = Vec::new();
         for (service, target) in self.targets() {
-            let local = tasks.get(&service).into_iter().flatten();
+            let is_listed =
+                |id: &TaskId| !target.listed_tasks.is_empty() && target.listed_tasks.contains(&id.to_string());
+            let local = tasks.get(&service).into_iter().flatten().filter(|(id, _)| is_listed(id) == target.only_listed);
             let nodes = target.nodes.iter().filter_map(|(number, count)| Some((peers.others.get(number)?.0, *count)));
             let upstream = Upstream {
                 tasks: local.filter_map(|(id, task)| upstream_task(target, *id, task, &mut faults)).collect(),
@@ -237,6 +239,25 @@ mod tests {
     fn each_task_is_called_on_the_port_of_its_own_spec() {
         assert_eq!(ports(80, &[90]), (vec![81, 80], String::new()));
         assert_eq!(ports(0, &[80]), (vec![81, 80], String::new()));
+    }
+
+    #[test]
+    fn target_has_its_listed_tasks_or_all_others() {
+        let task = RoutedTask { address: Some(Ipv4Addr::LOCALHOST), exposed: vec![80], listening: None };
+        let tasks = RoutedTasks::from([(WEB, [1, 2].map(|id| (TaskId::new(id), task.clone())).into())]);
+        for (only_listed, expected) in [(true, 1), (false, 2)] {
+            let target = pb::RouteTarget {
+                service_id: WEB.to_bytes(),
+                port: Some(pb::TaskPort::default()),
+                listed_tasks: vec![TaskId::new(1).to_string()],
+                only_listed,
+                ..Default::default()
+            };
+            let items = [(String::new(), Arc::new(Item::Target(target)))].into();
+            let (config, _) = ReceivedRoutes { generation: 1, items }.config(&tasks, &EdgePeers::default());
+            let ids: Vec<_> = config.upstreams[""].tasks.iter().map(|task| task.id.clone()).collect();
+            assert_eq!(ids, [TaskId::new(expected).to_string()]);
+        }
     }
 
     #[test]

@@ -1,31 +1,22 @@
-//! Waits until the routes of a converged service or stack work, and prints their URLs.
+//! Prints the URLs and warnings of the routes after a change has converged.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::bail;
 use skep_proto::model::route::ROUTES_LABEL;
-use skep_proto::pb::{self, CertificateSource, CertificateState, RouteState};
+use skep_proto::pb::{self, CertificateSource, RouteState};
+use skep_proto::verdict::{Verdict, routes};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::list::certificate_problem;
 use crate::connect::Daemon;
 use crate::error::timed_out;
-use crate::exit::Exit;
 use crate::output::{print, print_to_stderr};
 use crate::wait::{WaitFlags, retry_after_delay};
 
-/// After this time, a pending route is an error, and a pending certificate is a warning.
-const PENDING_TIME_MAX: Duration = Duration::from_secs(20);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-
-/// The service or stack whose routes are awaited.
-#[derive(Clone, Copy)]
-pub(crate) enum RouteOwner<'a> {
-    Service(&'a str),
-    Stack(&'a str),
-}
 
 /// Returns whether a service has routes, or has just lost them.
 pub(crate) fn has_routes(service: &pb::Service) -> bool {
@@ -33,31 +24,25 @@ pub(crate) fn has_routes(service: &pb::Service) -> bool {
     specs.any(|spec| !spec.routes.is_empty() || spec.labels.contains_key(ROUTES_LABEL))
 }
 
-/// Waits for the routes and their certificates, and reports the result.
+/// Prints the routes in the last progress of the services of an owner. `kind` is `service` or `stack`.
 ///
 /// # Errors
-/// If a route does not work. A missing certificate is only a warning.
+/// If managers of version 0.2.0 list a route that does not work.
 pub(crate) async fn announce(
     daemon: &Daemon,
-    owner: RouteOwner<'_>,
-    flags: &WaitFlags,
-    deadline: Instant,
-) -> anyhow::Result<Exit> {
-    let entries = tokio::select! {
-        entries = settled(daemon, owner, deadline.min(Instant::now() + PENDING_TIME_MAX)) => entries?,
-        _ = tokio::signal::ctrl_c() => return Ok(Exit::Failed),
+    (kind, name): (&str, &str),
+    services: Vec<pb::ServiceProgress>,
+    (flags, deadline): (&WaitFlags, Instant),
+) -> anyhow::Result<()> {
+    let judged: Option<Vec<_>> = services.into_iter().filter(|it| it.converged).map(|it| it.routes).collect();
+    let mut entries = match judged {
+        Some(judged) => judged.into_iter().flat_map(|routes| routes.entries).collect(),
+        None => tokio::select! {
+            entries = judge_for_old_managers(daemon, (kind, name), deadline) => entries?,
+            _ = tokio::signal::ctrl_c() => bail!("wait for the routes of {kind} {name}: the command was interrupted"),
+        },
     };
-    let in_state = |state| entries.iter().find(|entry| entry.state() == state);
-    if let Some(entry) = in_state(RouteState::Failed).or_else(|| in_state(RouteState::Pending)) {
-        if entry.state() == RouteState::Pending && Instant::now() >= deadline {
-            return Err(timed_out(format!("failed to serve {} in time: {}", entry.url, entry.message)));
-        }
-        let undo = match owner {
-            RouteOwner::Service(name) => format!("skep service rollback {name}"),
-            RouteOwner::Stack(name) => format!("skep stack rollback {name}"),
-        };
-        bail!("serve {}: {}; the change stays in force, and `{undo}` undoes an update", entry.url, entry.message);
-    }
+    entries.sort_by_key(|entry| entry.route.as_ref().map(|route| (route.host.clone(), route.path.clone())));
     let mut warnings = BTreeSet::new();
     for entry in &entries {
         if entry.state() != RouteState::Ready {
@@ -75,36 +60,35 @@ pub(crate) async fn announce(
     if !flags.quiet && certificates.any(|status| status.source() == CertificateSource::Internal) {
         print("Clients must trust the internal CA; `skep route root` prints its certificate\n")?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
-/// Returns the routes as soon as nothing is pending or one has failed, or at the time `end`.
-async fn settled(daemon: &Daemon, owner: RouteOwner<'_>, end: Instant) -> anyhow::Result<Vec<pb::RouteEntry>> {
-    let (RouteOwner::Service(name) | RouteOwner::Stack(name)) = owner;
+/// Applies the leader's rules to the list of routes, because managers of version 0.2.0 send no verdict.
+async fn judge_for_old_managers(
+    daemon: &Daemon,
+    (kind, name): (&str, &str),
+    deadline: Instant,
+) -> anyhow::Result<Vec<pb::RouteEntry>> {
     let request = pb::ListRoutesRequest { refs: vec![name.to_owned()], awaits_nodes: true, ..Default::default() };
+    let begun = Instant::now();
     let mut tries = 0;
     loop {
         let mut entries = match daemon.routes().list_routes(request.clone()).await {
             Ok(reply) => reply.into_inner().routes,
-            // An older daemon does not have the call, and gives no token the right to it.
+            // An even older daemon does not have the call, and gives no token the right to it.
             Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Vec::new(),
             Err(status) => {
                 retry_after_delay(&mut tries, status).await?;
                 continue;
             }
         };
-        entries.retain(|entry| match owner {
-            RouteOwner::Service(_) => entry.service == name,
-            RouteOwner::Stack(_) => entry.stack.eq_ignore_ascii_case(name),
-        });
-        let is_pending = |entry: &pb::RouteEntry| {
-            entry.state() == RouteState::Pending
-                || entry.certificates.iter().any(|it| it.state() == CertificateState::Pending)
-        };
-        let has_failed = entries.iter().any(|entry| entry.state() == RouteState::Failed);
-        if has_failed || !entries.iter().any(is_pending) || Instant::now() >= end {
-            return Ok(entries);
+        entries.retain(|entry| if kind == "stack" { &entry.stack } else { &entry.service }.eq_ignore_ascii_case(name));
+        let progress = pb::RouteProgress::judged(entries, begun.elapsed());
+        match routes::verdict([&progress], &format!("skep {kind} rollback {name}")) {
+            Verdict::Failed(why) | Verdict::RolledBack(why) => bail!(why),
+            Verdict::Waiting if Instant::now() < deadline => sleep(POLL_PERIOD).await,
+            _ if progress.pending.is_empty() => return Ok(progress.entries),
+            _ => return Err(timed_out(format!("failed to {}; the time is over", progress.pending))),
         }
-        sleep(POLL_PERIOD).await;
     }
 }

@@ -25,7 +25,6 @@ use crate::error;
 use crate::exit::Exit;
 use crate::format::units::binary_size;
 use crate::output::{print, print_to_stderr};
-use crate::route::wait::{RouteOwner, announce};
 use crate::service::history::network_names;
 use crate::service::registry::{RegistryFlags, warn_of_image_volumes};
 use crate::wait::WaitFlags;
@@ -296,11 +295,7 @@ async fn follow(
     if flags.detach {
         return Ok(Exit::Done);
     }
-    let deadline = flags.deadline();
-    match wait::converge(daemon, (verb, name), applied, flags).await? {
-        Exit::Done => announce(daemon, RouteOwner::Stack(name), flags, deadline).await,
-        other => Ok(other),
-    }
+    wait::converge(daemon, (verb, name), applied, flags).await
 }
 
 /// Resolves each image name to its current digest or id, and stores the result in the specs. If the

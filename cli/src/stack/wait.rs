@@ -20,6 +20,7 @@ use crate::format::progress::Screen;
 use crate::format::units::go_duration;
 use crate::last_lines::LastLines;
 use crate::output::{draw_progress, print, print_to_stderr, progress_output};
+use crate::route::wait::announce;
 use crate::wait::{WaitFlags, retry_after_delay};
 
 /// Interval at which the command fetches the log lines of failing services while it waits.
@@ -56,8 +57,9 @@ pub(super) async fn converge(
         }
     };
     let mut last_lines = LastLines::default();
+    let deadline = flags.deadline();
     let result = tokio::select! {
-        result = until(daemon, name, (flags, flags.deadline()), is_over) => result,
+        result = until(daemon, name, (flags, deadline), is_over) => result,
         error = observe(daemon, (name, applied.revision), &last, &new_failure, &mut last_lines) => Err(error),
     };
     if result.as_ref().is_err_and(|error| !error.is::<Status>() && exit(error) != Exit::TimedOut) {
@@ -67,6 +69,10 @@ pub(super) async fn converge(
     if result.as_ref().is_err_and(|it| it.downcast_ref::<Status>().is_some_and(|it| it.code() == Code::Unauthenticated))
     {
         print_to_stderr(&format!("NOTICE: the managers continue to {verb} stack {name} without this command"))?;
+    }
+    if matches!(result, Ok(Exit::Done)) {
+        let services = last.take().services.into_iter().filter_map(|service| service.progress).collect();
+        announce(daemon, ("stack", name), services, (flags, deadline)).await?;
     }
     result
 }
@@ -137,15 +143,17 @@ pub(super) async fn until(
     (flags, deadline): (&WaitFlags, Instant),
     mut is_over: impl FnMut(&mut pb::StackProgress) -> anyhow::Result<bool>,
 ) -> anyhow::Result<Exit> {
-    let mut unfinished = None;
-    let take = |mut progress: pb::StackProgress| {
-        let result = is_over(&mut progress);
-        unfinished = first_unfinished(&progress);
-        result
-    };
+    let mut last = None;
+    let take = |progress: pb::StackProgress| is_over(last.insert(progress));
     tokio::select! {
         done = follow(daemon, name, take) => done.map(|()| Exit::Done),
-        () = sleep_until(deadline) => Err(unfinished_error(name, flags.timeout.unwrap_or_default(), unfinished)),
+        () = sleep_until(deadline) => {
+            last.iter_mut().for_each(pb::StackProgress::forgo_certificates);
+            if last.as_mut().map_or(Ok(false), is_over)? {
+                return Ok(Exit::Done);
+            }
+            Err(unfinished_error(name, flags.timeout.unwrap_or_default(), last.as_ref().and_then(first_unfinished)))
+        }
         _ = tokio::signal::ctrl_c() => {
             print(&format!("Operation continuing in background.\nUse `skep stack ps {name}` to check progress.\n"))?;
             Ok(Exit::Failed)

@@ -89,6 +89,13 @@ impl Edge {
         }
     }
 
+    /// Returns whether all open requests of a task have a response that has begun and may never end.
+    #[doc(hidden)]
+    pub async fn has_only_streams(&self, task: &str) -> bool {
+        let task = task.to_owned();
+        self.blocking(move |link| link.finite_requests(&task)).await == Ok(0)
+    }
+
     /// Returns the counters of the newest process, or `None` if no edge runs.
     ///
     /// # Errors
@@ -216,6 +223,15 @@ impl EdgeLink {
     fn binary(&self) -> io::Result<String> {
         let file = fs::metadata(self.command.first().ok_or(io::ErrorKind::InvalidInput)?)?;
         Ok(format!("{}:{}", file.dev(), file.ino()))
+    }
+
+    fn finite_requests(&self, task: &str) -> io::Result<usize> {
+        let ask = |edge: &EdgeGeneration| {
+            // An edge of version 0.2.0 knows only the second command.
+            let count = edge.ask::<usize>(&EdgeCommand::FiniteRequests(task.to_owned()));
+            Ok(count.or_else(|_| edge.ask(&EdgeCommand::StopTask(task.to_owned())))?.unwrap_or(0))
+        };
+        EdgeGeneration::list(&self.dir)?.iter().map(ask).sum()
     }
 
     fn stop_task(&self, task: String) -> io::Result<usize> {

@@ -42,6 +42,8 @@ pub(super) enum EdgeCommand {
     Apply(WorkerSetup),
     /// The reply is the number of open requests of this task.
     StopTask(String),
+    /// The reply is the same number, without the responses of unknown length.
+    FiniteRequests(String),
     Counters,
     /// Asks for the records before a time.
     AccessLog(AccessQuery, SystemTime),

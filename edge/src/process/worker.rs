@@ -136,6 +136,9 @@ impl EdgeWorker {
                 WireMessage::new(&self.status, sockets.collect::<io::Result<_>>()?)
             }
             EdgeCommand::Apply(setup) => WireMessage::new(&self.apply(setup, message)?, Vec::new()),
+            EdgeCommand::FiniteRequests(task) => {
+                WireMessage::new(&self.server.sites.upstreams.finite_requests(&task), Vec::new())
+            }
             EdgeCommand::StopTask(task) => {
                 if self.stopped.add(&task) {
                     self.tell_watcher(STOPPED_TASKS, &WireMessage::new(&self.stopped, Vec::new())?);

@@ -99,6 +99,11 @@ impl UpstreamDirectory {
         self.tasks.lock().values().filter(|task| &*task.id == id).map(|task| task.stop()).sum()
     }
 
+    /// Returns the number of a task's open requests whose response has not begun, or has a known length.
+    pub(crate) fn finite_requests(&self, id: &str) -> usize {
+        self.tasks.lock().values().filter(|task| &*task.id == id).map(|task| task.finite_requests()).sum()
+    }
+
     /// Closes idle connections, and forgets unused tasks, edges and reservations.
     pub(crate) fn sweep(&self) {
         let now = uptime();

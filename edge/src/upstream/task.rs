@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
+use hyper::body::Body;
+
 use super::link::{AttemptFailure, LinkSender, UpstreamLink};
 use super::message::{RequestHead, TaskReply, pass_on};
 use super::upload::UploadReader;
@@ -13,6 +15,8 @@ pub(super) struct ServedTask {
     pub(super) id: Arc<str>,
     pub(super) link: UpstreamLink,
     open_requests: AtomicUsize,
+    /// The open requests whose response has begun, and has no known length.
+    open_streams: AtomicUsize,
     is_stopped: AtomicBool,
 }
 
@@ -20,6 +24,7 @@ pub(super) struct ServedTask {
 pub(crate) struct TaskLease {
     task: Arc<ServedTask>,
     sender: Option<LinkSender>,
+    is_stream: bool,
 }
 
 impl ServedTask {
@@ -28,6 +33,7 @@ impl ServedTask {
             id: task.id.as_str().into(),
             link: UpstreamLink::new(task.address, task.h2c, None),
             open_requests: AtomicUsize::new(0),
+            open_streams: AtomicUsize::new(0),
             is_stopped: AtomicBool::new(false),
         }
     }
@@ -40,6 +46,11 @@ impl ServedTask {
         open
     }
 
+    /// Returns the number of open requests, without those whose response may have no end.
+    pub(super) fn finite_requests(&self) -> usize {
+        self.open_requests.load(SeqCst).saturating_sub(self.open_streams.load(SeqCst))
+    }
+
     pub(super) fn is_stopped(&self) -> bool {
         self.is_stopped.load(SeqCst)
     }
@@ -47,7 +58,7 @@ impl ServedTask {
     pub(super) async fn lease(self: &Arc<Self>, is_upgrade: bool) -> Result<TaskLease, AttemptFailure> {
         // Count first, so that `stop` either sees this request or prevents it.
         self.open_requests.fetch_add(1, SeqCst);
-        let mut lease = TaskLease { task: Arc::clone(self), sender: None };
+        let mut lease = TaskLease { task: Arc::clone(self), sender: None, is_stream: false };
         if self.is_stopped() {
             return Err(AttemptFailure::NoTask(Vec::new()));
         }
@@ -63,6 +74,10 @@ impl TaskLease {
         // If the program has closed one connection, it has probably closed the others too.
         let response = sender.send(head, body, None).await.inspect_err(|_| self.task.link.close_all())?;
         self.sender = Some(sender);
+        self.is_stream = response.body().size_hint().exact().is_none();
+        if self.is_stream {
+            self.task.open_streams.fetch_add(1, SeqCst);
+        }
         let task = Arc::clone(&self.task.id);
         Ok(TaskReply { response: pass_on(response, Some(self)), task, node: None })
     }
@@ -72,6 +87,9 @@ impl Drop for TaskLease {
     fn drop(&mut self) {
         if let Some(sender) = self.sender.take() {
             self.task.link.put_back(sender);
+        }
+        if self.is_stream {
+            self.task.open_streams.fetch_sub(1, SeqCst);
         }
         self.task.open_requests.fetch_sub(1, SeqCst);
     }

@@ -3,6 +3,7 @@
 
 mod job;
 mod paused;
+mod restarts;
 mod tally;
 mod warnings;
 
@@ -14,6 +15,7 @@ use skep_proto::pb;
 
 pub(crate) use super::data::check_external_volumes;
 pub use job::JobCount;
+pub(crate) use restarts::{follows_failure, watch_restarts};
 pub use tally::{ServiceTally, tally_services};
 pub use warnings::warnings;
 pub(crate) use warnings::{can_have_warnings, spec_warnings};

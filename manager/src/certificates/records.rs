@@ -39,11 +39,11 @@ enum Wish {
 fn wishes(state: &State, now: Moment) -> BTreeMap<String, Wish> {
     let secret = |name: &str| state.object_by_name(ObjectKind::Secret, name).cloned().map(Wish::Secret);
     let mut brought = BTreeMap::new();
-    for (service, route) in state.routes().filter(|(_, route)| route.tls() == RouteTls::Secret) {
+    for (service, route) in state.routes_in_use().filter(|(_, route)| route.tls() == RouteTls::Secret) {
         brought.insert((stack_of(&service.spec.labels), route.host.clone()), route.tls_secret.as_str());
     }
     let mut wishes = BTreeMap::new();
-    for (service, route) in state.routes() {
+    for (service, route) in state.routes_in_use() {
         for host in route.hosts() {
             // A new route below the stack's own wildcard must not change the certificate of its host.
             let inherited = || {

@@ -20,6 +20,9 @@
 //! apply to an update that replaces no task, such as the start of a new service. Such an update
 //! only records when its retries begin ([`monitor::is_retried`]), and its first failure after them.
 //!
+//! **Failed requests** count like a failed task, whatever the limit of failed slots. They also fail
+//! an update that changes only routes.
+//!
 //! [`SlotFailures`]: skep_proto::model::SlotFailures
 
 use skep_proto::model::{FailureAction, TaskFailure, TaskState, UpdateState, UpdateStatus};
@@ -28,7 +31,7 @@ use super::plan::PlanDraft;
 use super::update::{set_status, under_way};
 use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
-use crate::store::Change;
+use crate::store::{Change, ReleaseGate, fallback_spec, is_ready};
 
 /// Records the failure of a new task, or pauses or rolls back the update. Returns `true` if a
 /// change was added to the plan. The caller must then add no other change.
@@ -43,9 +46,35 @@ pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut
             (set_status(view, UpdateStatus { message, failure: Some(failure.clone()), ..begun }), failure)
         }),
     };
+    let decision = judge_requests(view, slots).or(decision);
     let Some((change, failure)) = decision else { return status.is_none() && begin_retries(view, slots, draft) };
     draft.add_atomic(vec![change], || format!("task {} has failed: {}", failure.task, failure.reason));
     true
+}
+
+/// Returns the change that handles a release whose requests have failed.
+fn judge_requests(view: &PlannerView<'_>, slots: &[SlotTasks<'_>]) -> Option<(Change, TaskFailure)> {
+    let ReleaseGate::Failed(reason) = &view.gate else { return None };
+    let (service, status) = (view.service, view.service.update_status.as_ref());
+    if status.is_some_and(|it| it.failure.is_some() && (it.state == UpdateState::Paused || !it.replaces)) {
+        return None;
+    }
+    let task = slots.iter().filter_map(SlotTasks::newest).max_by_key(|task| (is_ready(task), task.spec_version))?;
+    let failure = TaskFailure { task: task.id, slot: task.slot, node: None, reason: reason.clone() };
+    let begun = status.cloned().unwrap_or_else(|| UpdateStatus::begun(false, 0, view.now));
+    let failed = UpdateStatus { message: reason.clone(), failure: Some(failure.clone()), ..begun };
+    let change = match fallback_spec(service) {
+        Some((to, _)) if service.rollout().failure_action == FailureAction::Rollback => {
+            let cause = Some(failure.clone());
+            Change::RollbackService { service: service.id, if_version: service.meta.version, to, cause }
+        }
+        None if !failed.replaces => set_status(view, failed),
+        _ => {
+            let message = "update paused due to failed requests".to_owned();
+            set_status(view, UpdateStatus { state: UpdateState::Paused, replaces: true, message, ..failed })
+        }
+    };
+    Some((change, failure))
 }
 
 /// Stores the update status at the first failure of a new task, because the retry time counts from

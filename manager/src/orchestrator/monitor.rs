@@ -54,15 +54,16 @@ pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
 }
 
 /// Returns the time when the old task may stop in a `start-first` update, or `None` if it may stop
-/// now. The old task must keep running while the new task is being monitored for failures, and
-/// while a node cannot learn of the new task.
+/// now. The old task must keep running while the new task is being monitored for failures, until
+/// requests have shown that the new version works, and while a node cannot learn of the new task.
 pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task) -> Option<Moment> {
     let is_newest = tasks.head().is_some_and(|head| head.id == new.id);
     if !view.service.rollout().start_first || !is_newest {
         return None;
     }
     old_beside(view, tasks, new).filter(|old| !view.service.is_single_writer(old))?;
-    end(view, new).or_else(|| view.state.away_router(view.service).map(|_| view.now + AWAY_CHECK_INTERVAL))
+    let waits = || view.gate.doubts_new_version() || view.state.away_router(view.service).is_some();
+    end(view, new).or_else(|| waits().then(|| view.now + AWAY_CHECK_INTERVAL))
 }
 
 /// Returns the slot's outdated task, other than `new`, if it is still running on a suitable node.

@@ -7,7 +7,7 @@ use skep_proto::model::{DesiredState, Moment, Seed, Service, ServiceId, Slot, Ta
 
 use super::view::PlannerView;
 use super::{global, job, reaper, replicated};
-use crate::store::{Change, State, Transaction};
+use crate::store::{Change, Findings, State, Transaction};
 
 /// Maximum number of changes in one proposal. Applying a change takes about a microsecond, so
 /// readers wait for a few milliseconds at most.
@@ -41,21 +41,23 @@ pub struct TaskPlan {
 /// this manager became the leader.
 #[must_use]
 pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment), seed: Seed) -> TaskPlan {
-    plan_after_arrival(state, service, (now, led_since), Moment(0), seed)
+    plan_as_leader(state, service, (now, led_since), (Moment(0), None), seed)
 }
 
 /// Does the same as [`plan`], for a leader that saw a node become available at `node_arrived_at`.
-pub(super) fn plan_after_arrival(
+/// With `findings`, an update with routes also waits for its requests.
+pub(crate) fn plan_as_leader(
     state: &State,
     service: ServiceId,
     (now, led_since): (Moment, Moment),
-    node_arrived_at: Moment,
+    (node_arrived_at, findings): (Moment, Option<&Findings>),
     seed: Seed,
 ) -> TaskPlan {
     let service = state.service(service).filter(|service| !state.is_held_by_stack(service));
     let Some(service) = service else { return TaskPlan::default() };
     let mut view = PlannerView::new(state, service, now, led_since);
     view.node_arrived_at = node_arrived_at;
+    view.gate = findings.map(|findings| state.service_gate(service, findings)).unwrap_or_default();
     let mut draft = PlanDraft::new(now, seed);
     if service.removing {
         reaper::remove_service(&view, &mut draft);

@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use skep_proto::model::{Moment, NodeId, Seed, ServiceId};
 
-use super::plan::{PROPOSED_MAX, TaskPlan, plan_after_arrival};
+use super::plan::{PROPOSED_MAX, TaskPlan, plan_as_leader};
 use super::reaper::plan_nodes;
 use super::view::CLOCK_TOLERANCE;
 use super::work_queue::WorkQueue;
-use crate::store::{Change, ChangedObjects, FULL_DISK_RETRY, Refusal, State, Transaction, TransactionResult};
+use crate::store::{
+    Change, ChangedObjects, FULL_DISK_RETRY, Findings, Refusal, Release, State, Transaction, TransactionResult,
+};
 
 /// Delay before a retry after a refused plan or a failed proposal. The retry usually comes sooner:
 /// a plan is refused because the state has changed, and that state change wakes the loop. The delay
@@ -38,6 +40,8 @@ pub struct Planner {
     /// The last time at which a node was added to `available`. It only shortens restart delays, so
     /// the next leader does not need it.
     node_arrived_at: Moment,
+    /// What requests have shown about releases. `None` if no requests are judged.
+    findings: Option<Findings>,
 }
 
 /// The changes that the planner has collected in one round.
@@ -91,6 +95,20 @@ impl Planner {
         }
     }
 
+    /// Takes the newest findings, and queues the services whose findings have changed.
+    pub(super) fn set_findings(&mut self, state: &State, findings: Findings, now: Moment) {
+        let known = self.findings.take().unwrap_or_default();
+        for (release, _) in findings.iter().filter(|(release, finding)| known.get(release) != Some(finding)) {
+            match release {
+                Release::Service { id, .. } => self.queue.schedule(*id, now),
+                Release::Stack { name, .. } => {
+                    state.services_of_stack(name).for_each(|service| self.queue.schedule(service.id, now));
+                }
+            }
+        }
+        self.findings = Some(findings);
+    }
+
     /// Returns the time when the next round is due if no change wakes the loop earlier.
     #[must_use]
     pub fn due(&self, now: Moment) -> Moment {
@@ -105,7 +123,7 @@ impl Planner {
     /// long, if that check is due.
     pub fn begin_round(&mut self, state: &State, now: Moment, seed: Seed) -> PlanningRound {
         if self.is_clock_set_back(now) {
-            *self = Self::default();
+            *self = Self { findings: self.findings.take(), ..Self::default() };
         }
         self.last_round_at = self.last_round_at.max(now);
         self.led_since.get_or_insert(now);
@@ -134,7 +152,7 @@ impl Planner {
     ) -> Option<PlannedService> {
         let service = if round.changes < PROPOSED_MAX { self.queue.pop() } else { None }?;
         let times = (now, self.led_since.unwrap_or(now));
-        let mut plan = plan_after_arrival(state, service, times, self.node_arrived_at, seed);
+        let mut plan = plan_as_leader(state, service, times, (self.node_arrived_at, self.findings.as_ref()), seed);
         if let Some(at) = plan.wake_at {
             self.queue.schedule(service, at);
         }

@@ -19,6 +19,9 @@
 //! **Slots on a node whose daemon is away** wait, without a place, until the node is back or down.
 //! If this node shares a network with the service, all running slots wait.
 //!
+//! **Requests.** With routes, the update stops no task and does not complete until the leader's findings
+//! allow it (`store/trials.rs`).
+//!
 //! **Failed slots** do not count towards the parallelism if the update continues despite failures
 //! ([`failure`]). The update then completes with a failure in its status. This failure is cleared
 //! as soon as all new tasks keep running.
@@ -29,7 +32,7 @@ use super::plan::{PROPOSED_MAX, PlanDraft, REASONS_MAX, SuccessorOptions, stop_t
 use super::slot::{SlotPhase, blockers};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{displaced, drain, failure, monitor, room};
-use crate::store::Change;
+use crate::store::{Change, ReleaseGate, spec_in_force};
 
 /// Maximum number of running slots that are updated in one plan. The changes for these slots form
 /// one transaction, which must fit into a proposal. The next plan updates more slots.
@@ -239,7 +242,9 @@ impl<'a> Rollout<'a> {
         }
         self.check_unplaced(view);
         let mut opening = self.begin(view);
-        if view.state.away_neighbor(view.service).is_some() {
+        let stops_first = !view.service.rollout().start_first;
+        let is_held = view.gate.doubts_new_version() || (stops_first && view.gate != ReleaseGate::Open);
+        if is_held || view.state.away_neighbor(view.service).is_some() {
             self.outdated.clear();
             draft.wake_at(view.now + monitor::AWAY_CHECK_INTERVAL);
         }
@@ -315,7 +320,15 @@ impl<'a> Rollout<'a> {
         let status = view.service.update_status.as_ref();
         let is_updating = status.is_none_or(|status| status.state == UpdateState::Updating);
         let is_untested = self.slots == 0 && view.is_paused();
+        if view.gate.doubts_new_version() {
+            return draft.wake_at(view.now + monitor::AWAY_CHECK_INTERVAL);
+        }
         if !self.is_proven(draft) || (self.failed > 0 && !is_updating) || is_untested {
+            // New routes must not wait for a replica that may never run.
+            if status.is_none() && spec_in_force(view.service).is_some() {
+                let begun = set_status(view, UpdateStatus::begun(false, 0, view.now));
+                draft.add_atomic(vec![begun], || "the new routes are in force".to_owned());
+            }
             return;
         }
         let begun = status.cloned().unwrap_or_else(|| UpdateStatus::begun(false, 0, view.now));

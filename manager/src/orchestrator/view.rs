@@ -12,7 +12,7 @@ use skep_proto::model::{
 };
 
 use super::drain::PLACEMENT_TIME_MAX;
-use crate::store::State;
+use crate::store::{ReleaseGate, State};
 
 /// How far a stored timestamp may be ahead of the leader's clock and still count as correct.
 pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
@@ -42,6 +42,8 @@ pub(super) struct PlannerView<'a> {
     pub(super) led_since: Moment,
     /// The last time at which this leader saw a node become available for tasks, or zero.
     pub(super) node_arrived_at: Moment,
+    /// Whether the requests of the service's routes let its update go on.
+    pub(super) gate: ReleaseGate,
     /// Whether any revision of the service has placement constraints.
     pub(super) is_constrained: bool,
     /// Caches, for each spec version, whether another task fits on any node. A service can have
@@ -94,8 +96,8 @@ impl<'a> PlannerView<'a> {
         let constrained = |revision: &Arc<Revision>| revision.task.placement.is_constrained();
         let is_constrained = service.revisions.values().any(constrained);
         let (rooms, freshness) = (RefCell::default(), service.freshness());
-        let (node_arrived_at, has_victims) = Default::default();
-        Self { state, service, now, led_since, node_arrived_at, is_constrained, rooms, has_victims, freshness }
+        let (node_arrived_at, gate, has_victims) = Default::default();
+        Self { state, service, now, led_since, node_arrived_at, gate, is_constrained, rooms, has_victims, freshness }
     }
 
     /// Returns whether a stored timestamp is so far ahead that it must come from an earlier leader

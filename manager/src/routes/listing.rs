@@ -8,7 +8,8 @@ use skep_proto::model::{Moment, Node, NodeState, Service};
 use skep_proto::pb::{self, RouteState, RouteTls};
 
 use super::table::{RouteOffer, chosen_routes, is_stopped, item_keys, serving_tasks};
-use crate::store::{EdgeReports, RouteTable, State};
+use super::versions::{has_ready_newest, route_for};
+use crate::store::{EdgeReports, RouteTable, State, fallback_spec, spec_in_force};
 
 /// The words of a user name no route.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +38,7 @@ pub(super) fn selected<'a>(state: &'a State, words: &[String]) -> Vec<(&'a Servi
 }
 
 /// The knowledge of the leader about the routes.
-pub(super) struct RouteListing<'a> {
+pub(crate) struct RouteListing<'a> {
     state: &'a State,
     table: &'a RouteTable,
     reports: &'a EdgeReports,
@@ -45,12 +46,21 @@ pub(super) struct RouteListing<'a> {
 }
 
 impl<'a> RouteListing<'a> {
-    pub(super) fn new(state: &'a State, table: &'a RouteTable, reports: &'a EdgeReports) -> Self {
+    pub(crate) fn new(state: &'a State, table: &'a RouteTable, reports: &'a EdgeReports) -> Self {
         Self { state, table, reports, chosen: chosen_routes(state) }
     }
 
     /// Describes the routes that the words name.
     pub(super) fn entries(&self, words: &[String], now: Moment) -> Vec<pb::RouteEntry> {
+        self.describe(selected(self.state, words), now)
+    }
+
+    /// Describes the routes of a service.
+    pub(crate) fn entries_of(&self, service: &Service, now: Moment) -> Vec<pb::RouteEntry> {
+        self.describe(service.spec.routes.iter().map(|route| (service, route)).collect(), now)
+    }
+
+    fn describe(&self, routes: Vec<(&Service, &pb::HttpRoute)>, now: Moment) -> Vec<pb::RouteEntry> {
         let settings = self.state.edge_settings();
         let absence = self.absence().unwrap_or_default();
         let entry = |(service, route): (&Service, &pb::HttpRoute)| {
@@ -70,7 +80,7 @@ impl<'a> RouteListing<'a> {
                 traffic: None,
             }
         };
-        selected(self.state, words).into_iter().map(entry).collect()
+        routes.into_iter().map(entry).collect()
     }
 
     /// Returns a warning if a route for one path takes its whole host away from a wildcard.
@@ -95,6 +105,18 @@ impl<'a> RouteListing<'a> {
         nodes.filter(|node| node.status.state != NodeState::Down).collect()
     }
 
+    /// Returns whether the service has ready tasks, but none of them serves the route as it is written.
+    fn is_withheld(&self, service: &Service, route: &pb::HttpRoute) -> bool {
+        let Some((_, earlier)) = fallback_spec(service).filter(|(_, spec)| !spec.routes.contains(route)) else {
+            return false;
+        };
+        let waits = match spec_in_force(service) {
+            Some(_) => route_for(earlier, route).is_some(),
+            None => !has_ready_newest(self.state, service),
+        };
+        waits && !self.nodes_of(service).is_empty()
+    }
+
     fn obstacle(&self, service: &Service, route: &pb::HttpRoute) -> Option<(RouteState, String)> {
         let name = &service.spec.name;
         if let Some(other) = self.chosen.get(&route.key()).filter(|other| other.service.id != service.id) {
@@ -103,6 +125,12 @@ impl<'a> RouteListing<'a> {
         }
         if is_stopped(service) {
             return Some((RouteState::Stopped, format!("service {name} is scaled to zero")));
+        }
+        if self.is_withheld(service, route) {
+            let why = format!(
+                "service {name} serves its earlier routes until its update works; see `skep service ps {name}`"
+            );
+            return Some((RouteState::Pending, why));
         }
         let mut needed = vec![service];
         if let Some(auth) = route.auth_service() {

@@ -10,13 +10,14 @@
 //! - **Why not the stream of assignments?** Thousands of certificates would delay its heartbeats, and
 //!   agents store its network updates in a file. It only says which services have routes.
 //!
-//! Read next: `table.rs`, `listing.rs`, then `service/feed.rs`.
+//! Read next: `table.rs`, `versions.rs`, `listing.rs`, then `service/feed.rs`.
 
 mod listing;
 mod run;
 mod service;
 pub(crate) mod table;
+mod versions;
 
-pub(crate) use listing::UnknownRoute;
+pub(crate) use listing::{RouteListing, UnknownRoute};
 pub(crate) use run::run;
 pub(crate) use service::RouteService;

@@ -1,14 +1,16 @@
 //! Computes the route table from the state.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_proto::model::route::wildcard_of;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Mode, Node, NodeState, ObjectKind, Service, ServiceSpec, Task};
+use skep_proto::model::{Mode, Node, NodeState, ObjectKind, Service, ServiceSpec, SpecOutcome, Task};
 use skep_proto::pb;
 use skep_proto::pb::edge_item::Item;
 
-use crate::api::routes::access_rules;
-use crate::store::{RouteTable, State, is_ready};
+use super::versions::{ServiceVersions, VersionedRoute, has_ready_newest};
+use crate::store::{RouteTable, State, is_ready, runs_earlier_program};
 
 /// A route of a service. `spec` is its current spec, or the previous one.
 #[derive(Clone, Copy)]
@@ -61,7 +63,9 @@ pub(crate) fn chosen_routes(state: &State) -> BTreeMap<String, RouteOffer<'_>> {
             stack.filter(|it| it.jobs_before_update_of(service.id).is_some()).and_then(|it| it.revisions.last());
         // A service can get the route before its turn, while it still has its old program.
         let is_early = awaited.is_some_and(|revision| is_changed_in(service, revision));
-        (!is_early, state.tasks_of(service.id).any(is_ready), is_current, awaited.is_none(), service.meta.created_at)
+        let serves =
+            if is_current { has_ready_newest(state, service) } else { state.tasks_of(service.id).any(is_ready) };
+        (!is_early, serves, is_current, awaited.is_none(), service.meta.created_at)
     };
     let current = state.routes().map(|(service, route)| RouteOffer { service, spec: &service.spec, route });
     let mut chosen = BTreeMap::new();
@@ -74,45 +78,79 @@ pub(crate) fn chosen_routes(state: &State) -> BTreeMap<String, RouteOffer<'_>> {
     chosen
 }
 
-fn port_in(spec: &ServiceSpec, route: &pb::HttpRoute) -> pb::TaskPort {
+/// Returns how the tasks of a spec get the requests of one of its routes.
+pub(super) fn port_in(spec: &ServiceSpec, route: &pb::HttpRoute) -> pb::TaskPort {
     pb::TaskPort { number: spec.port_of(route), h2c: route.h2c }
 }
 
-/// Returns the last spec under which an outdated task was up to date.
-fn earlier_spec<'a>(service: &'a Service, task: &Task) -> Option<&'a ServiceSpec> {
-    let revision =
-        service.revision_of(task).filter(|_| task.holds_resources() && task.spec_version != service.spec_version);
-    let revision = revision.filter(|it| it.task.container != service.spec.task.container)?;
-    let past = service.history.past.iter().rev().map(|record| &record.spec);
-    service.previous_spec.as_deref().into_iter().chain(past).find(|spec| spec.task == revision.task)
+/// Returns the last spec that had the program of an outdated task, with its version. A failed spec
+/// counts only if there is no other.
+pub(super) fn earlier_version<'a>(service: &'a Service, task: &Task) -> Option<(u64, &'a ServiceSpec)> {
+    let program = &service.revision_of(task).filter(|_| runs_earlier_program(service, task))?.task;
+    let records = service.history.past.iter().filter(|record| record.spec.task == *program);
+    let record = records.max_by_key(|record| (record.outcome != SpecOutcome::Failed, record.spec_version));
+    let previous = || service.previous_spec.as_deref().filter(|spec| spec.task == *program);
+    record.map(|it| (it.spec_version, &it.spec)).or_else(|| Some((service.spec_version - 1, previous()?)))
 }
 
-fn earlier_port(service: &Service, task: &Task, key: &str) -> Option<pb::TaskPort> {
-    let spec = earlier_spec(service, task)?;
-    spec.routes.iter().find(|route| route.key() == key).map(|route| port_in(spec, route))
+/// Returns the offer that would get the requests of a route that no service has.
+fn covering<'a, 'b>(chosen: &'b BTreeMap<String, RouteOffer<'a>>, route: &pb::HttpRoute) -> Option<&'b RouteOffer<'a>> {
+    let mut hosts = [Some(route.host.clone()), wildcard_of(&route.host)].into_iter().flatten();
+    let parents = || route.path.rmatch_indices('/').map(|(end, _)| &route.path[..end]);
+    hosts.find_map(|host| [&*route.path].into_iter().chain(parents()).find_map(|it| chosen.get(&format!("{host}{it}"))))
 }
 
-/// Returns each route with the offer that has its tasks. A route whose rule for access was dropped stays
-/// while its requests could reach a program that was deployed with the rule.
-fn served_routes(state: &State) -> BTreeMap<String, (&pb::HttpRoute, RouteOffer<'_>)> {
+/// Decides between routes that use one host in different ways. The first kind wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum HostClaim {
+    Current,
+    /// Only an earlier spec has the route.
+    Dropped,
+    /// An update adds the route, and no task serves it yet.
+    Unproven,
+}
+
+/// Returns all routes that the edges serve, each with its service.
+fn served_routes(state: &State) -> Vec<(&Service, VersionedRoute)> {
     let chosen = chosen_routes(state);
-    let mut served: BTreeMap<_, _> = chosen.iter().map(|(key, offer)| (key.clone(), (offer.route, *offer))).collect();
-    let is_up =
-        |task: &&Task| task.node.and_then(|id| state.node(id)).is_some_and(|it| it.status.state != NodeState::Down);
+    let mut versions = BTreeMap::new();
+    for service in state.routed_services().chain(chosen.values().map(|offer| offer.service)) {
+        versions.entry(service.id).or_insert_with(|| ServiceVersions::new(state, service));
+    }
+    let mut routes = BTreeMap::new();
+    for (key, &RouteOffer { service, spec, route }) in &chosen {
+        let own = &versions[&service.id];
+        let claim = if own.is_unproven(route) { HostClaim::Unproven } else { HostClaim::Current };
+        routes.insert(key.clone(), (claim, service, own.served(route, spec, route)));
+    }
     for service in state.routed_services() {
-        let specs = state.tasks_of(service.id).filter(is_up).filter_map(|task| earlier_spec(service, task));
-        for old in specs.flat_map(|spec| &spec.routes) {
-            let key = old.key();
-            let parents = key.rmatch_indices('/').map(|(end, _)| &key[..end]);
-            let offer = [key.as_str()].into_iter().chain(parents).find_map(|key| chosen.get(key));
-            if let Some(offer) = offer.filter(|it| it.service.id == service.id)
-                && access_rules(old).iter().any(|rule| !access_rules(offer.route).contains(rule))
-            {
-                served.insert(key, (old, *offer));
+        let own = &versions[&service.id];
+        for (spec, route) in own.earlier_routes() {
+            let Entry::Vacant(entry) = routes.entry(route.key()) else { continue };
+            let served = match covering(&chosen, route).filter(|offer| offer.service.id == service.id) {
+                Some(offer) => own.has_earlier_tasks(route).then(|| own.served(route, offer.spec, offer.route)),
+                None => own.dropped(spec, route),
+            };
+            if let Some(served) = served {
+                entry.insert((HostClaim::Dropped, service, served));
             }
         }
     }
-    served
+    without_conflicts(routes.into_values().collect())
+}
+
+/// Makes each host either a site of one stack, or a redirect to one site.
+fn without_conflicts(mut routes: Vec<(HostClaim, &Service, VersionedRoute)>) -> Vec<(&Service, VersionedRoute)> {
+    routes.sort_by_key(|(claim, ..)| *claim);
+    let mut uses = BTreeMap::new();
+    routes.retain_mut(|(claim, service, served)| {
+        let wanted = (served.rules.host.clone(), stack_of(&service.spec.labels).map(str::to_ascii_lowercase));
+        let mut takes = |host: &String| *uses.entry(host.clone()).or_insert_with(|| wanted.clone()) == wanted;
+        let stays = takes(&served.rules.host) || *claim == HostClaim::Current;
+        served.rules.redirect_from.retain(|host| stays && takes(host));
+        stays
+    });
+    routes.into_iter().map(|(_, service, served)| (service, served)).collect()
 }
 
 /// Returns whether no task of the service is expected.
@@ -120,23 +158,29 @@ pub(super) fn is_stopped(service: &Service) -> bool {
     service.spec.mode == Mode::Replicated { replicas: 0 }
 }
 
-fn target(state: &State, key: String, service: &Service, port: pb::TaskPort) -> Item {
-    let mut target = pb::RouteTarget {
+/// Returns a target with the listed tasks of a service, or with all others.
+pub(super) fn target(
+    state: &State,
+    service: &Service,
+    (key, port): (String, pb::TaskPort),
+    (listed, only_listed): (BTreeSet<String>, bool),
+) -> pb::RouteTarget {
+    let mut nodes = BTreeMap::new();
+    for (task, node) in serving_tasks(state, service) {
+        if only_listed == (!listed.is_empty() && listed.contains(&task.id.to_string())) {
+            *nodes.entry(node.status.number.into()).or_default() += 1;
+        }
+    }
+    pb::RouteTarget {
         key,
         service_id: service.id.to_bytes(),
         port: Some(port),
+        earlier_ports: BTreeMap::new(),
+        nodes,
         is_stopped: is_stopped(service),
-        ..Default::default()
-    };
-    for (_, node) in serving_tasks(state, service) {
-        *target.nodes.entry(node.status.number.into()).or_default() += 1;
+        listed_tasks: listed.into_iter().collect(),
+        only_listed,
     }
-    for task in state.tasks_of(service.id) {
-        if let Some(earlier) = earlier_port(service, task, &target.key).filter(|earlier| *earlier != port) {
-            target.earlier_ports.insert(task.id.to_string(), earlier);
-        }
-    }
-    Item::Target(target)
 }
 
 /// Returns the keys of the table's items for the rules and for the tasks of a route.
@@ -150,19 +194,22 @@ pub(crate) fn items(state: &State, identity: impl FnOnce() -> pb::EdgeIdentity) 
     if state.routed_services().next().is_none() {
         return items;
     }
-    for (key, (route, RouteOffer { service, spec, route: current })) in served_routes(state) {
+    for (service, VersionedRoute { rules: route, versions, targets }) in served_routes(state) {
         let secret = state.object_by_name(ObjectKind::Secret, &route.basic_auth).and_then(|it| it.data_of(None));
         let users = String::from_utf8_lossy(secret.unwrap_or_default()).into_owned();
-        let served = pb::ServedRoute { route: Some(route.clone()), service: spec.name.to_string(), users };
-        let [route_key, target_key] = item_keys(&key);
+        let served =
+            pb::ServedRoute { route: Some(route.clone()), service: service.spec.name.to_string(), users, versions };
+        let [route_key, _] = item_keys(&route.key());
         items.insert(route_key, Item::Route(Box::new(served)));
-        items.insert(target_key, target(state, key, service, port_in(spec, current)));
+        items.extend(targets.into_iter().map(|target| (format!("target {}", target.key), Item::Target(target))));
         if let Some(auth) = route.auth_service()
             && let Some(service) = state.service_by_name(auth.service)
         {
             let port = pb::TaskPort { number: auth.port.into(), h2c: false };
             let entry = items.entry(format!("target {}", auth.address));
-            entry.or_insert_with(|| target(state, auth.address.to_owned(), service, port));
+            entry.or_insert_with(|| {
+                Item::Target(target(state, service, (auth.address.to_owned(), port), Default::default()))
+            });
         }
     }
     for (host, pem) in state.served_certificates() {

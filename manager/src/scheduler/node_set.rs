@@ -71,6 +71,8 @@ pub(super) struct NodeSet<'a> {
     /// The service that is currently being scheduled. `service_tasks` has its task count per node.
     service: Option<ServiceId>,
     service_tasks: Vec<u32>,
+    /// How many of these tasks stop as soon as their replacements run, by node.
+    leaving: BTreeMap<usize, u32>,
     /// Host ports and generic resources that this pass has assigned, by node.
     taken: BTreeMap<(usize, Resource), u64>,
     /// The service and the node of each task that this pass has placed.
@@ -91,8 +93,8 @@ impl<'a> NodeSet<'a> {
             candidates.push(Candidate::new(capacity, representative));
         }
         let service_tasks = vec![0; candidates.len()];
-        let (taken, placed, reserved) = Default::default();
-        Self { state, candidates, service: None, service_tasks, taken, placed, reserved }
+        let (leaving, taken, placed, reserved) = Default::default();
+        Self { state, candidates, service: None, service_tasks, leaving, taken, placed, reserved }
     }
 
     /// Selects the service to schedule next, and counts its live tasks on each node. The counts
@@ -103,6 +105,7 @@ impl<'a> NodeSet<'a> {
             return;
         }
         self.service_tasks.fill(0);
+        self.leaving.clear();
         let node_count = self.candidates.len();
         for (seen, task) in self.state.tasks_of(service).enumerate() {
             if seen == node_count {
@@ -119,6 +122,25 @@ impl<'a> NodeSet<'a> {
         for (service_tasks, candidate) in self.service_tasks.iter_mut().zip(&self.candidates) {
             *service_tasks = candidate.usage.by_service.get(&service).copied().unwrap_or(0);
         }
+    }
+
+    /// Finds the tasks of the selected service that have a replacement in their slot.
+    pub(super) fn count_leaving_tasks(&mut self) {
+        let Some(service) = self.service.filter(|_| self.leaving.is_empty()) else { return };
+        let state = self.state;
+        for (_, tasks) in state.slots(service) {
+            let replaced = tasks.into_iter().rev().filter(|task| task.is_live()).skip(1);
+            for node in replaced.filter(|task| task.holds_resources()).filter_map(|task| task.node) {
+                if let Some(index) = self.find(node) {
+                    *self.leaving.entry(index).or_default() += 1;
+                }
+            }
+        }
+    }
+
+    /// Returns how many tasks of the selected service stay on the node. Only these count for the spread.
+    pub(super) fn staying_tasks(&self, index: usize) -> u32 {
+        self.service_tasks[index].saturating_sub(self.leaving.get(&index).copied().unwrap_or(0))
     }
 
     pub(super) fn len(&self) -> usize {

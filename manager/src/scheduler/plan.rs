@@ -316,6 +316,11 @@ impl<'a> PassBuilder<'a> {
         if tasks.is_empty() {
             return 0;
         }
+        let runs_beside_old =
+            |task: &&Task| self.state.slot(task.service, task.slot).filter(|it| it.is_live()).count() > 1;
+        if tasks.iter().any(|task| task.replaces.is_some() && runs_beside_old(task)) {
+            self.nodes.count_leaving_tasks();
+        }
         let mut penalties = BTreeMap::new();
         for task in tasks.iter().filter(|task| task.replaces.is_some()) {
             add_penalties(self.state, task, self.now, &self.nodes, &mut penalties);

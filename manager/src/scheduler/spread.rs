@@ -4,7 +4,7 @@
 //! The scheduler prefers nodes by these criteria, in order of importance:
 //! 1. the lowest penalty for recent failures of this spec version,
 //! 2. the fewest violated soft constraints and soft affinities,
-//! 3. the fewest tasks of this service,
+//! 3. the fewest tasks of this service, without those that are being replaced,
 //! 4. an existing copy of a volume or path that the task mounts,
 //! 5. the smallest reserved share of CPU or memory, if the task reserves one of them,
 //! 6. the fewest tasks of all services.
@@ -66,7 +66,7 @@ impl Fill {
         };
         let load = (share << 24) | count(node.active);
         let lacks_copy = u64::from(!need.copies.contains(&index));
-        Self(if is_binpack { !load } else { (count(nodes.service_tasks(index)) << 40) | (lacks_copy << 39) | load })
+        Self(if is_binpack { !load } else { (count(nodes.staying_tasks(index)) << 40) | (lacks_copy << 39) | load })
     }
 }
 
@@ -145,7 +145,7 @@ fn build_tree(
     }
     let (mut order, mut branches) = (Vec::new(), Vec::new());
     for ranked_nodes in values.into_values() {
-        let tasks = ranked_nodes.iter().map(|ranked_node| u64::from(nodes.service_tasks(ranked_node.index()))).sum();
+        let tasks = ranked_nodes.iter().map(|ranked_node| u64::from(nodes.staying_tasks(ranked_node.index()))).sum();
         let mut branch = build_tree(nodes, need, deeper, ranked_nodes);
         order.extend(branch.best(nodes, need).map(|best| Reverse(RankedBranch { tasks, best, index: branches.len() })));
         branches.push(branch);

@@ -17,7 +17,7 @@ use super::rollback::{mark_as_rollback, restore};
 use super::stall::stall;
 use super::steps::has_running_step;
 use crate::images::rollback::restore_names;
-use crate::store::{Change, State};
+use crate::store::{Change, ReleaseGate, State};
 
 /// How long a stack object is kept if a manager of an older version has rolled back the stack's
 /// first deploy. During this time, users can still read why the deploy failed.
@@ -44,6 +44,16 @@ impl StackAdvance {
 /// Returns the next step of a stack. The step is empty if nothing must be done now.
 #[must_use]
 pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvance {
+    advance_through(state, (name, &ReleaseGate::Open), now, seed)
+}
+
+/// Does the same as [`advance`], for a stack whose requests may hold or fail its deploy.
+pub(super) fn advance_through(
+    state: &State,
+    (name, gate): (&str, &ReleaseGate),
+    now: Moment,
+    seed: Seed,
+) -> StackAdvance {
     let Some((object, stack)) = state.stack(name) else { return StackAdvance::default() };
     if stack.rollout.removing {
         return finish_removal(state, object);
@@ -73,6 +83,9 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
         }
         return handle_failure(StackDraft::new(state, name, seed), (object, stack), message, now);
     }
+    if is_deploying && let ReleaseGate::Failed(why) = gate {
+        return handle_failure(StackDraft::new(state, name, seed), (object, stack), why.clone(), now);
+    }
     let is_waiting = !stack.rollout.waiting.is_empty() || !stack.rollout.deferred.is_empty();
     if is_waiting && let Some(step) = release(StackDraft::new(state, name, seed), (object, stack), now) {
         return step;
@@ -83,6 +96,9 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
         let stalled = is_deploying.then(|| stall(state, (name, stack), now)).flatten();
         return stalled.map(|why| StackAdvance::of(fail(object, stack, why))).unwrap_or_default();
     };
+    if gate.doubts_new_version() {
+        return StackAdvance::default();
+    }
     let draft = StackDraft::new(state, name, seed);
     if is_deploying {
         // Do not roll back after another command has interfered, because that would undo it.

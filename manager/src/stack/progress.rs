@@ -77,7 +77,7 @@ pub(super) fn expects_rollback(stack: &StackContent, service: &Service) -> bool 
 
 /// Returns why a service has failed to converge. A rollback of the service counts as a failure,
 /// unless the caller expects a rollback.
-pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) -> Option<String> {
+pub(crate) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) -> Option<String> {
     let describe = |task: &pb::SlotProgress| match task.node_name.as_str() {
         "" => task.error.clone(),
         node => format!("a task failed on {node}: {}", task.error),

@@ -98,6 +98,7 @@ mod task_name;
 mod task_table;
 #[cfg(test)]
 mod tests;
+mod trials;
 mod usage;
 mod volume_users;
 
@@ -135,5 +136,9 @@ pub use run::{
     TransactionResult, Watch,
 };
 pub use state::State;
+pub(crate) use trials::{
+    Finding, Findings, Release, ReleaseGate, Trial, TrialStage, fallback_spec, release_version, runs_earlier_program,
+    spec_in_force,
+};
 pub use usage::{UsageAnswers, UsageRound};
 pub use volume_users::VolumeUser;

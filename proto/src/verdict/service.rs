@@ -1,7 +1,18 @@
 //! Interprets the progress of a service. The text of a verdict completes "failed to".
 
-use super::Verdict;
+use std::collections::BTreeMap;
+
+use super::{Verdict, routes};
+use crate::model::{NodeId, TaskState};
 use crate::pb;
+
+/// Maximum number of failure reasons in one message. Usually all stuck tasks have the same reason,
+/// and a long list does not help.
+const REASONS_MAX: usize = 3;
+
+/// Begins the reason of a failure that requests have shown. No single task has caused it.
+#[doc(hidden)]
+pub const ROUTES_FAILED: &str = "its routes do not work: ";
 
 /// Returns the state of the spec version of `asked`. For a job, the newest run decides.
 #[must_use]
@@ -17,11 +28,73 @@ pub fn verdict(progress: &pb::ServiceProgress, asked: &pb::Service) -> Verdict {
         }
     }
     ending(progress, asked).unwrap_or_else(|| match &progress.failure {
-        _ if progress.converged => Verdict::Done,
-        Some(failure) => failed(&failed_task(name, failure)),
-        None if is_stuck(progress) => failed("a task has failed, and the restart policy does not start it again"),
+        _ if progress.spec_version < asked.spec_version => Verdict::Waiting,
+        _ if progress.converged => routes::verdict(&progress.routes, &format!("skep service rollback {name}")),
+        Some(failure) if progress.job.is_some() => failed(&failed_task(name, failure)),
+        Some(failure) => Verdict::Failed(failure_message(progress, name, failure)),
+        None if is_stuck(progress) => Verdict::Failed(stuck_message(progress, name)),
         None => Verdict::Waiting,
     })
+}
+
+fn failure_message(progress: &pb::ServiceProgress, name: &str, failure: &pb::SlotProgress) -> String {
+    let what = failed_task(name, failure);
+    let logs = format!("see `skep service logs {name}` and `skep service ps {name}`, then update the service again");
+    if progress.update() == pb::UpdateState::Paused {
+        format!(
+            "update service {name}: {what}; the update is paused and replaces no more tasks: {logs}, or use --resume or --abort"
+        )
+    } else {
+        format!("start service {name}: {what}; the service still exists: {logs}, or remove it")
+    }
+}
+
+fn stuck_message(progress: &pb::ServiceProgress, name: &str) -> String {
+    let mut parts = vec![format!("{} of {} tasks are running", progress.running, progress.desired)];
+    parts.extend(reasons(progress));
+    format!(
+        "bring service {name} to its desired state: {}; the restart policy does not start the other tasks again: update the service, or remove it",
+        parts.join("; ")
+    )
+}
+
+/// Returns the reasons why tasks do not run. Slots with the same reason are listed together.
+#[doc(hidden)]
+#[must_use]
+pub fn reasons(progress: &pb::ServiceProgress) -> Vec<String> {
+    let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for slot in progress.slots.iter().filter(|slot| slot.state != i32::from(pb::TaskState::Running)) {
+        let reason = if slot.error.is_empty() { state_word(slot) } else { &slot.error };
+        by_reason.entry(reason.to_owned()).or_default().push(place(slot));
+    }
+    let mut reasons: Vec<(String, Vec<String>)> = by_reason.into_iter().collect();
+    // The most frequent reason comes first.
+    reasons.sort_by_key(|(_, places)| std::cmp::Reverse(places.len()));
+    reasons
+        .into_iter()
+        .take(REASONS_MAX)
+        .map(|(reason, places)| format!("{}: {reason}", places_text(&places)))
+        .collect()
+}
+
+fn place(slot: &pb::SlotProgress) -> String {
+    match (slot.slot, slot.node_name.as_str()) {
+        (0, "") => format!("node {}", NodeId::from_bytes(&slot.node).map(|id| id.to_string()).unwrap_or_default()),
+        (0, name) => format!("node {name}"),
+        (number, _) => format!("slot {number}"),
+    }
+}
+
+fn places_text(places: &[String]) -> String {
+    match places {
+        [first, rest @ ..] if !rest.is_empty() => format!("{first} and {} more", rest.len()),
+        [only] => only.clone(),
+        _ => String::new(),
+    }
+}
+
+fn state_word(slot: &pb::SlotProgress) -> &'static str {
+    TaskState::try_from(slot.state()).map_or("unknown", TaskState::name)
 }
 
 /// Returns whether a task has failed, and no more tasks will be started or restarted.
@@ -51,6 +124,9 @@ pub fn rollback_reason(progress: &pb::ServiceProgress, name: &str) -> String {
 /// Describes a task that has failed.
 #[must_use]
 pub fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
+    if failure.error.starts_with(ROUTES_FAILED) {
+        return failure.error.clone();
+    }
     let task = if failure.slot == 0 { name.to_owned() } else { format!("{name}.{}", failure.slot) };
     let at = if failure.node_name.is_empty() { "" } else { " on node " };
     format!("task {task}{at}{} did not keep running: {}", failure.node_name, failure.error)

@@ -1,12 +1,19 @@
 //! Interprets the progress of a stack.
 
-use super::Verdict;
+use super::{Verdict, routes};
 use crate::pb::{self, StackState};
 
 /// Returns the state of the stack revision `number`. If the stack has no history, `number` is 0.
 #[must_use]
 pub fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
-    revision_verdict(progress, number, !progress.services.is_empty())
+    with_routes(revision_verdict(progress, number, !progress.services.is_empty()), progress)
+}
+
+/// Lets the routes decide, if the tasks are done.
+fn with_routes(tasks: Verdict, progress: &pb::StackProgress) -> Verdict {
+    let judged = || progress.services.iter().filter_map(|service| service.progress.as_ref()?.routes.as_ref());
+    let stack = judged().flat_map(|it| &it.entries).next().map_or("", |entry| &entry.stack);
+    if tasks == Verdict::Done { routes::verdict(judged(), &format!("skep stack rollback {stack}")) } else { tasks }
 }
 
 /// Like [`verdict`], but first removes the services that the files of the deploy do not have.
@@ -22,9 +29,9 @@ pub fn deploy_verdict(progress: &mut pb::StackProgress, number: u64, steps: &[pb
     let newest = progress.stack.as_ref().and_then(|stack| stack.revisions.last());
     let has_failed = newest.is_some_and(|it| it.number == number && it.state() == StackState::Failed);
     if is_unchanged && has_failed && has_failed_orphan {
-        return services_verdict(&progress.services);
+        return with_routes(services_verdict(&progress.services), progress);
     }
-    revision_verdict(progress, number, has_services)
+    with_routes(revision_verdict(progress, number, has_services), progress)
 }
 
 fn revision_verdict(progress: &pb::StackProgress, number: u64, has_services: bool) -> Verdict {
@@ -91,7 +98,18 @@ pub fn has_converged(service: &pb::StackServiceProgress) -> bool {
 #[must_use]
 pub fn first_unfinished(progress: &pb::StackProgress) -> Option<String> {
     let unfinished = progress.services.iter().filter(|service| !has_converged(service));
-    unfinished.min_by_key(|service| !service.waits_for.is_empty()).map(service_line)
+    unfinished
+        .min_by_key(|service| !service.waits_for.is_empty())
+        .map(service_line)
+        .or_else(|| progress.services.iter().find_map(|service| pending_route(service.progress.as_ref()?)))
+}
+
+/// Says for which route a converged service waits.
+#[doc(hidden)]
+#[must_use]
+pub fn pending_route(progress: &pb::ServiceProgress) -> Option<String> {
+    let routes = progress.routes.as_ref().filter(|routes| !routes.pending.is_empty())?;
+    Some(format!("it waits to {}", routes.pending))
 }
 
 /// Describes the progress of a service in one line.

@@ -9,6 +9,12 @@ use std::{env, thread};
 fn main() -> Result<()> {
     let number = |name, default| env::var(name).map_or(default, |text| text.parse::<u16>().unwrap());
     thread::sleep(Duration::from_millis(number("DELAY", 200).into()));
+    if let Ok(flag) = env::var("CRASH_IF") {
+        while !std::fs::exists(&flag)? {
+            thread::sleep(Duration::from_millis(50));
+        }
+        std::process::exit(1);
+    }
     for stream in TcpListener::bind(("0.0.0.0", number("PORT", 80)))?.incoming().flatten() {
         thread::spawn(move || serve(&stream));
     }
@@ -29,6 +35,11 @@ fn serve(mut stream: &TcpStream) -> Result<()> {
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         reader.read_exact(&mut vec![0; length.unwrap_or(0)])?;
         let path = head.split(' ').nth(1).unwrap_or_default();
+        if path == "/events" {
+            stream.write_all(b"HTTP/1.1 200 X\r\ntransfer-encoding: chunked\r\n\r\n1\r\nx\r\n")?;
+            println!("endless response");
+            continue;
+        }
         if path == "/slow" {
             println!("slow request");
             thread::sleep(Duration::from_secs(4));

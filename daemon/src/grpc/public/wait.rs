@@ -25,6 +25,9 @@ pub(super) async fn for_service(
         async move { channel.control().watch_service(request).await }
     };
     let state = |progress: &pb::ServiceProgress| {
+        if let Some(route) = stack::pending_route(progress) {
+            return Some(route);
+        }
         let mut progress = progress.clone();
         progress.slots.retain(|slot| !slot.error.is_empty());
         let (name, progress) = (request.r#ref.clone(), Some(progress));
@@ -34,7 +37,7 @@ pub(super) async fn for_service(
         // A name is free at once, while the tasks still stop.
         let advice = "failed to wait for the removal: a removed service has no name; give its full id";
         request.r#ref.parse::<ServiceId>().map_err(|_| Status::invalid_argument(advice))?;
-        return match follow(request.timeout_ms, || watch(&request.r#ref), |it| Ok(it.removed), state).await {
+        return match follow(request.timeout_ms, || watch(&request.r#ref), |it| Ok(it.removed), state, |_| {}).await {
             Err(status) if status.code() == Code::NotFound => {
                 Ok(pb::ServiceProgress { removed: true, ..Default::default() })
             }
@@ -51,7 +54,7 @@ pub(super) async fn for_service(
         }
         verdict => is_done(verdict, ""),
     };
-    follow(request.timeout_ms, || watch(&id), is_over, state).await
+    follow(request.timeout_ms, || watch(&id), is_over, state, pb::ServiceProgress::forgo_certificates).await
 }
 
 /// Returns the service, with the spec version for which the caller waits.
@@ -89,7 +92,7 @@ pub(super) async fn for_stack(
         is_done(stack::deploy_verdict(progress, number, steps), &format!("deploy stack {name}: "))
     };
     let watch = || async { channel.control().watch_stack(pb::RefRequest { r#ref: name.clone() }).await };
-    follow(request.timeout_ms, watch, is_over, stack::first_unfinished).await
+    follow(request.timeout_ms, watch, is_over, stack::first_unfinished, pb::StackProgress::forgo_certificates).await
 }
 
 fn asked_revision(progress: &pb::StackProgress, request: &pb::WaitForStackRequest) -> Result<u64, Status> {
@@ -118,13 +121,14 @@ fn failure(reason: Reason, text: &str) -> Status {
     reason.add_to(Status::failed_precondition(format!("failed to {}", short(text))))
 }
 
-/// Returns the first progress for which `is_over` is true. After the timeout, `state` describes the
-/// last progress.
+/// Returns the first progress for which `is_over` is true. After the timeout, `hurry` takes from
+/// the last progress what is not worth a failure, and `state` describes the rest.
 async fn follow<T, F: Future<Output = Result<Response<Streaming<T>>, Status>>>(
     timeout_ms: u64,
     watch: impl Fn() -> F,
     mut is_over: impl FnMut(&mut T) -> Result<bool, Status>,
     state: impl Fn(&T) -> Option<String>,
+    hurry: impl Fn(&mut T),
 ) -> Result<T, Status> {
     let mut last = None;
     let following = async {
@@ -140,12 +144,19 @@ async fn follow<T, F: Future<Output = Result<Response<Streaming<T>>, Status>>>(
         }
     };
     let limit = if timeout_ms == 0 { Duration::MAX } else { Duration::from_millis(timeout_ms) };
-    timeout(limit, following).await.unwrap_or_else(|_| {
-        let state = last.as_ref().and_then(state).map(|line| format!(" ({})", short(&line))).unwrap_or_default();
-        Err(Status::deadline_exceeded(format!(
-            "failed to finish the change within {limit:?}{state}; the managers continue"
-        )))
-    })
+    if let Ok(result) = timeout(limit, following).await {
+        return result;
+    }
+    let state = last.as_ref().and_then(state).map(|line| format!(" ({})", short(&line))).unwrap_or_default();
+    if let Some(mut progress) = last {
+        hurry(&mut progress);
+        if is_over(&mut progress)? {
+            return Ok(progress);
+        }
+    }
+    Err(Status::deadline_exceeded(format!(
+        "failed to finish the change within {limit:?}{state}; the managers continue"
+    )))
 }
 
 /// Repeats a read while the cluster has no leader.

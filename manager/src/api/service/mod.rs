@@ -18,6 +18,7 @@ mod service;
 mod specs;
 mod stack;
 mod task;
+mod verdict;
 
 pub use control::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
 #[doc(hidden)]

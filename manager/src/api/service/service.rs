@@ -13,12 +13,11 @@ use tonic::Status;
 
 use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use super::specs;
+use super::verdict::ProgressWatch;
 use crate::api::changes::login_change;
 use crate::api::data;
 use crate::api::rollout;
-use crate::api::service_progress::{
-    JobCount, can_have_warnings, check_external_volumes, count_tasks, service_progress, warnings,
-};
+use crate::api::service_progress::{JobCount, can_have_warnings, check_external_volumes, count_tasks, warnings};
 use crate::api::{ApiError, lookup, network, routes, validate};
 use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
@@ -342,7 +341,7 @@ pub(super) fn with_producer<T: Send + 'static>(
 }
 
 /// Sends the progress of a service whenever the progress changes, until the service has converged
-/// or was removed.
+/// and its routes are judged, or it was removed.
 async fn send_progress(
     store: Store,
     id: ServiceId,
@@ -350,18 +349,19 @@ async fn send_progress(
     out: mpsc::Sender<Result<pb::ServiceProgress, Status>>,
 ) {
     let mut watch = store.watch_service(id);
+    let mut progress = ProgressWatch::new(store);
     let mut sent = None;
     loop {
-        watch.changed().await;
+        tokio::select! {
+            _ = watch.changed() => {}
+            () = progress.outdated() => {}
+        }
         // Reserve space in the channel before computing the progress, so that a slow client does
         // not get stale progress.
         let Ok(place) = out.reserve().await else { return };
         let begun = sys::thread_time();
-        let now = {
-            let state = store.read();
-            service_progress(&state, &store.leader_state(), id)
-        };
-        let done = now.removed || (now.converged && !until_removed);
+        let now = progress.of_service(id);
+        let done = now.removed || (!until_removed && now.routes.as_ref().is_some_and(|routes| !routes.waits()));
         if sent.as_ref() != Some(&now) {
             place.send(Ok(now.clone()));
             sent = Some(now);

@@ -8,8 +8,9 @@ use tonic::Status;
 
 use super::control::ReplyStream;
 use super::service::{PROGRESS_MAX, REPORT_WAIT, with_producer};
+use super::verdict::ProgressWatch;
 use crate::api::{ApiError, data, lookup};
-use crate::stack::progress::{pause_after_check, stack_progress};
+use crate::stack::progress::pause_after_check;
 use crate::stack::{StackTransaction, deploy, rollback};
 use crate::store::run::review::author;
 use crate::store::{FileError, NetworkRefusal, ProposeError, Refusal, State, Store, Topics, Transaction};
@@ -116,14 +117,12 @@ pub(super) fn watch(store: &Store, name: String) -> ReplyStream<pb::StackProgres
 /// Sends the progress of a stack now and after each change, until the client disconnects.
 async fn send_progress(store: Store, name: String, out: mpsc::Sender<Result<pb::StackProgress, Status>>) {
     let mut subscription = store.subscribe_to(Topics { services: true, objects: true, ..Topics::NONE });
+    let mut watch = ProgressWatch::new(store.clone());
     let mut sent = None;
     loop {
         let Ok(place) = out.reserve().await else { return };
         let begun = tokio::time::Instant::now();
-        let progress = {
-            let state = store.read();
-            stack_progress(&state, &store.leader_state(), &name)
-        };
+        let progress = watch.of_stack(&name);
         if sent.as_ref() == Some(&progress) {
             drop(place);
         } else {
@@ -135,6 +134,9 @@ async fn send_progress(store: Store, name: String, out: mpsc::Sender<Result<pb::
             // A progress check holds the state lock, so pause to let writers in.
             tokio::time::sleep(pause).await;
         }
-        drop(tokio::time::timeout(PROGRESS_PERIOD, subscription.changed()).await);
+        tokio::select! {
+            _ = tokio::time::timeout(PROGRESS_PERIOD, subscription.changed()) => {}
+            () = watch.outdated() => {}
+        }
     }
 }

@@ -161,3 +161,23 @@ fn best_node_decides_between_zones_with_the_same_number_of_tasks() {
     world.schedule();
     assert_eq!(world.tasks_per_node(service), BTreeMap::from([(3, 1)]));
 }
+
+#[test]
+fn replacement_that_starts_first_keeps_the_replicas_on_different_nodes() {
+    let mut world = World::new(3);
+    let service = world.create(replicated(3));
+    world.add_tasks(service, 3);
+    world.schedule();
+    for round in 0..30 {
+        let slot = Slot::Replica(round % 3 + 1);
+        let old = world.state.slot(service, slot).last().unwrap().id;
+        let mut next = pending(world.seed.draw(), service, slot);
+        next.replaces = Some(old);
+        world.wait(std::time::Duration::from_secs(1));
+        world.apply(vec![Change::CreateTask(Box::new(next))]);
+        world.schedule();
+        let nodes: Vec<_> = world.state.slot(service, slot).filter(|it| it.is_live()).map(|it| it.node).collect();
+        assert!(matches!(nodes[..], [old, new] if old == new), "round {round}: {nodes:?}");
+        world.report(old, skep_proto::model::TaskState::Shutdown);
+    }
+}

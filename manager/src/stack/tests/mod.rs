@@ -5,6 +5,7 @@ mod objects;
 mod order;
 mod plans;
 mod races;
+mod releases;
 mod rollbacks;
 mod rollouts;
 mod routes;

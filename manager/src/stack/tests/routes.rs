@@ -104,17 +104,6 @@ fn renamed_service_for_forward_auth_stays_while_the_old_route_asks_it() {
 }
 
 #[test]
-fn only_outdated_tasks_keep_the_earlier_port() {
-    for (image, earlier) in [("1", vec![]), ("2", vec![80])] {
-        let mut world = shop();
-        world.begin_deploy(&request(vec![routed("web", image, "a.test:81")]));
-        let table = items(&world.state, pb::EdgeIdentity::default);
-        let Item::Target(target) = &table["target a.test"] else { panic!("no target") };
-        assert_eq!(target.earlier_ports.values().map(|port| port.number).collect::<Vec<u32>>(), earlier);
-    }
-}
-
-#[test]
 fn dropped_rule_for_access_stays_until_the_old_program_has_stopped() {
     for routes in ["a.test", "a.test a.test/admin"] {
         let is_guarded = |world: &World| {

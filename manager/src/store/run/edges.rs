@@ -9,6 +9,7 @@ use skep_proto::pb;
 use tokio::sync::{Notify, watch};
 
 use super::Store;
+use crate::store::Findings;
 
 /// The newest report of each node that follows the table.
 pub(crate) type EdgeReports = BTreeMap<NodeId, pb::EdgeReport>;
@@ -41,6 +42,8 @@ pub(crate) struct EdgeBoard {
     /// Asks for another comparison.
     pub(crate) recheck: Notify,
     pub(crate) reports: watch::Sender<EdgeReports>,
+    /// What requests have shown about the unfinished releases. Updates and deploys wait for it.
+    pub(crate) findings: watch::Sender<Findings>,
 }
 
 impl Store {

@@ -22,6 +22,9 @@ const EDGE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A new task fails if it listens for this time, but only where no route leads.
 const WRONG_PORT_TIME_MAX: Duration = Duration::from_secs(30);
 
+/// While no other task can serve, responses of unknown length delay the stop signal for this time.
+const STREAM_WAIT: Duration = Duration::from_secs(1);
+
 /// Intervals for polling the sockets of a new task.
 const PAUSE: DoublingDelay = DoublingDelay { first: Duration::from_millis(2), max: Duration::from_millis(200) };
 
@@ -142,7 +145,27 @@ impl NodeNetworks {
 
     /// Gives a task no new requests, and waits at most `grace` until its open ones have ended.
     pub(in crate::network::run) async fn drain_routes(&self, task: TaskId, grace: Duration) {
+        let service = self.0.edge.state.lock().ready.get(&task).copied();
         self.0.edge.set_ready(task, None);
-        let _ = timeout(grace, self.0.edge.process.drain_task(&task.to_string())).await;
+        let id = task.to_string();
+        tokio::select! {
+            _ = timeout(grace, self.0.edge.process.drain_task(&id)) => {}
+            () = self.until_streams_block(service, &id) => {}
+        }
+    }
+
+    /// Waits until a stopping task has only responses that may never end, and no other task serves its routes.
+    /// The signal lets the program end them, so that its successor can start.
+    async fn until_streams_block(&self, service: Option<ServiceId>, task: &str) {
+        sleep(STREAM_WAIT).await;
+        loop {
+            let routes = self.0.edge.state.lock().routes.clone();
+            let is_served = routes
+                .is_some_and(|it| it.targets().any(|(id, target)| Some(id) == service && !target.nodes.is_empty()));
+            if !is_served && self.0.edge.process.has_only_streams(task).await {
+                return;
+            }
+            sleep(PAUSE.max).await;
+        }
     }
 }

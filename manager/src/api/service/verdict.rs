@@ -1,0 +1,150 @@
+//! Adds the parts of a verdict that depend on time and on the edges to the progress that a client watches.
+
+use std::future::pending;
+use std::time::Duration;
+
+use skep_proto::model::{Moment, Service, ServiceId};
+use skep_proto::pb;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::api::service_progress::{follows_failure, service_progress, watch_restarts};
+use crate::routes::RouteListing;
+use crate::stack::progress::{failure, stack_progress};
+use crate::store::{State, Store};
+use crate::sys;
+
+/// After this time, the routes are listed without the slow nodes, and so are pending.
+const NODES_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// Interval at which pending routes and certificates are listed again.
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+/// What the edges must have for one service: its spec version, and the serial numbers of its certificates.
+type EdgeNeeds = (ServiceId, u64, Vec<String>);
+
+/// The memory of one stream of progress reports.
+pub(super) struct ProgressWatch {
+    store: Store,
+    /// Failures of restarted tasks count from this time.
+    since: Moment,
+    needs: Vec<EdgeNeeds>,
+    needs_changed_at: Instant,
+    /// The Raft index that the edges may still lack.
+    unsent: Option<u64>,
+    /// The time after which the last report may be outdated, even if the state has not changed.
+    valid_for: Option<Duration>,
+}
+
+impl ProgressWatch {
+    pub(super) fn new(store: Store) -> Self {
+        Self {
+            store,
+            since: sys::now(),
+            needs: Vec::new(),
+            needs_changed_at: Instant::now(),
+            unsent: None,
+            valid_for: None,
+        }
+    }
+
+    /// Returns the progress of a service.
+    pub(super) fn of_service(&mut self, id: ServiceId) -> pb::ServiceProgress {
+        let store = self.store.clone();
+        let state = store.read();
+        let mut progress = service_progress(&state, &store.leader_state(), id);
+        self.complete(&state, state.service(id).map(|service| (&**service, &mut progress)).into_iter().collect());
+        progress
+    }
+
+    /// Returns the progress of a stack.
+    pub(super) fn of_stack(&mut self, name: &str) -> pb::StackProgress {
+        let store = self.store.clone();
+        let state = store.read();
+        let mut stack = stack_progress(&state, &store.leader_state(), name);
+        // A program may fail because another one is not ready yet.
+        let is_deploying = state.stack(name).is_some_and(|(_, it)| it.state() == Some(pb::StackState::Deploying));
+        let services = stack.services.iter_mut();
+        let services = services.filter_map(|it| Some((&**state.service_by_name(&it.name)?, it.progress.as_mut()?)));
+        let services: Vec<_> = services.filter(|(_, progress)| !progress.removing).collect();
+        let is_quiet =
+            !is_deploying && !services.iter().any(|(service, progress)| is_starting(&state, service, progress));
+        if !is_quiet {
+            self.since = sys::now() + Duration::from_millis(1);
+        }
+        self.complete(&state, services);
+        for service in
+            stack.services.iter_mut().filter(|it| is_quiet && it.failure.is_empty() && it.waits_for.is_empty())
+        {
+            service.failure = service.progress.as_ref().and_then(|it| failure(it, true)).unwrap_or_default();
+        }
+        stack
+    }
+
+    fn complete(&mut self, state: &State, mut services: Vec<(&Service, &mut pb::ServiceProgress)>) {
+        let now = sys::now();
+        let ends =
+            services.iter_mut().filter_map(|(service, it)| watch_restarts(state, service, it, (self.since, now)));
+        self.valid_for = ends.min().map(|at| at.since(now));
+        services.retain(|(_, progress)| progress.converged);
+        for (_, progress) in &mut services {
+            progress.routes = Some(pb::RouteProgress::default());
+        }
+        // A removed route must have left the edges, too.
+        services
+            .retain(|(it, _)| !it.spec.routes.is_empty() || it.previous_spec.iter().any(|it| !it.routes.is_empty()));
+        if services.is_empty() {
+            self.needs.clear();
+            self.unsent = None;
+        } else {
+            self.add_routes(state, services, now);
+        }
+    }
+
+    fn add_routes(&mut self, state: &State, services: Vec<(&Service, &mut pb::ServiceProgress)>, now: Moment) {
+        let table = self.store.edges().table.borrow().clone().unwrap_or_default();
+        let reports = self.store.edges().reports.borrow().clone();
+        let listing = RouteListing::new(state, &table, &reports);
+        let entries: Vec<_> = services.iter().map(|(service, _)| listing.entries_of(service, now)).collect();
+        let needs = services.iter().zip(&entries).map(|((service, _), entries)| {
+            let serials = entries.iter().flat_map(|entry| &entry.certificates).map(|it| it.serial.clone());
+            (service.id, service.spec_version, serials.collect())
+        });
+        let needs: Vec<EdgeNeeds> = needs.collect();
+        if needs != self.needs {
+            self.needs = needs;
+            self.needs_changed_at = Instant::now();
+            self.unsent = Some(state.index());
+        }
+        for ((_, progress), entries) in services.into_iter().zip(entries) {
+            let routes = match self.unsent {
+                Some(_) => {
+                    pb::RouteProgress { pending: "send the routes to all nodes".to_owned(), ..Default::default() }
+                }
+                None => pb::RouteProgress::judged(entries, self.needs_changed_at.elapsed()),
+            };
+            if routes.waits() {
+                self.valid_for = Some(POLL_PERIOD);
+            }
+            progress.routes = Some(routes);
+        }
+    }
+
+    /// Waits until the last report may be outdated for another reason than a change of the state.
+    pub(super) async fn outdated(&mut self) {
+        match (self.unsent, self.valid_for) {
+            (Some(index), _) => {
+                let _ = timeout_at(self.needs_changed_at + NODES_WAIT_MAX, self.store.until_edges_have(index)).await;
+                self.unsent = None;
+            }
+            (None, Some(time)) => sleep(time).await,
+            (None, None) => pending().await,
+        }
+    }
+}
+
+/// Returns whether a service lacks tasks, and none of its tasks has failed.
+fn is_starting(state: &State, service: &Service, progress: &pb::ServiceProgress) -> bool {
+    progress.job.is_none()
+        && progress.running + progress.ended < progress.desired
+        && !state.tasks_of(service.id).any(|task| task.desired.is_live() && (follows_failure(task) || !task.is_live()))
+}

@@ -1,0 +1,190 @@
+//! Decides which tasks and rules a route has while its service changes.
+//!
+//! Each task gets requests only for the routes of its own spec, and in their form: with their port, their
+//! protocol and their stripped prefix.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::route::wildcard_of;
+use skep_proto::model::{NodeState, Service, ServiceSpec, Task};
+use skep_proto::pb::{self, HttpRoute};
+
+use super::table::{earlier_version, port_in, target};
+use crate::api::routes::access_rules;
+use crate::store::{State, fallback_spec, is_ready, release_version, runs_earlier_program, spec_in_force};
+
+/// Returns the route of a spec that gets the requests for the host and the path of `place`.
+pub(super) fn route_for<'a>(spec: &'a ServiceSpec, place: &HttpRoute) -> Option<&'a HttpRoute> {
+    let has_host = spec.routes.iter().any(|route| route.host == place.host);
+    let host = if has_host { place.host.clone() } else { wildcard_of(&place.host)? };
+    let covers = |route: &&HttpRoute| {
+        let rest = place.path.strip_prefix(&route.path);
+        route.host == host && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    spec.routes.iter().filter(covers).max_by_key(|route| route.path.len())
+}
+
+/// A task that serves under an earlier spec.
+#[derive(Clone, Copy)]
+struct EarlierTask<'a> {
+    task: &'a Task,
+    spec_version: u64,
+    spec: &'a ServiceSpec,
+}
+
+/// The tasks of a service, by the specs under which they serve.
+pub(super) struct ServiceVersions<'a> {
+    state: &'a State,
+    service: &'a Service,
+    earlier: Vec<EarlierTask<'a>>,
+    /// Only the routes have changed, and visitors still get the earlier ones.
+    is_withheld: bool,
+    /// Whether a task of the newest spec gets visitors.
+    has_newest: bool,
+}
+
+/// The rules and the tasks for one host and path.
+pub(super) struct VersionedRoute {
+    pub(super) rules: HttpRoute,
+    pub(super) versions: Vec<pb::RouteVersion>,
+    pub(super) targets: Vec<pb::RouteTarget>,
+}
+
+impl<'a> ServiceVersions<'a> {
+    pub(super) fn new(state: &'a State, service: &'a Service) -> Self {
+        let in_force = spec_in_force(service);
+        let is_down =
+            |task: &Task| task.node.and_then(|id| state.node(id)).is_some_and(|it| it.status.state == NodeState::Down);
+        let earlier = state.tasks_of(service.id).filter(|task| !task.status.state.is_terminal()).filter_map(|task| {
+            let (spec_version, spec) = earlier_version(service, task).or(in_force).filter(|_| !is_down(task))?;
+            Some(EarlierTask { task, spec_version, spec })
+        });
+        let has_newest = in_force.is_none() && has_ready_newest(state, service);
+        Self { state, service, earlier: earlier.collect(), is_withheld: in_force.is_some(), has_newest }
+    }
+
+    /// Returns the routes of the specs that still have tasks, and those to which the update may return.
+    pub(super) fn earlier_routes(&self) -> impl Iterator<Item = (&'a ServiceSpec, &'a HttpRoute)> + use<'a> {
+        let mut specs: Vec<_> = self.earlier.iter().map(|it| (it.spec_version, it.spec)).collect();
+        specs.extend(fallback_spec(self.service).filter(|_| !self.has_newest));
+        specs.sort_by_key(|(version, _)| std::cmp::Reverse(*version));
+        specs.dedup_by_key(|(version, _)| *version);
+        specs.into_iter().flat_map(|(_, spec)| spec.routes.iter().map(move |route| (spec, route)))
+    }
+
+    /// Returns whether the update adds this route, and no task serves it yet.
+    pub(super) fn is_unproven(&self, route: &HttpRoute) -> bool {
+        !self.has_newest && fallback_spec(self.service).is_some_and(|(_, spec)| route_for(spec, route).is_none())
+    }
+
+    /// Returns the earlier tasks whose spec has a route for `place`, each with this route. Ready ones are last.
+    fn earlier_for(&self, place: &HttpRoute) -> Vec<(EarlierTask<'a>, &'a HttpRoute)> {
+        let mut tasks: Vec<_> = self.earlier.iter().filter_map(|it| Some((*it, route_for(it.spec, place)?))).collect();
+        tasks.sort_by_key(|(it, _)| (is_ready(it.task), it.spec_version));
+        tasks
+    }
+
+    /// Returns the ids of the earlier tasks that cannot serve the newest routes.
+    fn outdated_ids(&self) -> BTreeSet<String> {
+        let outdated = self.earlier.iter().filter(|it| runs_earlier_program(self.service, it.task));
+        outdated.map(|it| it.task.id.to_string()).collect()
+    }
+
+    /// Returns a route that only an earlier spec has, or `None` if it is of no more use.
+    pub(super) fn dropped(&self, spec: &ServiceSpec, route: &HttpRoute) -> Option<VersionedRoute> {
+        let earlier = self.earlier_for(route);
+        if self.has_newest && !earlier.iter().any(|(it, _)| is_ready(it.task)) {
+            return None;
+        }
+        let target = self.earlier_target(route.key(), port_in(spec, route), &earlier);
+        Some(VersionedRoute { rules: route.clone(), versions: Vec::new(), targets: vec![target] })
+    }
+
+    /// Returns whether an earlier task has a route for `place`.
+    pub(super) fn has_earlier_tasks(&self, place: &HttpRoute) -> bool {
+        !self.earlier_for(place).is_empty()
+    }
+
+    fn earlier_target(
+        &self,
+        key: String,
+        port: pb::TaskPort,
+        tasks: &[(EarlierTask<'_>, &HttpRoute)],
+    ) -> pb::RouteTarget {
+        let ports = tasks.iter().map(|(it, route)| (it.task.id.to_string(), port_in(it.spec, route)));
+        let ids = tasks.iter().map(|(it, _)| it.task.id.to_string()).collect();
+        pb::RouteTarget {
+            earlier_ports: ports.filter(|(_, own)| *own != port).collect(),
+            ..target(self.state, self.service, (key, port), (ids, true))
+        }
+    }
+
+    /// Returns the route for `place`, whose requests the newest tasks get through `route` of `spec`.
+    pub(super) fn served(&self, place: &HttpRoute, spec: &ServiceSpec, route: &HttpRoute) -> VersionedRoute {
+        let (key, port) = (place.key(), port_in(spec, route));
+        let earlier = self.earlier_for(place);
+        let mut without_route = self.outdated_ids();
+        for (it, _) in &earlier {
+            without_route.remove(&it.task.id.to_string());
+        }
+        let all = pb::RouteTarget {
+            earlier_ports: self.earlier_target(String::new(), port, &earlier).earlier_ports,
+            ..target(self.state, self.service, (key.clone(), port), (without_route, false))
+        };
+        let rules = moved_to(place, self.rules(route, &earlier));
+        let Some((last, old_route)) = earlier.last() else {
+            return VersionedRoute { rules, versions: Vec::new(), targets: vec![all] };
+        };
+        let old = self.earlier_target(format!("{key} earlier"), port_in(last.spec, old_route), &earlier);
+        let new = target(self.state, self.service, (format!("{key} newest"), port), (self.outdated_ids(), false));
+        let old_version =
+            pb::RouteVersion { tasks: old.listed_tasks.clone(), ..version(&old, last.spec_version, old_route) };
+        let mut new_version = version(&new, release_version(self.service), route);
+        if self.is_withheld {
+            new_version.share = 0;
+        }
+        VersionedRoute { rules, versions: vec![old_version, new_version], targets: vec![all, old, new] }
+    }
+
+    /// Returns the route whose rules apply to visitors. A new rule for access applies at once. A dropped one
+    /// stays while requests could reach a program that was deployed with it.
+    fn rules<'r>(&self, new: &'r HttpRoute, earlier: &[(EarlierTask<'_>, &'r HttpRoute)]) -> &'r HttpRoute {
+        let kept = access_rules(new);
+        let stricter = earlier.iter().rfind(|(_, old)| access_rules(old).iter().any(|rule| !kept.contains(rule)));
+        let unchanged = earlier.last().filter(|(it, old)| {
+            !self.has_newest
+                && is_ready(it.task)
+                && (&old.allow, &old.basic_auth, &old.forward_auth) == (&new.allow, &new.basic_auth, &new.forward_auth)
+        });
+        stricter.or(unchanged).map_or(new, |(_, old)| old)
+    }
+}
+
+/// Returns whether a ready task has the program of the current spec.
+pub(super) fn has_ready_newest(state: &State, service: &Service) -> bool {
+    state.tasks_of(service.id).any(|task| is_ready(task) && !runs_earlier_program(service, task))
+}
+
+/// Returns the rules of `route` for the host and the path of `place`.
+fn moved_to(place: &HttpRoute, route: &HttpRoute) -> HttpRoute {
+    if (&place.host, &place.path) == (&route.host, &route.path) {
+        return route.clone();
+    }
+    HttpRoute {
+        host: place.host.clone(),
+        path: place.path.clone(),
+        strip_path: route.strip_path && route.path == place.path,
+        redirect_from: Vec::new(),
+        ..route.clone()
+    }
+}
+
+fn version(target: &pb::RouteTarget, spec_version: u64, route: &HttpRoute) -> pb::RouteVersion {
+    pb::RouteVersion {
+        target: target.key.clone(),
+        spec_version,
+        stripped_prefix: if route.strip_path { route.path.clone() } else { String::new() },
+        share: target.nodes.values().sum(),
+        tasks: Vec::new(),
+    }
+}

@@ -1,0 +1,234 @@
+//! The releases that requests can judge, and what the findings on them mean for updates and deploys.
+//!
+//! The findings exist only in the leader's memory, and a new leader judges again. A failed release is
+//! stored as the failure of an update or of a stack's revision.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::stack::{StackContent, stack_of};
+use skep_proto::model::{FailureAction, Service, ServiceId, ServiceSpec, SpecOutcome, Task, TaskSpec, UpdateState};
+use skep_proto::pb::{HttpRoute, RouteTls, StackState};
+use skep_proto::verdict::service::ROUTES_FAILED;
+
+use super::{State, is_ready};
+
+/// A change that can break routes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Release {
+    /// The update of a service. `spec_version` is that of [`release_version`].
+    Service { id: ServiceId, spec_version: u64 },
+    /// The deploy of a stack.
+    Stack { name: String, revision: u64 },
+}
+
+/// How far a release has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum TrialStage {
+    /// No new task is ready. For a stack: its services still change.
+    Before,
+    /// Both versions have ready tasks.
+    Beside,
+    /// Only new tasks are ready, or only routes have changed.
+    After,
+}
+
+/// An unfinished release with routes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Trial {
+    pub(crate) release: Release,
+    pub(crate) stage: TrialStage,
+}
+
+/// What requests have shown about a release.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Finding {
+    /// The release may leave this stage.
+    Passed(TrialStage),
+    /// The text names the requests that have failed.
+    Failed(String),
+}
+
+/// The findings on the current trials.
+pub(crate) type Findings = BTreeMap<Release, Finding>;
+
+/// Whether a release may go on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ReleaseGate {
+    #[default]
+    Open,
+    /// The release has not passed this stage yet.
+    Held(TrialStage),
+    /// The release has failed for this reason.
+    Failed(String),
+}
+
+impl ReleaseGate {
+    fn of(trial: Option<Trial>, findings: &Findings, ignores_failures: bool) -> Self {
+        let Some(trial) = trial.filter(|_| !ignores_failures) else { return Self::Open };
+        match findings.get(&trial.release) {
+            Some(Finding::Passed(stage)) if *stage >= trial.stage => Self::Open,
+            Some(Finding::Failed(why)) => Self::Failed(format!("{ROUTES_FAILED}{why}")),
+            _ => Self::Held(trial.stage),
+        }
+    }
+
+    /// Returns whether the new version runs, but has not shown that it works.
+    pub(crate) fn doubts_new_version(&self) -> bool {
+        !matches!(self, Self::Open | Self::Held(TrialStage::Before))
+    }
+}
+
+/// Returns whether the tasks of two specs answer requests in the same way.
+fn is_same_program(one: &TaskSpec, other: &TaskSpec) -> bool {
+    (&one.container, &one.networks, one.limits, one.force_update)
+        == (&other.container, &other.networks, other.limits, other.force_update)
+}
+
+/// Returns whether a task has another program than the current spec.
+pub(crate) fn runs_earlier_program(service: &Service, task: &Task) -> bool {
+    task.spec_version != service.spec_version
+        && service.revision_of(task).is_some_and(|revision| !is_same_program(&revision.task, &service.spec.task))
+}
+
+/// Returns the spec version with which the current release began. Scaling does not change it.
+pub(crate) fn release_version(service: &Service) -> u64 {
+    let same = service.history.past.iter().rev().take_while(|record| {
+        record.outcome == SpecOutcome::Unfinished
+            && (&record.spec.task, &record.spec.routes) == (&service.spec.task, &service.spec.routes)
+    });
+    same.last().map_or(service.spec_version, |record| record.spec_version)
+}
+
+fn is_unfinished(service: &Service) -> bool {
+    let is_completed = service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Completed);
+    !is_completed && !service.removing && !service.spec.mode.is_job()
+}
+
+/// Returns the spec to which an unfinished update would return, with its version.
+pub(crate) fn fallback_spec(service: &Service) -> Option<(u64, &ServiceSpec)> {
+    let version = is_unfinished(service).then(|| service.last_good_version()).flatten()?;
+    service.past_spec(version).filter(|_| !service.has_failed_version(version)).map(|spec| (version, spec))
+}
+
+/// Returns the earlier spec, if only the routes have changed and visitors must not get the new ones yet.
+/// The first update status that is no failure ends this wait.
+pub(crate) fn spec_in_force(service: &Service) -> Option<(u64, &ServiceSpec)> {
+    let status = service.update_status.as_ref();
+    let waits =
+        status.is_none_or(|it| it.state == UpdateState::Paused && it.failure.is_some() && it.rollback.is_none());
+    let spec = &service.spec;
+    fallback_spec(service)
+        .filter(|(_, old)| waits && old.routes != spec.routes && (&old.task, &old.ports) == (&spec.task, &spec.ports))
+}
+
+impl State {
+    /// Returns the routes of all services, and the earlier routes whose certificates an update still needs.
+    pub(crate) fn routes_in_use(&self) -> impl Iterator<Item = (&Service, &HttpRoute)> {
+        let earlier = self.routed_services().filter_map(|service| Some((service, fallback_spec(service)?.1)));
+        let earlier = earlier.flat_map(|(service, spec)| spec.routes.iter().map(move |route| (service, route)));
+        let is_dropped = |(service, old): &(&Service, &HttpRoute)| {
+            let has_tls = |new: &&HttpRoute| new.tls() != RouteTls::Off;
+            let kept = || service.spec.routes.iter().filter(has_tls).flat_map(HttpRoute::hosts);
+            old.hosts().any(|host| !kept().any(|other| other == host))
+        };
+        earlier.filter(is_dropped).chain(self.routes())
+    }
+
+    /// Returns all unfinished releases that have routes. Rollbacks are never judged.
+    pub(crate) fn trials(&self) -> Vec<Trial> {
+        let stacks: BTreeSet<String> =
+            self.routed_services().filter_map(|it| stack_of(&it.spec.labels)).map(str::to_ascii_lowercase).collect();
+        let in_stacks = stacks.iter().flat_map(|name| self.services_of_stack(name)).map(|service| &**service);
+        let services = self.routed_services().filter(|it| stack_of(&it.spec.labels).is_none()).chain(in_stacks);
+        let of_stacks = stacks.iter().filter_map(|name| self.stack_trial(name));
+        services.filter_map(|service| self.service_trial(service)).chain(of_stacks).collect()
+    }
+
+    /// Returns whether the update of a service may go on.
+    pub(crate) fn service_gate(&self, service: &Service, findings: &Findings) -> ReleaseGate {
+        if self.routed.is_empty() || !is_unfinished(service) {
+            return ReleaseGate::Open;
+        }
+        let gate = ReleaseGate::of(self.service_trial(service), findings, ignores_failures(service));
+        // The routes of a stack are asked before its first task stops.
+        let awaits_stack = || {
+            let trial = stack_of(&service.spec.labels).and_then(|name| self.stack_trial(name));
+            trial.is_some_and(|trial| !findings.contains_key(&trial.release))
+        };
+        if gate == ReleaseGate::Open && awaits_stack() { ReleaseGate::Held(TrialStage::Before) } else { gate }
+    }
+
+    /// Returns whether the newest revision of a stack may complete.
+    pub(crate) fn stack_gate(&self, name: &str, findings: &Findings) -> ReleaseGate {
+        let Some((_, stack)) = self.stack(name) else { return ReleaseGate::Open };
+        let mut changed = self.watched(stack).filter(|service| !service.spec.mode.is_job()).peekable();
+        let ignores = changed.peek().is_some() && changed.all(ignores_failures);
+        ReleaseGate::of(self.stack_trial(name), findings, ignores)
+    }
+
+    fn watched<'a>(&'a self, stack: &'a StackContent) -> impl Iterator<Item = &'a Service> {
+        let ids = stack.rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok());
+        ids.filter_map(|id| self.service(id)).map(|service| &**service).filter(|service| !service.removing)
+    }
+
+    fn stack_has_routes(&self, name: &str) -> bool {
+        self.services_of_stack(name).any(|service| self.routed.contains(&service.id))
+    }
+
+    fn service_trial(&self, service: &Service) -> Option<Trial> {
+        let spec = &service.spec;
+        if !is_unfinished(service) || service.rollback().is_some() || self.is_held_by_stack(service) {
+            return None;
+        }
+        let name = stack_of(&spec.labels);
+        let stack = name.and_then(|name| self.stack(name)).map(|(_, stack)| stack);
+        let is_same =
+            |(_, old): (u64, &ServiceSpec)| is_same_program(&old.task, &spec.task) && old.routes == spec.routes;
+        if stack.is_some_and(|it| it.jobs_before_update_of(service.id).is_some())
+            || fallback_spec(service).is_some_and(is_same)
+        {
+            return None;
+        }
+        let ready = || self.tasks_of(service.id).filter(|task| is_ready(task));
+        let has_tasks = |is_earlier| ready().any(|task| runs_earlier_program(service, task) == is_earlier);
+        let stage = match (has_tasks(true), has_tasks(false)) {
+            (_, false) => TrialStage::Before,
+            (true, true) => TrialStage::Beside,
+            (false, true) => TrialStage::After,
+        };
+        // During a deploy, the trial of the stack judges its services without routes.
+        let is_deploying = stack.is_some_and(|it| it.state() == Some(StackState::Deploying));
+        let is_judged = !spec.routes.is_empty() || (!is_deploying && name.is_some_and(|it| self.stack_has_routes(it)));
+        let release = Release::Service { id: service.id, spec_version: release_version(service) };
+        is_judged.then_some(Trial { release, stage })
+    }
+
+    fn stack_trial(&self, name: &str) -> Option<Trial> {
+        let (object, stack) = self.stack(name).filter(|(_, it)| !it.is_rollback() && !it.rollout.removing)?;
+        let revision = stack.revisions.last()?;
+        if !matches!(revision.state(), StackState::Deploying | StackState::Failed) || !self.stack_has_routes(name) {
+            return None;
+        }
+        let is_over = stack.rollout.waiting.is_empty()
+            && stack.rollout.deferred.is_empty()
+            && self.watched(stack).all(|service| self.runs_only_newest(service));
+        let stage = if is_over { TrialStage::After } else { TrialStage::Before };
+        let release = Release::Stack { name: object.spec.name.clone(), revision: revision.number };
+        // A failed revision completes if its services recover, but not while its routes fail.
+        (is_over || revision.state() == StackState::Deploying).then_some(Trial { release, stage })
+    }
+
+    /// Returns whether a service serves as it will after its update. Its monitor time may still last.
+    fn runs_only_newest(&self, service: &Service) -> bool {
+        let mut live = self.tasks_of(service.id).filter(|task| task.is_live()).peekable();
+        if service.spec.mode.is_job() {
+            return service.spec.job.schedule.is_some() || live.all(|task| task.status.state.is_terminal());
+        }
+        let is_newest = |task: &Task| is_ready(task) && service.revision_of(task) == Some(service.current());
+        !is_unfinished(service) || (spec_in_force(service).is_none() && live.peek().is_some() && live.all(is_newest))
+    }
+}
+
+fn ignores_failures(service: &Service) -> bool {
+    service.spec.update.failure_action == FailureAction::Continue
+}
