@@ -25,12 +25,18 @@ async fn orchestrate(store: &Store) {
     let mut subscription = store.subscribe_to(TOPICS);
     let mut planner = Planner::default();
     let mut clock = PlanningClock::start();
+    let mut findings = store.edges().findings.subscribe();
+    findings.mark_changed();
     info!("orchestrator started");
     loop {
         let now = clock.now();
         let wait = planner.due(now).since(now);
         tokio::select! {
             biased;
+            Ok(()) = findings.changed() => {
+                let newest = findings.borrow_and_update().clone();
+                planner.set_findings(&store.read(), newest, clock.now());
+            }
             changes = subscription.changed() => planner.enqueue_changes(&store.read(), &changes, clock.now()),
             () = tokio::time::sleep(wait) => {}
         }

@@ -9,7 +9,7 @@ use skep_proto::model::{Mode, ObjectKind, ServiceSpec};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::advance::{StackAdvance, abandoned, advance, give_up};
+use super::advance::{StackAdvance, abandoned, advance_through, give_up};
 use super::progress::pause_after_check;
 use crate::guard::leader_record;
 use crate::store::{Change, ChangedObjects, ProposeError, Refusal, State, Store, Topics, Transaction};
@@ -36,6 +36,7 @@ async fn advance_stacks(store: &Store) {
     let mut topics = Topics { objects: true, ..Topics::NONE };
     let mut subscription = store.subscribe_to(topics);
     let (mut next_check, mut due) = (Instant::now(), DueRollbacks::new());
+    let mut findings = store.edges().findings.subscribe();
     loop {
         // Subscribe to service changes only while a stack exists. Resubscribing can miss a change,
         // so check all stacks afterwards.
@@ -47,6 +48,7 @@ async fn advance_stacks(store: &Store) {
             biased;
             () = sleep_until(due.values().copied().fold(next_check, Instant::min)) => ChangedObjects { all: true, ..ChangedObjects::default() },
             changed = subscription.changed() => changed,
+            Ok(()) = findings.changed() => ChangedObjects { all: true, ..ChangedObjects::default() },
         };
         if changed.all {
             next_check = Instant::now() + CHECK_PERIOD;
@@ -72,9 +74,10 @@ async fn run_round(store: &Store, changed: &ChangedObjects, due: &mut DueRollbac
     for name in names {
         let began = Instant::now();
         let (step, version) = {
+            let findings = store.edges().findings.borrow().clone();
             let state = store.read();
             (
-                advance(&state, &name, sys::now(), sys::seed()),
+                advance_through(&state, (&name, &state.stack_gate(&name, &findings)), sys::now(), sys::seed()),
                 state.stack(&name).map_or(0, |(object, _)| object.meta.version),
             )
         };
