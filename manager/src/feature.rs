@@ -74,6 +74,9 @@ pub(crate) const NOTIFICATIONS: FeatureLevel = FeatureLevel(5);
 /// The level from which a build stays in the cluster while it has a name that a rollback has given back.
 pub(crate) const RESTORED_BUILDS: FeatureLevel = FeatureLevel(6);
 
+/// The level from which a node's description has the owners of its empty volumes.
+pub(crate) const VOLUME_OWNERS: FeatureLevel = FeatureLevel(6);
+
 /// The first level at which the leader decides the claims on data, and `apply` only stores them.
 pub(crate) const LEADER_CLAIMS: FeatureLevel = FeatureLevel(6);
 

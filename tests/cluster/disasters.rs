@@ -2,6 +2,7 @@
 
 pub(crate) mod bucket;
 mod holders;
+mod moments;
 mod pauses;
 
 use std::fs;

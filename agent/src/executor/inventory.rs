@@ -7,9 +7,11 @@
 //!
 //! Read next: `source.rs` finds a volume or path and reads its mark, and `shared.rs` does so on shared
 //! storage. `tasks.rs` follows the data of tasks, with the rules in `admission.rs` and `scratch.rs`.
+//! `owners.rs` keeps the owners of empty volumes.
 
 mod admission;
 mod halt;
+mod owners;
 mod scratch;
 mod shared;
 mod source;
@@ -72,12 +74,24 @@ struct InventoryState {
     storing: Mutex<Option<JoinHandle<()>>>,
     probes: SharedProbes,
     tasks: Mutex<TaskDataTable>,
+    /// The owners that empty volumes had on lost nodes.
+    lost_owners: Mutex<BTreeMap<String, pb::DirectoryOwner>>,
 }
 
 impl Inventory {
     pub(super) fn new(containers: Containers) -> Self {
-        let (paths, reported, shared, has_bindings, storing, probes, tasks) = Default::default();
-        Self(Arc::new(InventoryState { containers, paths, reported, shared, has_bindings, storing, probes, tasks }))
+        let (paths, reported, shared, has_bindings, storing, probes, tasks, lost_owners) = Default::default();
+        Self(Arc::new(InventoryState {
+            containers,
+            paths,
+            reported,
+            shared,
+            has_bindings,
+            storing,
+            probes,
+            tasks,
+            lost_owners,
+        }))
     }
 
     pub(super) fn watch_paths(&self, paths: Vec<String>) {
@@ -92,6 +106,7 @@ impl Inventory {
             BoundCopy { source, service, id: DataId::new(id), is_filled, is_in_use }
         });
         self.0.containers.volumes().bind(copies.collect());
+        self.0.lost_owners.lock().clone_from(&bound.owners);
         self.0.has_bindings.store(true, Ordering::Relaxed);
         self.store_bindings();
         self.check_now();
@@ -195,6 +210,7 @@ impl InventoryState {
         let seen = self.look(sources);
         data.marks.sources.extend(seen.iter().map(|(name, sighting)| (name.clone(), sighting.mark)));
         self.tasks.lock().add_scratch(&seen, &bindings.emptied, &mut data.marks.sources);
+        data.marks.owners = owners::of_empty_volumes(self.containers.volumes(), &bound, &data.marks.sources);
         if !self.has_bindings.load(Ordering::Relaxed) {
             hide_mount_points(&mut data.paths, &mut self.shared.lock());
         }

@@ -39,6 +39,9 @@ pub(super) struct FromTargetFlags {
     /// Ignore all that was saved after this time, such as 2h or 2025-01-02T13:00
     #[arg(long, value_name = "TIME", conflicts_with = "file")]
     before: Option<String>,
+    /// Show the saved states and snapshots with their times, and restore nothing
+    #[arg(long, conflicts_with_all = ["file", "force", "trial", "surviving_node", "timeout"])]
+    list: bool,
     /// Do not restore the volumes of this node, because it will join again with newer data
     #[arg(long, value_name = "HOSTNAME", conflicts_with = "file")]
     surviving_node: Vec<String>,
@@ -80,6 +83,9 @@ pub(super) async fn run(
     options: pb::RestoreOptions,
 ) -> anyhow::Result<Exit> {
     let request = flags.request(key_file, options).await?;
+    if flags.list {
+        return super::moments::list(daemon, request).await;
+    }
     let mut events = RescueClient::new(daemon.channel()).restore_swarm(request).await?.into_inner();
     let mut screen = Screen::new(progress_output());
     let mut subject = String::new();

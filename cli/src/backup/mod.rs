@@ -7,12 +7,14 @@
 //! has been read and verified.
 //!
 //! [`format`] defines the file format. [`key`] handles the secret for the encryption. [`take`] and
-//! [`restore`] implement the commands. [`from_target`] restores from a backup target instead.
+//! [`restore`] implement the commands. [`from_target`] restores from a backup target instead, and
+//! [`moments`] lists what such a target has.
 
 mod file;
 mod format;
 mod from_target;
 mod key;
+mod moments;
 mod restore;
 mod take;
 

@@ -17,6 +17,7 @@ use crate::backup::AtomicFile;
 use crate::connect::{Daemon, resolve_self};
 use crate::error::{all, silent, usage};
 use crate::exit::Exit;
+use crate::flags::since::since;
 use crate::format::progress::{ProgressOutput, Screen};
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
@@ -60,6 +61,9 @@ pub(crate) enum SnapshotCommand {
         /// Create a new volume with this name, and touch no service
         #[arg(long = "as", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
         name: Option<String>,
+        /// Take the newest snapshot before this time, such as 2h or 2025-01-02T13:00
+        #[arg(long, value_name = "TIME", conflicts_with_all = ["id", "cancel"])]
+        before: Option<String>,
         /// End a restore that has not replaced the volume yet
         #[arg(long, conflicts_with_all = ["to", "name", "id"])]
         cancel: bool,
@@ -108,7 +112,7 @@ pub(crate) struct SnapshotFlags {
     /// Name of the volume
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     volume: String,
-    /// Id of the snapshot (default: the newest one with files)
+    /// Id of the snapshot (default: the newest one)
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     id: Option<String>,
     #[command(flatten)]
@@ -130,7 +134,7 @@ const COLUMNS: [Column; 9] = [
 impl SnapshotPlaceFlags {
     fn selector(self, volume: Option<String>, id: Option<String>) -> pb::SnapshotSelector {
         let [volume, node, target, snapshot] = [volume, self.from, self.target, id].map(Option::unwrap_or_default);
-        pb::SnapshotSelector { volume, node, target, snapshot }
+        pb::SnapshotSelector { volume, node, target, snapshot, ..Default::default() }
     }
 }
 
@@ -177,15 +181,29 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
             client.cancel_restore(place.selector(Some(volume.clone()), None)).await?;
             print(&format!("{volume}\n"))?;
         }
-        SnapshotCommand::Restore { snapshot: SnapshotFlags { volume, id, place }, to, name, wait: flags, .. } => {
+        SnapshotCommand::Restore {
+            snapshot: SnapshotFlags { volume, id, place },
+            to,
+            name,
+            before,
+            wait: flags,
+            ..
+        } => {
             let to = resolve_self(daemon, &to.unwrap_or_default()).await?;
-            let snapshot = Some(place.selector(Some(volume), id));
+            let snapshot = Some(limited(place.selector(Some(volume), id), before.as_deref())?);
             let request =
                 pb::RestoreSnapshotRequest { snapshot, to, name: name.unwrap_or_default(), ..Default::default() };
             wait(daemon, client.restore_snapshot(request), &flags).await?;
         }
     }
     Ok(Exit::Done)
+}
+
+/// Adds the value of `--before` to a selector.
+fn limited(selector: pb::SnapshotSelector, before: Option<&str>) -> anyhow::Result<pb::SnapshotSelector> {
+    let Some(text) = before else { return Ok(selector) };
+    let before = since(text, now(), &zone())?.0.max(1);
+    Ok(pb::SnapshotSelector { before, snapshot: pb::SnapshotSelector::BEFORE.to_owned(), ..selector })
 }
 
 fn row(snapshot: &pb::VolumeSnapshot, is_current: bool) -> Row {

@@ -20,7 +20,7 @@ pub(super) fn tags(job: &pb::BackupJob, volume: &pb::BackupJobVolume) -> Vec<Str
 }
 
 /// Returns a snapshot without the fields that name its repository.
-pub(super) fn describe(info: &SnapshotInfo) -> pb::VolumeSnapshot {
+pub(crate) fn describe(info: &SnapshotInfo) -> pb::VolumeSnapshot {
     let values = |key: &'static str| info.tags.iter().filter_map(move |tag| tag.strip_prefix(key));
     let number = |key| values(key).find_map(|text| text.parse::<u64>().ok()).unwrap_or(0);
     pb::VolumeSnapshot {

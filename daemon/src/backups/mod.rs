@@ -25,6 +25,7 @@ use skep_backup::{RepoError, RepoErrorKind};
 use skep_proto::chain::chain;
 
 pub(crate) use holder::Holder;
+pub(crate) use listing::describe as describe_snapshot;
 pub(crate) use targets::{Targets, check_writer, direct_storage, open_state, repository_key};
 pub(crate) use worker::BackupWorker;
 

@@ -4,17 +4,23 @@
 //! - **Saving** (`save.rs`) runs in the leader's daemon, because the manager knows no repository format.
 //!   The state never touches a disk in clear, so autolock keeps its promise.
 //! - **A restore** (`restore.rs`) takes the images first, then the state, then the volumes. The node is
-//!   paused until then, so no task starts without its data.
+//!   paused until then, so no task starts without its data. The manager chooses the moment of each volume,
+//!   as for any restore, and repeats the migrations that this moment lacks.
 //! - **Crash.** A restore stores no progress. Each step follows from what the machine still lacks.
 //!
 //! `archive.rs` defines the content of the repository, and `source.rs` finds it in a target.
+//! `listing.rs` lists its moments. The rules without I/O are in `admission.rs`, `advice.rs` and `timing.rs`.
 
+mod admission;
+mod advice;
 mod archive;
+mod listing;
 mod remembering;
 mod restore;
 mod save;
 mod services;
 mod source;
+mod timing;
 mod volumes;
 
 use skep_proto::pb;

@@ -3,24 +3,26 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use skep_manager::backups::{Losses, RestoredSwarm};
 use skep_manager::run::Manager;
 use skep_manager::store::{Change, ProposeError, Refusal, State, Store, Transaction};
-use skep_manager::sys::now;
+use skep_manager::sys::{now, seed};
 use skep_proto::model::{Availability, NodeId, NodeSpec};
+use skep_proto::pb;
 use skep_proto::pb::rescue_server::Rescue;
 use skep_proto::pb::restore_swarm_event::Event;
-use skep_proto::pb::{self, BackupTargetMode};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::admission::{continued_target, wants_newest};
+use super::advice::Aftermath;
 use super::archive::saved_at;
 use super::source::{SavedSwarm, images};
 use super::volumes::VolumeRescue;
-use super::{POLL_EVERY, RestoreEvents, ago, services};
+use super::{POLL_EVERY, RestoreEvents, ago, listing, services};
 use crate::grpc::local::LocalService;
 use crate::grpc::status::membership_status;
 use crate::grpc::swarm::restore_options;
@@ -63,6 +65,15 @@ impl Rescue for LocalService {
         });
         Ok(Response::new(ReceiverStream::new(events)))
     }
+
+    async fn list_moments(
+        &self,
+        request: Request<pb::RestoreSwarmRequest>,
+    ) -> Result<Response<pb::VolumeSnapshots>, Status> {
+        let request = request.into_inner();
+        let action = format!("list the backups in {}", request.location);
+        listing::moments(request).await.context(action).map(Response::new).map_err(|error| membership_status(&error))
+    }
 }
 
 impl SwarmRestore {
@@ -79,18 +90,17 @@ impl SwarmRestore {
         // The credentials of an interrupted restore may have expired.
         write(&store, |state| with_secrets(state, &target, request)).await?;
         let others = &self.other_sources(&saved, &store).await;
-        let failures =
-            VolumeRescue { store: &store, manager: &manager, request, events, target: &target, others, node }
-                .run()
-                .await;
-        let mut losses = RestoredSwarm(&store.read()).losses(&failures);
+        let rescue = VolumeRescue { store: &store, manager: &manager, request, events, target: &target, others, node };
+        let rescued = rescue.run().await;
+        let mut losses = RestoredSwarm(&store.read()).losses(&rescued.failures);
         losses.gaps.extend(image_gaps);
+        losses.gaps.extend(self.repeat_steps(&store, &rescued.snapshots).await?);
         self.add_later_volumes(&saved, &store, &mut losses).await?;
         if self.start_tasks(&store, node, &mut losses).await? {
             let limit = Duration::from_millis(request.start_timeout_ms);
             losses.gaps.extend(services::wait(&store, &manager, events, limit).await?);
         }
-        let advice = self.advice(&store.read());
+        let advice = Aftermath::of(&store.read(), request.is_trial).advice();
         for notice in losses.notices.into_iter().chain(advice) {
             events.send(Event::Notice(notice)).await;
         }
@@ -136,7 +146,7 @@ impl SwarmRestore {
             "restore the swarm: services would start on other files of this machine, such as those of a trial; use \
              another machine, or delete them with `skep volume rm {leftovers}`"
         );
-        if self.wants_newest() {
+        if wants_newest(&self.request) {
             saved.refuse_outdated(&state).await?;
         }
         self.events
@@ -150,14 +160,9 @@ impl SwarmRestore {
         Ok(gaps)
     }
 
-    /// A trial tests one target while its original goes on, and `--before` asks for older data.
-    fn wants_newest(&self) -> bool {
-        self.request.before == 0 && !self.request.is_trial
-    }
-
     /// Returns the names of the other targets that may have newer snapshots.
     async fn other_sources(&self, saved: &SavedSwarm, store: &Store) -> Vec<String> {
-        if !self.wants_newest() {
+        if !wants_newest(&self.request) {
             return Vec::new();
         }
         let mut names: Vec<String> =
@@ -188,19 +193,7 @@ impl SwarmRestore {
     fn own_target(&self, state: &State, saved: &SavedSwarm) -> anyhow::Result<String> {
         let mut targets = state.backup_targets();
         let found = targets.find(|it| it.location == saved.target.location && it.prefix == saved.target.prefix);
-        let is_too_new = |it: &pb::StateCopy| (1..it.saved_at).contains(&self.request.before);
-        let what = match found {
-            Some(it) if it.is_active() => bail!(
-                "restore the swarm: it runs on this node, and writes to this target; restore single volumes with \
-                 `skep volume snapshot restore`, or use another machine"
-            ),
-            None => "is already part of a swarm",
-            Some(it) if it.mode() == BackupTargetMode::Trial && !self.request.is_trial => "has a trial of it",
-            Some(it) if it.mode() != BackupTargetMode::Trial && self.request.is_trial => "has a real restore of it",
-            Some(it) if it.state.as_ref().is_some_and(is_too_new) => "has a later state of it",
-            Some(it) => return Ok(it.name.clone()),
-        };
-        bail!("restore the swarm: this node {what}; use another machine, or run `skep swarm leave --force` first")
+        continued_target(found, &self.request)
     }
 
     /// Gives the nodes that still run their time to connect, because their data is newer than any snapshot.
@@ -223,11 +216,24 @@ impl SwarmRestore {
         Ok(())
     }
 
+    /// Lets the migrations that the restored data lacks run before their services. Returns the gaps.
+    async fn repeat_steps(&self, store: &Store, snapshots: &[pb::VolumeSnapshot]) -> anyhow::Result<Vec<String>> {
+        let plan = |state: &State| RestoredSwarm(state).repeat_steps(snapshots, now(), seed());
+        let repetition = plan(&store.read());
+        write(store, |state| plan(state).changes).await.context("repeat the migrations")?;
+        write(store, |state| RestoredSwarm(state).withdraw_held_tasks()).await?;
+        for name in repetition.steps {
+            let text = "runs again, because the restored data is older than its last run".to_owned();
+            self.events.step(&format!("job {name}"), text).await;
+        }
+        Ok(repetition.gaps)
+    }
+
     async fn add_later_volumes(&self, saved: &SavedSwarm, store: &Store, losses: &mut Losses) -> anyhow::Result<()> {
         let known: BTreeSet<String> = store.read().volume_backups().map(|it| it.name.clone()).collect();
         for path in saved.later_volumes(&known).await.context("list the snapshots")? {
             let fact = format!("volume in {path} is newer than the restored state; get its files with restic");
-            if self.wants_newest() {
+            if wants_newest(&self.request) {
                 losses.would_start_empty = true;
                 losses.gaps.insert(format!("the {fact}"));
             } else {
@@ -249,6 +255,7 @@ impl SwarmRestore {
         }
         let plan = |state: &State| {
             let mut changes = RestoredSwarm(state).release_empty_copies(own, &self.request.surviving_nodes);
+            changes.extend(RestoredSwarm(state).withdraw_held_tasks());
             changes.extend(paused(state).map(|node| {
                 let spec = NodeSpec { availability: self.options.availability, ..node.spec.clone() };
                 Change::SetNodeSpec { node: own, if_version: node.meta.version, spec }
@@ -256,38 +263,6 @@ impl SwarmRestore {
             changes
         };
         write(store, plan).await.map(|()| true)
-    }
-
-    fn advice(&self, state: &State) -> Vec<String> {
-        let mut advice = Vec::new();
-        if state.cluster().is_some_and(|cluster| cluster.lock.key.is_some()) {
-            advice.push(
-                "Autolock is on. Store the output of `skep swarm unlock-key` before this daemon restarts.".to_owned(),
-            );
-        }
-        if self.request.is_trial {
-            advice.push(
-                "This trial writes to no target, and sends no notifications. End it with `skep swarm leave --force`."
-                    .to_owned(),
-            );
-            return advice;
-        }
-        if state.nodes().any(|node| !node.has_contact()) {
-            advice.push(
-                "Add nodes with `skep swarm join-token`, and remove the lost ones with `skep node rm --force`."
-                    .to_owned(),
-            );
-        }
-        for target in state.backup_targets().filter(|it| !it.is_active()) {
-            let name = &target.name;
-            advice.push(match target.is_copy_of_nodes() {
-                true => format!("When all volumes have new snapshots, run `skep backup-target rm {name}`."),
-                false => format!(
-                    "WARNING: target {name} is read-only and gets NO BACKUPS until you run `skep backup-target resume {name}`."
-                ),
-            });
-        }
-        advice
     }
 }
 

@@ -12,7 +12,6 @@ use skep_backup::{
     CaptureRequest, CaptureSource, CaptureVolume, CheckOptions, ContentId, Meter, NamedFile, RepoError, RepoErrorKind,
     Repository, capture,
 };
-use skep_common::delay::DoublingDelay;
 use skep_manager::backups::{former_holders, state_holder, state_lacks_holder};
 use skep_manager::store::{Change, ProposeError, Refusal, Store, Transaction};
 use skep_manager::sys::now;
@@ -23,6 +22,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::archive::{self, EncodedState, STATE_FILE, blob_file};
+use super::timing::{DAY_MS, is_check_due, is_saved, longest_wait};
 use crate::backups::{Targets, check_writer, repository_key};
 use crate::grpc::local::LocalService;
 use crate::registry::ClusterRegistry;
@@ -30,15 +30,11 @@ use crate::registry::ClusterRegistry;
 /// Interval at which the loops look for changes.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Time between two copies at least, unless a snapshot of a volume needs one, and at most.
+/// Time between two copies at least, unless a snapshot of a volume needs one.
 const SPACING_MIN: Duration = Duration::from_secs(5);
-const SPACING_MAX: Duration = Duration::from_secs(60 * 60);
-
-const RETRY_DELAY: DoublingDelay = DoublingDelay { first: Duration::from_secs(5), max: Duration::from_secs(300) };
 
 /// Each day, unused data is deleted, and one of this many parts of the rest is read back.
 const CHECK_PARTS: u32 = 30;
-const DAY_MS: u64 = 24 * 3_600_000;
 
 /// An error with this beginning stays until the next check.
 const CHECK_FAILED: &str = "it has accepted the newest state, but the daily check has failed: ";
@@ -95,7 +91,7 @@ impl StateSaver {
                 copy.failing_since = 0;
                 failures = 0;
             }
-            misses = if copy.index >= copy.tried_index { 0 } else { misses + 1 };
+            misses = if is_saved(&copy) { 0 } else { misses + 1 };
             while let Err(error) = self.record(&copy).await {
                 if !matches!(error, ProposeError::Refused(Refusal::Stale { .. })) {
                     sleep(SPACING_MIN).await;
@@ -114,9 +110,7 @@ impl StateSaver {
     async fn until_due(&self, target: &pb::BackupTarget, copy: &pb::StateCopy, fingerprint: u64, failures: u32) {
         let begun = Instant::now();
         let mut compared = copy.tried_index;
-        let is_saved = copy.index >= copy.tried_index;
-        let retry = if is_saved { DoublingDelay { max: SPACING_MAX, ..RETRY_DELAY } } else { RETRY_DELAY };
-        while begun.elapsed() < failures.checked_sub(1).map_or(SPACING_MAX, |count| retry.nth(count)) {
+        while begun.elapsed() < longest_wait(copy, failures) {
             sleep(LOOK_EVERY).await;
             let state = self.store.read();
             let snapshots = || {
@@ -128,7 +122,7 @@ impl StateSaver {
             let is_new = may_compare && std::mem::replace(&mut compared, state.index()) != state.index();
             if snapshots().any(|job| !job.is_scheduled)
                 || (is_new && state.backup_fingerprint() != fingerprint)
-                || (is_saved && target.is_nodes() && state_lacks_holder(&state, copy, now()))
+                || (is_saved(copy) && target.is_nodes() && state_lacks_holder(&state, copy, now()))
             {
                 return;
             }
@@ -221,7 +215,7 @@ async fn tidy(repository: &Repository, newest: ContentId, copy: &mut pb::StateCo
     }
     if copy.checked_at == 0 {
         copy.checked_at = copy.saved_at;
-    } else if copy.checked_at.abs_diff(copy.saved_at) >= DAY_MS {
+    } else if is_check_due(copy) {
         let options =
             CheckOptions { part: u32::try_from(copy.saved_at / DAY_MS)?, parts: CHECK_PARTS, record_damage: true };
         let checked = repository.check(options, &Meter::default()).await;

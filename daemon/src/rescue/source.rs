@@ -15,6 +15,7 @@ use skep_proto::model::ObjectKind;
 use skep_proto::pb;
 use tokio::time::{sleep, timeout};
 
+use super::admission::usable_states;
 use super::archive::{self, STATE_FILE, blob_file, saved_at};
 use super::remembering::remembering;
 use super::{POLL_EVERY, RestoreEvents, ago};
@@ -35,7 +36,7 @@ pub(super) struct SavedSwarm {
     storage: Arc<dyn Storage>,
     repository: Repository,
     /// The names of the repositories of its volumes.
-    volumes: Vec<String>,
+    pub(super) volumes: Vec<String>,
     has_damaged_state: bool,
 }
 
@@ -56,13 +57,7 @@ impl SavedSwarm {
         found.retain(|it| it.target.prefix.starts_with(&request.swarm));
         ensure!(found.len() == 1, "choose one of its swarms with --swarm ID: {list}");
         let mut swarm = found.remove(0);
-        if request.before > 0 {
-            let oldest = ago(swarm.states.iter().map(saved_at).min().unwrap_or(0));
-            swarm.states.retain(|it| saved_at(it) <= request.before);
-            ensure!(!swarm.states.is_empty(), "its oldest state was saved {oldest}; give a later time");
-        } else if swarm.has_damaged_state {
-            bail!("a state is damaged, which may be the newest; add `--before 0s` to take the newest of the others");
-        }
+        swarm.states = usable_states(swarm.states, swarm.has_damaged_state, request.before)?;
         Ok(swarm)
     }
 
@@ -280,14 +275,18 @@ impl SavedSwarm {
             if known.contains(name) {
                 continue;
             }
-            let path = self.target.repository_path(name);
-            let repository =
-                Repository::new(Arc::clone(&self.storage), &path, repository_key(&self.target, &path).await?);
-            if repository.snapshots().await?.snapshots.iter().any(|it| it.time > self.states[0].time) {
-                later.push(path);
+            if self.snapshots_of(name).await?.snapshots.iter().any(|it| it.time > self.states[0].time) {
+                later.push(self.target.repository_path(name));
             }
         }
         Ok(later)
+    }
+
+    /// Lists the repository of a volume.
+    pub(super) async fn snapshots_of(&self, name: &str) -> anyhow::Result<skep_backup::SnapshotList> {
+        let path = self.target.repository_path(name);
+        let key = repository_key(&self.target, &path).await?;
+        Ok(Repository::new(Arc::clone(&self.storage), &path, key).snapshots().await?)
     }
 }
 

@@ -6,6 +6,7 @@ use skep_proto::pb;
 
 use super::SnapshotError;
 use super::coverage::{covered, groups};
+use super::restored::utc_time;
 use crate::store::State;
 
 /// Maximum number of copies that a message names.
@@ -67,15 +68,25 @@ pub(super) fn relatives(state: &State, names: &[String], found: &pb::VolumeSnaps
     all.into_iter().filter(|name| !names.contains(name)).cloned().collect()
 }
 
-/// Lets each snapshot do without the missing partners that do not use its target.
-pub(super) fn drop_foreign_partners(state: &State, found: &mut pb::VolumeSnapshots) {
-    let listed: BTreeSet<_> = found.snapshots.iter().map(|it| (it.backup.clone(), it.order())).collect();
+/// Keeps the snapshots of the selector's targets, each with the partners that must return with it.
+///
+/// A missing partner does not count if it does not use the target. Without an id, neither does a partner that has
+/// later got snapshots alone, because it would go back in time.
+pub(super) fn narrow(state: &State, selector: &pb::SnapshotSelector, found: &mut pb::VolumeSnapshots) {
+    found.snapshots.retain(|it| selector.allows_target(&it.target));
+    let all = found.snapshots.clone();
     for snapshot in &mut found.snapshots {
         let order = snapshot.order();
-        let target = &snapshot.target;
-        snapshot.partners.retain(|name| {
-            listed.contains(&(name.clone(), order))
-                || state.volume_backup(name).is_some_and(|it| it.repositories.is_empty() || it.status(target).is_some())
+        let pb::VolumeSnapshot { backup, target, partners, .. } = snapshot;
+        partners.retain(|name| {
+            let own = || all.iter().filter(|it| it.backup == *name);
+            let is_expected = own().any(|it| it.order() == order)
+                || state
+                    .volume_backup(name)
+                    .is_some_and(|it| it.repositories.is_empty() || it.status(target).is_some());
+            let mut later = own().filter(|it| it.order() > order && selector.allows_time(it.created_at));
+            let has_left = later.any(|it| it.target == *target && !it.partners.contains(backup));
+            is_expected && !(has_left && selector.means_newest())
         });
     }
 }
@@ -92,8 +103,10 @@ pub(super) fn moment<'s>(
     [Some(first)].into_iter().chain(first.partners.iter().map(partner)).collect()
 }
 
-/// Returns the snapshot of `names` that a selector means. With `is_whole`, the default is the newest one
-/// whose partners exist.
+/// Returns the snapshot of `names` that a selector means. Each kind of restore chooses here.
+///
+/// The default is the newest one within the selector's time, also if it is empty. With `is_whole`, its
+/// partners must exist.
 pub(super) fn snapshot<'s>(
     state: &State,
     selector: &pb::SnapshotSelector,
@@ -106,41 +119,47 @@ pub(super) fn snapshot<'s>(
     let ask = |reason: &str| {
         SnapshotError::Refused(text(&format!("{reason}; give an id from `skep volume snapshot ls {volume}`")))
     };
-    let is_default = id.is_empty() || id == "latest";
-    let mut all: Vec<_> = found.snapshots.iter().filter(|it| names.contains(&it.backup)).collect();
-    all.retain(|it| is_default || it.id.starts_with(id));
+    let is_default = selector.means_newest();
+    if selector.before > 0 && !is_default {
+        return Err(SnapshotError::Invalid(text("the request has an id and a time; give only one of them")));
+    }
+    let listed: Vec<_> = found.snapshots.iter().filter(|it| names.contains(&it.backup)).collect();
+    let mut all = listed.clone();
+    all.retain(|it| selector.allows_time(it.created_at) && (is_default || it.id.starts_with(id)));
     let is_current = |name: &str| state.volume_backup(name).is_some_and(|it| !it.is_replaced);
     if is_default && all.iter().any(|it| is_current(&it.backup)) {
         all.retain(|it| is_current(&it.backup));
     }
-    // An emptied spool must not take the database of its task back in time.
-    let rank = |it: &&'s pb::VolumeSnapshot| {
-        let parts = if is_whole { moment(found, it) } else { Some(vec![*it]) };
-        (parts.map(|parts| parts.iter().any(|part| part.files > 0)), it.order(), it.created_at)
-    };
-    let Some(best) = all.iter().copied().max_by_key(rank) else {
-        return Err(match found.errors.first() {
-            Some(error) => SnapshotError::Refused(text(error)),
-            None if is_default => SnapshotError::Missing(text("it has none yet")),
-            None => {
+    let is_complete = |it: &'s pb::VolumeSnapshot| !is_whole || moment(found, it).is_some();
+    let Some(best) = all.iter().copied().max_by_key(|it| (is_complete(it), it.order(), it.created_at)) else {
+        let oldest = listed.iter().map(|it| it.created_at).min();
+        return Err(match (found.errors.first(), oldest) {
+            (Some(error), _) => SnapshotError::Refused(text(error)),
+            _ if !is_default => {
                 SnapshotError::Missing(text(&format!("none has the id {id}; see `skep volume snapshot ls {volume}`")))
             }
+            (None, Some(time)) => {
+                SnapshotError::Missing(text(&format!("its oldest one is from {}; give a later time", utc_time(time))))
+            }
+            (None, None) => SnapshotError::Missing(text("it has none yet")),
         });
     };
     if !is_default {
         return if all.iter().all(|it| it.id == best.id) { Ok(best) } else { Err(ask("several ids begin like this")) };
     }
-    let has_saved =
-        |name: &String| is_current(name) && state.volume_backup(name).is_some_and(|it| it.saved_at().is_some());
-    if all.iter().any(|it| it.backup != best.backup) || names.iter().any(|it| *it != best.backup && has_saved(it)) {
+    // A copy whose snapshots are all later than the time is no candidate.
+    let is_unlisted = |name: &String| {
+        let has_saved = state.volume_backup(name).is_some_and(|it| it.saved_at().is_some());
+        has_saved && is_current(name) && listed.iter().all(|it| it.backup != *name)
+    };
+    if all.iter().any(|it| it.backup != best.backup) || names.iter().any(is_unlisted) {
         return Err(ask(&format!("several copies with this name have snapshots ({})", newest_of_each(state, &all))));
     }
     // Only a run that has failed halfway may be skipped.
     let is_unread = |it: &&pb::VolumeSnapshot| {
-        let is_skipped = is_whole && it.order() > best.order() && moment(found, it).is_none();
-        is_skipped && (!found.errors.is_empty() || it.partners != best.partners)
+        it.order() > best.order() && (!found.errors.is_empty() || it.partners != best.partners)
     };
-    if is_newest_missing(state, &selector.target, &all) || all.iter().any(is_unread) {
+    if is_newest_missing(state, selector, &best.backup, found) || all.iter().any(is_unread) {
         let cause = found.errors.first().map_or("the target does not list it", String::as_str);
         return Err(ask(&format!("the newest one cannot be read ({cause})")));
     }
@@ -159,12 +178,14 @@ fn newest_of_each(state: &State, snapshots: &[&pb::VolumeSnapshot]) -> String {
     texts.join(", ")
 }
 
-/// Returns whether the managers know a newer snapshot than these of one volume.
-fn is_newest_missing(state: &State, target: &str, listed: &[&pb::VolumeSnapshot]) -> bool {
-    let record = listed.first().and_then(|it| state.volume_backup(&it.backup));
-    let statuses =
-        || record.iter().flat_map(|it| &it.repositories).filter(|it| target.is_empty() || it.target == target);
-    let newest = statuses().map(|it| it.saved_at).max().unwrap_or(0);
+/// Returns whether the managers know a snapshot of a record that fits the selector, and is newer than all listed ones.
+fn is_newest_missing(state: &State, selector: &pb::SnapshotSelector, name: &str, found: &pb::VolumeSnapshots) -> bool {
+    let record = state.volume_backup(name);
+    let statuses = || record.iter().flat_map(|it| &it.repositories).filter(|it| selector.allows_target(&it.target));
+    let newest = statuses().map(|it| it.saved_at).filter(|at| selector.allows_time(*at)).max().unwrap_or(0);
     let is_newest = |id: &str| statuses().any(|status| status.saved_at == newest && status.snapshot == id);
-    !listed.iter().any(|it| is_newest(&it.id) || it.created_at >= newest)
+    !found.snapshots.iter().any(|it| it.backup == name && (is_newest(&it.id) || it.created_at >= newest))
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
 use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, source_text};
-use skep_proto::model::data_mark::DataId;
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::mount::VolumeOptions;
-use skep_proto::model::{DataKind, Moment, MountKind, NodeId, ServiceId, ServiceSpec, Slot};
+use skep_proto::model::{DataKind, Moment, MountKind, NodeId, ServiceId, ServiceSpec, Slot, Task, TaskState};
 use skep_proto::pb;
 use skep_proto::pb::backup_record::Record;
 
 use crate::data::explain::bound_data;
+use crate::data::mark_on;
 use crate::store::{Change, DataClaim, DataView, State};
 
 /// The name of a repository has at most this many characters of the name of its volume.
@@ -44,10 +45,15 @@ fn is_plain_volume(spec: &ServiceSpec, source: &str, path: &str) -> bool {
     !is_path(source) && volume_at(spec, path).is_none_or(|options| options.driver_options.is_empty())
 }
 
+/// Returns whether a slot has written to its copy, or has got it from an empty snapshot.
+fn has_had_files(state: &State, claim: &DataClaim) -> bool {
+    claim.is_filled() || claim.mark.id.and_then(|id| state.backup_of_data(id)).is_some_and(|it| !it.is_replaced)
+}
+
 /// Returns the copies that should have snapshots.
 pub(super) fn covered(state: &State) -> BTreeMap<DataId, CoveredCopy<'_>> {
     let mut all = BTreeMap::<DataId, CoveredCopy<'_>>::new();
-    for claim in state.claims().iter().map(|it| &**it).filter(|it| it.is_filled() && !it.is_shared) {
+    for claim in state.claims().iter().map(|it| &**it).filter(|it| has_had_files(state, it) && !it.is_shared) {
         let Some((id, service)) = claim.mark.id.zip(state.claimant(claim)) else { continue };
         let spec = &service.spec;
         if !claim.rival.is_empty() || !is_plain_volume(spec, &claim.source, &claim.target) {
@@ -77,7 +83,16 @@ impl CoveredCopy<'_> {
 
     /// Returns the node that has the data.
     pub(super) fn node(&self, state: &State) -> Option<NodeId> {
-        state.nodes_with_data(self.claim).first().copied().filter(|_| !state.is_given_up(self.claim))
+        let runs = |task: &Task| task.node == Some(self.claim.node) && task.status.state == TaskState::Running;
+        let mut tasks = self.claims.iter().filter_map(|it| state.claimant(it)).flat_map(|it| state.tasks_of(it.id));
+        let emptied = || (self.is_emptied(state) && tasks.any(runs)).then_some(self.claim.node);
+        state.nodes_with_data(self.claim).first().copied().or_else(emptied).filter(|_| !state.is_given_up(self.claim))
+    }
+
+    /// Returns whether the node of the claim has the same volume, but without its files.
+    pub(super) fn is_emptied(&self, state: &State) -> bool {
+        let emptied = DataMark { content: DataContent::Empty, ..self.claim.mark };
+        state.node(self.claim.node).and_then(|node| mark_on(node, &self.claim.source)) == Some(emptied)
     }
 
     /// Returns the record of this copy, which `stored` is an earlier form of.

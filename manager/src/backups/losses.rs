@@ -37,8 +37,7 @@ impl<'a> RestoredSwarm<'a> {
     /// Returns the volumes with snapshots that services lack. The original among namesakes is the first.
     #[must_use]
     pub fn lost_volumes(self) -> Vec<pb::VolumeBackup> {
-        let mut claims: Vec<&DataClaim> =
-            self.lost_claims().map(|(claim, _)| claim).filter(|it| it.is_filled()).collect();
+        let mut claims: Vec<&DataClaim> = self.lost_claims().map(|(claim, _)| claim).collect();
         claims.sort_by_key(|claim| claim.since);
         let mut seen = BTreeSet::new();
         let records = claims.into_iter().filter_map(|claim| self.record(claim));
@@ -97,9 +96,16 @@ impl<'a> RestoredSwarm<'a> {
     pub fn losses(self, failures: &BTreeMap<String, String>) -> Losses {
         let state = self.0;
         let mut losses = Losses::default();
+        let mut untold = failures.clone();
         for (claim, service) in self.lost_claims().filter(|(claim, _)| !is_empty(claim)) {
-            let failure = self.record(claim).and_then(|record| failures.get(&record.name));
-            self.add_lost_data(&mut losses, claim, service, failure);
+            let name = self.record(claim).map_or("", |record| &record.name);
+            untold.remove(name);
+            self.add_lost_data(&mut losses, claim, service, failures.get(name));
+        }
+        // A restore can fail after it has installed the intact files.
+        for (name, failure) in untold {
+            let volume = state.volume_backup(&name).map_or(&name, |record| &record.volume);
+            losses.gaps.insert(format!("all of volume {volume}: {failure}"));
         }
         for service in state.services().filter(|service| !service.removing) {
             losses.gaps.extend(self.unmet_constraints(service));

@@ -25,6 +25,7 @@ mod own_storage;
 mod rebind;
 mod removal;
 mod restore;
+mod restored;
 mod run;
 mod schedule;
 mod service;
@@ -36,6 +37,8 @@ pub(crate) use coverage::{plan_notices, read_only_notices};
 pub use holders::{former_holders, state_holder, state_lacks_holder};
 pub(crate) use jobs::may_use;
 pub use losses::{Losses, RestoredSwarm};
+#[doc(hidden)]
+pub use restored::{snapshots_of_job, utc_time};
 pub(crate) use run::run;
 pub(crate) use service::BackupService;
 

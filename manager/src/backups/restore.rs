@@ -1,19 +1,18 @@
 //! Plans a restore: which volumes return together, which data they replace, and on which node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use skep_common::duration::human_duration;
 use skep_proto::model::data::{image_volume_path, image_volume_source, source_text};
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Moment, Node, NodeState, Seed};
 use skep_proto::pb::{self, BackupJobKind};
 
 use super::SnapshotError;
-use super::choice::{self, moment, short_id};
+use super::choice::{self, moment};
 use super::coverage::anonymous_labels;
 use super::jobs::{job_repository, new_job};
 use super::rebind::{data_id, is_dispensable, left_behind, moving_volume, other_data, rebound};
+use super::restored::time_notice;
 use crate::api::lookup;
 use crate::store::{DataClaim, State};
 
@@ -34,7 +33,8 @@ impl RestoreDraft<'_> {
         let nodes = self.nodes(first).map_err(refused)?;
         let mut jobs = nodes.iter().map(|node| self.job_on(node, first, &mut seed));
         let nearest = jobs.next().unwrap_or_else(|| Err("no node is ready; see `skep node ls`".to_owned()));
-        let job = nearest.or_else(|reason| jobs.find_map(Result::ok).ok_or(reason)).map_err(refused)?;
+        let mut job = nearest.or_else(|reason| jobs.find_map(Result::ok).ok_or(reason)).map_err(refused)?;
+        job.notices.extend(self.consequences(&job));
         let overlaps = |a: &pb::BackupJobVolume, other: &pb::BackupJob| {
             other.volumes.iter().any(|b| a.source == b.source && (a.backup == b.backup || other.node == job.node))
         };
@@ -152,7 +152,8 @@ impl RestoreDraft<'_> {
                 continue;
             }
             let record = claim.mark.id.and_then(|id| state.backup_of_data(id));
-            let selector = pb::SnapshotSelector { volume: claim.source.clone(), ..Default::default() };
+            let before = self.request.snapshot.as_ref().map_or(0, |it| it.before);
+            let selector = pb::SnapshotSelector { volume: claim.source.clone(), before, ..Default::default() };
             let names = Vec::from_iter(record.map(|it| it.name.clone()));
             match choice::snapshot(state, &selector, &names, self.found, true) {
                 Ok(snapshot) => self.add_moment(job, snapshot)?,
@@ -171,16 +172,11 @@ impl RestoreDraft<'_> {
         let record = self.record(snapshot)?;
         let target = self.state.backup_target(&snapshot.target).ok_or("its target was removed")?;
         let mut volume = if self.request.name.is_empty() { self.replacement(job, record)? } else { self.new_volume()? };
-        if !record.stack.is_empty() && (volume.source != record.source || record.volume.contains(':')) {
+        // A copy with a new name belongs to no stack, so `stack rm --volumes` leaves it alone.
+        if self.request.name.is_empty() && !record.stack.is_empty() && record.volume.contains(':') {
             volume.labels.insert(NAMESPACE_LABEL.to_owned(), record.stack.clone());
         }
-        let age =
-            human_duration(self.now.since(Moment(snapshot.created_at)).max(Duration::from_secs(1))).to_lowercase();
-        job.notices.push(format!(
-            "volume {} gets snapshot {}, which is {age} old",
-            volume.volume,
-            short_id(&snapshot.id)
-        ));
+        job.notices.push(time_notice(&volume.volume, snapshot, self.now));
         job.total_bytes = job.total_bytes.saturating_add(snapshot.size_bytes);
         let repository = pb::JobRepository {
             snapshot: snapshot.id.clone(),

@@ -182,7 +182,8 @@ impl State {
                 copies.push(pb::BoundCopy { id: 0, ..copy(claim) });
             }
         }
-        pb::BoundCopies { copies, given_up: pb::CopyEvent::list(&self.given_up_copies(node)), restored }
+        let given_up = pb::CopyEvent::list(&self.given_up_copies(node));
+        pb::BoundCopies { copies, given_up, restored, owners: self.lost_owners(node) }
     }
 
     /// Returns whether a slot of the service has left files on the disk of a node.

@@ -31,6 +31,7 @@ mod kept;
 mod losses;
 mod needs;
 pub(crate) mod overlap;
+mod owners;
 pub(crate) mod rebind;
 pub(crate) mod record;
 pub(crate) mod review;

@@ -72,6 +72,8 @@ pub(super) struct StackDraft<'a> {
     /// applies them later.
     pub(super) deferred: Vec<(Stage, Change)>,
     pub(super) repeated_steps: RepeatedSteps,
+    /// Existing services that wait for their dependencies as new ones do.
+    pub(super) starts_anew: BTreeSet<ServiceId>,
     pub(super) plan: pb::StackPlan,
 }
 
@@ -99,8 +101,8 @@ impl<'a> StackDraft<'a> {
     pub(super) fn new(state: &'a State, name: &'a str, seed: Seed) -> Self {
         let live = services_of(state, name).filter(|service| !service.removing);
         let live = live.map(|service| (service.spec.name.folded(), service)).collect();
-        let (wanted, rollout, changes, deferred, repeated_steps, plan) = Default::default();
-        Self { state, name, seed, live, wanted, rollout, changes, deferred, repeated_steps, plan }
+        let (wanted, rollout, changes, deferred, repeated_steps, starts_anew, plan) = Default::default();
+        Self { state, name, seed, live, wanted, rollout, changes, deferred, repeated_steps, starts_anew, plan }
     }
 
     /// Returns the stack's history, or `None` if the stack has no services. A history without

@@ -27,7 +27,7 @@
 //! finds failed and waiting services, [`order`] lets changes wait, [`deferred`] applies them,
 //! [`steps`] has the rules of migrations, [`new_data`] repeats them on other data, [`race`] finds competing changes, [`volumes`] keeps
 //! slots with their volumes, [`revision`] stores the specs, [`stall`] ends waits without
-//! progress, and [`advance`] decides the loop's next step.
+//! progress, and [`advance`] decides the loop's next step. [`restored_data`] repeats migrations after a restore.
 
 pub mod advance;
 mod deferred;
@@ -38,6 +38,8 @@ pub(crate) mod objects;
 mod order;
 pub mod progress;
 mod race;
+#[doc(hidden)]
+pub mod restored_data;
 mod revision;
 pub mod rollback;
 mod routes;

@@ -18,7 +18,7 @@ use crate::store::{DataClaim, State};
 pub(super) type RepeatedSteps = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the services on which a service depends, also through others.
-fn all_dependencies<'g>(graph: &'g [pb::ServiceDependencies], name: &'g str) -> BTreeSet<&'g str> {
+pub(super) fn all_dependencies<'g>(graph: &'g [pb::ServiceDependencies], name: &'g str) -> BTreeSet<&'g str> {
     let (mut found, mut open) = (BTreeSet::new(), vec![name]);
     while let Some(next) = open.pop() {
         let direct = graph.iter().filter(|own| own.service == next).flat_map(|own| &own.dependencies);
@@ -67,6 +67,12 @@ fn has_other_data(state: &State, service: &Service, step: &Service, is_awaited: 
     })
 }
 
+/// Returns whether a restore or a user has replaced data that a step writes itself, since its last run.
+fn has_replaced_data(state: &State, step: &Service) -> bool {
+    let mut claims = state.claims().of_service(&step.spec.name.folded());
+    claims.any(|it| it.replaces.is_some() && it.since > step.meta.version && state.claimant(it).is_some())
+}
+
 impl StackDraft<'_> {
     /// Changes the specs of the completed steps whose data is new, so that they run again.
     pub(super) fn repeat_steps(&mut self, specs: &mut [ServiceSpec], graph: &[pb::ServiceDependencies]) {
@@ -81,7 +87,10 @@ impl StackDraft<'_> {
                 (is_awaited || is_shared()) && self.has_new_data(other, step, is_awaited)
             };
             let servers = specs.iter().filter(|it| !it.mode.is_job() && !steps.contains(it.name.as_str()));
-            let renewed: BTreeSet<String> = servers.filter(is_new).map(|it| it.name.to_string()).collect();
+            let mut renewed: BTreeSet<String> = servers.filter(is_new).map(|it| it.name.to_string()).collect();
+            if renewed.is_empty() && has_replaced_data(self.state, step) {
+                renewed.insert(spec.name.to_string());
+            }
             if !renewed.is_empty() && stored_progress(self.state, step).converged {
                 self.repeated_steps.insert(spec.name.to_string(), renewed);
             }

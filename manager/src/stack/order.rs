@@ -65,7 +65,8 @@ impl StackDraft<'_> {
                 continue;
             }
             let key = name.to_ascii_lowercase();
-            let live = self.live.get(&key).copied().filter(|live| !self.state.is_held_by_stack(live));
+            let is_new = |live: &Service| self.state.is_held_by_stack(live) || self.starts_anew.contains(&live.id);
+            let live = self.live.get(&key).copied().filter(|live| !is_new(live));
             let mut awaited = changing_dependencies(&edges, &name, &changing);
             let waits = match (action, live, self.wanted.get(&key)) {
                 (StackAction::Remove, Some(live), _) if self.gives_up_port(live) => {

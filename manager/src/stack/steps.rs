@@ -23,7 +23,7 @@ const HASH_LABEL: &str = "skep.stack.pre-start-hash";
 
 /// Number of failures that a step may have while a new database sets itself up. With the default
 /// delays, the last try starts after 75 seconds, as for any new service.
-const FIRST_RETRIES: u32 = 4;
+pub(super) const FIRST_RETRIES: u32 = 4;
 
 /// Returns the names of the steps in a graph of dependencies.
 pub(super) fn step_names(graph: &[pb::ServiceDependencies]) -> BTreeSet<&str> {

@@ -23,6 +23,7 @@ impl State {
         self.api_tokens().for_each(|it| it.id.bits().hash(hash));
         self.nodes()
             .for_each(|it| (it.id.bits(), &it.spec.labels, it.manager.as_ref().map(|it| &it.address)).hash(hash));
+        self.nodes().for_each(|it| it.description.data.marks.owners.hash(hash));
         self.claims
             .iter()
             .for_each(|it| (&it.source, &it.service, it.node.bits(), it.mark.id, it.is_filled()).hash(hash));

@@ -56,6 +56,7 @@ impl From<pb::DataMarks> for DataMarks {
             deleted: part.deleted.into_iter().filter_map(DataId::new).collect(),
             kept_for,
             hands_over: part.hands_over,
+            owners: part.owners,
             given_up: pb::CopyEvent::read_all(&part.given_up),
         }
     }
@@ -70,6 +71,7 @@ impl From<&DataMarks> for pb::DataMarks {
             deleted: part.deleted.iter().map(|id| id.get()).collect(),
             kept_for,
             hands_over: part.hands_over,
+            owners: part.owners.clone(),
             given_up: pb::CopyEvent::list(&part.given_up),
         }
     }

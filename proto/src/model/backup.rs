@@ -146,3 +146,28 @@ impl pb::VolumeSnapshot {
         (self.epoch, self.counter)
     }
 }
+
+#[doc(hidden)]
+impl pb::SnapshotSelector {
+    /// The value of `snapshot` beside a time. No id begins with it.
+    pub const BEFORE: &str = "before";
+
+    /// Returns whether the selector names no id.
+    #[must_use]
+    pub fn means_newest(&self) -> bool {
+        ["", "latest", Self::BEFORE].contains(&self.snapshot.as_str())
+    }
+
+    /// Returns whether a time in Unix milliseconds is within the limit.
+    #[must_use]
+    pub fn allows_time(&self, time: u64) -> bool {
+        self.before == 0 || time <= self.before
+    }
+
+    /// Returns whether the snapshots of a target count.
+    #[must_use]
+    pub fn allows_target(&self, name: &str) -> bool {
+        (self.target.is_empty() || self.target == name)
+            && (self.targets.is_empty() || self.targets.iter().any(|it| it == name))
+    }
+}

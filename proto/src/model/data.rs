@@ -101,6 +101,7 @@ impl NodeData {
             Some(_) => fits(image_bytes, name),
             None => self.volumes.contains_key(name) || self.paths.contains_key(name),
         });
+        self.marks.owners.retain(|name, _| self.volumes.contains_key(name));
         self.marks.deleted.drain(..self.marks.deleted.len().saturating_sub(DELETED_MAX));
         self.marks.kept_for = self.marks.kept_for.iter().copied().take(bytes_max / 64).collect();
         self.marks.given_up = std::mem::take(&mut self.marks.given_up).into_iter().take(DELETED_MAX).collect();

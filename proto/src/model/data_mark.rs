@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use super::id::ServiceId;
+use crate::pb;
 
 /// Maximum number of deleted volumes that a node reports. It forgets the oldest first.
 pub const DELETED_MAX: usize = 1_024;
@@ -61,6 +62,9 @@ pub struct DataMarks {
     pub given_up: CopyEvents,
     /// Whether the node passes a `VOLUME` of an image on to a recreated service, or into a named volume.
     pub hands_over: bool,
+    /// The owner and the mode of each empty volume of a slot, unless they are those of a new volume.
+    #[doc(hidden)]
+    pub owners: BTreeMap<String, pb::DirectoryOwner>,
 }
 
 /// Returns whether the managers give this reason for a task that waits for its data. Each such

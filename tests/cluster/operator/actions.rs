@@ -5,6 +5,7 @@
 //! [`knowledge`](super::knowledge) what must be true afterwards. The checks follow by themselves.
 
 mod backups;
+mod disaster;
 mod machines;
 mod mistakes;
 mod releases;
@@ -84,6 +85,7 @@ const WORK: &[Action] = &[
     action!(restore_snapshot_of_lost_node after take_snapshot),
     action!(back_up),
     action!(restore),
+    action!(lose_all_machines),
 ];
 
 impl Action {

@@ -160,6 +160,21 @@ impl Site {
         if host.id.is_some() { self.wait_until_ready(node) } else { self.leave(node) }
     }
 
+    /// Boots a machine that is off as a new one: Skep has stored nothing on it. Its other files stay.
+    pub(super) fn reinstall(&mut self, node: usize) {
+        let host = &mut self.hosts[node];
+        for folder in ["data", "disk/volumes"] {
+            fs::remove_dir_all(host.machine.scratch(folder)).unwrap();
+        }
+        for folder in ["data/volumes", "disk/volumes"] {
+            fs::create_dir_all(host.machine.scratch(folder)).unwrap();
+        }
+        host.id = None;
+        self.boot(node, true);
+        let image = self.srv().join("image.tar").display().to_string();
+        self.hosts[node].machine.skep(&["image", "load", "-i", &image]).ok();
+    }
+
     /// Takes a running machine out of the swarm, unless it has left by itself.
     pub(super) fn leave(&self, node: usize) {
         wait_for("the machine to leave", SOON, || {

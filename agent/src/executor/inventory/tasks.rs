@@ -93,6 +93,7 @@ impl Inventory {
         if !data.checked.is_empty() || !data.written.is_empty() {
             self.check(&data, Vec::new()).await?;
             self.repair_volumes(&data).await;
+            self.create_lost_volumes(order, hostname).await?;
             self.0.tasks.lock().tasks.insert(order.task, data);
         }
         Ok(())

@@ -302,7 +302,7 @@ impl Backups for BackupService {
         let _turn = self.restoring.lock().await;
         let job = {
             let state = self.store.read();
-            choice::drop_foreign_partners(&state, &mut found);
+            choice::narrow(&state, &selector, &mut found);
             RestoreDraft { state: &state, request: &request, found: &found, now: sys::now() }
                 .plan(&names, sys::seed())?
         };

@@ -6,6 +6,7 @@ mod order;
 mod plans;
 mod races;
 mod releases;
+mod restores;
 mod rollbacks;
 mod rollouts;
 mod routes;

@@ -5,7 +5,7 @@ use skep_proto::pb::DependencyCondition::{self, Completed, Healthy, Started};
 use super::*;
 use crate::api::rollout::checked_rollback;
 
-fn after(mut service: pb::StackService, other: &str, condition: DependencyCondition) -> pb::StackService {
+pub(super) fn after(mut service: pb::StackService, other: &str, condition: DependencyCondition) -> pb::StackService {
     service.dependencies.push(pb::Dependency { service: other.into(), condition: condition.into(), optional: false });
     service
 }
@@ -17,17 +17,17 @@ fn migration(image: &str) -> pb::StackService {
 }
 
 /// Returns an application with the images of its database, its migration and its web server.
-fn application([db, migrate, web]: [&str; 3]) -> Vec<pb::StackService> {
+pub(super) fn application([db, migrate, web]: [&str; 3]) -> Vec<pb::StackService> {
     vec![service("db", db), after(migration(migrate), "db", Healthy), after(service("web", web), "migrate", Completed)]
 }
 
-fn with(mut services: Vec<pb::StackService>, other: pb::StackService) -> Vec<pb::StackService> {
+pub(super) fn with(mut services: Vec<pb::StackService>, other: pb::StackService) -> Vec<pb::StackService> {
     services.push(other);
     services
 }
 
 /// Returns a cluster that has completed its first deploy.
-fn running(services: Vec<pb::StackService>) -> World {
+pub(super) fn running(services: Vec<pb::StackService>) -> World {
     let mut world = world();
     world.deploy(&request(services));
     world.end_migration(TaskState::Complete);
@@ -36,12 +36,12 @@ fn running(services: Vec<pb::StackService>) -> World {
 }
 
 impl World {
-    fn end_migration(&mut self, state: TaskState) {
+    pub(super) fn end_migration(&mut self, state: TaskState) {
         self.report(self.running(self.named("migrate").id)[0].id, state);
         self.run_stack(40);
     }
 
-    fn migration_runs(&self) -> usize {
+    pub(super) fn migration_runs(&self) -> usize {
         self.named("migrate").job_status.as_ref().unwrap().runs.len()
     }
 

@@ -198,6 +198,9 @@ impl ApplyContext<'_> {
     /// cluster has.
     fn known_at_level(&self, mut description: NodeDescription) -> NodeDescription {
         description.data.marks.hands_over &= self.state.feature_level() >= crate::feature::LEADER_CLAIMS;
+        if self.state.feature_level() < crate::feature::VOLUME_OWNERS {
+            description.data.marks.owners.clear();
+        }
         if self.state.feature_level() < crate::feature::DATA_IDENTITY {
             description.data.marks = DataMarks::default();
         }

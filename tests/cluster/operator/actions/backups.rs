@@ -8,11 +8,18 @@ use crate::operator::site::Client::Skep;
 use crate::operator::site::MANAGER;
 use crate::support::{SOON, wait_for};
 
-const TARGET: &str = "vault";
+pub(super) const TARGET: &str = "vault";
 
 impl Operator {
     pub(super) fn add_backup_target(&self) {
-        self.command(MANAGER, &format!("backup-target add {TARGET} {}", self.site.share().display()));
+        self.command(MANAGER, &format!("backup-target add {TARGET} {}", self.target_access()));
+    }
+
+    /// Returns the location of the target, and the flag with its key.
+    pub(super) fn target_access(&self) -> String {
+        let key = self.site.hosts[MANAGER].machine.scratch("target-key");
+        fs::write(&key, "the key of the target").unwrap();
+        format!("{} --key-file {}", self.site.share().display(), key.display())
     }
 
     pub(super) fn take_snapshot(&mut self) -> Outcome {

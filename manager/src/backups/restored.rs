@@ -1,0 +1,103 @@
+//! Tells the user what a restore brings back, and finds the migrations that the restored data lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use skep_common::duration::human_duration;
+use skep_proto::model::{Moment, Seed, Service};
+use skep_proto::pb;
+
+use super::RestoredSwarm;
+use super::choice::short_id;
+use super::restore::RestoreDraft;
+use crate::stack::restored_data::{StepRepetition, later_steps, repeat, withdraw_held_tasks};
+use crate::store::{Change, State};
+
+/// Returns a time in Unix milliseconds as users read it.
+#[must_use]
+pub fn utc_time(time: u64) -> String {
+    let time = i64::try_from(time).ok().and_then(|millis| Timestamp::from_millisecond(millis).ok());
+    time.unwrap_or_default().strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+}
+
+/// Returns the snapshot that a restore has chosen for each of its volumes.
+#[must_use]
+pub fn snapshots_of_job<'s>(job: &pb::BackupJob, listed: &'s [pb::VolumeSnapshot]) -> Vec<&'s pb::VolumeSnapshot> {
+    let chosen = job.volumes.iter().filter_map(|volume| Some((&volume.backup, &volume.repositories.first()?.snapshot)));
+    chosen.filter_map(|(backup, id)| listed.iter().find(|it| it.backup == *backup && it.id == *id)).collect()
+}
+
+/// Names the snapshot that a volume gets, and its time.
+pub(super) fn time_notice(volume: &str, snapshot: &pb::VolumeSnapshot, now: Moment) -> String {
+    let age = human_duration(now.since(Moment(snapshot.created_at)).max(Duration::from_secs(1))).to_lowercase();
+    let time = utc_time(snapshot.created_at);
+    format!("volume {volume} gets snapshot {} of {time}, which is {age} old", short_id(&snapshot.id))
+}
+
+/// Names the last snapshot with files before an empty one.
+fn empty_notice(chosen: &pb::VolumeSnapshot, listed: &[pb::VolumeSnapshot]) -> Option<String> {
+    let earlier = listed.iter().filter(|it| it.backup == chosen.backup && it.order() < chosen.order() && it.files > 0);
+    let last = earlier.max_by_key(|it| it.order()).filter(|_| chosen.files == 0)?;
+    Some(format!(
+        "volume {} had no files at that time; its last earlier snapshot with files is {} of {}",
+        chosen.volume,
+        short_id(&last.id),
+        utc_time(last.created_at)
+    ))
+}
+
+/// Returns the steps that have changed the data of these snapshots afterwards, by their names.
+fn missed_steps<'a>(state: &'a State, snapshots: &[&pb::VolumeSnapshot]) -> BTreeMap<&'a str, &'a Service> {
+    let mut steps = BTreeMap::new();
+    for snapshot in snapshots {
+        let Some(record) = state.volume_backup(&snapshot.backup) else { continue };
+        for writer in state.claims().on_source(&record.source).filter_map(|claim| state.claimant(claim)) {
+            steps.extend(later_steps(state, writer, snapshot).into_iter().map(|it| (it.spec.name.as_str(), it)));
+        }
+    }
+    steps
+}
+
+impl RestoreDraft<'_> {
+    /// Returns the notices about what the snapshots of a job lack.
+    pub(super) fn consequences(&self, job: &pb::BackupJob) -> Vec<String> {
+        let chosen = snapshots_of_job(job, &self.found.snapshots);
+        let mut notices: Vec<_> = chosen.iter().filter_map(|it| empty_notice(it, &self.found.snapshots)).collect();
+        // The restore of a whole swarm runs the steps itself.
+        if self.request.name.is_empty() && !self.request.ignores_placement {
+            notices.extend(missed_steps(self.state, &chosen).into_keys().map(|name| {
+                format!(
+                    "the restored data is older than the last run of job {name}; unless you are undoing that run, \
+                     repeat it with `skep service run {name}`"
+                )
+            }));
+        }
+        notices
+    }
+}
+
+#[doc(hidden)]
+impl RestoredSwarm<'_> {
+    /// Returns the volumes that a restore has brought back since the managers were restored.
+    #[must_use]
+    pub fn restored_volumes(self) -> Vec<pb::VolumeBackup> {
+        let epoch = super::jobs::epoch(self.0);
+        let claims = self.0.claims().iter().filter(|it| it.epoch == epoch && it.replaces.is_some());
+        let ids: BTreeSet<_> = claims.filter_map(|claim| claim.mark.id).collect();
+        ids.into_iter().filter_map(|id| self.0.backup_of_data(id)).cloned().collect()
+    }
+
+    /// Plans to run the steps again that the data of these snapshots lacks. Their services wait for them.
+    #[must_use]
+    pub fn repeat_steps(self, snapshots: &[pb::VolumeSnapshot], now: Moment, seed: Seed) -> StepRepetition {
+        let steps = missed_steps(self.0, &Vec::from_iter(snapshots));
+        repeat(self.0, &Vec::from_iter(steps.into_values()), now, seed)
+    }
+
+    /// Returns the changes that keep the services which wait for a step from starting.
+    #[must_use]
+    pub fn withdraw_held_tasks(self) -> Vec<Change> {
+        withdraw_held_tasks(self.0)
+    }
+}

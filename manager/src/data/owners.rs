@@ -1,0 +1,31 @@
+//! Passes the owner and the mode of an empty volume from a lost node to the next node of its slot.
+//!
+//! A volume that never had files has no snapshot, so the last report of its node is the only record.
+
+use std::collections::BTreeMap;
+
+use skep_proto::model::NodeId;
+use skep_proto::pb;
+
+use crate::store::State;
+
+impl State {
+    /// Returns the owners for the volumes that the starting tasks of a node may have to create.
+    pub(super) fn lost_owners(&self, node: NodeId) -> BTreeMap<String, pb::DirectoryOwner> {
+        let mut owners = BTreeMap::new();
+        for task in self.starting_on(node) {
+            let Some(service) = self.service(task.service).filter(|it| !it.spec.task.container.mounts.is_empty())
+            else {
+                continue;
+            };
+            for claim in self.claims().of_service(&service.spec.name.folded()).filter(|it| !it.is_filled()) {
+                let holders = self.data_holders(&claim.source).filter_map(|(id, _)| self.node(id));
+                let last = holders.filter(|it| !it.has_contact()).max_by_key(|it| it.status.since);
+                if let Some(owner) = last.and_then(|it| it.description.data.marks.owners.get(&claim.source)) {
+                    owners.insert(claim.source.clone(), *owner);
+                }
+            }
+        }
+        owners
+    }
+}

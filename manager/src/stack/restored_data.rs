@@ -1,0 +1,118 @@
+//! Finds the steps whose changes a snapshot lacks, and runs them again in a restored swarm.
+//!
+//! The repetition is a revision in which the steps and their services wait as in a first deploy. So the
+//! stack's loop finishes it, also if the restore is interrupted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{DesiredState, Moment, RunState, Seed, Service, TaskState};
+use skep_proto::pb;
+
+use super::draft::{StackDraft, StackTransaction};
+use super::new_data::all_dependencies;
+use super::steps::{FIRST_RETRIES, current_run, step_names};
+use crate::store::{Change, State};
+
+/// The plan to run some steps again.
+#[derive(Debug, Default)]
+pub struct StepRepetition {
+    /// The changes of one transaction.
+    pub changes: Vec<Change>,
+    /// The names of the steps that run.
+    pub steps: Vec<String>,
+    /// A sentence for each step that cannot run.
+    pub gaps: Vec<String>,
+}
+
+fn graph_of<'a>(state: &'a State, stack: &str) -> &'a [pb::ServiceDependencies] {
+    state.stack(stack).and_then(|(_, it)| it.revisions.last()).map_or(&[], |newest| &newest.dependencies)
+}
+
+/// Returns the steps that can change the data of a service, and have succeeded after a snapshot of it.
+pub(crate) fn later_steps<'a>(state: &'a State, writer: &Service, snapshot: &pb::VolumeSnapshot) -> Vec<&'a Service> {
+    let graph = stack_of(&writer.spec.labels).map(|stack| graph_of(state, stack)).unwrap_or_default();
+    let has_data = |name: &str| state.service_by_name(name).is_some_and(|it| state.has_local_data(it));
+    let name = writer.spec.name.as_str();
+    let reaches = |step: &&str| {
+        let mut declared = all_dependencies(graph, step);
+        declared.insert(step);
+        // Without a declared database, a step can use each service that does not wait for it.
+        let is_undeclared = !declared.iter().any(|it| has_data(it)) && !all_dependencies(graph, name).contains(step);
+        declared.contains(name) || is_undeclared
+    };
+    let steps = step_names(graph).into_iter().filter(reaches).filter_map(|step| state.service_by_name(step));
+    steps.map(AsRef::as_ref).filter(|step| has_succeeded_after(step, snapshot)).collect()
+}
+
+/// The version of a completed job is the Raft index of its end, which no clock falsifies. After a failure or a
+/// rollback, only the time of the last success is known.
+fn has_succeeded_after(step: &Service, snapshot: &pb::VolumeSnapshot) -> bool {
+    let is_complete = current_run(step).is_some_and(|run| run.state == RunState::Complete);
+    let succeeded_at = step.job_status.as_ref().and_then(|status| status.succeeded_at);
+    (is_complete && step.meta.version > snapshot.counter) || succeeded_at > Some(Moment(snapshot.created_at))
+}
+
+/// Plans to run these steps again. A step that is still running needs nothing.
+pub(crate) fn repeat(state: &State, steps: &[&Service], now: Moment, mut seed: Seed) -> StepRepetition {
+    let mut plan = StepRepetition::default();
+    let gap = |name: &str, reason: &str| {
+        format!("the changes of job {name}, because {reason}; run `skep service run {name}`, or deploy the stack again")
+    };
+    let mut stacks = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for step in steps {
+        let name = step.spec.name.as_str();
+        match (current_run(step).map(|run| run.state), stack_of(&step.spec.labels)) {
+            (Some(RunState::Running), _) | (_, None) => {}
+            (Some(RunState::Failed), _) => plan.gaps.push(gap(name, "its last run has failed")),
+            (_, Some(stack)) => drop(stacks.entry(stack).or_default().insert(name)),
+        }
+    }
+    for (stack, names) in stacks {
+        let revision = revision(StackDraft::new(state, stack, Seed::new(seed.draw())), &names, now);
+        if let Some(problem) = revision.plan.problems.first() {
+            plan.gaps.extend(names.iter().map(|name| gap(name, &format!("its stack fails to {}", problem.message))));
+        } else {
+            plan.changes.extend(revision.changes);
+            plan.steps.extend(names.into_iter().map(str::to_owned));
+        }
+    }
+    plan
+}
+
+fn revision(mut draft: StackDraft<'_>, steps: &BTreeSet<&str>, now: Moment) -> StackTransaction {
+    let state = draft.state;
+    let graph = graph_of(state, draft.name);
+    for live in draft.live.clone().into_values() {
+        let mut spec = live.spec.clone();
+        let is_repeated = steps.contains(spec.name.as_str());
+        let can_start = !spec.mode.is_job() || spec.job.schedule.is_some();
+        if is_repeated || (can_start && !all_dependencies(graph, spec.name.as_str()).is_disjoint(steps)) {
+            draft.starts_anew.insert(live.id);
+        }
+        if is_repeated {
+            spec.task.force_update = spec.task.force_update.wrapping_add(1);
+            // The database may still recover from its snapshot.
+            spec.job.backoff_limit = spec.job.backoff_limit.map(|limit| if limit == 0 { FIRST_RETRIES } else { limit });
+        }
+        draft.put_service(spec);
+    }
+    let revision = pb::StackRevision { created_at: now.0, dependencies: graph.to_vec(), ..Default::default() };
+    let mut transaction = draft.finish(revision, None);
+    transaction.sign(state, "restore");
+    transaction
+}
+
+/// Returns the changes that stop the tasks which waiting services have got before their wait began, unless a
+/// node has them already.
+pub(crate) fn withdraw_held_tasks(state: &State) -> Vec<Change> {
+    let tasks = state.services().filter(|it| state.is_held_by_stack(it)).flat_map(|it| state.tasks_of(it.id));
+    let unplaced = tasks.filter(|task| task.is_live() && task.status.state < TaskState::Assigned);
+    unplaced
+        .map(|task| Change::SetDesired {
+            task: task.id,
+            if_version: task.meta.version,
+            desired: DesiredState::Shutdown,
+        })
+        .collect()
+}
