@@ -13,7 +13,7 @@ pub(super) struct AcmeFlags {
     /// ACME server for the certificates of routes: its URL, letsencrypt, letsencrypt-staging or off
     #[arg(long, value_name = "URL", value_parser = NonEmptyStringValueParser::new())]
     acme_directory: Option<String>,
-    /// Address for the CA's notices
+    /// Contact address of the account at the CA
     #[arg(long, value_name = "ADDRESS")]
     acme_email: Option<String>,
     /// Kind of certificate that the CA offers, such as shortlived

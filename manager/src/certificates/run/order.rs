@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use instant_acme::{
-    Account, CertificateIdentifier, ChallengeStatus, ChallengeType, Error, ExternalAccountKey, Identifier, NewAccount,
-    NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, CertificateIdentifier, Challenge, ChallengeStatus, ChallengeType, Error, ExternalAccountKey, Identifier,
+    NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls_pki_types::CertificateDer;
@@ -42,13 +42,20 @@ impl HostErrand {
         };
         if order.state().status == OrderStatus::Pending {
             self.answer_challenge(&mut order, is_here).await?;
-            let polled = order.poll_ready(&POLLS).await;
-            if order.state().status != OrderStatus::Invalid {
-                polled?;
+            check_challenges(&mut order).await?;
+            if let Err(error) = order.poll_ready(&POLLS).await
+                && order.state().status != OrderStatus::Invalid
+            {
+                check_challenges(&mut order).await?;
+                return Err(error.into());
             }
         }
         if order.state().status == OrderStatus::Invalid {
-            return Err(explain(&mut order).await?);
+            check_challenges(&mut order).await?;
+            return Err(match &order.state().error {
+                Some(problem) => OrderFailure::Rejected(problem_text(problem)),
+                None => OrderFailure::Lost("the CA has ended the order without a reason".to_owned()),
+            });
         }
         if order.state().status == OrderStatus::Ready {
             order.finalize_csr(&signing_request(&self.host, &key)?).await?;
@@ -164,7 +171,7 @@ impl HostErrand {
             let _ = timeout(ANSWER_TIME_MAX, self.wait_for_answer(&answer)).await;
         }
         match challenge.set_ready().await.map_err(OrderFailure::from) {
-            // Some CAs validate within this call. The state of the order then has the verdict.
+            // Some CAs validate within this call. The challenge then has the verdict.
             Err(OrderFailure::Rejected(_)) => Ok(()),
             result => result,
         }
@@ -178,19 +185,24 @@ impl HostErrand {
     }
 }
 
-/// Returns the reason why an order is invalid.
-async fn explain(order: &mut Order) -> Result<OrderFailure, Error> {
+/// Asks the CA whether a validation has failed. The order may not show that: step-ca leaves it pending.
+async fn check_challenges(order: &mut Order) -> Result<(), OrderFailure> {
     let mut authorizations = order.authorizations();
-    if let Some(mut authorization) = authorizations.next().await.transpose()? {
-        let state = authorization.refresh().await?;
-        if let Some(problem) = state.challenges.iter().find_map(|challenge| challenge.error.as_ref()) {
-            return Ok(OrderFailure::Unproven(problem_text(problem)));
-        }
+    let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(()) };
+    failed_validation(&authorization.refresh().await?.challenges).map_or(Ok(()), |it| Err(OrderFailure::Unproven(it)))
+}
+
+/// Returns the reason why the CA has not accepted a name, or `None` if it has or still may.
+fn failed_validation(challenges: &[Challenge]) -> Option<String> {
+    if challenges.iter().any(|challenge| challenge.status == ChallengeStatus::Valid) {
+        return None;
     }
-    Ok(match &order.state().error {
-        Some(problem) => OrderFailure::Rejected(problem_text(problem)),
-        None => OrderFailure::Lost("the CA has ended the order without a reason".to_owned()),
-    })
+    let is_invalid = challenges.iter().any(|challenge| challenge.status == ChallengeStatus::Invalid);
+    let mut problems = challenges.iter().filter_map(|challenge| challenge.error.as_ref());
+    match problems.find(|it| it.r#type.is_some() || (is_invalid && it.detail.is_some())) {
+        Some(problem) => Some(problem_text(problem)),
+        None => is_invalid.then(|| "the CA has not accepted the answer to its challenge".to_owned()),
+    }
 }
 
 fn signing_request(host: &str, key: &str) -> Result<Vec<u8>, rcgen::Error> {
@@ -202,5 +214,31 @@ fn signing_request(host: &str, key: &str) -> Result<Vec<u8>, rcgen::Error> {
 impl From<rcgen::Error> for OrderFailure {
     fn from(error: rcgen::Error) -> Self {
         Self::Rejected(format!("the signing request cannot be created: {error}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn validation_has_failed_if_a_challenge_is_invalid_or_has_a_typed_error() {
+        let typed = json!({ "type": "urn:ietf:params:acme:error:connection" });
+        let table = [
+            ("pending", Value::Null, None),
+            ("processing", json!({}), None),
+            ("pending", typed.clone(), Some("the CA says: connection")),
+            ("invalid", typed.clone(), Some("the CA says: connection")),
+            ("invalid", json!({ "detail": "wrong answer" }), Some("the CA says: wrong answer")),
+            ("invalid", Value::Null, Some("the CA has not accepted the answer to its challenge")),
+            ("valid", typed, None),
+        ];
+        for (status, error, expected) in table {
+            let challenge = json!({ "type": "http-01", "url": "", "status": status, "error": error });
+            let found = failed_validation(&[serde_json::from_value(challenge).unwrap()]);
+            assert_eq!(found.as_deref(), expected, "{status} {error}");
+        }
     }
 }

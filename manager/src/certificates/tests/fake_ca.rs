@@ -44,6 +44,8 @@ pub(super) struct FakeCaState {
     /// The status and the problem with which the next order is refused, with a pause of two hours.
     pub(super) refusal: Option<(u16, &'static str)>,
     pub(super) advises_renewal: bool,
+    /// The status of a failed challenge, if its order stays pending, as with step-ca.
+    pub(super) failed_challenge: Option<&'static str>,
     pub(super) requests: usize,
     pub(super) accounts: usize,
     pub(super) signed: usize,
@@ -143,7 +145,8 @@ impl FakeCa {
         let name = order.request["identifiers"][0].clone();
         let token = format!("token{number}");
         let error = (order.status == "invalid").then(|| problem("connection"));
-        let challenge = |kind: &str| json!({ "type": kind, "url": url(kind, number), "token": token, "status": "pending", "error": error });
+        let status = ca.failed_challenge.filter(|_| error.is_some()).unwrap_or("pending");
+        let challenge = |kind: &str| json!({ "type": kind, "url": url(kind, number), "token": token, "status": status, "error": error });
         match step {
             "authorization" => {
                 let challenges = [challenge("http-01"), challenge("tls-alpn-01")];
@@ -167,8 +170,9 @@ impl FakeCa {
             "chain" => return json!(order.chain),
             _ => {}
         }
+        let is_hidden = order.status == "invalid" && ca.failed_challenge.is_some();
         json!({
-            "status": order.status, "authorizations": [url("authorization", number)],
+            "status": if is_hidden { "pending" } else { order.status }, "authorizations": [url("authorization", number)],
             "finalize": url("finalize", number), "certificate": url("chain", number),
             "replaces": order.request["replaces"],
         })

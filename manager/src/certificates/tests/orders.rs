@@ -274,6 +274,23 @@ async fn closed_http_port_leads_to_the_tls_challenge() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failed_challenge_of_a_pending_order_leads_to_the_tls_challenge() {
+    for status in ["pending", "invalid"] {
+        let shop = Shop::certified(FakeCaState { failed_challenge: Some(status), ..pointing(Pointing::OnlyTls) }).await;
+        assert_eq!(shop.ca.lock().orders.len(), 2, "{status}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn corrected_name_does_not_wait_for_a_pending_order_whose_challenge_has_failed() {
+    let shop = Shop::start(FakeCaState { failed_challenge: Some("invalid"), ..pointing(Pointing::Elsewhere) });
+    sleep(MINUTE * 10).await;
+    assert!(shop.status().error.contains("the CA says: connection"), "{:?}", shop.status());
+    shop.ca.lock().pointing = Pointing::Here;
+    shop.expect(CertificateState::Valid, MINUTE).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn failing_renewal_is_late_before_it_is_expired() {
     let shop = Shop::certified(living(HOUR)).await;
     shop.ca.lock().pointing = Pointing::Elsewhere;
