@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::LazyLock;
 
 use bytes::{Buf, BufMut};
+use rustix::fs::{Statx, makedev};
 use twox_hash::XxHash3_128;
 
 use super::scratch::{ScratchFile, WorkFolder, scratch_error};
@@ -41,10 +42,29 @@ pub(super) struct FileVersion {
 
 impl FileVersion {
     pub(super) fn of(file: &Metadata) -> Self {
-        let times = [file.ctime(), file.ctime_nsec(), file.mtime(), file.mtime_nsec()].map(i64::to_le_bytes);
-        let place = [file.dev(), file.ino(), file.len(), 0].map(u64::to_le_bytes);
-        let stamp = XxHash3_128::oneshot([times, place].as_flattened().as_flattened());
-        Self { key: file.ino() ^ file.dev().reverse_bits(), stamp }
+        Self::new(
+            [file.ctime(), file.ctime_nsec(), file.mtime(), file.mtime_nsec()],
+            file.dev(),
+            file.ino(),
+            file.len(),
+        )
+    }
+
+    pub(super) fn of_statx(file: &Statx) -> Self {
+        let [changed, modified] = [file.stx_ctime, file.stx_mtime];
+        let times = [changed.tv_sec, changed.tv_nsec.into(), modified.tv_sec, modified.tv_nsec.into()];
+        let device = makedev(file.stx_dev_major, file.stx_dev_minor);
+        Self::new(times, device, file.stx_ino, file.stx_size)
+    }
+
+    fn new(times: [i64; 4], device: u64, inode: u64, size: u64) -> Self {
+        let place = [device, inode, size, 0].map(u64::to_le_bytes);
+        let stamp = XxHash3_128::oneshot([times.map(i64::to_le_bytes), place].as_flattened().as_flattened());
+        Self { key: inode ^ device.reverse_bits(), stamp }
+    }
+
+    pub(super) fn stamp(self) -> [u8; 16] {
+        self.stamp.to_le_bytes()
     }
 
     pub(super) fn of_immutable(name: &str) -> Self {
@@ -170,19 +190,20 @@ impl<'a> CatalogWriter<'a> {
         previous.content(&previous.find(version).ok()?.filter(|record| record.version == version)?).ok()
     }
 
-    pub(super) fn add(&mut self, version: FileVersion, content: &FileContent) -> io::Result<()> {
+    /// Adds a record, and returns its offset.
+    pub(super) fn add(&mut self, version: FileVersion, content: &FileContent) -> io::Result<u64> {
         let mut head = Vec::with_capacity(HEAD_BYTES);
         head.put_u64(version.key);
         head.put_u128(version.stamp);
         head.put_u64(content.size);
         head.put_u32(content.piece_bytes);
         head.put_u32(content.ids.len().try_into().map_err(io::Error::other)?);
-        self.output.append(&head)?;
+        let offset = self.output.append(&head)?;
         for (hash, id) in content.hashes.iter().zip(&content.ids) {
             self.output.append(&hash.to_be_bytes())?;
             self.output.append(&id.0)?;
         }
-        Ok(())
+        Ok(offset)
     }
 
     pub(super) fn finish(mut self) -> Result<Catalog> {

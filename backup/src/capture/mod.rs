@@ -5,6 +5,7 @@
 //!    each file, and a quick hash of each piece.
 //! 3. In the real pause, `moment` lists all entries. It clones each file that may have changed, or
 //!    compares it with the catalog and copies the differing pieces to a spool. It uses no network.
+//!    With `settled`, an unchanged file costs one system call.
 //! 4. After the pause, `moment` uploads these changes and the trees. The snapshots come last.
 //!
 //! Without a pause, step 2 builds the trees. `streams` handles the sources that are no directories.
@@ -18,6 +19,7 @@ mod precopy;
 mod request;
 mod run;
 mod scratch;
+mod settled;
 mod streams;
 mod upload;
 mod walk;

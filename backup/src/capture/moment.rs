@@ -12,8 +12,9 @@ use skep_common::duration::go_duration;
 
 use super::catalog::{Catalog, FileContent, FileVersion};
 use super::scratch::{ScratchFile, WorkFolder, scratch_error};
+use super::settled::{SettledFiles, SettledIndex};
 use super::upload::{LARGE_PIECE_BYTES, Uploader, piece_bytes};
-use super::walk::{FilePart, FoundEntry, WalkStep, each_part, walk};
+use super::walk::{FilePart, FoundEntry, WalkStep, each_part, walk_unsettled};
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::format::{ContentId, TreeNode, is_zero};
 use crate::job::Job;
@@ -39,8 +40,14 @@ impl PauseLimit<'_> {
     }
 }
 
-/// One line of the listing: an entry, or `None` for the end of a directory.
-type ListingLine = Option<(TreeNode, Option<FrozenContent>)>;
+/// One line of the listing.
+#[derive(Serialize, Deserialize)]
+enum ListingLine {
+    Entry(Box<TreeNode>, Option<FrozenContent>),
+    /// The name of a file, and its position among the settled files.
+    Settled(Vec<u8>, u64),
+    EndOfDirectory,
+}
 
 #[derive(Serialize, Deserialize)]
 enum FrozenContent {
@@ -66,6 +73,8 @@ enum FrozenPiece {
 pub(super) struct FrozenTree {
     root: PathBuf,
     catalog: Catalog,
+    settled: SettledFiles,
+    index: SettledIndex,
     listing: ScratchFile,
     spool: ScratchFile,
     clones: VecDeque<ScratchFile>,
@@ -73,22 +82,34 @@ pub(super) struct FrozenTree {
 }
 
 impl FrozenTree {
-    pub(super) fn new(root: PathBuf, catalog: Catalog, work: &WorkFolder) -> Result<Self> {
+    pub(super) fn new(root: PathBuf, catalog: Catalog, mut settled: SettledFiles, work: &WorkFolder) -> Result<Self> {
+        let index = settled.take_index();
         let buffer = vec![0; LARGE_PIECE_BYTES as usize];
-        Ok(Self { root, catalog, listing: work.unnamed()?, spool: work.unnamed()?, clones: VecDeque::new(), buffer })
+        Ok(Self {
+            root,
+            catalog,
+            settled,
+            index,
+            listing: work.unnamed()?,
+            spool: work.unnamed()?,
+            clones: VecDeque::new(),
+            buffer,
+        })
     }
 
     /// Records the directory. Its writers must be frozen.
     pub(super) fn record(&mut self, work: &WorkFolder, limit: &PauseLimit<'_>) -> Result<()> {
         let mut json = Vec::new();
-        walk(&self.root.clone(), &mut |step| {
+        let index = std::mem::take(&mut self.index);
+        walk_unsettled(&self.root.clone(), &index, &mut |step| {
             limit.check()?;
-            let line: ListingLine = match step {
+            let line = match step {
+                WalkStep::Settled { name, position } => ListingLine::Settled(name.to_vec(), position),
                 WalkStep::Entry(entry) if entry.metadata.is_file() => {
-                    Some((entry.node()?, Some(self.record_file(entry, work, limit)?)))
+                    ListingLine::Entry(entry.node()?.into(), Some(self.record_file(entry, work, limit)?))
                 }
-                WalkStep::Entry(entry) => Some((entry.node()?, None)),
-                WalkStep::EndOfDirectory => None,
+                WalkStep::Entry(entry) => ListingLine::Entry(entry.node()?.into(), None),
+                WalkStep::EndOfDirectory => ListingLine::EndOfDirectory,
                 WalkStep::Vanished => return Err(self.not_frozen()),
             };
             json.clear();
@@ -165,10 +186,17 @@ impl FrozenTree {
         let mut listing = self.listing.file()?.try_clone()?;
         listing.rewind()?;
         for json in BufReader::new(listing).lines() {
-            let line: ListingLine = serde_json::from_str(&json?)?;
-            let Some((mut node, content)) = line else {
-                uploader.end_directory()?;
-                continue;
+            let (mut node, content) = match serde_json::from_str(&json?)? {
+                ListingLine::Entry(node, content) => (*node, content),
+                ListingLine::Settled(name, position) => {
+                    let (mut node, record) = self.settled.read(position)?;
+                    node.name = name;
+                    (node, Some(FrozenContent::Unchanged(record)))
+                }
+                ListingLine::EndOfDirectory => {
+                    uploader.end_directory()?;
+                    continue;
+                }
             };
             if let Some(content) = content {
                 self.store_content(content, uploader)?.move_into(&mut node);

@@ -18,6 +18,7 @@ use rustix::fs::{FsWord, fstatfs, syncfs};
 
 use super::catalog::{Catalog, CatalogWriter, FileContent, FileVersion};
 use super::scratch::WorkFolder;
+use super::settled::SettledFiles;
 use super::upload::{Uploader, piece_bytes};
 use super::walk::{FoundEntry, WalkStep, walk};
 use crate::error::Result;
@@ -72,9 +73,12 @@ impl<'a> Precopy<'a> {
     }
 
     /// Uploads the content of all files. The targets then have every piece of the returned catalog.
-    pub(super) fn store_content(mut self, root: &Path) -> Result<Catalog> {
+    pub(super) fn store_content(mut self, root: &Path, settled: &mut SettledFiles) -> Result<Catalog> {
         walk(root, &mut |step| match step {
-            WalkStep::Entry(entry) if entry.metadata.is_file() => self.store_file(entry).map(drop),
+            WalkStep::Entry(entry) if entry.metadata.is_file() => match self.store_file(entry)? {
+                (_, Some(record)) => settled.add(FileVersion::of(&entry.metadata), &entry.node()?, record),
+                (_, None) => Ok(()),
+            },
             _ => Ok(self.uploader.job.check()?),
         })?;
         self.catalog.finish()
@@ -86,17 +90,18 @@ impl<'a> Precopy<'a> {
             WalkStep::Entry(entry) => {
                 let mut node = entry.node()?;
                 if entry.metadata.is_file() {
-                    self.store_file(entry)?.move_into(&mut node);
+                    self.store_file(entry)?.0.move_into(&mut node);
                 }
                 Ok(self.uploader.add_node(node)?)
             }
             WalkStep::EndOfDirectory => Ok(self.uploader.end_directory()?),
-            WalkStep::Vanished => Ok(()),
+            WalkStep::Vanished | WalkStep::Settled { .. } => Ok(()),
         })?;
         self.catalog.finish().map(drop)
     }
 
-    fn store_file(&mut self, entry: &FoundEntry<'_>) -> io::Result<FileContent> {
+    /// Returns the content, and the offset of its record if the change time of the file can be trusted.
+    fn store_file(&mut self, entry: &FoundEntry<'_>) -> io::Result<(FileContent, Option<u64>)> {
         let job = self.uploader.job.clone();
         let progress = |bytes| {
             job.count_bytes(bytes);
@@ -115,7 +120,8 @@ impl<'a> Precopy<'a> {
             }
         };
         job.count_file();
-        self.catalog.add(version, &content).map(|()| content)
+        let record = self.catalog.add(version, &content)?;
+        Ok((content, (version != version.uncertain()).then_some(record)))
     }
 
     /// Tries to ensure that any change from now on gives the file another change time.

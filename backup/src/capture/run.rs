@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::moment::{FrozenTree, PauseLimit};
 use super::precopy::{Cutoff, Precopy};
 use super::scratch::WorkFolder;
+use super::settled::SettledFiles;
 use super::upload::Uploader;
 use super::{CaptureReport, CaptureRequest, CaptureSource, Pause, streams};
 use crate::error::{RepoErrorKind, Result};
@@ -77,9 +78,11 @@ fn store_moment(volumes: &mut [VolumeRun], pauser: &mut Pauser<'_>) -> Result<()
     let mut copied = Vec::new();
     for volume in volumes {
         let Some(root) = volume.pending.clone() else { continue };
-        let precopy = |uploader: &mut Uploader| Precopy::new(uploader, &volume.work, cutoff)?.store_content(&root);
+        let mut settled = SettledFiles::new(&volume.work)?;
+        let precopy =
+            |uploader: &mut Uploader| Precopy::new(uploader, &volume.work, cutoff)?.store_content(&root, &mut settled);
         if let Some(catalog) = volume.uploader.stage(precopy)? {
-            copied.push((FrozenTree::new(root, catalog, &volume.work)?, volume));
+            copied.push((FrozenTree::new(root, catalog, settled, &volume.work)?, volume));
         }
     }
     if copied.is_empty() {

@@ -14,6 +14,7 @@ use std::path::Path;
 use rustix::fs::{Dir, FileType, Mode, OFlags, SeekFrom, getxattr, listxattr, openat, readlinkat, seek};
 use rustix::io::Errno;
 
+use super::settled::SettledIndex;
 use crate::error::{RepoError, Result};
 use crate::format::{DEPTH_MAX, JsonTime, ROOT_NAME, TreeNode, TreeNodeKind, Xattr};
 
@@ -23,6 +24,11 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 pub(super) enum WalkStep<'a> {
     /// An entry. The entries of a directory follow it, in the order of their names.
     Entry(&'a FoundEntry<'a>),
+    /// A file that the index of [`walk_unsettled`] knows. It was not opened.
+    Settled {
+        name: &'a [u8],
+        position: u64,
+    },
     EndOfDirectory,
     /// An entry was removed or renamed after its directory was listed.
     Vanished,
@@ -38,16 +44,19 @@ pub(super) struct FoundEntry<'a> {
 type Visit<'a> = dyn FnMut(WalkStep<'_>) -> io::Result<()> + 'a;
 
 pub(super) fn walk(root: &Path, visit: &mut Visit<'_>) -> Result<()> {
-    let handle = rustix::fs::open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
-    let walked =
-        handle.map_err(Into::into).and_then(|handle| descend(ROOT_NAME.as_bytes(), handle.into(), root, 1, visit));
-    walked.map_err(|error| RepoError::file("read", root, error))
+    walk_unsettled(root, &SettledIndex::default(), visit)
 }
 
-fn descend(name: &[u8], handle: File, path: &Path, depth: usize, visit: &mut Visit<'_>) -> io::Result<()> {
-    let entry = FoundEntry { name, path, metadata: handle.metadata()?, handle };
+/// Like [`walk`], but only names the files that are in `settled`.
+pub(super) fn walk_unsettled(root: &Path, settled: &SettledIndex, visit: &mut Visit<'_>) -> Result<()> {
+    let handle = rustix::fs::open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    let entry = handle.map_err(Into::into).and_then(|it| FoundEntry::new(ROOT_NAME.as_bytes(), root, it.into()));
+    entry.and_then(|entry| descend(&entry, 1, settled, visit)).map_err(|error| RepoError::file("read", root, error))
+}
+
+fn descend(entry: &FoundEntry<'_>, depth: usize, settled: &SettledIndex, visit: &mut Visit<'_>) -> io::Result<()> {
     if kind_of(&entry.metadata) != TreeNodeKind::Socket {
-        visit(WalkStep::Entry(&entry))?;
+        visit(WalkStep::Entry(entry))?;
     }
     if !entry.metadata.is_dir() {
         return Ok(());
@@ -65,10 +74,16 @@ fn descend(name: &[u8], handle: File, path: &Path, depth: usize, visit: &mut Vis
     names.sort_unstable();
     names.dedup();
     for name in names {
-        let path = path.join(OsStr::from_bytes(name));
+        if let Some(position) = settled.find(&entry.handle, name) {
+            visit(WalkStep::Settled { name, position })?;
+            continue;
+        }
+        let path = entry.path.join(OsStr::from_bytes(name));
         let walked = match openat(&entry.handle, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
         {
-            Ok(handle) => descend(name, handle.into(), &path, depth + 1, visit),
+            Ok(handle) => {
+                FoundEntry::new(name, &path, handle.into()).and_then(|it| descend(&it, depth + 1, settled, visit))
+            }
             Err(Errno::NOENT) => visit(WalkStep::Vanished),
             Err(error) => Err(error.into()),
         };
@@ -77,7 +92,11 @@ fn descend(name: &[u8], handle: File, path: &Path, depth: usize, visit: &mut Vis
     visit(WalkStep::EndOfDirectory)
 }
 
-impl FoundEntry<'_> {
+impl<'a> FoundEntry<'a> {
+    fn new(name: &'a [u8], path: &'a Path, handle: File) -> io::Result<Self> {
+        Ok(Self { name, path, metadata: handle.metadata()?, handle })
+    }
+
     fn proc_path(&self) -> String {
         format!("/proc/self/fd/{}", self.handle.as_raw_fd())
     }

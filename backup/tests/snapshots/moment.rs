@@ -67,6 +67,21 @@ async fn all_volumes_equal_their_trees_in_the_pause() {
 }
 
 #[tokio::test]
+async fn old_file_has_the_name_and_the_metadata_of_the_pause() {
+    if lacks(&["root"]) {
+        return;
+    }
+    let disk = Disk::new("ext4", "64M");
+    let bed = Bed::inside(&disk.path()).await;
+    bed.sh(r#"cd data; mkdir folder; seq 5 | tee folder/inside mode owner marked kept linked first "$(printf 'x\377')"
+        ln first second; python3 -c 'import os; os.setxattr("kept", "trusted.note", b"1")'"#);
+    let_files_settle();
+    let script = r#"mv folder moved; chmod 600 mode; chown 7 owner; ln linked again
+        python3 -c 'import os; os.setxattr("marked", "trusted.note", b"2")'"#;
+    bed.assert_is_current(take(bed.volume(), after_script(bed.path("data"), script)).await.unwrap().id).await;
+}
+
+#[tokio::test]
 async fn store_into_a_dirty_mapped_page_is_noticed() {
     if lacks(&["root"]) {
         return;
