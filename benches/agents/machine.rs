@@ -73,7 +73,8 @@ async fn take_snapshots(channel: Channel) -> Result<(), Status> {
             for repository in job.volumes.iter_mut().flat_map(|volume| &mut volume.repositories) {
                 repository.snapshot = job.id.repeat(4);
             }
-            let report = pb::BackupJobReport { id: job.id.clone(), phase: job.phase, done_bytes: 0, result: Some(job) };
+            let report =
+                pb::BackupJobReport { id: job.id.clone(), phase: job.phase, result: Some(job), ..Default::default() };
             client.report_backup_job(report).await?;
         }
     }

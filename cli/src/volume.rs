@@ -4,7 +4,7 @@ pub(crate) mod backup_jobs;
 pub(crate) mod cluster;
 pub(crate) mod moving;
 pub(crate) mod snapshot;
-mod users;
+mod verdict;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};

@@ -1,5 +1,7 @@
 //! Tests snapshots of volumes and their restores with real daemons, and with folders as targets.
 
+mod handover;
+
 use std::fs;
 use std::path::PathBuf;
 

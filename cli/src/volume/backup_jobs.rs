@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use futures_util::future::try_join_all;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 use tokio::time::{sleep, sleep_until};
 use tonic::{Response, Status};
 
-use super::users::VolumeChange;
+use super::verdict;
 use crate::connect::Daemon;
 use crate::error::{all, silent, timed_out};
 use crate::format::progress::{ProgressOutput, Screen, bar};
@@ -26,18 +25,15 @@ pub(super) async fn wait(
     flags: &WaitFlags,
 ) -> anyhow::Result<()> {
     let work = async {
-        let change = VolumeChange::begin(daemon, "restore").await;
         let mut jobs = call.await?.into_inner().jobs;
         if flags.detach {
             return show_notices(jobs.iter().flat_map(|job| &job.notices));
         }
         follow(daemon, &mut jobs, flags.quiet).await?;
-        let names: Vec<&str> = jobs.iter().flat_map(|job| &job.services).map(String::as_str).collect();
-        if !flags.quiet && !names.is_empty() {
-            print(&format!("verify: waiting until the tasks of {} are stable\n", names.join(", ")))?;
-        }
-        let users = jobs.iter().flat_map(|job| job.services.iter().map(|name| (name, &job.node)));
-        try_join_all(users.map(|(name, node)| change.wait_until_stable(daemon, name, node))).await.map(drop)
+        jobs.retain(|job| job.kind() == Kind::Restore && !job.services.is_empty());
+        verdict::announce(jobs.iter().flat_map(|job| &job.services), flags.quiet)?;
+        poll(daemon, &mut jobs, true, |job| !verdict::is_waiting(job.verdict.as_ref())).await?;
+        verdict::conclude(jobs.iter().map(|job| job.verdict.as_ref()))
     };
     tokio::select! {
         done = work => done,
@@ -63,11 +59,27 @@ fn show_notices<'a>(mut notices: impl Iterator<Item = &'a String>) -> anyhow::Re
 pub(crate) async fn follow(daemon: &Daemon, jobs: &mut [pb::BackupJob], is_quiet: bool) -> anyhow::Result<()> {
     let early: Vec<String> = jobs.iter().flat_map(|job| job.notices.clone()).collect();
     show_notices(early.iter())?;
+    poll(daemon, jobs, is_quiet, pb::BackupJob::has_ended).await?;
+    show_notices(jobs.iter().flat_map(|job| &job.notices).filter(|notice| !early.contains(notice)))?;
+    jobs.iter().try_for_each(|job| print(&results(job, is_quiet)))?;
+    let failed = jobs.iter().filter(|job| job.phase() == Phase::Failed);
+    all(failed
+        .map(|job| anyhow!("{} {}: {}", verb(job), subject(job), job.error.replace(char::is_control, " ")))
+        .collect())
+}
+
+/// Updates `jobs` until each of them is over.
+async fn poll(
+    daemon: &Daemon,
+    jobs: &mut [pb::BackupJob],
+    is_quiet: bool,
+    is_over: fn(&pb::BackupJob) -> bool,
+) -> anyhow::Result<()> {
     let mut screen = Screen::new(progress_output());
     let mut tries = 0;
-    while !jobs.iter().all(pb::BackupJob::has_ended) {
+    while !jobs.iter().all(is_over) {
         sleep(POLL_EVERY).await;
-        for job in jobs.iter_mut().filter(|job| !job.has_ended()) {
+        for job in jobs.iter_mut().filter(|job| !is_over(job)) {
             match daemon.backups().get_backup_job(pb::GetBackupJobRequest { id: job.id.clone() }).await {
                 Ok(reply) => {
                     *job = reply.into_inner();
@@ -80,12 +92,7 @@ pub(crate) async fn follow(daemon: &Daemon, jobs: &mut [pb::BackupJob], is_quiet
             draw_progress(&mut screen, &jobs.iter().map(line).collect::<Vec<_>>())?;
         }
     }
-    show_notices(jobs.iter().flat_map(|job| &job.notices).filter(|notice| !early.contains(notice)))?;
-    jobs.iter().try_for_each(|job| print(&results(job, is_quiet)))?;
-    let failed = jobs.iter().filter(|job| job.phase() == Phase::Failed);
-    all(failed
-        .map(|job| anyhow!("{} {}: {}", verb(job), subject(job), job.error.replace(char::is_control, " ")))
-        .collect())
+    Ok(())
 }
 
 fn verb(job: &pb::BackupJob) -> &'static str {
@@ -110,7 +117,9 @@ fn line(job: &pb::BackupJob) -> String {
         (Phase::Running, Kind::Remove) => format!("deleting on {node}"),
         (Phase::Running, _) => format!("reading on {node}"),
         (Phase::Stopping, _) if !job.services.is_empty() => format!("stopping {}", job.services.join(", ")),
-        (Phase::Stopping | Phase::Installing | Phase::Binding, _) => format!("installing on {node}"),
+        (Phase::Stopping | Phase::Installing | Phase::Binding, _) => {
+            format!("installing on {node}{}", verdict::obstacle(job.verdict.as_ref()))
+        }
         (Phase::Done, Kind::Restore) => format!("restored on {node}"),
         (Phase::Done, _) if job.pause_ms > 0 => format!("done on {node}, with a pause of {}ms", job.pause_ms),
         (Phase::Done, _) => format!("done on {node}"),

@@ -1,15 +1,13 @@
 //! `skep volume move`, and the moves of `skep node update --move-volumes`.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use futures_util::future::try_join_all;
 use skep_proto::pb::{self, VolumeMovePhase as Phase};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::users::VolumeChange;
+use super::verdict;
 use crate::connect::Daemon;
 use crate::error::{all, silent, timed_out};
 use crate::exit::Exit;
@@ -51,10 +49,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &VolumeMoveFlags) -> anyhow::Res
         return print(&format!("{}\n", flags.volume)).map(|()| Exit::Done);
     }
     let (source, target) = (flags.from.clone().unwrap_or_default(), flags.to.clone().unwrap_or_default());
-    let change = VolumeChange::begin(daemon, "move").await;
     let started = daemon.volumes().move_volumes(pb::MoveVolumesRequest { volume, source, target }).await?;
     print(&format!("{}\n", flags.volume))?;
-    wait(daemon, &change, started.into_inner().moves, (&flags.wait, deadline), "").await
+    wait(daemon, started.into_inner().moves, (&flags.wait, deadline), "").await
 }
 
 /// Moves all volumes that tie services to a node, and waits until these services run elsewhere.
@@ -63,20 +60,18 @@ pub(super) async fn run(daemon: &Daemon, flags: &VolumeMoveFlags) -> anyhow::Res
 /// If a move is refused, fails, or does not end in time.
 pub(crate) async fn move_all_from(daemon: &Daemon, node: &str, flags: (&WaitFlags, Instant)) -> anyhow::Result<Exit> {
     let request = pb::MoveVolumesRequest { source: node.to_owned(), ..Default::default() };
-    let change = VolumeChange::begin(daemon, "move").await;
     let pb::VolumeMoves { moves, staying } = daemon.volumes().move_volumes(request).await?.into_inner();
     if !staying.is_empty() {
         let names = staying.join(", ").replace(char::is_control, " ");
         print_to_stderr(&format!("These volumes stay on {node}, because they tie no service to it: {names}"))?;
     }
-    wait(daemon, &change, moves, flags, "; the node is not drained yet, so repeat the command").await
+    wait(daemon, moves, flags, "; the node is not drained yet, so repeat the command").await
 }
 
 /// Waits for the moves, and then for their services. `hint` ends the message of a wait that is cut
 /// short.
 async fn wait(
     daemon: &Daemon,
-    change: &VolumeChange,
     mut moves: Vec<pb::VolumeMoveEntry>,
     (flags, deadline): (&WaitFlags, Instant),
     hint: &str,
@@ -85,7 +80,7 @@ async fn wait(
         return Ok(Exit::Done);
     }
     tokio::select! {
-        done = finish(daemon, change, &mut moves, flags.quiet) => done?,
+        done = finish(daemon, &mut moves, flags.quiet) => done?,
         () = sleep_until(deadline) => {
             let waited = go_duration(flags.timeout.unwrap_or_default());
             return Err(timed_out(format!(
@@ -101,34 +96,27 @@ async fn wait(
 }
 
 /// Waits for the end of the moves, and then until their services work.
-async fn finish(
-    daemon: &Daemon,
-    change: &VolumeChange,
-    moves: &mut [pb::VolumeMoveEntry],
-    is_quiet: bool,
-) -> anyhow::Result<()> {
-    follow(daemon, moves, is_quiet).await?;
+async fn finish(daemon: &Daemon, moves: &mut [pb::VolumeMoveEntry], is_quiet: bool) -> anyhow::Result<()> {
+    follow(daemon, moves, is_quiet, |entry| has_ended(&state(entry))).await?;
     all(moves.iter().filter_map(failure).map(|sentence| anyhow!(sentence)).collect())?;
-    let names: BTreeSet<&str> = moves.iter().flat_map(|entry| &entry.services).map(String::as_str).collect();
-    if !is_quiet && !names.is_empty() {
-        print(&format!(
-            "verify: waiting until the tasks of {} are stable\n",
-            Vec::from_iter(names.clone()).join(", ")
-        ))?;
-    }
-    let users: BTreeSet<(&String, Vec<u8>)> =
-        moves.iter().flat_map(|entry| entry.services.iter().map(|name| (name, state(entry).target))).collect();
-    try_join_all(users.iter().map(|(name, node)| change.wait_until_stable(daemon, name, node))).await.map(drop)
+    verdict::announce(moves.iter().flat_map(|entry| &entry.services), is_quiet)?;
+    follow(daemon, moves, true, |entry| !verdict::is_waiting(entry.verdict.as_ref())).await?;
+    verdict::conclude(moves.iter().map(|entry| entry.verdict.as_ref()))
 }
 
-/// Updates `moves` until all of them have ended.
-async fn follow(daemon: &Daemon, moves: &mut [pb::VolumeMoveEntry], is_quiet: bool) -> anyhow::Result<()> {
+/// Updates `moves` until each of them is over.
+async fn follow(
+    daemon: &Daemon,
+    moves: &mut [pb::VolumeMoveEntry],
+    is_quiet: bool,
+    is_over: fn(&pb::VolumeMoveEntry) -> bool,
+) -> anyhow::Result<()> {
     let (mut screen, mut tries) = (Screen::new(progress_output()), 0);
     loop {
         if !is_quiet {
             draw_progress(&mut screen, &moves.iter().flat_map(lines).collect::<Vec<_>>())?;
         }
-        if moves.iter().all(|entry| has_ended(&state(entry))) {
+        if moves.iter().all(is_over) {
             return Ok(());
         }
         sleep(POLL_EVERY).await;
@@ -140,15 +128,17 @@ async fn follow(daemon: &Daemon, moves: &mut [pb::VolumeMoveEntry], is_quiet: bo
             }
         };
         tries = 0;
-        for entry in moves.iter_mut().filter(|entry| !has_ended(&state(entry))) {
+        for entry in moves.iter_mut().filter(|entry| !is_over(entry)) {
             let found = known.iter().find(|known| state(known).id == state(entry).id);
-            let found = found.cloned().ok_or_else(|| {
+            *entry = found.cloned().ok_or_else(|| {
                 let (what, target) = (subject(entry), &entry.target_name);
-                anyhow!("move {what}: node {target} was removed from the swarm; see `skep volume ls --cluster`")
+                match has_ended(&state(entry)) {
+                    true => anyhow!("follow the move of {what}: the managers have forgotten it; see `skep service ls`"),
+                    false => {
+                        anyhow!("move {what}: node {target} was removed from the swarm; see `skep volume ls --cluster`")
+                    }
+                }
             })?;
-            // A stopped service that is bound to no node is missing in later replies.
-            let services = entry.services.iter().chain(&found.services).cloned().collect::<BTreeSet<_>>();
-            *entry = pb::VolumeMoveEntry { services: services.into_iter().collect(), ..found };
         }
     }
 }
@@ -167,16 +157,11 @@ fn subject(entry: &pb::VolumeMoveEntry) -> String {
     format!("{} {}", if volumes.len() == 1 { "volume" } else { "volumes" }, volumes.join(", "))
 }
 
+/// Returns why the data has not arrived. A leader of an older version gives only the error.
 fn failure(entry: &pb::VolumeMoveEntry) -> Option<String> {
-    let (state, what, source, target) = (state(entry), subject(entry), &entry.source_name, &entry.target_name);
-    let outcome = match state.phase() {
-        Phase::Failed => format!("the data stays on {source}"),
-        Phase::Committed if state.is_target_done && !state.error.is_empty() => {
-            format!("mount its disk, or get the old copy back with `skep volume restore --node {source}`")
-        }
-        _ => return None,
-    };
-    Some(format!("move {what} to {target}: {}; {outcome}", state.error).replace(char::is_control, " "))
+    let error = Some(state(entry).error).filter(|it| !it.is_empty())?;
+    let plain = || format!("move {} to {}: {error}", subject(entry), entry.target_name);
+    Some(entry.verdict.as_ref().map_or_else(plain, |it| it.message.clone()).replace(char::is_control, " "))
 }
 
 /// Returns the progress of one move: its step, and a bar while bytes are copied or verified.
@@ -192,7 +177,9 @@ fn lines(entry: &pb::VolumeMoveEntry) -> Vec<String> {
         Phase::Committed if state.is_target_done && state.error.is_empty() => {
             format!("moved to {target}; {source} keeps an old copy")
         }
-        Phase::Committed => format!("waiting for {target} to use its copy {}", state.error).trim_end().to_owned(),
+        Phase::Committed => {
+            format!("waiting for {target} to use its copy{}", verdict::obstacle(entry.verdict.as_ref()))
+        }
         Phase::Failed => "failed".to_owned(),
     };
     let mut lines = vec![format!("{}: {step}", subject(entry)).replace(char::is_control, " ")];
@@ -217,7 +204,7 @@ mod tests {
                 state: Some(state),
                 source_name: "a".into(),
                 target_name: "b".into(),
-                services: vec![],
+                ..Default::default()
             }
         };
         let shown = |output, done| Screen::new(output).draw(&lines(&entry(done)));

@@ -7,10 +7,11 @@
 //! - **Crash.** The next daemon gets the jobs again and repeats their current phase. A snapshot exists
 //!   only when its last object is written, and a pause ends with the daemon.
 //!
-//! Read next: `worker.rs` for the loop, then `snapshot.rs` and `restore.rs`.
+//! Read next: `worker.rs` for the loop, then `snapshot.rs`, `restore.rs` and `install.rs`.
 
 mod command;
 mod holder;
+mod install;
 mod listing;
 mod own_storage;
 mod pause;

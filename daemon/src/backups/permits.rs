@@ -32,6 +32,26 @@ struct FencedStorage {
     inner: Arc<dyn Storage>,
 }
 
+/// Returns whether the leader has refused a call. After any other error, the next leader may allow it.
+fn is_refusal(status: &Status) -> bool {
+    status.code() == Code::FailedPrecondition
+}
+
+/// Returns whether a job must first check that no other swarm has taken a target over.
+fn needs_writer(job: &pb::BackupJob, target: &pb::BackupTarget) -> bool {
+    job.kind() != BackupJobKind::Restore && target.is_active()
+}
+
+/// Returns the method of the permit for a request, and the page of a list.
+fn permit_for(request: &S3Request) -> (TargetMethod, Option<String>) {
+    match request {
+        S3Request::Get(_) => (TargetMethod::Get, None),
+        S3Request::List { token, .. } => (TargetMethod::List, token.clone()),
+        S3Request::Put(_) => (TargetMethod::Put, None),
+        S3Request::Delete(_) => (TargetMethod::Delete, None),
+    }
+}
+
 impl Targets {
     /// Repeats a call until a leader answers or refuses it.
     pub(super) async fn ask<T, F>(&self, call: impl Fn(BackupAgentClient<Channel>) -> F) -> RepoResult<T>
@@ -45,7 +65,7 @@ impl Targets {
                 tokio::select! {
                     result = call(BackupAgentClient::new(channel)) => match result {
                         Ok(reply) => return Ok(reply.into_inner()),
-                        Err(status) if status.code() == Code::FailedPrecondition => return Err(refused(status.message())),
+                        Err(status) if is_refusal(&status) => return Err(refused(status.message())),
                         Err(status) => tracing::debug!(%status, "the leader does not answer a backup job; will try again"),
                     },
                     _ = sessions.changed() => {}
@@ -75,7 +95,7 @@ impl Targets {
         } else {
             Arc::new(S3Storage::new(Arc::new(permits), Arc::clone(&self.web)))
         };
-        if job.kind() != BackupJobKind::Restore && target.is_active() {
+        if needs_writer(job, &target) {
             check_writer(Arc::clone(&storage), &target).await?;
         }
         Ok(Repository::new(storage, &path, RepositoryKey::from_bytes(&grant.key)?))
@@ -96,12 +116,7 @@ impl Permits {
 #[tonic::async_trait]
 impl S3Signer for Permits {
     async fn sign(&self, request: &S3Request) -> RepoResult<String> {
-        let (method, page) = match request {
-            S3Request::Get(_) => (TargetMethod::Get, None),
-            S3Request::List { token, .. } => (TargetMethod::List, token.clone()),
-            S3Request::Put(_) => (TargetMethod::Put, None),
-            S3Request::Delete(_) => (TargetMethod::Delete, None),
-        };
+        let (method, page) = permit_for(request);
         self.get(&pb::RepositoryRequest { page, ..self.request(method, request.name()) }).await
     }
 
@@ -128,5 +143,48 @@ impl Storage for FencedStorage {
     async fn delete(&self, name: &str) -> RepoResult<()> {
         self.permits.get(&self.permits.request(TargetMethod::Delete, name)).await?;
         self.inner.delete(name).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::pb::BackupTargetMode::{Active, ReadOnly};
+
+    use super::*;
+
+    #[test]
+    fn job_outlasts_a_change_of_the_leader_but_not_a_refusal() {
+        let codes = [Code::FailedPrecondition, Code::Unavailable, Code::Cancelled, Code::DeadlineExceeded];
+        assert_eq!(codes.map(|code| is_refusal(&Status::new(code, ""))), [true, false, false, false]);
+    }
+
+    #[test]
+    fn only_a_job_that_may_write_checks_the_writer() {
+        let table = [
+            (BackupJobKind::Snapshot, Active, true),
+            (BackupJobKind::Remove, Active, true),
+            (BackupJobKind::Check, Active, true),
+            (BackupJobKind::Check, ReadOnly, false),
+            (BackupJobKind::Restore, Active, false),
+        ];
+        for (kind, mode, expected) in table {
+            let job = pb::BackupJob { kind: kind.into(), ..Default::default() };
+            let target = pb::BackupTarget { mode: mode.into(), ..Default::default() };
+            assert_eq!(needs_writer(&job, &target), expected, "{kind:?} {mode:?}");
+        }
+    }
+
+    #[test]
+    fn each_request_asks_for_the_permit_of_its_method() {
+        let page = Some("next".to_owned());
+        let table = [
+            (S3Request::Get("a".into()), (TargetMethod::Get, None)),
+            (S3Request::Put("a".into()), (TargetMethod::Put, None)),
+            (S3Request::Delete("a".into()), (TargetMethod::Delete, None)),
+            (S3Request::List { folder: "a".into(), token: page.clone() }, (TargetMethod::List, page)),
+        ];
+        for (request, expected) in table {
+            assert_eq!(permit_for(&request), expected);
+        }
     }
 }

@@ -14,9 +14,9 @@ use skep_proto::model::data::image_volume_path;
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 
+use super::install::anonymous_volumes;
 use super::listing::{MANUAL, describe, tags};
 use super::pause::WriterPause;
-use super::restore::anonymous_volumes;
 use super::{BackupWorker, RepoResult, blocking, command, local, refused};
 
 /// The scheduled checks read all data of a repository in this many parts.

@@ -21,7 +21,7 @@ use super::targets::check_writer;
 use super::{RepoResult, Targets, blocking, local, refused};
 
 /// Interval of reports, and of attempts to get the jobs.
-const TICK: Duration = Duration::from_secs(1);
+pub(super) const TICK: Duration = Duration::from_secs(1);
 
 /// Delay before a manager of an older version is asked again.
 const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
@@ -37,6 +37,39 @@ type RunningJobs = BTreeMap<(String, Phase), AbortOnDropHandle<()>>;
 pub(crate) struct BackupWorker {
     pub(crate) targets: Targets,
     pub(crate) containers: Containers,
+}
+
+/// What a node does in one phase of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum JobStep {
+    Snapshot,
+    Check,
+    Download,
+    Install,
+    Remove,
+    Probe,
+    Unknown,
+}
+
+impl JobStep {
+    /// Returns the step for the current phase of a job, or `None` if it is the leader's turn.
+    fn of(job: &pb::BackupJob) -> Option<Self> {
+        match (job.phase(), Kind::try_from(job.kind)) {
+            (Phase::Running, Ok(Kind::Snapshot)) => Some(Self::Snapshot),
+            (Phase::Running, Ok(Kind::Check)) => Some(Self::Check),
+            (Phase::Running, Ok(Kind::Restore)) => Some(Self::Download),
+            (Phase::Installing, Ok(Kind::Restore)) => Some(Self::Install),
+            (Phase::Running, Ok(Kind::Remove)) => Some(Self::Remove),
+            (Phase::Running, Ok(Kind::Probe)) => Some(Self::Probe),
+            (Phase::Running, Err(_)) => Some(Self::Unknown),
+            _ => None,
+        }
+    }
+}
+
+/// Returns whether a restored copy belongs to one of these jobs.
+fn is_needed(copy: &str, jobs: &[String]) -> bool {
+    copy.rsplit_once('-').is_some_and(|(job, _)| jobs.iter().any(|id| id == job))
 }
 
 impl BackupWorker {
@@ -68,9 +101,9 @@ impl BackupWorker {
             if let Err(error) = self.sweep(open).await {
                 tracing::warn!(%error, "the files of an earlier backup job cannot be removed");
             }
-            for job in jobs.into_iter().filter(|job| matches!(job.phase(), Phase::Running | Phase::Installing)) {
+            for (step, job) in jobs.into_iter().filter_map(|job| Some((JobStep::of(&job)?, job))) {
                 let entry = running.entry((job.id.clone(), job.phase()));
-                entry.or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(self.clone().work(job))));
+                entry.or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(self.clone().work(step, job))));
             }
         }
         Ok(())
@@ -80,7 +113,7 @@ impl BackupWorker {
     async fn sweep(&self, open: Vec<String>) -> RepoResult<()> {
         let volumes = self.containers.volumes().clone();
         blocking(move || {
-            volumes.abandon_restores(&|copy| open.iter().any(|id| copy.starts_with(id))).map_err(local)?;
+            volumes.abandon_restores(&|copy| is_needed(copy, &open)).map_err(local)?;
             let caches = fs::read_dir(volumes.snapshot_dir()).into_iter().flatten().flatten();
             let mut unused = caches.filter(|entry| volumes.get(&entry.file_name().to_string_lossy()).is_err());
             unused.try_for_each(|entry| fs::remove_dir_all(entry.path())).map_err(|error| refused(error.to_string()))
@@ -88,15 +121,16 @@ impl BackupWorker {
         .await
     }
 
-    async fn work(self, mut job: pb::BackupJob) {
+    async fn work(self, step: JobStep, mut job: pb::BackupJob) {
         let cancel = CancellationToken::new();
         let meter = Meter::new(cancel.clone());
         let _cancels = cancel.drop_guard();
         let report = pb::BackupJobReport { id: job.id.clone(), phase: job.phase, ..Default::default() };
         job.notices.clear();
         let result = tokio::select! {
-            result = Box::pin(self.do_phase(&mut job, &meter)) => result,
-            stalled = self.report_progress(&report, &meter) => Err(stalled),
+            result = Box::pin(self.do_step(step, &mut job, &meter)) => result,
+            // An installation has no time limit, and reports its obstacles itself.
+            stalled = self.report_progress(&report, &meter), if step != JobStep::Install => Err(stalled),
         };
         job.error = result.err().map(|error| error.to_string()).unwrap_or_default();
         for volume in &job.volumes {
@@ -105,22 +139,27 @@ impl BackupWorker {
                 tracing::warn!(kind = ?job.kind(), volume = ?volume.volume, ?error, "a backup job has failed");
             }
         }
-        self.report(&pb::BackupJobReport { result: Some(job), done_bytes: meter.bytes(), ..report }).await;
-    }
-
-    async fn do_phase(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
-        match Kind::try_from(job.kind) {
-            Ok(Kind::Snapshot) => self.snapshot(job, meter).await,
-            Ok(Kind::Check) => self.check(job, meter).await,
-            Ok(Kind::Restore) if job.phase() == Phase::Running => self.download(job, meter).await,
-            Ok(Kind::Restore) => self.install(job).await,
-            Ok(Kind::Remove) => self.remove(job, meter).await,
-            Ok(Kind::Probe) => self.probe(job).await,
-            Err(_) => Err(refused("the node does not know this kind of job; upgrade it")),
+        let report = pb::BackupJobReport { result: Some(job), done_bytes: meter.bytes(), ..report };
+        // A leader that lags ignores the report. The next phase of the job ends this task.
+        loop {
+            self.report(&report).await;
+            sleep(TICK).await;
         }
     }
 
-    async fn report(&self, report: &pb::BackupJobReport) {
+    async fn do_step(&self, step: JobStep, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
+        match step {
+            JobStep::Snapshot => self.snapshot(job, meter).await,
+            JobStep::Check => self.check(job, meter).await,
+            JobStep::Download => self.download(job, meter).await,
+            JobStep::Install => self.install(job).await,
+            JobStep::Remove => self.remove(job, meter).await,
+            JobStep::Probe => self.probe(job).await,
+            JobStep::Unknown => Err(refused("the node does not know this kind of job; upgrade it")),
+        }
+    }
+
+    pub(super) async fn report(&self, report: &pb::BackupJobReport) {
         let sent = self.targets.ask(|mut client| async move { client.report_backup_job(report.clone()).await });
         if let Err(error) = sent.await {
             tracing::debug!(%error, "the leader does not accept the report on a backup job");
@@ -167,5 +206,35 @@ impl BackupWorker {
             job.notices.push(warning);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_works_only_in_its_own_phases() {
+        let table: [(i32, _, _); 8] = [
+            (Kind::Snapshot.into(), Phase::Running, Some(JobStep::Snapshot)),
+            (Kind::Snapshot.into(), Phase::Queued, None),
+            (Kind::Restore.into(), Phase::Running, Some(JobStep::Download)),
+            (Kind::Restore.into(), Phase::Stopping, None),
+            (Kind::Restore.into(), Phase::Installing, Some(JobStep::Install)),
+            (Kind::Restore.into(), Phase::Binding, None),
+            (Kind::Remove.into(), Phase::Installing, None),
+            (99, Phase::Running, Some(JobStep::Unknown)),
+        ];
+        for (kind, phase, expected) in table {
+            let job = pb::BackupJob { kind, phase: phase.into(), ..Default::default() };
+            assert_eq!(JobStep::of(&job), expected, "{kind} {phase:?}");
+        }
+    }
+
+    #[test]
+    fn copy_stays_only_while_the_leader_lists_its_job() {
+        for (copy, expected) in [("ab-0", true), ("ab-12", true), ("abc-0", false), ("cd-0", false), ("ab", false)] {
+            assert_eq!(is_needed(copy, &["ab".to_owned()]), expected, "{copy}");
+        }
     }
 }

@@ -73,6 +73,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
         let may_pass = tone == Tone::Warning && status.failures < 2;
         found.push(problem("snapshot", tone, title).because(&reason, &command("create")).passing(may_pass));
     }
+    found.extend(long_pause(volume, &subject, &page));
     found
 }
 
@@ -90,6 +91,16 @@ fn held_targets(volume: &pb::VolumeBackup) -> Vec<Finding> {
             .because(&reason, advice)
     };
     held.map(finding).collect()
+}
+
+fn long_pause(volume: &pb::VolumeBackup, subject: &str, page: &str) -> Option<Finding> {
+    let newest = volume.repositories.iter().filter(|it| it.wanted_since > 0).max_by_key(|it| it.tried_at)?;
+    let title = format!("The snapshots of {subject} interrupt its services");
+    let reason = format!("the last pause took {}, because of many or busy files", duration(newest.pause_ms));
+    let advice =
+        "use `tar_command` for a database or `mode: live` for other files, or accept it with a larger `max_pause`";
+    let finding = Finding::new(format!("pause/{}", volume.name), Tone::Warning, title, page.to_owned());
+    (newest.has_long_pause && newest.error.is_empty()).then(|| finding.because(&reason, advice))
 }
 
 fn unprotected(data: &pb::VolumeBackup, has_target: bool) -> Finding {
@@ -124,8 +135,9 @@ mod tests {
     #[test]
     fn each_failure_of_a_wanted_backup_is_one_problem() {
         type Edit = fn(&mut pb::RepositoryStatus, &mut pb::BackupTarget);
-        let cases: [(Edit, &str); 9] = [
+        let cases: [(Edit, &str); 10] = [
             (|_, _| {}, ""),
+            (|it, _| it.has_long_pause = true, "pause/db Warning"),
             (|it, _| it.error = "full".into(), "snapshot/db/s3 Warning"),
             (|it, _| it.overdue_at = 9, "snapshot/db/s3 Bad"),
             (|it, _| it.check_error = "damaged".into(), "check/db/s3 Bad"),

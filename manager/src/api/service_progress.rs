@@ -288,7 +288,13 @@ pub fn placement_reason(state: &State, task: &Task) -> Option<String> {
         return Some("preempted by a task with a higher priority".to_owned());
     }
     let service = state.service(task.service).filter(|_| task.status.state == TaskState::Pending)?;
-    data::wait_reason(state, service, task)
+    crate::volumes::wait_reason(state, task).or_else(|| data::wait_reason(state, service, task))
+}
+
+/// Returns why the newest task of a slot does not run, or an empty text.
+pub(crate) fn slot_reason(state: &State, leader_state: &LeaderState, service: &Service, task: &Task) -> String {
+    let tasks: Vec<&Task> = state.slot(service.id, task.slot).collect();
+    ServiceProgressBuilder::new(state, leader_state, service).slot_progress(task.slot, task, &tasks).error
 }
 
 #[cfg(test)]

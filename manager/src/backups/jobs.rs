@@ -10,9 +10,13 @@ use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
 use super::rebind;
 use crate::store::{Change, State};
+use crate::volumes::Handover;
 
 /// The job of a user is kept for this long after its end, so that the client learns the result.
 const ENDED_KEPT: Duration = Duration::from_secs(10 * 60);
+
+/// The same for a restore, whose client also waits for services that may need long to start.
+const RESTORE_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn epoch(state: &State) -> u64 {
     state.cluster().map_or(0, |cluster| cluster.epoch.0)
@@ -56,7 +60,8 @@ pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>) -> 
     let urgent: BTreeSet<&String> = restores.flat_map(backups).collect();
     let mut steps = Vec::new();
     for job in jobs {
-        let is_expired = job.has_ended() && Duration::from_millis(now.0.abs_diff(job.ended_at)) > ENDED_KEPT;
+        let kept = if job.kind() == Kind::Restore { RESTORE_KEPT } else { ENDED_KEPT };
+        let is_expired = job.has_ended() && Duration::from_millis(now.0.abs_diff(job.ended_at)) > kept;
         let gives_way = job.is_scheduled && (job.epoch != epoch(state) || backups(job).any(|it| urgent.contains(it)));
         if is_expired || gives_way {
             steps.push(vec![Change::remove_backup(Record::Job(job.clone()))]);
@@ -101,6 +106,9 @@ fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Op
         Some(job.error.clone())
     } else if job.epoch != epoch(state) {
         Some("the managers were restored meanwhile".to_owned())
+    } else if Handover::Restore(job).is_committed() && state.node(job.node_id()).is_some() {
+        let is_lost = job.phase() == Phase::Binding && silent.contains(&job.id);
+        is_lost.then(|| format!("node {host} has lost the restored copy; mount its disk, and repeat the restore"))
     } else if state.node(job.node_id()).is_none_or(|node| node.status.state == NodeState::Down) {
         Some(format!("node {host} is down or was removed"))
     } else if job.kind() == Kind::Snapshot && job.volumes.iter().any(has_other_data) {
@@ -217,7 +225,9 @@ fn short(text: &str) -> String {
 /// Returns the changes after a node has ended a phase of its job. Only the results are taken from it.
 pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobReport, now: Moment) -> Vec<Change> {
     let job = state.backup_jobs_on(node).find(|job| job.id == report.id && job.phase == report.phase);
-    let Some((mut job, result)) = job.cloned().zip(report.result.as_ref()) else { return Vec::new() };
+    let Some(mut job) = job.cloned() else { return Vec::new() };
+    let Some(result) = &report.result else { return rebind::with_obstacle(state, job, short(&report.obstacle)) };
+    job.obstacle.clear();
     let phase = job.phase();
     for (volume, done) in job.volumes.iter_mut().zip(&result.volumes) {
         if phase == Phase::Installing {
@@ -235,10 +245,10 @@ pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobRe
     job.pause_ms = result.pause_ms;
     job.notices.extend(result.notices.iter().take(job.volumes.len()).map(|it| short(it)));
     match phase {
+        Phase::Stopping | Phase::Binding => Vec::new(),
         _ if job.kind() != Kind::Restore || !job.error.is_empty() => ended(state, job, now),
         Phase::Running => put(rebind::stopping(state, &job)),
-        Phase::Installing => put(job.in_phase(Phase::Binding)),
-        _ => Vec::new(),
+        _ => put(job.in_phase(Phase::Binding)),
     }
 }
 

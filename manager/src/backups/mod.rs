@@ -7,7 +7,8 @@
 //! - **A repository belongs to data, not to a name.** So a new, empty volume cannot displace the
 //!   snapshots of its predecessor.
 //! - **A restore** writes a second copy, stops the users, installs the copy, and rebinds their slots in
-//!   one transaction. The copy has a new identity, so no slot returns to the replaced data.
+//!   one transaction. The copy has a new identity, so no slot returns to the replaced data. From the
+//!   installation on, it only goes forward, like a move (`volumes/handover.rs`).
 //! - **Crash and leader change.** Each step follows from the stored state. A node continues its jobs
 //!   under the next leader, and repeats them after a restart of its daemon.
 //! - **Why is the list of snapshots not stored?** It would outlive a deleted bucket, and restored

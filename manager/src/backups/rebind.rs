@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::backup_policy::CaptureMode;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
-use skep_proto::model::{DesiredState, Moment, NodeId, NodeState, Slot, Task};
+use skep_proto::model::{Moment, Node, NodeId, NodeState, Slot, Task};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobPhase as Phase};
 
 use super::coverage::policy_at;
 use super::jobs::{ended, epoch, put};
 use crate::data::mark_on;
+use crate::feature;
 use crate::store::{Change, DataClaim, State};
+use crate::volumes::{Handover, check_room};
 
 pub(super) fn data_id(claim: &DataClaim) -> u64 {
     claim.mark.id.map_or(0, DataId::get)
@@ -86,6 +88,28 @@ pub(super) fn advance(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Ch
     }
 }
 
+/// Returns the changes that store why the node cannot finish an installation, if that is news.
+pub(super) fn with_obstacle(state: &State, job: pb::BackupJob, obstacle: String) -> Vec<Change> {
+    let is_news = job.phase() == Phase::Installing && job.obstacle != obstacle;
+    if is_news && state.feature_level() >= feature::HANDOVERS {
+        put(pb::BackupJob { obstacle, ..job })
+    } else {
+        Vec::new()
+    }
+}
+
+/// Checks that the tasks which run on other nodes, and follow the restored data, fit on its node.
+pub(super) fn check_arrivals(state: &State, job: &pb::BackupJob, node: &Node) -> Result<(), String> {
+    let claims = job.volumes.iter().flat_map(|volume| rebound(state, node.id, volume));
+    let slots: Vec<_> = claims.filter_map(|claim| Some((state.claimant(claim)?.id, claim.slot))).collect();
+    let runs_elsewhere = |task: &&Task| {
+        let host = task.node.filter(|id| *id != node.id).and_then(|id| state.node(id));
+        task.is_live() && task.holds_resources() && host.is_some_and(|it| it.has_contact())
+    };
+    let tasks: Vec<&Task> = slots.iter().flat_map(|(id, slot)| state.slot(*id, *slot)).filter(runs_elsewhere).collect();
+    check_room(state, node, &tasks, &slots.iter().map(|(id, _)| *id).collect())
+}
+
 /// Also stops the tasks on a lost node, which would otherwise keep their slots when it returns.
 fn stop_users(state: &State, job: &pb::BackupJob) -> Vec<Change> {
     let nodes = job.volumes.iter().flat_map(|it| &it.former_nodes).chain([&job.node]);
@@ -93,12 +117,11 @@ fn stop_users(state: &State, job: &pb::BackupJob) -> Vec<Change> {
     let tasks = nodes.into_iter().flat_map(|node| state.tasks_on(node));
     let users: Vec<&Task> =
         tasks.filter(|it| it.holds_resources() && state.is_user_of_restore(job, it, it.node)).collect();
-    let stop =
-        |it: &&Task| Change::SetDesired { task: it.id, if_version: it.meta.version, desired: DesiredState::Shutdown };
-    let stops: Vec<Change> = users.iter().filter(|task| task.desired.is_live()).map(stop).collect();
+    let stops = Handover::Restore(job).stop(state, &users);
     let is_lost =
         |it: &&Task| it.node.and_then(|id| state.node(id)).is_none_or(|it| it.status.state == NodeState::Down);
-    if stops.is_empty() && users.iter().all(is_lost) { put(job.in_phase(Phase::Installing)) } else { stops }
+    let have_stopped = users.iter().all(|it| is_lost(it) && !it.desired.is_live());
+    if have_stopped && state.away_node(job.node_id()).is_none() { put(job.in_phase(Phase::Installing)) } else { stops }
 }
 
 /// Returns the changes that make the restored copies the current ones, once their node has reported them.

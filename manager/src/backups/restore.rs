@@ -11,10 +11,11 @@ use super::SnapshotError;
 use super::choice::{self, moment};
 use super::coverage::anonymous_labels;
 use super::jobs::{job_repository, new_job};
-use super::rebind::{data_id, is_dispensable, left_behind, moving_volume, other_data, rebound};
+use super::rebind::{check_arrivals, data_id, is_dispensable, left_behind, moving_volume, other_data, rebound};
 use super::restored::time_notice;
 use crate::api::lookup;
 use crate::store::{DataClaim, State};
+use crate::volumes::Handover;
 
 /// A request to restore, with the snapshots that the targets have.
 pub(super) struct RestoreDraft<'a> {
@@ -44,7 +45,8 @@ impl RestoreDraft<'_> {
         if is_same && (self.request.to.is_empty() || other.node == job.node) {
             return Ok(other.clone());
         }
-        Err(refused(format!("another restore of it runs on node {}; wait for its end", other.node_name)))
+        let advice = Handover::Restore(other).obstacle(self.state).unwrap_or_else(|| "wait for its end".to_owned());
+        Err(refused(format!("another restore of it runs on node {}; {advice}", other.node_name)))
     }
 
     /// Returns the nodes that may get the data, the best one first.
@@ -119,6 +121,9 @@ impl RestoreDraft<'_> {
             names.insert(name.to_string());
         }
         job.services = names.into_iter().collect();
+        if !self.request.ignores_placement {
+            check_arrivals(state, &job, node)?;
+        }
         moving_volume(state, &job).map_or(Ok(job), Err)
     }
 

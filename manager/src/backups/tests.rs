@@ -1,5 +1,7 @@
 //! Tests the decisions about snapshots and restores, with nodes that only report.
 
+mod handover;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -69,7 +71,7 @@ pub(super) fn lead(world: &mut World) -> Vec<pb::BackupJob> {
 
 fn finish(world: &mut World, job: pb::BackupJob) {
     let node = job.node_id();
-    let report = pb::BackupJobReport { id: job.id.clone(), phase: job.phase, result: Some(job), done_bytes: 0 };
+    let report = pb::BackupJobReport { id: job.id.clone(), phase: job.phase, result: Some(job), ..Default::default() };
     let changes = jobs::after_report(&world.state, node, &report, world.now);
     world.apply(changes);
 }
@@ -221,31 +223,4 @@ fn partial_listing_does_not_choose_an_older_snapshot() {
     let mut world = database("");
     work(&mut world, "");
     assert!(restore(&mut world, &[(0, 1), (1, 1)]).unwrap_err().to_string().contains("the newest one cannot be read"));
-}
-
-#[test]
-fn slot_gets_all_restored_volumes_or_none_if_the_new_node_fails() {
-    for last in [Phase::Running, Phase::Installing, Phase::Binding, Phase::Done] {
-        let mut world = database("");
-        world.set_node_state(1, NodeState::Down);
-        lead(&mut world);
-        let job = restore(&mut world, &[(0, 1), (1, 1)]).unwrap();
-        world.apply(jobs::put(job));
-        for phase in [Phase::Running, Phase::Installing].into_iter().filter(|phase| *phase < last) {
-            let mut job = lead(&mut world).remove(0);
-            assert_eq!(job.phase(), phase);
-            job.volumes.iter_mut().zip(11..).for_each(|(volume, id)| volume.data_id = id);
-            finish(&mut world, job);
-        }
-        report_volume(&mut world, 2, "db", 11);
-        if last == Phase::Done {
-            report_volume(&mut world, 2, "db2", 12);
-        }
-        lead(&mut world);
-        world.set_node_state(2, NodeState::Down);
-        assert!(lead(&mut world).is_empty());
-        let expected: [u64; 2] = if last == Phase::Done { [11, 12] } else { [1, 2] };
-        assert_eq!(world.state.claims().iter().map(|it| it.mark.id.unwrap().get()).collect::<Vec<_>>(), expected);
-        assert_eq!(NAMES.map(|name| world.state.volume_backup(name).unwrap().data_id), expected);
-    }
 }

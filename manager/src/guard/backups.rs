@@ -51,8 +51,26 @@ pub(super) fn describe(state: &State, change: &pb::BackupRecord) -> Option<Audit
 
 pub(super) fn backup_job(scope: &Scope<'_>, job: &mut pb::BackupJob) -> Decision {
     scope.censor(job.volumes.iter_mut().flat_map(|it| &mut it.repositories).map(|it| &mut it.error));
-    scope.censor(job.notices.iter_mut().chain([&mut job.error]));
+    scope.censor(job.notices.iter_mut().chain([&mut job.error, &mut job.obstacle]));
+    scope.censor_handover(job.verdict.as_mut(), Some(&mut job.stopped_slots));
     Ok(Passage::Edited)
+}
+
+impl Scope<'_> {
+    /// Hides the slots of other stacks in the reply about a move or a restore.
+    pub(super) fn censor_handover(&self, verdict: Option<&mut pb::HandoverVerdict>, stopped: Option<&mut Vec<String>>) {
+        let sees = |text: &String| {
+            let slot = text.split(' ').next().and_then(|word| word.rsplit_once('.'));
+            self.rights.covers(None) || slot.is_some_and(|(service, _)| self.sees_service(service))
+        };
+        if let Some(slots) = stopped {
+            slots.retain(sees);
+        }
+        if let Some(verdict) = verdict {
+            verdict.warnings.retain(sees);
+            self.censor(verdict.warnings.iter_mut().chain([&mut verdict.message]));
+        }
+    }
 }
 
 pub(super) fn volume_backups(scope: &Scope<'_>, reply: &mut pb::VolumeBackups) -> Decision {

@@ -116,7 +116,7 @@ impl Scope<'_> {
         self.rights.role < ApiRole::Deployer
     }
 
-    fn sees_service(&self, name: &str) -> bool {
+    pub(super) fn sees_service(&self, name: &str) -> bool {
         self.rights.covers(self.state.service_by_name(name).and_then(|service| stack_of(&service.spec.labels)))
     }
 
@@ -331,5 +331,8 @@ pub(super) fn volumes(scope: &Scope<'_>, reply: &mut pb::ClusterVolumes) -> Deci
 
 pub(super) fn volume_moves(scope: &Scope<'_>, reply: &mut pb::VolumeMoves) -> Decision {
     reply.moves.retain(|it| scope.rights.covers(None) || it.services.iter().any(|name| scope.sees_service(name)));
+    for entry in &mut reply.moves {
+        scope.censor_handover(entry.verdict.as_mut(), entry.state.as_mut().map(|it| &mut it.stopped_slots));
+    }
     Ok(Passage::Edited)
 }

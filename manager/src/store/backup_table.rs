@@ -182,7 +182,11 @@ impl State {
 
     /// Returns whether a task must wait for the end of a restore.
     pub(super) fn waits_for_restore(&self, task: &Task, node: Option<NodeId>) -> bool {
-        let mut jobs = self.backups.holding.iter().filter_map(|id| self.backup_job(id));
-        jobs.any(|job| self.is_user_of_restore(job, task, node))
+        self.holding_restores().any(|job| self.is_user_of_restore(job, task, node))
+    }
+
+    /// Returns the restores whose users must wait.
+    pub(crate) fn holding_restores(&self) -> impl Iterator<Item = &pb::BackupJob> {
+        self.backups.holding.iter().filter_map(|id| self.backup_job(id))
     }
 }

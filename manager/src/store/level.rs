@@ -48,6 +48,9 @@ impl Change {
         if level < feature::TARGET_SETTINGS && self.has_target_settings() {
             return Some(feature::TARGET_SETTINGS);
         }
+        if level < feature::HANDOVERS && self.has_handover_fields() {
+            return Some(feature::HANDOVERS);
+        }
         Some(self.first_level()).filter(|needed| *needed > level)
     }
 
@@ -61,6 +64,17 @@ impl Change {
                 Some(pb::backup_record::Record::Volume(volume)) => volume.repositories.iter().any(|it| it.holds_target),
                 _ => false,
             },
+            _ => false,
+        }
+    }
+
+    fn has_handover_fields(&self) -> bool {
+        match self {
+            Self::SetVolumeMove(it) => !it.stopped_slots.is_empty(),
+            Self::SetBackupRecord(it) => matches!(
+                &it.record,
+                Some(pb::backup_record::Record::Job(job)) if !(job.stopped_slots.is_empty() && job.obstacle.is_empty())
+            ),
             _ => false,
         }
     }

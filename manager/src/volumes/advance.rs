@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
-use skep_proto::model::{DesiredState, Moment, MovePhase, NodeId, NodeState, VolumeMove};
+use skep_proto::model::{Moment, MovePhase, NodeId, NodeState, VolumeMove};
 use skep_proto::pb;
 
+use super::handover::Handover;
 use super::start::VolumeGroup;
 use crate::store::{Change, State};
 
@@ -27,11 +28,6 @@ pub fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment
         return set(it.failed(reason));
     }
     let tasks = state.tasks_of_move(it);
-    let stop = |task: &&skep_proto::model::Task| Change::SetDesired {
-        task: task.id,
-        if_version: task.meta.version,
-        desired: DesiredState::Shutdown,
-    };
     let graces =
         tasks.iter().filter_map(|task| Some(state.service(task.service)?.revision_of(task)?.task.container.stop_grace));
     let limit = STALL_MAX + graces.max().unwrap_or_default();
@@ -44,7 +40,7 @@ pub fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment
         MovePhase::Checking if it.is_target_done && has_daemons => set(it.in_phase(MovePhase::Stopping)),
         MovePhase::Stopping if tasks.is_empty() => set(it.in_phase(MovePhase::Copying)),
         MovePhase::Stopping if has_daemons && tasks.iter().any(|task| task.desired.is_live()) => {
-            tasks.iter().filter(|task| task.desired.is_live()).map(stop).collect()
+            Handover::Move(it).stop(state, &tasks)
         }
         MovePhase::Copying if it.is_target_done => set(it.in_phase(MovePhase::Committed)),
         _ if now.since(since) > limit => set(
@@ -77,7 +73,9 @@ fn check(state: &State, it: &VolumeMove) -> Result<(), String> {
         return Err(format!("a user has begun to mount volume {name}, too; repeat the command"));
     }
     group.check_source()?;
-    group.check_target(target)
+    group.check_target(target)?;
+    // An earlier move or a deploy may have taken the room, and the users are about to stop.
+    if it.phase == MovePhase::Checking && it.is_target_done { group.check_room(target, &[]) } else { Ok(()) }
 }
 
 /// Returns what a node must do. The orders do not change with the progress of a copy.

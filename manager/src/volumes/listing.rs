@@ -5,17 +5,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_proto::model::{DataKind, MovePhase, NodeId, VolumeMove};
 use skep_proto::pb;
 
+use super::{Handover, HandoverJudge};
 use crate::store::{State, VolumeUser};
 
 /// The answers of the nodes about their volumes.
 pub(super) type VolumeUsages = BTreeMap<NodeId, BTreeMap<String, pb::NodeVolumeUsage>>;
 
-pub(super) fn move_entry(state: &State, it: &VolumeMove) -> pb::VolumeMoveEntry {
+pub(super) fn move_entry(judge: HandoverJudge<'_>, it: &VolumeMove) -> pb::VolumeMoveEntry {
+    let state = judge.state;
     let name = |id| state.node(id).map_or_else(|| id.to_string(), |node| node.description.hostname.clone());
     let holder = if it.phase == MovePhase::Committed { it.target } else { it.source };
     let users = state.node(holder).map(|node| state.volume_users(node)).unwrap_or_default();
-    let services = service_names(&users, &it.volumes).collect();
-    pb::VolumeMoveEntry { state: Some(it.into()), source_name: name(it.source), target_name: name(it.target), services }
+    let services: Vec<String> = service_names(&users, &it.volumes).collect();
+    pb::VolumeMoveEntry {
+        state: Some(it.into()),
+        source_name: name(it.source),
+        target_name: name(it.target),
+        verdict: Some(judge.judge(Handover::Move(it), &services)),
+        services,
+    }
 }
 
 /// Returns each copy of each named volume, sorted by name and node.

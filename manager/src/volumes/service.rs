@@ -19,11 +19,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use self::requests::NodeRequests;
-use super::MoveError;
 use super::advance::{after_report, orders};
 use super::listing::{VolumeUsages, cluster_volumes, move_entry};
 use super::removal::VolumeChange;
 use super::start::{AbleNodes, start};
+use super::{HandoverJudge, MoveError};
 use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::limits::VOLUME_REPORT_PRICE;
@@ -131,7 +131,9 @@ impl VolumeService {
 
     fn reply(&self, moves: &[VolumeMove], staying: Vec<String>) -> Response<pb::VolumeMoves> {
         let state = self.store.read();
-        Response::new(pb::VolumeMoves { moves: moves.iter().map(|it| move_entry(&state, it)).collect(), staying })
+        let leader_state = self.store.leader_state();
+        let judge = HandoverJudge { state: &state, leader_state: &leader_state, now: sys::now() };
+        Response::new(pb::VolumeMoves { moves: moves.iter().map(|it| move_entry(judge, it)).collect(), staying })
     }
 
     /// Asks each connected node that has volumes for their sizes.

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::data::{is_path, source_text};
-use skep_proto::model::{Availability, DataKind, Node, NodeId, NodeState, Seed, Slot, VolumeMove, VolumeMoveId};
+use skep_proto::model::{Availability, DataKind, Node, NodeId, NodeState, Seed, Slot, Task, VolumeMove, VolumeMoveId};
 use skep_proto::pb;
 
-use super::MoveError;
+use super::{Handover, MoveError, check_room};
 use crate::api::lookup;
 use crate::data::explain::bound_data;
 use crate::feature;
@@ -188,6 +188,15 @@ impl<'a> VolumeGroup<'a> {
     pub(super) fn check_source(&self) -> Result<(), String> {
         let host = &self.source.description.hostname;
         for name in &self.volumes {
+            let replaces = |job: &pb::BackupJob| {
+                let is_here = |it: &pb::BackupJobVolume| {
+                    job.node_id() == self.source.id || it.former_nodes.contains(&self.source.id.to_bytes())
+                };
+                Handover::Restore(job).is_committed() && job.volumes.iter().any(|it| it.source == *name && is_here(it))
+            };
+            if self.state.holding_restores().any(replaces) {
+                return Err(format!("a restore is replacing volume {name}; wait for its end"));
+            }
             match kind(self.source, name) {
                 Some(DataKind::Local) => {}
                 Some(DataKind::Shared) => {
@@ -283,39 +292,14 @@ impl<'a> VolumeGroup<'a> {
     }
 
     /// Checks that the running users fit on the target, beside the users of the `planned` moves.
-    fn check_room(&self, target: &Node, planned: &[VolumeMove]) -> Result<(), String> {
-        let (state, host) = (self.state, &target.description.hostname);
-        let (used, total) = (state.usage(target.id), target.description.resources);
-        let (mut cpus, mut memory) = (used.nano_cpus, used.memory_bytes);
+    pub(super) fn check_room(&self, target: &Node, planned: &[VolumeMove]) -> Result<(), String> {
         let earlier = planned.iter().filter(|it| it.target == target.id).flat_map(|it| &it.volumes);
         let arriving: BTreeSet<&String> = earlier.chain(&self.volumes).collect();
-        for task in state.tasks_on(self.source.id).filter(|task| task.is_live()) {
-            let Some(user) = state.volume_user(task, self.source) else { continue };
-            if !user.volumes.iter().any(|name| arriving.contains(name)) {
-                continue;
-            }
-            let (revision, service) = (user.service.current(), &user.service.spec.name);
-            cpus = cpus.saturating_add(revision.task.reservations.nano_cpus);
-            memory = memory.saturating_add(revision.task.reservations.memory_bytes);
-            if cpus > total.nano_cpus
-                || memory > total.memory_bytes
-                || state.room_for_units(target, revision, None) == 0
-            {
-                return Err(format!(
-                    "node {host} has too few free resources for the reservations of service {service}"
-                ));
-            }
-            let is_user = |id| self.users.iter().any(|user| Some(user.service.id) == id);
-            let rules = state.neighbors(user.service, &revision.task.placement);
-            if let Some(rule) =
-                rules.iter().find(|it| !it.is_soft && !is_user(it.service) && !state.satisfies(target.id, it))
-            {
-                return Err(format!(
-                    "the affinity between the services {service} and {} excludes node {host}",
-                    rule.name
-                ));
-            }
-        }
-        Ok(())
+        let follows = |task: &&Task| {
+            let user = self.state.volume_user(task, self.source);
+            task.is_live() && user.is_some_and(|user| user.volumes.iter().any(|name| arriving.contains(name)))
+        };
+        let tasks: Vec<&Task> = self.state.tasks_on(self.source.id).filter(follows).collect();
+        check_room(self.state, target, &tasks, &self.users.iter().map(|user| user.service.id).collect())
     }
 }

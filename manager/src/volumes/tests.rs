@@ -1,5 +1,7 @@
 //! Tests moves with the real orchestrator and scheduler, and with simulated nodes.
 
+mod verdicts;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

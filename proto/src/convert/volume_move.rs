@@ -25,6 +25,7 @@ impl TryFrom<pb::VolumeMove> for VolumeMove {
             done_bytes: wire.done_bytes,
             error: wire.error,
             updated_at: Moment(wire.updated_at),
+            stopped_slots: wire.stopped_slots,
         })
     }
 }
@@ -45,6 +46,7 @@ impl From<&VolumeMove> for pb::VolumeMove {
             done_bytes: it.done_bytes,
             error: it.error.clone(),
             updated_at: it.updated_at.0,
+            stopped_slots: it.stopped_slots.clone(),
         }
     }
 }

@@ -87,6 +87,15 @@ impl Default for BackupPolicy {
     }
 }
 
+impl BackupPolicy {
+    /// Returns whether a pause deserves a warning. A user who has chosen another limit has accepted it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_long_pause(&self, pause: Duration) -> bool {
+        pause > Duration::from_secs(2) && self.max_pause == Self::default().max_pause
+    }
+}
+
 impl FromStr for BackupPolicy {
     type Err = String;
 
@@ -219,6 +228,14 @@ mod tests {
     fn snapshot_from_the_future_is_not_the_newest_and_expires_no_other() {
         assert_eq!(expired("last:1", &[(9_000, 1), (2, 1)]), [1]);
         assert!(expired("hourly:3", &[(1, 1), (2, 1), (9_000, 1)]).is_empty());
+    }
+
+    #[test]
+    fn long_pause_deserves_a_warning_unless_a_user_has_chosen_the_limit() {
+        for (text, seconds, expected) in [("", 1, false), ("", 3, true), ("max_pause=30s", 20, false)] {
+            let policy: BackupPolicy = text.parse().unwrap();
+            assert_eq!(policy.is_long_pause(Duration::from_secs(seconds)), expected, "{text} {seconds}");
+        }
     }
 
     #[test]

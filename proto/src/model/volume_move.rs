@@ -49,6 +49,9 @@ pub struct VolumeMove {
     pub error: String,
     /// Time of the last change. The store sets this field.
     pub updated_at: Moment,
+    /// The slots whose tasks the move has stopped, as `SERVICE.SLOT`.
+    #[doc(hidden)]
+    pub stopped_slots: Vec<String>,
 }
 
 impl VolumeMove {
@@ -69,6 +72,7 @@ impl VolumeMove {
             done_bytes: 0,
             error: String::new(),
             updated_at: Moment(0),
+            stopped_slots: Vec::new(),
         }
     }
 

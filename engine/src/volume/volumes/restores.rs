@@ -55,6 +55,18 @@ impl Volumes {
         sync_directory(&self.restoring("")).and_then(|()| sync_directory(&self.inner.dir.volume("")))
     }
 
+    /// Returns whether a copy is complete, and not yet installed.
+    #[must_use]
+    pub fn has_restored_copy(&self, copy: &str) -> bool {
+        self.restoring(copy).join(RECORD).exists()
+    }
+
+    /// Returns whether a copy has become the volume `name`.
+    #[must_use]
+    pub fn is_restored_from(&self, name: &str, copy: &str) -> bool {
+        self.stored(name).is_some_and(|it| it.record.labels.get(RESTORED).is_some_and(|label| label == copy))
+    }
+
     /// Checks that a restored copy can take a name.
     ///
     /// # Errors
@@ -80,8 +92,8 @@ impl Volumes {
     pub fn install_restore(&self, copy: &str, name: &str, kept: &str) -> Result<(), VolumeError> {
         let _lock = self.lock(name);
         let former = self.stored(name);
-        if former.as_ref().is_some_and(|it| it.record.labels.get(RESTORED).is_some_and(|label| label == copy)) {
-            return Ok(());
+        if self.is_restored_from(name, copy) {
+            return sync_directory(&self.inner.dir.volume(""));
         }
         check_name(kept)?;
         self.check_replaceable(name)?;

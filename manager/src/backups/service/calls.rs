@@ -23,6 +23,7 @@ use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::store::run::review::unreviewed;
 use crate::sys;
+use crate::volumes::{Handover, HandoverJudge};
 
 /// Interval at which a waiting call reads the state.
 const POLL_EVERY: Duration = Duration::from_millis(200);
@@ -36,8 +37,9 @@ const READS_MAX: usize = 16;
 /// Maximum number of queued jobs. Users can then start no further ones.
 const QUEUED_MAX: usize = 10_000;
 
-/// Removes the parts of a job that come from the specs of services.
+/// Removes the parts of a job that come from the specs of services. A restore gets the verdict to wait.
 fn shown(mut job: pb::BackupJob) -> pb::BackupJob {
+    job.verdict = (job.kind() == BackupJobKind::Restore).then(pb::HandoverVerdict::default);
     for volume in &mut job.volumes {
         volume.policy.clear();
         volume.labels.clear();
@@ -104,8 +106,12 @@ impl BackupService {
         let job = state.backup_job(id).filter(|job| stacks.is_empty() || job.volumes.iter().all(sees));
         let job =
             job.ok_or_else(|| SnapshotError::Missing(format!("find backup job {id}: it may have ended long ago")))?;
+        let done_bytes = self.store.backup_link().done_bytes(id);
+        let leader_state = self.store.leader_state();
+        let judge = HandoverJudge { state: &state, leader_state: &leader_state, now: sys::now() };
         Ok(pb::BackupJob {
-            done_bytes: self.store.backup_link().done_bytes(id),
+            done_bytes,
+            verdict: (job.kind() == BackupJobKind::Restore).then(|| judge.judge(Handover::Restore(job), &job.services)),
             ..shown(with_state_copies(&state, job))
         })
     }
@@ -239,6 +245,7 @@ impl Backups for BackupService {
             let Some(copy) = DataId::new(record.data_id).and_then(|id| copies.get(&id)) else { continue };
             for status in record.repositories.iter_mut().filter(|status| status.wanted_since > 0) {
                 holders::show_outage(&state, status);
+                status.has_long_pause = copy.policy.is_long_pause(Duration::from_millis(status.pause_ms));
                 status.overdue_at = schedule::overdue_at(status, &copy.policy).0;
             }
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::BoxStream;
 use parking_lot::Mutex;
+use skep_proto::model::NodeState;
 use skep_proto::pb::{self, BackupJobPhase};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -71,7 +72,13 @@ impl BackupLink {
     /// Returns the jobs that have waited too long for their nodes.
     pub(crate) fn silent_jobs(&self, state: &State) -> BTreeSet<String> {
         let mut reports = self.reports.lock();
-        let waiting = state.backup_jobs().filter(|job| job.is_active() && job.phase() != BackupJobPhase::Stopping);
+        let is_awaited = |job: &&pb::BackupJob| match job.phase() {
+            BackupJobPhase::Stopping => false,
+            // The time begins anew when the node returns.
+            BackupJobPhase::Binding => state.node(job.node_id()).is_some_and(|it| it.status.state == NodeState::Ready),
+            _ => job.is_active(),
+        };
+        let waiting = state.backup_jobs().filter(is_awaited);
         let last = |job: &pb::BackupJob| (job.id.clone(), reports.get(&job.id).copied().unwrap_or((Instant::now(), 0)));
         *reports = waiting.map(last).collect();
         reports.iter().filter(|(_, (at, _))| at.elapsed() > SILENCE_MAX).map(|(id, _)| id.clone()).collect()

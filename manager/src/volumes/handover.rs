@@ -1,0 +1,167 @@
+//! The steps that moves and restores share: stop the users, commit, install, and start the users.
+//!
+//! | stage | a node is down | a node reports an obstacle | a user cancels |
+//! |---|---|---|---|
+//! | before the commit | it fails, and the data is as before | it fails | it fails |
+//! | after the commit | it waits | it waits, and the node tries again | refused |
+//!
+//! After the commit, a handover fails only if its node is removed or has lost the copy. A node that has
+//! not begun to install a restore may also give it up, because the data is then still as before.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::{DesiredState, Moment, MovePhase, NodeId, NodeState, Service, Slot, Task, VolumeMove};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
+
+use crate::feature;
+use crate::store::{Change, State};
+
+/// A change that gives other data to some slots.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Handover<'a> {
+    Move(&'a VolumeMove),
+    Restore(&'a pb::BackupJob),
+}
+
+/// How far a handover has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HandoverStage<'a> {
+    /// It can still be undone.
+    Preparing,
+    /// It only goes forward. The text is the obstacle that the node has reported, or empty.
+    Committed(&'a str),
+    /// The slots have had the data since this time.
+    Installed(Moment),
+    Failed(&'a str),
+}
+
+/// Returns the name under which a handover stores a slot.
+pub(super) fn slot_name(service: &Service, slot: Slot) -> String {
+    match slot {
+        Slot::Replica(number) => format!("{}.{number}", service.spec.name),
+        Slot::Node(node) => format!("{}.{node}", service.spec.name),
+    }
+}
+
+/// Returns why a task without a node waits for a handover, or `None` if the scheduler's reason suffices.
+pub(crate) fn wait_reason(state: &State, task: &Task) -> Option<String> {
+    let restores = state.holding_restores().map(Handover::Restore);
+    let moves = state.volume_moves().map(Handover::Move).filter(|it| it.is_committed());
+    let handover = restores.chain(moves).find(|it| it.is_used_by(state, task))?;
+    // The slot may be bound to a volume of the same name on a third node.
+    let home = state.volume_binding(state.service(task.service)?, task).map(|binding| binding.node);
+    let obstacle = handover.obstacle(state).map(|it| format!(": {it}")).unwrap_or_default();
+    let reason = format!("waits for the {} of {}{obstacle}", handover.event(), handover.subject());
+    state.waits_for_move(task, task.node.or(home)).then_some(reason)
+}
+
+impl<'a> Handover<'a> {
+    /// Returns the node that gets the data.
+    pub(super) fn node(self) -> NodeId {
+        match self {
+            Self::Move(it) => it.target,
+            Self::Restore(job) => job.node_id(),
+        }
+    }
+
+    pub(super) fn event(self) -> &'static str {
+        match self {
+            Self::Move(_) => "move",
+            Self::Restore(_) => "restore",
+        }
+    }
+
+    pub(super) fn subject(self) -> String {
+        let names: Vec<&str> = match self {
+            Self::Move(it) => it.volumes.iter().map(String::as_str).collect(),
+            Self::Restore(job) => job.volumes.iter().map(|it| it.volume.as_str()).collect(),
+        };
+        format!("{} {}", if names.len() == 1 { "volume" } else { "volumes" }, names.join(", "))
+    }
+
+    pub(super) fn stopped_slots(self) -> &'a [String] {
+        match self {
+            Self::Move(it) => &it.stopped_slots,
+            Self::Restore(job) => &job.stopped_slots,
+        }
+    }
+
+    pub(super) fn stage(self) -> HandoverStage<'a> {
+        match self {
+            Self::Move(it) => match it.phase {
+                MovePhase::Committed if !it.is_target_done => HandoverStage::Committed(&it.error),
+                MovePhase::Committed if it.error.is_empty() => HandoverStage::Installed(it.updated_at),
+                MovePhase::Committed | MovePhase::Failed => HandoverStage::Failed(&it.error),
+                _ => HandoverStage::Preparing,
+            },
+            Self::Restore(job) => match job.phase() {
+                BackupJobPhase::Installing | BackupJobPhase::Binding if replaces_data(job) => {
+                    HandoverStage::Committed(&job.obstacle)
+                }
+                BackupJobPhase::Done => HandoverStage::Installed(Moment(job.ended_at)),
+                BackupJobPhase::Failed => HandoverStage::Failed(&job.error),
+                _ => HandoverStage::Preparing,
+            },
+        }
+    }
+
+    /// Returns whether the handover is under way, and only goes forward.
+    pub(crate) fn is_committed(self) -> bool {
+        matches!(self.stage(), HandoverStage::Committed(_))
+    }
+
+    /// Returns whether a task mounts the data on the node that gets it, or would mount it there.
+    pub(super) fn is_used_by(self, state: &State, task: &Task) -> bool {
+        task.node.is_none_or(|node| node == self.node())
+            && match self {
+                Self::Move(it) => state
+                    .node(it.target)
+                    .and_then(|node| state.volume_user(task, node))
+                    .is_some_and(|user| user.uses(it)),
+                Self::Restore(job) => state.is_user_of_restore(job, task, None),
+            }
+    }
+
+    /// Returns why a committed handover does not go forward, and what a user can do.
+    pub(crate) fn obstacle(self, state: &State) -> Option<String> {
+        let HandoverStage::Committed(reported) = self.stage() else { return None };
+        let node = state.node(self.node())?;
+        let host = &node.description.hostname;
+        if node.status.state == NodeState::Down {
+            return Some(format!("node {host} is down; start it, or give it up with `skep node rm --force {host}`"));
+        }
+        (!reported.is_empty()).then(|| reported.to_owned())
+    }
+
+    /// Returns the changes that stop these tasks, and that store their slots for the verdict. Stops none
+    /// while a daemon is away, because that would only take the traffic from the users.
+    pub(crate) fn stop(self, state: &State, users: &[&Task]) -> Vec<Change> {
+        let live: Vec<&Task> = users.iter().copied().filter(|task| task.desired.is_live()).collect();
+        let mut nodes = live.iter().filter_map(|task| task.node).chain([self.node()]);
+        if live.is_empty() || nodes.any(|node| state.away_node(node).is_some()) {
+            return Vec::new();
+        }
+        let stop = |it: &&Task| Change::SetDesired {
+            task: it.id,
+            if_version: it.meta.version,
+            desired: DesiredState::Shutdown,
+        };
+        let mut changes: Vec<Change> = live.iter().map(stop).collect();
+        if state.feature_level() >= feature::HANDOVERS {
+            let names = live.iter().filter_map(|task| Some(slot_name(state.service(task.service)?, task.slot)));
+            let all: BTreeSet<String> = names.chain(self.stopped_slots().iter().cloned()).collect();
+            let stopped_slots = all.into_iter().collect();
+            changes.push(match self {
+                Self::Move(it) => Change::SetVolumeMove(Box::new(VolumeMove { stopped_slots, ..it.clone() })),
+                Self::Restore(job) => Change::put_backup(Record::Job(pb::BackupJob { stopped_slots, ..job.clone() })),
+            });
+        }
+        changes
+    }
+}
+
+/// Returns whether a job is a restore in place. One with a new name has no users, so it can always fail.
+fn replaces_data(job: &pb::BackupJob) -> bool {
+    job.kind() == BackupJobKind::Restore && job.volumes.iter().any(|it| !it.replaced_ids.is_empty())
+}
