@@ -67,7 +67,7 @@ pub(crate) async fn move_volumes(client: &UserClient, node: &str) -> Result<(), 
     while Instant::now() < deadline {
         let mut moves = states(volumes.list_volume_moves(pb::ListVolumeMovesRequest {}).await?.into_inner());
         moves.retain(|it| begun.iter().any(|own| own.id == it.id));
-        if let Some(failed) = moves.iter().find(|it| it.phase() == Phase::Failed) {
+        if let Some(failed) = moves.iter().find(|it| it.is_target_done && !it.error.is_empty()) {
             let names = failed.volumes.join(", ");
             return Err(Status::aborted(format!("failed to move {names}: {}; the node is not drained", failed.error)));
         }
