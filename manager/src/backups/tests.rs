@@ -9,7 +9,7 @@ use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{DataKind, Mount, Node, NodeState, Slot};
 use skep_proto::pb::backup_record::Record;
-use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
+use skep_proto::pb::{self, BackupJobKind as Kind};
 
 use super::restore::RestoreDraft;
 use super::{SnapshotError, jobs, may_use, schedule};
