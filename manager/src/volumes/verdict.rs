@@ -150,7 +150,9 @@ impl HandoverJudge<'_> {
         }
         Some(match (task.desired.is_live(), task.status.state) {
             (true, TaskState::Running) if node.is_some_and(|it| it.has_contact()) => {
-                let time = self.now.since(task.status.running_since.unwrap_or(task.status.applied_at));
+                // A start in the future comes from a leader with a fast clock.
+                let start = task.status.running_since.unwrap_or(task.status.applied_at);
+                let time = Duration::from_millis(self.now.0.abs_diff(start.0));
                 if time >= service.spec.update.monitor { SlotFate::Stable } else { SlotFate::Monitored }
             }
             (true, state) if state < TaskState::Assigned => SlotFate::Unplaced,
