@@ -57,7 +57,7 @@ async fn follow_routes(channel: Channel) -> Result<(), Status> {
     let mut orders = EdgeAgentClient::new(channel).follow_routes(WatchStream::new(replies)).await?.into_inner();
     while let Some(pb::EdgeOrder { generation, .. }) = orders.message().await? {
         if generation != 0 {
-            let report = Some(pb::EdgeReport { generation, faults: Vec::new() });
+            let report = Some(pb::EdgeReport { generation, faults: Vec::new(), has_site_options: true });
             reports.send_replace(pb::EdgeReply { report, ..Default::default() });
         }
     }

@@ -27,6 +27,11 @@ pub(crate) struct Fields<'a> {
     known: RefCell<Vec<&'static str>>,
 }
 
+/// Returns whether a key belongs to another program.
+pub(crate) fn is_foreign_extension(key: &str) -> bool {
+    key.starts_with("x-") && !key.eq_ignore_ascii_case("x-skep")
+}
+
 impl<'a> Fields<'a> {
     pub(crate) fn get(&self, key: &'static str) -> Field<'a> {
         self.known.borrow_mut().push(key);
@@ -38,12 +43,12 @@ impl<'a> Fields<'a> {
     /// keys (`x-*`) other than `x-skep` are ignored, because they belong to other programs.
     pub(crate) fn finish(&self) -> Result<()> {
         let known = self.known.borrow();
-        let is_unknown = |key: &str| !known.contains(&key) && (!key.starts_with("x-") || key == "x-skep");
+        let is_unknown = |key: &str| !known.contains(&key) && !is_foreign_extension(key);
         let unknown = self.map.into_iter().flatten().filter(|(key, _)| is_unknown(key));
         let Some((key, node)) = unknown.min_by_key(|(_, node)| &node.place) else { return Ok(()) };
-        let advice = match text::similar(key, &known) {
+        let advice = match text::similar(&key.to_ascii_lowercase(), &known).or_else(|| text::similar(key, &known)) {
             Some(meant) => format!("write {meant:?}"),
-            None if key == "x-skep" => "move it directly below the name of a service".to_owned(),
+            None if key.eq_ignore_ascii_case("x-skep") => "move it directly below the name of a service".to_owned(),
             None if known.len() <= 12 => format!("the keys are {}", known.join(", ")),
             None => "check its indentation, or begin your own keys with \"x-\"".to_owned(),
         };

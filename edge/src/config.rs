@@ -3,7 +3,7 @@
 //! An edge of an older version reads the JSON form while it drains. So fields keep their names, and
 //! unknown fields are ignored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -24,6 +24,15 @@ pub struct EdgeConfig {
     pub trusted_proxies: Vec<String>,
     /// Whether connections from trusted proxies may begin with a PROXY header of version 1 or 2.
     pub proxy_protocol: bool,
+    /// Networks or addresses whose connections must begin with a PROXY header.
+    #[doc(hidden)]
+    pub proxy_senders: Vec<String>,
+    /// Whether trusted proxies are believed only in `X-Forwarded-For` and `X-Forwarded-Proto`.
+    #[doc(hidden)]
+    pub only_client_headers: bool,
+    /// The hosts whose visitors get a maintenance page.
+    #[doc(hidden)]
+    pub pauses: Vec<EdgePause>,
     /// The routes, in any order.
     pub routes: Vec<EdgeRoute>,
     /// The groups of tasks. A group has the same key on all nodes.
@@ -71,6 +80,15 @@ pub struct EdgeRoute {
     pub allow: Vec<String>,
     /// Lines of the form `USER:BCRYPT_HASH`. A text without a valid line lets nobody in.
     pub basic_auth: Option<SecretText>,
+    /// Whether the header `Authorization` is removed after basic auth.
+    #[doc(hidden)]
+    pub hide_password: bool,
+    /// Whether a CORS preflight passes basic auth.
+    #[doc(hidden)]
+    pub allow_preflight: bool,
+    /// The responses that are compressed.
+    #[doc(hidden)]
+    pub compress: CompressionScope,
     /// The service that must approve each request.
     pub forward_auth: Option<AuthService>,
     /// Headers that are set in each response. An empty value removes the header.
@@ -82,6 +100,30 @@ pub struct EdgeRoute {
     pub timeout: Option<Duration>,
     /// The largest body of a request, in bytes.
     pub max_body: Option<u64>,
+}
+
+/// The types of responses that a route compresses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum CompressionScope {
+    /// None.
+    Off,
+    /// CSS, JavaScript, SVG and WebAssembly.
+    #[default]
+    Static,
+    /// Also HTML, JSON, XML and text. Their compressed size can reveal a secret in them.
+    All,
+}
+
+/// A maintenance page.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EdgePause {
+    /// The hosts of the paused routes, as in [`EdgeRoute::host`].
+    pub hosts: Vec<String>,
+    /// Plain text for the standard page. An empty one selects a standard text.
+    pub message: String,
+    /// HTML instead of the standard page, unless it is empty.
+    pub page: String,
 }
 
 /// The place to which forward auth sends its question.
@@ -101,6 +143,9 @@ pub struct AuthService {
 pub struct Upstream {
     /// The tasks on this node that take new requests.
     pub tasks: Vec<UpstreamTask>,
+    /// The ids of those of `tasks` that are called with TLS.
+    #[doc(hidden)]
+    pub https: BTreeSet<String>,
     /// The edges of other nodes that have such tasks, each with their number.
     pub nodes: Vec<(SocketAddr, u32)>,
     /// How long a request waits if no task takes it. It then gets the status 503.

@@ -23,8 +23,12 @@ pub use config::{
     AuthService, ChallengeAnswer, EdgeConfig, EdgeRoute, PEER_NAME, PeerTls, PemIdentity, PortRole, SecretText,
     Upstream, UpstreamTask,
 };
+#[doc(hidden)]
+pub use config::{CompressionScope, EdgePause};
 pub use error::EdgeError;
 pub use process::{EDGE_WORD, Edge, check_port, halt, kill, main};
 pub use report::{AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, ServiceCounters};
+#[doc(hidden)]
+pub use server::serve_in_process;
 pub use site::PING_PATH;
 pub use tls::check_identity;

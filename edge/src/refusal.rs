@@ -11,6 +11,10 @@ pub(crate) enum EdgeRefusal {
     BadPath,
     #[error("the body of the request is incomplete or has an unknown encoding")]
     BadBody,
+    #[error("the request is not valid HTTP; a URL must percent-encode \", <, >, ` and bytes that are not UTF-8")]
+    Unreadable,
+    #[error("the head of the request is too large")]
+    LargeHead,
     #[error("this site needs a user name and a password")]
     NoPassword,
     #[error("this site does not allow the client's address")]
@@ -33,6 +37,8 @@ pub(crate) enum EdgeRefusal {
     NoTask,
     #[error("too many requests wait for the service")]
     Overloaded,
+    #[error("the route is paused")]
+    Paused,
     #[error("the settings of the route are invalid")]
     BadRoute,
     #[error("the task was silent for longer than the route's timeout")]
@@ -42,7 +48,8 @@ pub(crate) enum EdgeRefusal {
 impl EdgeRefusal {
     pub(crate) fn status(self) -> StatusCode {
         match self {
-            Self::BadHost | Self::BadPath | Self::BadBody => StatusCode::BAD_REQUEST,
+            Self::BadHost | Self::BadPath | Self::BadBody | Self::Unreadable => StatusCode::BAD_REQUEST,
+            Self::LargeHead => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::NoPassword => StatusCode::UNAUTHORIZED,
             Self::NotAllowed => StatusCode::FORBIDDEN,
             Self::NoRoute => StatusCode::NOT_FOUND,
@@ -51,7 +58,7 @@ impl EdgeRefusal {
             Self::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::TooManyPasswords => StatusCode::TOO_MANY_REQUESTS,
             Self::Unreachable | Self::BrokenResponse => StatusCode::BAD_GATEWAY,
-            Self::NoTask | Self::Overloaded | Self::BadRoute => StatusCode::SERVICE_UNAVAILABLE,
+            Self::NoTask | Self::Overloaded | Self::BadRoute | Self::Paused => StatusCode::SERVICE_UNAVAILABLE,
             Self::SilentTask => StatusCode::GATEWAY_TIMEOUT,
         }
     }

@@ -77,6 +77,9 @@ pub(crate) const RESTORED_BUILDS: FeatureLevel = FeatureLevel(6);
 /// The level from which a node's description has the owners of its empty volumes.
 pub(crate) const VOLUME_OWNERS: FeatureLevel = FeatureLevel(6);
 
+/// The level that adds the pause of routes, more options of routes, and more settings for proxies.
+pub(crate) const SITE_OPTIONS: FeatureLevel = FeatureLevel(6);
+
 /// The first level at which the leader decides the claims on data, and `apply` only stores them.
 pub(crate) const LEADER_CLAIMS: FeatureLevel = FeatureLevel(6);
 

@@ -415,3 +415,9 @@ pub const BACKUP_TIME_MAX: Duration = Duration::from_secs(600);
 /// Maximum number of nodes listed as pending in the progress output of a root rotation. Further
 /// nodes are only counted, because most terminals cannot show more lines.
 pub const WAITING_NODES_SHOWN_MAX: usize = 64;
+
+/// Maximum size of a maintenance page. Each node that accepts clients keeps it in memory.
+pub(crate) const PAUSE_PAGE_BYTES_MAX: usize = 128 << 10;
+
+/// A stack whose pauses have this size cannot pause a further single host.
+pub(crate) const STACK_PAUSES_BYTES_MAX: usize = 1 << 20;

@@ -23,7 +23,7 @@ use crate::guard::GuardError;
 use crate::images::ClusterImageError;
 use crate::logs::LogError;
 use crate::membership::MembershipError;
-use crate::routes::UnknownRoute;
+use crate::routes::{PauseError, UnknownRoute};
 use crate::store::{FileError, ProposeError, Refusal};
 use crate::volumes::{MoveError, VolumeRequestError};
 
@@ -189,6 +189,20 @@ impl From<ClusterImageError> for Status {
             E::InUse { .. } | E::Level | E::Copies { .. } | E::Node { .. } | E::Claim => Code::FailedPrecondition,
             E::Busy => Code::ResourceExhausted,
             E::Write(error) => propose_code(error),
+        };
+        status(code, &error)
+    }
+}
+
+impl From<PauseError> for Status {
+    fn from(error: PauseError) -> Self {
+        let code = match error {
+            PauseError::Unknown(_) => Code::NotFound,
+            PauseError::TwoTexts(_) | PauseError::LargePage(_) => Code::InvalidArgument,
+            PauseError::ManyPages(_) => Code::ResourceExhausted,
+            PauseError::WholeStack { .. } | PauseError::LateNode(_) | PauseError::OldNode(_) => {
+                Code::FailedPrecondition
+            }
         };
         status(code, &error)
     }

@@ -2,6 +2,7 @@
 
 mod clients;
 mod load;
+mod pause;
 mod site;
 mod verdicts;
 

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_edge::{
-    AuthService, ChallengeAnswer, EdgeConfig, EdgeRoute, PeerTls, PemIdentity, PortRole, SecretText, Upstream,
-    UpstreamTask,
+    AuthService, ChallengeAnswer, CompressionScope, EdgeConfig, EdgePause, EdgeRoute, PeerTls, PemIdentity, PortRole,
+    SecretText, Upstream, UpstreamTask,
 };
 use skep_proto::model::route::PEER_PORT;
+use skep_proto::model::route::passwords::PasswordFile;
 use skep_proto::model::{ServiceId, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::edge_item::Item;
@@ -122,8 +123,10 @@ impl ReceivedRoutes {
                 |id: &TaskId| !target.listed_tasks.is_empty() && target.listed_tasks.contains(&id.to_string());
             let local = tasks.get(&service).into_iter().flatten().filter(|(id, _)| is_listed(id) == target.only_listed);
             let nodes = target.nodes.iter().filter_map(|(number, count)| Some((peers.others.get(number)?.0, *count)));
+            let tasks: Vec<_> = local.filter_map(|(id, task)| upstream_task(target, *id, task, &mut faults)).collect();
             let upstream = Upstream {
-                tasks: local.filter_map(|(id, task)| upstream_task(target, *id, task, &mut faults)).collect(),
+                https: https_tasks(target, &tasks),
+                tasks,
                 nodes: nodes.collect(),
                 hold: if target.is_stopped { Duration::ZERO } else { HOLD_TIME },
             };
@@ -132,6 +135,11 @@ impl ReceivedRoutes {
         faults.dedup();
         (config, faults)
     }
+}
+
+fn https_tasks(target: &pb::RouteTarget, tasks: &[UpstreamTask]) -> BTreeSet<String> {
+    let has_https = |id: &&String| target.earlier_ports.get(*id).or(target.port.as_ref()).is_some_and(|it| it.https);
+    tasks.iter().map(|task| &task.id).filter(has_https).cloned().collect()
 }
 
 fn upstream_task(
@@ -168,6 +176,12 @@ fn add_item(config: &mut EdgeConfig, item: &Item) {
             config.listen.extend([PortRole::Http, PortRole::Https].into_iter().zip(addresses));
             config.trusted_proxies.clone_from(&settings.trusted_proxies);
             config.proxy_protocol = settings.proxy_protocol;
+            config.proxy_senders = settings.senders().to_vec();
+            config.only_client_headers = settings.only_client_headers();
+        }
+        Item::Pause(pause) => {
+            let pb::ServedPause { hosts, message, page } = pause.clone();
+            config.pauses.push(EdgePause { hosts, message, page });
         }
         Item::Route(served) => config.routes.extend(served.route.as_ref().map(|route| edge_route(route, served))),
         Item::Certificate(served) => {
@@ -200,7 +214,15 @@ fn edge_route(route: &pb::HttpRoute, served: &pb::ServedRoute) -> EdgeRoute {
         plain_http: route.tls() == pb::RouteTls::Off,
         redirect_from: route.redirect_from.clone(),
         allow: route.allow.clone(),
-        basic_auth: (!route.basic_auth.is_empty()).then(|| SecretText(served.users.clone())),
+        basic_auth: (!route.basic_auth.is_empty())
+            .then(|| SecretText(PasswordFile::read(served.users.as_bytes()).lines())),
+        hide_password: route.hide_password,
+        allow_preflight: route.allow_preflight,
+        compress: match route.compress() {
+            pb::RouteCompression::Static => CompressionScope::Static,
+            pb::RouteCompression::All => CompressionScope::All,
+            pb::RouteCompression::Off => CompressionScope::Off,
+        },
         // A form that this version cannot read must let no request pass.
         forward_auth: (!route.forward_auth.is_empty()).then(|| auth.unwrap_or_default()),
         headers: route.headers.clone(),
@@ -219,8 +241,8 @@ mod tests {
     fn ports(number: u32, exposed: &[u16]) -> (Vec<u16>, String) {
         let target = pb::RouteTarget {
             service_id: WEB.to_bytes(),
-            port: Some(pb::TaskPort { number, h2c: false }),
-            earlier_ports: [(TaskId::new(1).to_string(), pb::TaskPort { number: 81, h2c: false })].into(),
+            port: Some(pb::TaskPort { number, ..Default::default() }),
+            earlier_ports: [(TaskId::new(1).to_string(), pb::TaskPort { number: 81, ..Default::default() })].into(),
             ..Default::default()
         };
         let routes = ReceivedRoutes { generation: 1, items: [(String::new(), Arc::new(Item::Target(target)))].into() };

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use super::{certificate, list, logs};
+use super::{certificate, list, logs, pause};
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::list::{InspectFlags, ListFlags};
@@ -12,7 +12,13 @@ use crate::list::{InspectFlags, ListFlags};
 pub(crate) enum RouteCommand {
     /// List routes, with their state and their certificates
     #[command(visible_alias = "list", after_help = "Filters: host, service, stack and state")]
-    Ls(ListFlags),
+    Ls {
+        #[command(flatten)]
+        flags: ListFlags,
+        /// HOST, HOST/PATH, or the name of a service or stack (default: all routes)
+        #[arg(value_name = "ROUTE")]
+        routes: Vec<String>,
+    },
     /// Display detailed information on routes
     Inspect {
         #[command(flatten)]
@@ -23,6 +29,14 @@ pub(crate) enum RouteCommand {
     },
     /// Show the recent requests of all nodes
     Logs(logs::RouteLogsFlags),
+    /// Show visitors a maintenance page, with the status 503
+    Pause(pause::PauseFlags),
+    /// End a pause
+    Resume {
+        /// A host, or the name of a stack
+        #[arg(value_name = "HOST|STACK")]
+        target: String,
+    },
     /// Order a missing or late certificate now, and wait for the result
     Retry {
         /// The host of a route
@@ -37,7 +51,9 @@ pub(crate) enum RouteCommand {
 /// Runs a `route` command.
 pub(crate) async fn run(daemon: &Daemon, command: RouteCommand) -> anyhow::Result<Exit> {
     match command {
-        RouteCommand::Ls(flags) => list::list(daemon, &flags).await?,
+        RouteCommand::Ls { flags, routes } => list::list(daemon, &flags, &routes).await?,
+        RouteCommand::Pause(flags) => pause::pause(daemon, flags).await?,
+        RouteCommand::Resume { target } => pause::resume(daemon, &target).await?,
         RouteCommand::Inspect { flags, routes } => list::inspect(daemon, &flags, &routes).await?,
         RouteCommand::Logs(flags) => logs::run(daemon, &flags).await?,
         RouteCommand::Retry { host } => certificate::retry(daemon, &host).await?,

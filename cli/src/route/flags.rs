@@ -82,7 +82,13 @@ pub(crate) struct EdgeFlags {
     /// Believe the forwarded headers of these addresses or networks; replaces the earlier list
     #[arg(long, value_name = "NETWORK|none", value_delimiter = ',')]
     edge_trusted_proxy: Vec<String>,
-    /// Whether trusted proxies may use the PROXY protocol
+    /// Which headers of trusted proxies are believed: client (X-Forwarded-For and -Proto), or all
+    #[arg(long, value_name = "HEADERS", value_parser = ["client", "all"])]
+    edge_trusted_headers: Option<String>,
+    /// Require the PROXY protocol from these addresses or networks; replaces the earlier list
+    #[arg(long, value_name = "NETWORK|none", value_delimiter = ',')]
+    edge_proxy_sender: Vec<String>,
+    /// Whether trusted proxies may use the PROXY protocol; prefer --edge-proxy-sender
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     edge_proxy_protocol: Option<bool>,
 }
@@ -107,7 +113,18 @@ impl EdgeFlags {
         }
         let earlier = daemon.routes().get_edge_settings(pb::GetEdgeSettingsRequest {}).await?.into_inner();
         let failed_before = failed_routes(daemon).await?;
+        let are_known = earlier.proxy_senders.is_some();
+        ensure!(
+            are_known || (self.edge_proxy_sender.is_empty() && self.edge_trusted_headers.is_none()),
+            "change the settings for proxies: the leader runs an older Skep; upgrade all managers first"
+        );
         daemon.routes().set_edge_settings(self.edit(earlier.clone())).await?;
+        if are_known && self.edge_proxy_protocol == Some(true) {
+            crate::output::print_to_stderr(
+                "WARNING: a visitor can choose its address wherever a trusted proxy omits the PROXY header; require \
+                 the header with --edge-proxy-sender",
+            )?;
+        }
         let failed = failed_routes(daemon).await?;
         if let Some(entry) = failed.iter().find(|entry| failed_before.iter().all(|old| old.route != entry.route)) {
             daemon.routes().set_edge_settings(earlier).await?;
@@ -130,11 +147,14 @@ impl EdgeFlags {
         let lists = [
             (&mut settings.constraints, &self.edge_constraint),
             (&mut settings.trusted_proxies, &self.edge_trusted_proxy),
+            (&mut settings.proxy_senders.get_or_insert_default().networks, &self.edge_proxy_sender),
         ];
         for (stored, given) in lists.into_iter().filter(|(_, given)| !given.is_empty()) {
             *stored = given.iter().filter(|text| *text != "none").cloned().collect();
         }
         settings.proxy_protocol = self.edge_proxy_protocol.unwrap_or(settings.proxy_protocol);
+        let headers = self.edge_trusted_headers.as_deref();
+        settings.only_client_headers = headers.map(|word| word == "client").or(settings.only_client_headers);
         settings
     }
 }

@@ -1,6 +1,6 @@
 //! The `route ls` and `route inspect` commands.
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use serde_json::{Value, json};
 use skep_manager::api::routes::access_rules;
 use skep_proto::model::Moment;
@@ -28,6 +28,12 @@ fn word(name: &str) -> String {
     name.rsplit('_').next().unwrap_or_default().to_ascii_lowercase()
 }
 
+/// Returns the state for users. A pause hides all states but a failure.
+fn state_word(entry: &pb::RouteEntry) -> String {
+    let is_paused = entry.pause.is_some() && entry.state() != pb::RouteState::Failed;
+    if is_paused { "paused".to_owned() } else { word(entry.state().as_str_name()) }
+}
+
 pub(super) fn time_until(ms: u64) -> String {
     human_duration(Moment(ms).since(now())).to_lowercase()
 }
@@ -50,15 +56,18 @@ fn problems(entry: &pb::RouteEntry) -> Vec<String> {
 }
 
 /// Lists the routes. Their problems follow the table, because a column would cut them off.
-pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
+pub(super) async fn list(daemon: &Daemon, flags: &ListFlags, words: &[String]) -> anyhow::Result<()> {
     let mut filters = flags.filters(&["host", "service", "stack", "state"])?;
-    filters.expect_words("state", &["ready", "pending", "failed", "stopped", "shadowed"])?;
-    let mut entries = daemon.routes().list_routes(pb::ListRoutesRequest::default()).await?.into_inner().routes;
+    filters.expect_words("state", &["ready", "pending", "failed", "stopped", "shadowed", "paused"])?;
+    let request =
+        pb::ListRoutesRequest { refs: words.iter().map(|word| route_ref(word)).collect(), ..Default::default() };
+    let mut entries = daemon.routes().list_routes(request).await?.into_inner().routes;
+    ensure!(words.is_empty() || !entries.is_empty(), "find a route for {}; see `skep route ls`", words.join(", "));
     entries.retain(|entry| {
         filters.is_prefix("host", entry.route.as_ref().map_or("", |route| &route.host))
             && filters.is_exact("service", &entry.service)
             && filters.is_exact("stack", &entry.stack)
-            && filters.is_exact("state", &word(entry.state().as_str_name()))
+            && filters.is_exact("state", &state_word(entry))
     });
     flags.show_whole(&Listing { columns: &COLUMNS, rows: entries.iter().map(row).collect(), id_field: "Route" })?;
     let mut shown = std::collections::BTreeSet::new();
@@ -85,7 +94,7 @@ fn row(entry: &pb::RouteEntry) -> Row {
         "Service": entry.service,
         "Stack": entry.stack,
         "Tasks": entry.ready_tasks,
-        "State": word(entry.state().as_str_name()),
+        "State": state_word(entry),
         "Access": if rules.is_empty() { "public" } else { rules.as_str() },
         "Certificate": certificate.as_deref().unwrap_or("none"),
         "Error": problems(entry).join("; "),
@@ -125,8 +134,9 @@ fn details(entry: &pb::RouteEntry, settings: &pb::EdgeSettings) -> Value {
         "Service": entry.service,
         "Stack": entry.stack,
         "Tasks": entry.ready_tasks,
-        "State": word(entry.state().as_str_name()),
+        "State": state_word(entry),
         "Error": entry.message,
+        "Pause": entry.pause.as_ref().map(|pause| json!({"Since": time(pause.since), "Message": pause.message})),
         "Certificates": entry.certificates.iter().map(certificate).collect::<Vec<_>>(),
         "ServiceTraffic": {
             "Requests": traffic.requests,
@@ -139,6 +149,8 @@ fn details(entry: &pb::RouteEntry, settings: &pb::EdgeSettings) -> Value {
             "Constraints": settings.constraints,
             "TrustedProxies": settings.trusted_proxies,
             "ProxyProtocol": settings.proxy_protocol,
+            "ProxySenders": settings.senders(),
+            "TrustedHeaders": if settings.only_client_headers() { "client" } else { "all" },
         },
     })
 }

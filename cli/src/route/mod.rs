@@ -5,6 +5,7 @@ mod command;
 mod flags;
 mod list;
 mod logs;
+mod pause;
 pub(crate) mod wait;
 
 pub(crate) use command::{RouteCommand, run};

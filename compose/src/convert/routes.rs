@@ -8,11 +8,17 @@ use crate::field::{Field, Fields};
 use crate::remark::Result;
 
 /// The keys of the long form that have one value, as in the flag `--http`.
-const OPTIONS: [&str; 7] = ["port", "path", "protocol", "basic_auth", "forward_auth", "timeout", "max_body"];
+const OPTIONS: [&str; 8] =
+    ["port", "path", "protocol", "compress", "basic_auth", "forward_auth", "timeout", "max_body"];
 
 impl Converter<'_> {
     /// Returns the routes of a service. Its only port in `expose` is their default port.
     pub(super) fn routes(&mut self, field: Field<'_>, expose: Field<'_>) -> Result<Vec<pb::HttpRoute>> {
+        match field.optional_flag() {
+            Ok(Some(false)) => return Ok(Vec::new()),
+            Ok(Some(true)) => return Err(field.error("needs a route; write its host, such as shop.example.com")),
+            _ => {}
+        }
         let exposed = match expose.texts()?.as_slice() {
             [only] => only.trim_end_matches("/tcp").parse::<u16>().unwrap_or(0),
             _ => 0,
@@ -64,6 +70,9 @@ fn long_form(item: Field<'_>) -> Result<pb::HttpRoute> {
     let mut route = pb::HttpRoute {
         strip_path: fields.get("strip_path").flag()?,
         sticky: fields.get("sticky").flag()?,
+        hide_password: fields.get("hide_password").flag()?,
+        allow_preflight: fields.get("allow_preflight").flag()?,
+        is_unjudged: fields.get("judge").optional_flag()? == Some(false),
         redirect_from: fields.get("redirect_from").text_or_texts()?,
         allow: fields.get("allow").text_or_texts()?,
         headers: fields.get("headers").pairs()?,

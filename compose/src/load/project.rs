@@ -251,7 +251,7 @@ impl Loader<'_> {
                 document.map_mut().ok_or_else(|| place.error("a Compose file must be a mapping with \"services\""))?;
             // Drop the other `x-` keys before interpolation. They contain YAML anchors or data for
             // other programs, where `$` can have another meaning.
-            map.retain(|key, _| !key.starts_with("x-") || key == "x-skep");
+            map.retain(|key, _| !crate::field::is_foreign_extension(key));
             if !keeps_variables {
                 Interpolator { variables: &[variables], remarks: &mut self.remarks, budget: &mut self.budget }
                     .tree(document)?;

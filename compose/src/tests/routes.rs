@@ -18,6 +18,13 @@ fn routes_have_a_short_and_a_long_form() {
         ("x-skep: {http: {host: a, basic_auth: users, allow: '::1'}}", "a,basic-auth=shop_users,allow=::1"),
         ("x-skep: {http: {host: a, forward_auth: 'auth:9/v'}}", "a,forward-auth=shop_auth:9/v"),
         ("x-skep: {http: {host: a, forward_auth: 'sso_auth:9'}}", "a,forward-auth=sso_auth:9"),
+        (
+            "x-skep: {http: {host: a, protocol: https, compress: off, judge: false}}",
+            "a,protocol=https,compress=off,judge=false",
+        ),
+        ("x-skep: {http: {host: a, basic_auth: pem, hide_password: true}}", "a,basic-auth=pem,hide-password=true"),
+        ("x-skep: {http: {host: a, basic_auth: pem, allow_preflight: true}}", "a,basic-auth=pem,allow-preflight=true"),
+        ("x-skep: {http: false}", ""),
     ] {
         assert_eq!(routes(keys).as_deref(), Ok(expected));
     }
@@ -33,6 +40,7 @@ fn mistake_in_a_route_is_refused_instead_of_opening_the_site() {
         ("{host: a, allow: []}", "empty list"),
         ("{host: a, basic_aut: users}", "write \"basic_auth\""),
         ("{host: a, basic_auth: other}", "is not declared"),
+        ("true", "write its host"),
     ] {
         let error = routes(&format!("x-skep: {{http: {value}}}")).unwrap_err();
         assert!(error.contains(advice), "{value}: {error}");
@@ -45,4 +53,10 @@ fn label_can_use_only_external_secrets() {
         let result = routes(&format!("deploy: {{labels: {{skep.http: 'a,basic-auth={name}'}}}}"));
         assert_eq!(result.is_ok(), is_valid, "{result:?}");
     }
+}
+
+#[test]
+fn extension_key_in_another_case_is_not_ignored() {
+    let error = routes("x-Skep: {http: a}").unwrap_err();
+    assert!(error.contains("write \"x-skep\""), "{error}");
 }

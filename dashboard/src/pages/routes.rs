@@ -47,9 +47,10 @@ pub(super) async fn section(view: &ClusterView<'_>, services: &[ServiceSummary])
 
 fn row(entry: &pb::RouteEntry) -> [Markup; 8] {
     let state = match entry.state() {
+        RouteState::Failed => Badge(Tone::Bad, "Failed"),
+        _ if entry.pause.is_some() => Badge(Tone::Warning, "Paused"),
         RouteState::Ready => Badge(Tone::Good, "Ready"),
         RouteState::Pending | RouteState::Unspecified => Badge(Tone::Busy, "Pending"),
-        RouteState::Failed => Badge(Tone::Bad, "Failed"),
         RouteState::Stopped => Badge(Tone::Idle, "Stopped"),
         RouteState::Shadowed => Badge(Tone::Idle, "Shadowed"),
     };

@@ -1,4 +1,4 @@
-//! The body of a response on its way to the client: counts its bytes, and limits its silence.
+//! The body of a response on its way to the client: compresses it, counts its bytes, and limits its silence.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,7 +11,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::registry::OpenRequest;
 use crate::refusal::EdgeRefusal;
-use crate::site::{JournalEntry, SiteResponse};
+use crate::site::{GzipStream, JournalEntry, SiteResponse};
 use crate::upstream::{ReplyBody, Upload};
 
 pub(super) struct WatchedBody {
@@ -19,15 +19,27 @@ pub(super) struct WatchedBody {
     request: OpenRequest,
     entry: Option<JournalEntry>,
     timeout: Option<(Duration, Upload)>,
+    gzip: Option<Box<GzipStream>>,
     /// Runs while the task is silent.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl WatchedBody {
     pub(super) fn wrap(answer: SiteResponse, mut request: OpenRequest) -> Response<Self> {
-        let SiteResponse { response, entry, timeout } = answer;
+        let SiteResponse { response, entry, timeout, gzip } = answer;
         request.set_busy(false);
-        response.map(|body| Self { body, request, entry, timeout, timer: None })
+        response.map(|body| Self { body, request, entry, timeout, gzip, timer: None })
+    }
+
+    fn poll_encoded(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, EdgeRefusal>>> {
+        let Some(gzip) = &mut self.gzip else { return Pin::new(&mut self.body).poll_frame(cx) };
+        if gzip.has_ended() {
+            return Poll::Ready(None);
+        }
+        // An error ends the response without gzip's trailer, so that no client takes it for complete.
+        let part = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose()?.and_then(|it| it.into_data().ok());
+        let is_last = part.is_none() || self.body.is_end_stream();
+        Poll::Ready(Some(Ok(Frame::data(gzip.encode(&part.unwrap_or_default(), is_last)))))
     }
 
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<EdgeRefusal> {
@@ -48,7 +60,7 @@ impl Body for WatchedBody {
     type Error = EdgeRefusal;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, EdgeRefusal>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        let polled = self.poll_encoded(cx);
         self.request.set_busy(polled.is_pending());
         let frame = match polled {
             Poll::Ready(frame) => frame,
@@ -64,10 +76,10 @@ impl Body for WatchedBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.gzip.as_ref().map_or_else(|| self.body.is_end_stream(), |gzip| gzip.has_ended())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        if self.gzip.is_some() { SizeHint::default() } else { self.body.size_hint() }
     }
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use http::header::CONNECTION;
-use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http::header::{CONNECTION, CONTENT_LENGTH};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
@@ -23,9 +23,13 @@ use super::body::WatchedBody;
 use super::linger::LingeringStream;
 use super::proxy_header;
 use super::registry::{ConnectionActivity, ConnectionRegistry, KnownConnection, OpenRequest};
-use crate::site::{ClientSocket, SiteResponse, Sites};
-use crate::tls::{ACME_PROTOCOL, SiteCertificates, is_peer};
-use crate::upstream::{ByteStream, HEAD_BYTES_MAX, HOP_RETIRED, PEER_STREAMS_MAX, STREAM_WINDOW, WINDOW_MAX};
+use super::resets::ResetWatcher;
+use crate::refusal::EdgeRefusal;
+use crate::site::{ClientSocket, ProxyDuty, SiteResponse, Sites};
+use crate::tls::{ACME_PROTOCOL, SiteCertificates, canonical_host, is_peer};
+use crate::upstream::{
+    ByteStream, HEAD_BYTES_MAX, HOP_RETIRED, PEER_STREAMS_MAX, ReplyBody, STREAM_WINDOW, WINDOW_MAX, websocket_spelling,
+};
 use crate::{EdgeConfig, EdgeError, PortRole};
 
 /// The pause after a failed `accept`, which means that descriptors or memory are used up.
@@ -53,8 +57,30 @@ struct ServedConnection {
     activity: Arc<ConnectionActivity>,
     /// `None` for another edge.
     client: Option<ClientSocket>,
+    /// The name in the TLS handshake, or empty.
+    host: String,
     /// Both sides of a switch of protocols.
     tunnel: Mutex<Option<(OnUpgrade, OnUpgrade)>>,
+}
+
+/// A connection after its handshake.
+struct OpenStream {
+    stream: Box<dyn ByteStream>,
+    host: String,
+    has_chosen_http2: bool,
+}
+
+/// Serves plain HTTP in the caller's process, without a sandbox and time limits. Only the fuzzer needs it.
+///
+/// # Errors
+/// If TLS cannot be prepared, or if a part of the configuration is unusable.
+pub async fn serve_in_process(config: EdgeConfig, listener: TcpListener) -> io::Result<()> {
+    let server = Arc::new(EdgeServer::new(usize::MAX)?);
+    if let Some(problem) = server.configure(&config, &[]).pop() {
+        return Err(io::Error::other(problem));
+    }
+    server.accept(Arc::new(listener), PortRole::Http).await;
+    Ok(())
 }
 
 impl EdgeServer {
@@ -114,12 +140,19 @@ impl EdgeServer {
     ) -> Option<()> {
         // Buffers are allocated only after the first byte, so a silent connection costs little.
         stream.readable().await.ok()?;
-        if activity.is_trusted && self.sites.has_proxy_protocol() {
-            address = Box::pin(proxy_header::read_client(&mut stream, address)).await?;
+        let duty = if role == PortRole::Peer { ProxyDuty::Never } else { self.sites.proxy_duty(address) };
+        let sender = (duty == ProxyDuty::Required).then_some(address);
+        if duty != ProxyDuty::Never {
+            address = Box::pin(proxy_header::read_client(&mut stream, address, sender.is_some())).await?;
         }
-        let stream = Box::pin(self.handshake(LingeringStream::new(stream), role)).await?;
-        let client = (role != PortRole::Peer).then(|| ClientSocket::new(address, role == PortRole::Https));
-        let connection = Arc::new(ServedConnection { server: self, activity, client, tunnel: Mutex::default() });
+        let OpenStream { mut stream, host, has_chosen_http2 } =
+            Box::pin(self.handshake(LingeringStream::new(stream), role)).await?;
+        let client = (role != PortRole::Peer).then(|| ClientSocket::new(address, sender, role == PortRole::Https));
+        let connection = Arc::new(ServedConnection { server: self, activity, client, host, tunnel: Mutex::default() });
+        if has_chosen_http2 {
+            let own = Arc::clone(&connection);
+            stream = Box::new(ResetWatcher::new(stream, move || own.log_unreadable(EdgeRefusal::Unreadable)));
+        }
         Box::pin(connection.speak_http(stream)).await;
         let (near, far) = connection.tunnel.lock().take()?;
         let _open = OpenRequest::new(&connection.activity);
@@ -128,9 +161,11 @@ impl EdgeServer {
         tokio::io::copy_bidirectional(&mut near, &mut far).await.ok().map(drop)
     }
 
-    async fn handshake(&self, stream: LingeringStream, role: PortRole) -> Option<Box<dyn ByteStream>> {
+    async fn handshake(&self, stream: LingeringStream, role: PortRole) -> Option<OpenStream> {
         let config = match role {
-            PortRole::Http => return Some(Box::new(stream)),
+            PortRole::Http => {
+                return Some(OpenStream { stream: Box::new(stream), host: String::new(), has_chosen_http2: false });
+            }
             PortRole::Https => Arc::clone(&self.tls),
             PortRole::Peer => self.sites.upstreams.peer_server_config()?,
         };
@@ -139,7 +174,9 @@ impl EdgeServer {
         if session.alpn_protocol() == Some(ACME_PROTOCOL) || (role == PortRole::Peer && !is_peer(session)) {
             return None;
         }
-        Some(Box::new(stream))
+        let host = session.server_name().map(canonical_host).unwrap_or_default();
+        let has_chosen_http2 = session.alpn_protocol() == Some(b"h2");
+        Some(OpenStream { stream: Box::new(stream), host, has_chosen_http2 })
     }
 }
 
@@ -158,15 +195,27 @@ impl ServedConnection {
         let mut http = std::pin::pin!(settings.serve_connection_with_upgrades(TokioIo::new(stream), service));
         tokio::select! {
             biased;
-            _ = &mut http => return,
+            ended = &mut http => {
+                if let Some(error) = ended.as_ref().err().and_then(|error| error.downcast_ref::<hyper::Error>()).filter(|it| it.is_parse()) {
+                    self.log_unreadable(if error.is_parse_too_large() { EdgeRefusal::LargeHead } else { EdgeRefusal::Unreadable });
+                }
+                return;
+            }
             () = self.activity.finish.notified() => http.as_mut().graceful_shutdown(),
         }
         let _ = http.await;
     }
 
+    fn log_unreadable(&self, refusal: EdgeRefusal) {
+        if let Some(client) = &self.client {
+            self.server.sites.log_unreadable(client, &self.host, refusal);
+        }
+    }
+
     async fn answer(self: Arc<Self>, mut request: Request<Incoming>) -> Result<Response<WatchedBody>, Infallible> {
         let open = OpenRequest::new(&self.activity);
         let version = request.version();
+        let is_head = request.method() == Method::HEAD;
         let upgrade = request.extensions_mut().remove::<OnUpgrade>();
         let sites = &self.server.sites;
         let mut answer = match &self.client {
@@ -174,7 +223,14 @@ impl ServedConnection {
             None => SiteResponse { response: sites.upstreams.serve_hop(request).await, ..SiteResponse::default() },
         };
         let response = &mut answer.response;
+        if is_head && version == Version::HTTP_2 && self.client.is_some() {
+            // hyper does this only for HTTP/1.
+            if let ReplyBody::Text(text) = std::mem::take(response.body_mut()) {
+                response.headers_mut().insert(CONTENT_LENGTH, text.len().into());
+            }
+        }
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            response.extensions_mut().extend(websocket_spelling().await);
             *self.tunnel.lock() = upgrade.zip(response.extensions_mut().remove());
         } else if self.server.connections.is_retired.load(Relaxed) {
             if self.client.is_none() {

@@ -13,5 +13,7 @@ mod connection;
 mod linger;
 mod proxy_header;
 mod registry;
+mod resets;
 
 pub(crate) use connection::EdgeServer;
+pub use connection::serve_in_process;

@@ -22,12 +22,16 @@ enum ProxyHeader {
     Complete(usize, Option<IpAddr>),
 }
 
-/// Removes the header from the stream, if it has one. Returns the client, or `None` after an error.
-pub(super) async fn read_client(stream: &mut TcpStream, balancer: IpAddr) -> Option<IpAddr> {
+/// Removes the header from the stream. Returns the client, or `None` if the header is damaged, or if it
+/// is required and missing.
+pub(super) async fn read_client(stream: &mut TcpStream, balancer: IpAddr, is_required: bool) -> Option<IpAddr> {
     let mut start = [0; TEXT_BYTES_MAX];
     loop {
         let available = stream.peek(&mut start).await.ok().filter(|length| *length > 0)?;
         if let ProxyHeader::Complete(length, client) = parse(&start[..available])? {
+            if length == 0 && is_required {
+                return None;
+            }
             stream.read_exact(&mut vec![0; length]).await.ok()?;
             return Some(client.unwrap_or(balancer).to_canonical());
         }

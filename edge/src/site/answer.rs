@@ -6,14 +6,16 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use http::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION, SET_COOKIE, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, LOCATION, ORIGIN, SET_COOKIE};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
 use parking_lot::RwLock;
 
+use super::compress::{self, GzipStream};
 use super::forward_auth::AuthVerdict;
-use super::forwarded::{ClientSocket, RequestOrigin};
+use super::forwarded::{ClientSocket, ProxyDuty, RequestOrigin};
 use super::journal::JournalEntry;
+use super::pages;
 use super::table::{RouteAction, RouteRules, SiteRoute, SiteTable};
 use crate::refusal::EdgeRefusal;
 use crate::tls::canonical_host;
@@ -40,6 +42,7 @@ pub(crate) struct SiteResponse {
     pub(crate) entry: Option<JournalEntry>,
     /// The longest silence of both bodies together.
     pub(crate) timeout: Option<(Duration, Upload)>,
+    pub(crate) gzip: Option<Box<GzipStream>>,
 }
 
 /// A request that has a route.
@@ -49,6 +52,7 @@ struct RoutedRequest {
     origin: RequestOrigin,
     entry: JournalEntry,
     declared_size: u64,
+    has_body: bool,
     upload: Upload,
 }
 
@@ -65,11 +69,18 @@ impl Sites {
     }
 
     pub(crate) fn trusts(&self, address: IpAddr) -> bool {
-        self.table.read().trusted.contains(address)
+        self.table.read().proxies.trusted.contains(address)
     }
 
-    pub(crate) fn has_proxy_protocol(&self) -> bool {
-        self.table.read().proxy_protocol
+    pub(crate) fn proxy_duty(&self, address: IpAddr) -> ProxyDuty {
+        self.table.read().proxies.duty_of(address)
+    }
+
+    /// Logs a request that the parser has refused. `host` is the name in the TLS handshake, or empty.
+    pub(crate) fn log_unreadable(&self, socket: &ClientSocket, host: &str, refusal: EdgeRefusal) {
+        let mut entry = JournalEntry::new(self.table.read().journal_of(host), socket.address, ["-", host, ""]);
+        entry.facts.refusal = Some(refusal);
+        entry.count(refusal.status().as_u16());
     }
 
     pub(crate) fn counters(&self) -> BTreeMap<String, ServiceCounters> {
@@ -92,14 +103,18 @@ impl Sites {
         let route = Arc::clone(&request.route);
         let rules = match &route.action {
             RouteAction::Serve(rules) => rules,
-            RouteAction::RedirectTo(host) => return finish(request.redirect(host), request.entry),
-            RouteAction::Invalid => return finish(Err(EdgeRefusal::BadRoute), request.entry),
+            RouteAction::RedirectTo(host) => {
+                return finish(request.redirect(host), request.entry, &request.head.headers);
+            }
+            RouteAction::Invalid => return finish(Err(EdgeRefusal::BadRoute), request.entry, &request.head.headers),
         };
-        let mut answer = finish(self.serve(&mut request, rules).await, request.entry);
+        let mut answer = finish(self.serve(&mut request, rules).await, request.entry, &request.head.headers);
         let headers = answer.response.headers_mut();
         for (name, value) in &rules.headers {
             drop(if value.is_empty() { headers.remove(name) } else { headers.insert(name, value.clone()) });
         }
+        pages::forbid_caching_of_failure(&mut answer.response);
+        answer.gzip = compress::begin(rules.compress, &request.head, &mut answer.response);
         answer.timeout = rules.timeout.map(|limit| (limit, request.upload));
         answer
     }
@@ -111,11 +126,11 @@ impl Sites {
         let path = uri.path();
         let challenge = path.strip_prefix(CHALLENGE_PATH).and_then(|token| table.challenges.get(token));
         if let Some(fixed) = challenge.map(String::as_str).or((path == PING_PATH).then_some("ok")) {
-            let response = text(StatusCode::OK, fixed.to_owned());
+            let response = pages::text(StatusCode::OK, fixed.to_owned());
             return ControlFlow::Break(SiteResponse { response, ..SiteResponse::default() });
         }
         let method = parts.method.clone();
-        let origin = RequestOrigin::new(socket, &parts.headers, &table.trusted);
+        let origin = RequestOrigin::new(socket, &parts.headers, &table.proxies);
         let head = RequestHead::new(parts);
         let host = head.as_ref().map(|head| canonical_host(head.authority.host())).unwrap_or_default();
         let found = head.and_then(|head| Ok((head, table.find(&host, path)?)));
@@ -123,7 +138,7 @@ impl Sites {
         let entry = JournalEntry::new(journal, origin.address, [method.as_str(), &host, path]);
         let (head, route) = match found {
             Ok(found) => found,
-            Err(refusal) => return ControlFlow::Break(finish(Err(refusal), entry)),
+            Err(refusal) => return ControlFlow::Break(finish(Err(refusal), entry, &HeaderMap::new())),
         };
         let declared_size = body.size_hint().lower();
         let limit = if let RouteAction::Serve(rules) = &route.action { rules.max_body } else { None };
@@ -133,6 +148,7 @@ impl Sites {
             origin,
             entry,
             declared_size,
+            has_body: !body.is_end_stream(),
             upload: Upload::new(body, limit),
         })
     }
@@ -144,16 +160,25 @@ impl Sites {
         if !request.origin.is_https && request.route.https_port.is_some() {
             return request.redirect(request.head.authority.host());
         }
+        if let Some(pause) = &rules.pause {
+            request.entry.facts.refusal = Some(EdgeRefusal::Paused);
+            return Ok(pause.response(&request.head.headers));
+        }
         if rules.max_body.is_some_and(|limit| request.declared_size > limit) {
             return Err(EdgeRefusal::TooLarge);
         }
         if request.entry.open_before >= self.requests_max {
             return Err(EdgeRefusal::Overloaded);
         }
-        let RoutedRequest { head, origin, entry, upload, .. } = request;
         if let Some(passwords) = &rules.passwords {
-            passwords.check(head.headers.get(AUTHORIZATION), origin.address).await?;
+            if !(rules.allow_preflight && request.is_preflight()) {
+                passwords.check(request.head.headers.get(AUTHORIZATION), request.origin.address).await?;
+            }
+            if rules.hide_password {
+                request.head.headers.remove(AUTHORIZATION);
+            }
         }
+        let RoutedRequest { head, origin, entry, upload, .. } = request;
         origin.set_headers(head);
         let directory = &self.upstreams;
         let mut cookies = Vec::new();
@@ -182,13 +207,25 @@ impl Sites {
 }
 
 impl RoutedRequest {
+    /// Returns whether a browser asks for the rules of CORS. It sends no password with this question.
+    fn is_preflight(&self) -> bool {
+        let RequestHead { method, headers, upgrade, .. } = &self.head;
+        *method == Method::OPTIONS
+            && headers.contains_key(ORIGIN)
+            && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+            && upgrade.is_none()
+            && !self.has_body
+    }
+
     /// Sends the client to the same path on a host, with HTTPS if the route has it.
     fn redirect(&self, host: &str) -> Result<Response<ReplyBody>, EdgeRefusal> {
+        let called = self.head.authority.port_u16();
+        // The edge's ports are not the public ones behind a balancer, or if the client has called port 80.
+        let is_direct = !self.origin.is_proxied && called.is_some_and(|port| port != 80);
         let (scheme, port) = match self.route.https_port {
-            _ if self.origin.is_https => ("https", self.head.authority.port_u16()),
-            // The ports behind a balancer are not the public ones.
-            Some(port) => ("https", (port != 443 && !self.origin.is_proxied).then_some(port)),
-            None => ("http", self.head.authority.port_u16()),
+            _ if self.origin.is_https => ("https", called),
+            Some(port) => ("https", (port != 443 && is_direct).then_some(port)),
+            None => ("http", called),
         };
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         let location = format!("{scheme}://{host}{port}{}", self.head.target);
@@ -200,24 +237,15 @@ impl RoutedRequest {
     }
 }
 
-fn finish(result: Result<Response<ReplyBody>, EdgeRefusal>, mut entry: JournalEntry) -> SiteResponse {
+fn finish(
+    result: Result<Response<ReplyBody>, EdgeRefusal>,
+    mut entry: JournalEntry,
+    request: &HeaderMap,
+) -> SiteResponse {
     let response = result.unwrap_or_else(|refusal| {
         entry.facts.refusal = Some(refusal);
-        let mut response = text(refusal.status(), format!("{}: {refusal}\n", refusal.status()));
-        if refusal == EdgeRefusal::NoPassword {
-            let challenge = HeaderValue::from_static(r#"Basic realm="restricted", charset="UTF-8""#);
-            response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
-        }
-        response
+        pages::refusal(refusal, request)
     });
     entry.count(response.status().as_u16());
-    SiteResponse { response, entry: Some(entry), timeout: None }
-}
-
-fn text(status: StatusCode, text: String) -> Response<ReplyBody> {
-    let mut response = Response::new(ReplyBody::Text(text.into()));
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
+    SiteResponse { response, entry: Some(entry), timeout: None, gzip: None }
 }

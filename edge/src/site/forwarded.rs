@@ -6,6 +6,7 @@ use http::header::HOST;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
 
+use crate::EdgeConfig;
 use crate::upstream::{RequestHead, list_items};
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -31,16 +32,58 @@ impl NetworkList {
     }
 }
 
+/// Whether a connection begins with a PROXY header.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ProxyDuty {
+    Never,
+    Optional,
+    Required,
+}
+
+/// The proxies in front of the edge.
+#[derive(Default)]
+pub(super) struct FrontProxies {
+    /// They write forwarded headers.
+    pub(super) trusted: NetworkList,
+    /// They must send a PROXY header.
+    senders: NetworkList,
+    may_trusted_send: bool,
+    only_client_headers: bool,
+}
+
+impl FrontProxies {
+    pub(super) fn new(config: &EdgeConfig) -> Result<Self, String> {
+        Ok(Self {
+            trusted: NetworkList::parse(&config.trusted_proxies)?,
+            senders: NetworkList::parse(&config.proxy_senders)?,
+            may_trusted_send: config.proxy_protocol,
+            only_client_headers: config.only_client_headers,
+        })
+    }
+
+    pub(super) fn duty_of(&self, address: IpAddr) -> ProxyDuty {
+        if self.senders.contains(address) {
+            ProxyDuty::Required
+        } else if self.may_trusted_send && self.trusted.contains(address) {
+            ProxyDuty::Optional
+        } else {
+            ProxyDuty::Never
+        }
+    }
+}
+
 /// The other end of a connection.
 pub(crate) struct ClientSocket {
-    address: IpAddr,
+    pub(super) address: IpAddr,
+    /// The proxy that had to name `address` in a PROXY header.
+    sender: Option<IpAddr>,
     text: HeaderValue,
     has_tls: bool,
 }
 
 impl ClientSocket {
-    pub(crate) fn new(address: IpAddr, has_tls: bool) -> Self {
-        Self { address, text: address_list(&[address]), has_tls }
+    pub(crate) fn new(address: IpAddr, sender: Option<IpAddr>, has_tls: bool) -> Self {
+        Self { address, sender, text: address_list(&[address]), has_tls }
     }
 }
 
@@ -55,20 +98,24 @@ pub(super) struct RequestOrigin {
     pub(super) is_https: bool,
     /// Whether the request came through a trusted proxy.
     pub(super) is_proxied: bool,
+    /// Whether the task gets the forwarded headers that the edge does not need itself.
+    keeps_claims: bool,
     real_ip: HeaderValue,
     /// The client, followed by the trusted proxies.
     chain: HeaderValue,
 }
 
 impl RequestOrigin {
-    pub(super) fn new(socket: &ClientSocket, headers: &HeaderMap, trusted: &NetworkList) -> Self {
+    pub(super) fn new(socket: &ClientSocket, headers: &HeaderMap, proxies: &FrontProxies) -> Self {
+        let trusted = &proxies.trusted;
         let mut address = socket.address;
-        if !trusted.contains(address) {
+        if !trusted.contains(address) && !socket.sender.is_some_and(|sender| trusted.contains(sender)) {
             let text = &socket.text;
             return Self {
                 address,
                 is_https: socket.has_tls,
                 is_proxied: false,
+                keeps_claims: false,
                 real_ip: text.clone(),
                 chain: text.clone(),
             };
@@ -76,17 +123,23 @@ impl RequestOrigin {
         // Each proxy appends its client. The items before the first untrusted one may be forged.
         let mut chain = vec![address];
         for item in list_items(headers, FORWARDED_FOR).rev() {
-            let Ok(earlier) = item.parse().or_else(|_| item.parse().map(|it: SocketAddr| it.ip())) else { break };
+            let earlier = item.parse().or_else(|_| item.parse().map(|it: SocketAddr| it.ip()));
+            let Some(earlier) = earlier.ok().filter(|_| trusted.contains(address)) else { break };
             address = earlier.to_canonical();
             chain.push(address);
-            if !trusted.contains(address) {
-                break;
-            }
         }
         chain.reverse();
         let is_secure = |scheme: &str| scheme.eq_ignore_ascii_case("https") || scheme.eq_ignore_ascii_case("wss");
         let is_https = list_items(headers, FORWARDED_PROTO).next().map_or(socket.has_tls, is_secure);
-        Self { address, is_https, is_proxied: true, real_ip: address_list(&[address]), chain: address_list(&chain) }
+        let keeps_claims = !proxies.only_client_headers;
+        Self {
+            address,
+            is_https,
+            is_proxied: true,
+            keeps_claims,
+            real_ip: address_list(&[address]),
+            chain: address_list(&chain),
+        }
     }
 
     /// Replaces the client's claims with the truth.
@@ -95,7 +148,7 @@ impl RequestOrigin {
         // CGI turns the header `Proxy` into the variable `HTTP_PROXY`.
         remove_headers(headers, |name, is_exact| {
             let is_claim = name.starts_with("x-forwarded-") || matches!(name, "forwarded" | "x-real-ip" | "proxy");
-            is_claim && !(self.is_proxied && is_exact && name != "proxy")
+            is_claim && !(self.keeps_claims && is_exact && name != "proxy")
         });
         let (scheme, default_port) = if self.is_https { ("https", "443") } else { ("http", "80") };
         let port = head.authority.port_u16().map_or(HeaderValue::from_static(default_port), HeaderValue::from);

@@ -105,6 +105,10 @@ impl JournalEntry {
     /// Counts the head of the response.
     pub(super) fn count(&mut self, status: u16) {
         self.facts.status = Some(status);
+        // A pause is no failure of the service, and must raise no alert.
+        if self.facts.refusal == Some(EdgeRefusal::Paused) {
+            return;
+        }
         let latency = self.start.elapsed();
         let seconds = latency.as_secs_f64();
         let counters = &mut self.journal.0.lock().counters;

@@ -9,9 +9,11 @@
 //! Read next: `answer.rs`, which has the order of the rules.
 
 mod answer;
+mod compress;
 mod forward_auth;
 mod forwarded;
 mod journal;
+mod pages;
 mod passwords;
 mod path;
 mod sticky;
@@ -19,5 +21,6 @@ mod table;
 
 pub use answer::PING_PATH;
 pub(crate) use answer::{SiteResponse, Sites};
-pub(crate) use forwarded::ClientSocket;
+pub(crate) use compress::GzipStream;
+pub(crate) use forwarded::{ClientSocket, ProxyDuty};
 pub(crate) use journal::JournalEntry;

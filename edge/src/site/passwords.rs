@@ -20,9 +20,6 @@ const WAITING_PER_CLIENT_MAX: usize = 4;
 /// A cache with so many passwords starts again.
 const CACHED_MAX: usize = 4096;
 
-/// One check of a higher cost would block the logins of all sites for many seconds.
-const COST_MAX: u32 = 17;
-
 /// All checks together use one processor.
 static PROCESSOR: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
@@ -42,11 +39,13 @@ struct PasswordChecks {
 }
 
 impl PasswordList {
+    /// Splits the lines of the configuration. The daemon has read them from the user's secret with the
+    /// parser of the managers, which also limits the cost.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
         let users: Vec<_> = lines
             .filter_map(|line| line.split_once(':'))
-            .filter(|(_, hash)| hash.parse::<bcrypt::HashParts>().is_ok_and(|hash| hash.get_cost() <= COST_MAX))
+            .filter(|(_, hash)| hash.parse::<bcrypt::HashParts>().is_ok())
             .map(|(user, hash)| (user.to_owned(), hash.to_owned()))
             .collect();
         if users.is_empty() {

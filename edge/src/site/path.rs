@@ -1,6 +1,6 @@
 //! Chooses the route of a path, and refuses a path that a program could read as another route's.
 
-use percent_encoding::percent_decode_str;
+use percent_encoding::{percent_decode, percent_decode_str};
 
 use crate::EdgeRoute;
 use crate::refusal::EdgeRefusal;
@@ -57,12 +57,14 @@ pub(super) fn choose<'a, T>(routes: &'a [(PathPrefix, T)], path: &str) -> Result
     }
     let is_same =
         |path: &[u8]| routes.iter().position(|(prefix, _)| is_below(path, &prefix.decoded)) == chosen && !evades(path);
-    // Programs differ: some decode a path before they split it, and some afterwards.
+    // Programs differ: some decode a path before they split it, and some afterwards. Some split at `\` too.
     let decoded: Vec<u8> = percent_decode_str(path).collect();
-    let decoded_first = decoded.split(|byte| matches!(byte, b'/' | b'\\')).map(<[u8]>::to_vec);
-    let split_first = path.split('/').map(|segment| percent_decode_str(segment).collect());
-    let is_clear =
-        stays(decoded_first, route.0.is_stripped, &is_same) && stays(split_first, route.0.is_stripped, &is_same);
+    let is_clear = [&b"/"[..], b"/\\"].iter().all(|separators| {
+        let is_separator = |byte: &u8| separators.contains(byte);
+        let decoded_first = decoded.split(is_separator).map(<[u8]>::to_vec);
+        let split_first = path.as_bytes().split(is_separator).map(|segment| percent_decode(segment).collect());
+        stays(decoded_first, route.0.is_stripped, &is_same) && stays(split_first, route.0.is_stripped, &is_same)
+    });
     if is_clear { Ok(route) } else { Err(EdgeRefusal::BadPath) }
 }
 
@@ -119,7 +121,7 @@ mod tests {
     fn path_that_can_mean_another_route_is_refused() {
         let paths = "/a/../admin /a/%2e%2E/admin //admin /./admin /%61dmin /admin%2Fa /admin;a /a/..;/admin \
                      /a\\..\\admin /a%2Fb/../admin /%61dmin/../a /admin/.. /api/../api/a /api/..%2Fa \
-                     /ADMIN /Admin/a /%41dmin /a/../ADMIN";
+                     /ADMIN /Admin/a /%41dmin /a/../ADMIN /a%5Cb%2F../admin /a%2Fb\\..\\admin";
         for path in paths.split(' ') {
             assert_eq!(route_of(path), Err(EdgeRefusal::BadPath), "{path}");
         }

@@ -8,23 +8,25 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue};
 
 use super::forward_auth::AuthGate;
-use super::forwarded::NetworkList;
+use super::forwarded::{FrontProxies, NetworkList};
 use super::journal::ServiceJournal;
+use super::pages::PausePage;
 use super::passwords::PasswordList;
 use super::path::{self, PathPrefix};
 use super::sticky::StickyCookie;
 use crate::refusal::EdgeRefusal;
 use crate::tls::{canonical_host, find_host};
 use crate::upstream::{TaskGroup, UpstreamDirectory};
-use crate::{ChallengeAnswer, EdgeConfig, EdgeError, EdgeRoute, PortRole};
+use crate::{ChallengeAnswer, CompressionScope, EdgeConfig, EdgeError, EdgeRoute, PortRole};
 
 #[derive(Default)]
 pub(super) struct SiteTable {
     hosts: HashMap<String, Vec<(PathPrefix, Arc<SiteRoute>)>>,
     /// The answers for HTTP-01, by token.
     pub(super) challenges: HashMap<String, String>,
-    pub(super) trusted: NetworkList,
-    pub(super) proxy_protocol: bool,
+    pub(super) proxies: FrontProxies,
+    /// The maintenance pages, by the host of a route.
+    pauses: HashMap<String, Arc<PausePage>>,
     pub(super) journals: HashMap<String, Arc<ServiceJournal>>,
     /// The journal of the requests without a route.
     pub(super) unrouted: Arc<ServiceJournal>,
@@ -50,6 +52,10 @@ pub(super) struct RouteRules {
     pub(super) stripped_prefix: Option<HeaderValue>,
     pub(super) allow: Option<NetworkList>,
     pub(super) passwords: Option<Arc<PasswordList>>,
+    pub(super) hide_password: bool,
+    pub(super) allow_preflight: bool,
+    pub(super) pause: Option<Arc<PausePage>>,
+    pub(super) compress: CompressionScope,
     pub(super) gate: Option<AuthGate>,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) sticky: Option<StickyCookie>,
@@ -65,11 +71,15 @@ impl SiteTable {
         directory: &UpstreamDirectory,
         problems: &mut Vec<EdgeError>,
     ) -> Self {
-        let mut table = Self { proxy_protocol: config.proxy_protocol, ..Self::default() };
+        let mut table = Self::default();
         table.unrouted = table.journal("", self);
-        match NetworkList::parse(&config.trusted_proxies) {
-            Ok(trusted) => table.trusted = trusted,
+        match FrontProxies::new(config) {
+            Ok(proxies) => table.proxies = proxies,
             Err(reason) => problems.push(EdgeError::Process { reason: format!("the trusted proxy {reason}") }),
+        }
+        for pause in &config.pauses {
+            let page = Arc::new(PausePage::new(pause));
+            table.pauses.extend(pause.hosts.iter().map(|host| (host.clone(), Arc::clone(&page))));
         }
         for challenge in &config.challenges {
             if let ChallengeAnswer::Http { token, key_authorization } = challenge {
@@ -129,12 +139,22 @@ impl SiteTable {
             stripped_prefix: stripped_prefix.map_err(|_| "its path contains a control code")?,
             allow: (!route.allow.is_empty()).then(|| NetworkList::parse(&route.allow)).transpose()?,
             passwords: route.basic_auth.as_ref().map(|text| self.password_list(&text.0, previous)).transpose()?,
+            hide_password: route.hide_password,
+            allow_preflight: route.allow_preflight,
+            pause: self.pauses.get(&route.host).cloned(),
+            compress: route.compress,
             gate: route.forward_auth.as_ref().map(|service| AuthGate::new(service, directory)).transpose()?,
             headers: headers.collect::<Result<_, _>>()?,
             sticky: route.sticky.then(|| StickyCookie::new(&route.upstream, config)),
             timeout: route.timeout,
             max_body: route.max_body,
         }))
+    }
+
+    /// Returns the journal of the host's route with the shortest path.
+    pub(super) fn journal_of(&self, host: &str) -> &Arc<ServiceJournal> {
+        let route = find_host(&self.hosts, host).and_then(|routes| routes.last());
+        route.map_or(&self.unrouted, |(_, route)| &route.journal)
     }
 
     /// Returns the route for a canonical host and a path.

@@ -18,8 +18,8 @@ use crate::{EdgeConfig, EdgeError, PeerTls, UpstreamTask};
 #[derive(Default)]
 pub(crate) struct UpstreamDirectory {
     groups: RwLock<HashMap<String, Arc<TaskGroup>>>,
-    /// Includes removed tasks while they have requests.
-    tasks: Mutex<HashMap<UpstreamTask, Arc<ServedTask>>>,
+    /// Includes removed tasks while they have requests. The flag says whether a task is called with TLS.
+    tasks: Mutex<HashMap<(UpstreamTask, bool), Arc<ServedTask>>>,
     peers: Mutex<KnownPeers>,
     pub(super) reservations: Mutex<TaskReservations>,
 }
@@ -60,7 +60,10 @@ impl UpstreamDirectory {
             let nodes = upstream.nodes.iter().filter(|(_, tasks)| *tasks > 0);
             let nodes = nodes.filter_map(|(address, tasks)| Some((self.node(*address)?, *tasks)));
             let group = self.group(key);
-            group.configure(tasks.map(|task| (self.task(task), 1)).chain(nodes).collect(), upstream.hold);
+            group.configure(
+                tasks.map(|task| (self.task(task, upstream.https.contains(&task.id)), 1)).chain(nodes).collect(),
+                upstream.hold,
+            );
             groups.insert(key.clone(), group);
         }
         *self.groups.write() = groups;
@@ -71,9 +74,9 @@ impl UpstreamDirectory {
         self.groups.read().get(key).cloned().unwrap_or_else(|| Arc::new(TaskGroup::new(key)))
     }
 
-    fn task(&self, task: &UpstreamTask) -> Arc<GroupTarget> {
+    fn task(&self, task: &UpstreamTask, is_https: bool) -> Arc<GroupTarget> {
         let mut tasks = self.tasks.lock();
-        let task = tasks.entry(task.clone()).or_insert_with(|| Arc::new(ServedTask::new(task)));
+        let task = tasks.entry((task.clone(), is_https)).or_insert_with(|| Arc::new(ServedTask::new(task, is_https)));
         GroupTarget::new(TargetPlace::Task(Arc::clone(task)))
     }
 

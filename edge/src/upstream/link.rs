@@ -23,9 +23,11 @@ use tokio_rustls::TlsConnector;
 
 use super::health::TargetHealth;
 use super::message::{HOP, RequestHead};
+use super::pool::{IdlePool, PooledSender};
+use super::spelling::websocket_spelling;
 use super::upload::UploadReader;
 use crate::clock::{SharedTime, uptime};
-use crate::tls::peer_name;
+use crate::tls::{peer_name, task_config};
 
 /// The largest head of a request. A larger one gets the status 431. Responses, and requests between
 /// edges, may have twice this size.
@@ -49,10 +51,6 @@ const TASK_STREAMS_MAX: usize = 100;
 
 /// A silent connection is probed at this interval, so that a WebSocket to a lost node ends.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Programs close idle connections after two seconds or more. The edge must be the first to close
-/// them, because a POST that crosses the close cannot be repeated.
-const IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// After this time without a connection, the request goes elsewhere. It allows for one lost SYN.
 pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
@@ -81,11 +79,12 @@ pub(super) enum AttemptFailure {
 
 pub(super) struct UpstreamLink {
     pub(super) address: SocketAddr,
-    /// Only links to other edges have TLS.
+    /// Only links to other edges have it.
     tls: Option<Arc<ClientConfig>>,
     is_http2: bool,
-    /// Each connection has the time of its last use.
-    idle: Mutex<Vec<(http1::SendRequest<UploadReader>, Duration)>>,
+    /// Whether a task is called with TLS.
+    is_https: bool,
+    idle: IdlePool,
     shared: Mutex<Vec<SharedSender>>,
     connecting: tokio::sync::Mutex<()>,
     /// Counts only the attempts to connect that got no answer at all.
@@ -95,7 +94,7 @@ pub(super) struct UpstreamLink {
 
 /// A connection that can take a request.
 pub(super) enum LinkSender {
-    Http1(http1::SendRequest<UploadReader>),
+    Http1(PooledSender),
     Http2(SharedSender),
 }
 
@@ -112,7 +111,8 @@ impl UpstreamLink {
             address,
             tls,
             is_http2,
-            idle: Mutex::default(),
+            is_https: false,
+            idle: IdlePool::default(),
             shared: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
             health: Mutex::default(),
@@ -120,10 +120,15 @@ impl UpstreamLink {
         }
     }
 
+    pub(super) fn to_task(task: &crate::UpstreamTask, is_https: bool) -> Self {
+        Self { is_https, ..Self::new(task.address, task.h2c, None) }
+    }
+
     /// Returns an open connection, or opens one. An upgrade always uses HTTP/1.1.
     pub(super) async fn sender(&self, is_upgrade: bool) -> Result<LinkSender, AttemptFailure> {
         let is_http2 = self.is_http2 && !is_upgrade;
-        if let Some(sender) = if is_http2 { self.shared_sender() } else { self.idle_sender() } {
+        let open = if is_http2 { self.shared_sender() } else { self.idle.take().await.map(LinkSender::Http1) };
+        if let Some(sender) = open {
             return Ok(sender);
         }
         let Ok(result) = Box::pin(timeout(CONNECT_TIME_MAX, self.connect(is_http2))).await else {
@@ -141,14 +146,6 @@ impl UpstreamLink {
         shared.iter().find(has_room).cloned().map(LinkSender::Http2)
     }
 
-    fn idle_sender(&self) -> Option<LinkSender> {
-        let mut idle = self.idle.lock();
-        while idle.pop_if(|(sender, _)| sender.is_closed()).is_some() {}
-        let newest = idle.iter().rposition(|(sender, _)| sender.is_ready())?;
-        let (sender, used) = idle.remove(newest);
-        (uptime() < used + IDLE_MAX).then_some(LinkSender::Http1(sender))
-    }
-
     async fn connect(&self, is_http2: bool) -> Option<LinkSender> {
         if !is_http2 {
             let mut builder = http1::Builder::new();
@@ -158,7 +155,7 @@ impl UpstreamLink {
                 .max_buf_size(2 * HEAD_BYTES_MAX as usize);
             let (sender, connection) = builder.handshake(self.open().await.ok()?).await.ok()?;
             tokio::spawn(connection.with_upgrades());
-            return Some(LinkSender::Http1(sender));
+            return Some(LinkSender::Http1(PooledSender { sender, responses: 0 }));
         }
         let _alone = self.connecting.lock().await;
         if let Some(sender) = self.shared_sender() {
@@ -190,6 +187,10 @@ impl UpstreamLink {
         }
         Ok(TokioIo::new(match self.tls.clone() {
             Some(tls) => Box::new(TlsConnector::from(tls).connect(peer_name(), stream).await?),
+            None if self.is_https => {
+                let connector = TlsConnector::from(task_config().map_err(io::Error::other)?);
+                Box::new(TaskStream(connector.connect(self.address.ip().into(), stream).await?))
+            }
             None => Box::new(TaskStream(stream)),
         }))
     }
@@ -197,17 +198,17 @@ impl UpstreamLink {
     /// Keeps a connection for the next request.
     pub(super) fn put_back(&self, sender: LinkSender) {
         if let LinkSender::Http1(sender) = sender {
-            self.idle.lock().push((sender, uptime()));
+            self.idle.put(sender);
         }
     }
 
     pub(super) fn close_expired(&self, now: Duration) {
-        self.idle.lock().retain(|(_, used)| now < *used + IDLE_MAX);
+        self.idle.close_expired(now);
     }
 
     /// Lets the next request open a new connection. Open requests continue.
     pub(super) fn close_all(&self) {
-        self.idle.lock().clear();
+        self.idle.close_all();
         self.shared.lock().clear();
     }
 }
@@ -228,7 +229,14 @@ impl LinkSender {
             request
         };
         let result = match self {
-            Self::Http1(sender) => sender.try_send_request(with_hop(head.to_http1(body))).await,
+            Self::Http1(pooled) => {
+                let spelling = if head.upgrade.is_some() { Some(Box::pin(websocket_spelling()).await) } else { None };
+                let mut request = with_hop(head.to_http1(body));
+                *request.extensions_mut() = spelling.unwrap_or_default();
+                let result = pooled.sender.try_send_request(request).await;
+                pooled.responses = pooled.responses.saturating_add(result.is_ok().into());
+                result
+            }
             Self::Http2(shared) => shared.sender.try_send_request(with_hop(head.to_http2(body))).await,
         };
         match result {
@@ -254,15 +262,19 @@ fn was_refused(error: &hyper::Error, has_body: bool) -> bool {
 
 /// A connection that ignores failed writes. A program may refuse an upload and close the connection,
 /// and its response must still be read. The next read reports the end.
-struct TaskStream(TcpStream);
+struct TaskStream<S>(S);
 
-impl AsyncRead for TaskStream {
+impl<S: ByteStream> AsyncRead for TaskStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        match Pin::new(&mut self.0).poll_read(cx, buffer) {
+            // Many programs end TLS without a notice. HTTP detects a body that is too short.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            polled => polled,
+        }
     }
 }
 
-impl AsyncWrite for TaskStream {
+impl<S: ByteStream> AsyncWrite for TaskStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, data).map(|result| result.or(Ok(data.len())))
     }
@@ -280,8 +292,8 @@ impl AsyncWrite for TaskStream {
         true
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx).map(|_| Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

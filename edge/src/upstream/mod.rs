@@ -18,6 +18,8 @@ mod health;
 mod hop;
 mod link;
 mod message;
+mod pool;
+mod spelling;
 mod task;
 mod upload;
 
@@ -26,4 +28,5 @@ pub(crate) use directory::UpstreamDirectory;
 pub(crate) use group::{Affinity, TaskGroup, tag};
 pub(crate) use link::{ByteStream, HEAD_BYTES_MAX, PEER_STREAMS_MAX, STREAM_WINDOW, WINDOW_MAX};
 pub(crate) use message::{HOP_RETIRED, ReplyBody, RequestHead, TaskReply, list_items};
+pub(crate) use spelling::websocket_spelling;
 pub(crate) use upload::Upload;

@@ -28,10 +28,10 @@ pub(crate) struct TaskLease {
 }
 
 impl ServedTask {
-    pub(super) fn new(task: &UpstreamTask) -> Self {
+    pub(super) fn new(task: &UpstreamTask, is_https: bool) -> Self {
         Self {
             id: task.id.as_str().into(),
-            link: UpstreamLink::new(task.address, task.h2c, None),
+            link: UpstreamLink::to_task(task, is_https),
             open_requests: AtomicUsize::new(0),
             open_streams: AtomicUsize::new(0),
             is_stopped: AtomicBool::new(false),

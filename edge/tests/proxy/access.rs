@@ -83,6 +83,34 @@ async fn basic_auth_admits_only_current_passwords() {
 }
 
 #[tokio::test]
+async fn password_reaches_the_program_unless_the_route_hides_it() {
+    let (mut node, program) = with_password(4).await;
+    for hide_password in [false, true] {
+        node.config.routes[0].hide_password = hide_password;
+        node.apply().await;
+        assert_eq!(log_in(&node, "ada:se:same").await, 200);
+        assert_eq!(program.header("authorization").is_empty(), hide_password);
+    }
+}
+
+#[tokio::test]
+async fn only_a_preflight_passes_without_a_password_and_only_if_the_route_allows_it() {
+    let (mut node, _program) = with_password(4).await;
+    let cors = "Origin: https://app.test\r\nAccess-Control-Request-Method: PUT\r\n";
+    assert_eq!(status(&mut node.begin("OPTIONS /", cors).await).await, 401);
+    node.config.routes[0].allow_preflight = true;
+    node.apply().await;
+    for (line, headers, expected) in [
+        ("OPTIONS /", cors, 200),
+        ("OPTIONS /", "Origin: https://app.test\r\n", 401),
+        ("GET /", cors, 401),
+        ("OPTIONS /", &format!("{cors}Transfer-Encoding: chunked\r\n"), 401),
+    ] {
+        assert_eq!(status(&mut node.begin(line, headers).await).await, expected, "{line} {headers}");
+    }
+}
+
+#[tokio::test]
 async fn flood_of_wrong_passwords_is_refused_while_others_are_served() {
     let (node, _program) = with_password(11).await;
     assert_eq!(log_in(&node, "ada:se:same").await, 200);

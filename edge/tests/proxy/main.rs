@@ -4,11 +4,15 @@
 mod access;
 mod certificates;
 mod client;
+mod compression;
 mod delivery;
 mod lifecycle;
 mod limits;
 mod node;
+mod pages;
 mod program;
+mod proxies;
+mod quirks;
 mod routing;
 mod streams;
 

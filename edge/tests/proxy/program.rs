@@ -43,9 +43,13 @@ impl TestProgram {
         program
     }
 
+    pub(crate) async fn connection(&self) -> TcpStream {
+        soon(self.listener.accept()).await.unwrap().0
+    }
+
     /// Returns the next connection, after the head of its request.
     pub(crate) async fn accept(&self) -> TcpStream {
-        let (mut stream, _) = soon(self.listener.accept()).await.unwrap();
+        let mut stream = self.connection().await;
         read_until(&mut stream, "\r\n\r\n").await;
         stream
     }

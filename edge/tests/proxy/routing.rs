@@ -32,10 +32,11 @@ async fn path_arrives_unchanged_except_for_a_stripped_prefix() {
 async fn plain_requests_and_other_names_are_redirected() {
     let secure = EdgeRoute { plain_http: false, redirect_from: vec!["www.test".into()], ..route(HOST, "") };
     let (node, _program) = TestNode::with(|it| it.routes = vec![secure]).await;
-    for target in ["/a?b", "www.test:21080/a?b"] {
+    // A client that names no port has come through port 80, which a router forwards.
+    for (target, port) in [("/a?b", ""), ("shop.test:80/a?b", ""), ("www.test:21080/a?b", ":21443")] {
         let response = node.get(target, &[("x-forwarded-proto", "https")]).await;
         assert_eq!(response.status(), 301);
-        assert_eq!(response.headers()["location"], "https://shop.test:21443/a?b");
+        assert_eq!(response.headers()["location"], format!("https://shop.test{port}/a?b"));
     }
     assert_eq!(node.send(post("/", full("a"))).await.status(), 308);
     assert_eq!(collect(node.http2().await.send_request(post("/", full("a")))).await.body(), "a");

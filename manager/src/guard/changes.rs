@@ -96,6 +96,7 @@ impl ChangeCheck<'_> {
             | Change::SetMoveStatus { service, .. } => own(*service),
             // The filter of the call has checked the host.
             Change::SetCertificates(change) if change.0.issuers.is_none() => Ok(()),
+            Change::SetRoutePause(pause) => scope.require_stack(Some(&pause.stack), "stack", &pause.stack),
             Change::CreateTask(task) => own(task.service),
             Change::SetDesired { task, .. } => state.task(*task).map_or(Ok(()), |task| own(task.service)),
             Change::RemoveService { service, .. } => own(*service).and_then(|()| self.deployer("remove a service")),

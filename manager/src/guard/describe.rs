@@ -111,6 +111,11 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
             None,
             if it.0.url.is_empty() { "notifications off" } else { "URL for notifications" },
         )),
+        Change::SetRoutePause(it) => Some(about(
+            if it.host.is_empty() { format!("stack {}", it.stack) } else { format!("host {}", it.host) },
+            Some(&it.stack),
+            if it.is_ended { "routes resumed" } else { "routes paused" },
+        )),
         Change::SetCertificates(change) => certificate_part(state, &change.0),
         Change::SetBackupRecord(record) => super::backups::describe(state, record),
         Change::SetVolumeMove(it) => {

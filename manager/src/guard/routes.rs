@@ -5,6 +5,7 @@ use skep_proto::model::{Allowance, ObjectKind, ServiceSpec};
 use skep_proto::pb;
 
 use super::scope::{Decision, Passage, Scope};
+use crate::routes::PauseTarget;
 use crate::store::Change;
 
 impl Scope<'_> {
@@ -66,4 +67,13 @@ pub(super) fn route_logs(scope: &Scope<'_>, request: &mut pb::RouteLogsRequest) 
 pub(super) fn request_records(scope: &Scope<'_>, batch: &mut pb::RequestRecords) -> Decision {
     batch.records.retain(|record| scope.owns_service_name(&record.service));
     Ok(Passage::Edited)
+}
+
+/// Checks a request whose first field names a stack or a host. The refusal does not name the owner.
+pub(super) fn paused_ref(scope: &Scope<'_>, request: &mut pb::RefRequest) -> Decision {
+    let target = PauseTarget::find(scope.state, &request.r#ref);
+    if !scope.rights.covers(Some(target.as_ref().map_or(&request.r#ref, |target| &target.stack))) {
+        scope.require_stack(None, "host or stack", &request.r#ref)?;
+    }
+    Ok(Passage::Unchanged)
 }

@@ -76,6 +76,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Routes/GetEdgeSettings" => View, _, _;
         "Routes/RouteLogs" => Logs, route_logs, request_records;
         "Routes/SetEdgeSettings" => Admin, _, _;
+        "Routes/PauseRoutes" | "Routes/ResumeRoutes" => Operate, paused_ref, _;
         "Tunnels/GetTunnelTarget" => Exec, _, tunnel_target;
         "Tunnels/OpenTunnel" => Exec, tunnel, _;
         "Tunnels/CreateOneOff" => Exec, one_off, _;

@@ -20,7 +20,7 @@ use super::hide::{HIDDEN, hide_service, hide_task};
 pub(super) use super::images::{listed_image, repository, shared_image};
 pub(super) use super::reports::{created, plan, progress, rebound, stack_progress};
 use super::reports::{of_service, of_stack};
-pub(super) use super::routes::{listed_routes, request_records, route_logs};
+pub(super) use super::routes::{listed_routes, paused_ref, request_records, route_logs};
 use crate::api::lookup;
 use crate::stack::objects::owner_of;
 use crate::store::State;

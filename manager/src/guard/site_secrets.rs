@@ -1,23 +1,33 @@
-//! Refuses a user's change that would give a route a useless certificate.
+//! Refuses a user's change that would give a route a useless certificate or list of passwords.
 //!
 //! This is no rule of `apply`, because two versions of a TLS library may judge a key differently.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
+use skep_proto::model::route::passwords::PasswordFile;
 use skep_proto::model::{Moment, ObjectKind};
 use skep_proto::pb;
 
 use crate::site_certificate;
 use crate::store::{Change, State};
 
-/// Returns each pair of a secret's name and a host that gets its certificate from it.
-fn pairs<'a>(routes: impl Iterator<Item = &'a pb::HttpRoute>) -> BTreeSet<(String, &'a str)> {
-    let routes = routes.filter(|route| !route.tls_secret.is_empty());
-    routes.flat_map(|route| route.hosts().map(move |host| (route.tls_secret.to_ascii_lowercase(), host))).collect()
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum SecretUse<'a> {
+    Passwords,
+    CertificateOf(&'a str),
 }
 
-/// Returns the first problem of a new secret or a new host. A certificate that has expired in use
+/// Returns each pair of a secret's name and its use.
+fn pairs<'a>(routes: impl Iterator<Item = &'a pb::HttpRoute>) -> BTreeSet<(String, SecretUse<'a>)> {
+    let uses = routes.flat_map(|route| {
+        let certificates = route.hosts().map(move |host| (&route.tls_secret, SecretUse::CertificateOf(host)));
+        certificates.chain([(&route.basic_auth, SecretUse::Passwords)])
+    });
+    uses.filter(|(name, _)| !name.is_empty()).map(|(name, purpose)| (name.to_ascii_lowercase(), purpose)).collect()
+}
+
+/// Returns the first problem of a new secret or a new use. A certificate that has expired in use
 /// blocks no release.
 pub(super) fn problem(state: &State, changes: &[Change], now: Moment) -> Option<pb::StackProblem> {
     let mut contents = BTreeMap::new();
@@ -49,10 +59,18 @@ pub(super) fn problem(state: &State, changes: &[Change], now: Moment) -> Option<
     let before = pairs(state.routes().map(|(_, route)| route));
     let kept = state.routes().filter(|(service, _)| !routes.contains_key(service.spec.name.as_str()));
     after.extend(pairs(kept.map(|(_, route)| route)));
-    after.iter().filter(|pair| contents.contains_key(&pair.0) || !before.contains(*pair)).find_map(|(name, host)| {
+    after.iter().filter(|pair| contents.contains_key(&pair.0) || !before.contains(*pair)).find_map(|(name, purpose)| {
         let stored = state.object_by_name(ObjectKind::Secret, name).map(|secret| secret.spec.content.data());
-        let error = site_certificate::read(contents.get(name).copied().or(stored)?, host, now).err()?;
-        let message = format!("use secret {name} as the certificate of {host}: {error}");
+        let content = contents.get(name).copied().or(stored)?;
+        let message = match purpose {
+            SecretUse::Passwords => {
+                format!("use secret {name} for basic auth: {}", PasswordFile::read(content).fault()?)
+            }
+            SecretUse::CertificateOf(host) => {
+                let error = site_certificate::read(content, host, now).err()?;
+                format!("use secret {name} as the certificate of {host}: {error}")
+            }
+        };
         Some(pb::StackProblem { subject: name.clone(), message, ..Default::default() })
     })
 }

@@ -78,9 +78,10 @@ impl<'a> RouteListing<'a> {
                 ready_tasks: u32::try_from(self.nodes_of(service).len()).unwrap_or(u32::MAX),
                 certificates: hosts.map(|host| self.state.certificate_status(host, now)).collect(),
                 traffic: None,
+                pause: None,
             }
         };
-        routes.into_iter().map(entry).collect()
+        routes.into_iter().map(entry).map(|it| super::pause::marked(self.state, self.reports, it)).collect()
     }
 
     /// Returns a warning if a route for one path takes its whole host away from a wildcard.

@@ -6,6 +6,7 @@
 //!   difference to the table that it has sent last. Nodes report which table is in force, and their faults.
 //! - **Invariants.** An update is applied as a whole, so a route never lacks its secret. Only nodes that
 //!   accept clients get the keys and passwords of sites.
+//! - **Pauses** are stored apart from the specs, by stack and host. `pause.rs` adds them to the table.
 //! - **Crash and leader change.** The edges keep serving their last table. A new leader sends a whole one.
 //! - **Why not the stream of assignments?** Thousands of certificates would delay its heartbeats, and
 //!   agents store its network updates in a file. It only says which services have routes.
@@ -13,11 +14,14 @@
 //! Read next: `table.rs`, `versions.rs`, `listing.rs`, then `service/feed.rs`.
 
 mod listing;
+mod pause;
+mod proxies;
 mod run;
 mod service;
 pub(crate) mod table;
 mod versions;
 
 pub(crate) use listing::{RouteListing, UnknownRoute};
+pub(crate) use pause::{PauseError, PauseTarget};
 pub(crate) use run::run;
 pub(crate) use service::RouteService;

@@ -8,6 +8,7 @@ use skep_proto::pb;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::pause::with_pauses;
 use super::table::{items, successor};
 use crate::edge_identity::edge_identity;
 use crate::store::{State, Store, Topics, update_pause};
@@ -54,7 +55,7 @@ fn update(store: &Store, identity: &mut IdentityCache) -> Duration {
     let board = store.edges();
     let old = board.table.borrow().clone();
     let state = store.read();
-    let table = successor(&state, old.as_deref(), items(&state, || identity.get(&state)));
+    let table = successor(&state, old.as_deref(), with_pauses(&state, items(&state, || identity.get(&state))));
     let index = state.index();
     let pause = if table.is_some() { update_pause(state.nodes_max()) } else { Duration::ZERO };
     drop(state);

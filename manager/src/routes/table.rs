@@ -80,7 +80,7 @@ pub(crate) fn chosen_routes(state: &State) -> BTreeMap<String, RouteOffer<'_>> {
 
 /// Returns how the tasks of a spec get the requests of one of its routes.
 pub(super) fn port_in(spec: &ServiceSpec, route: &pb::HttpRoute) -> pb::TaskPort {
-    pb::TaskPort { number: spec.port_of(route), h2c: route.h2c }
+    pb::TaskPort { number: spec.port_of(route), h2c: route.h2c, https: route.https }
 }
 
 /// Returns the last spec that had the program of an outdated task, with its version. A failed spec
@@ -205,7 +205,7 @@ pub(crate) fn items(state: &State, identity: impl FnOnce() -> pb::EdgeIdentity) 
         if let Some(auth) = route.auth_service()
             && let Some(service) = state.service_by_name(auth.service)
         {
-            let port = pb::TaskPort { number: auth.port.into(), h2c: false };
+            let port = pb::TaskPort { number: auth.port.into(), ..Default::default() };
             let entry = items.entry(format!("target {}", auth.address));
             entry.or_insert_with(|| {
                 Item::Target(target(state, service, (auth.address.to_owned(), port), Default::default()))

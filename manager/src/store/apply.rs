@@ -34,6 +34,7 @@ enum UndoEntry {
     Cluster(Option<Arc<Cluster>>),
     Node(NodeId, Option<Arc<Node>>),
     Notify(NotifyRecord),
+    Pause(Box<skep_proto::pb::RoutePause>),
     Service(ServiceId, Option<Arc<Service>>),
     Task(TaskId, Option<Box<Task>>),
     Object((ObjectKind, ObjectId), Option<Arc<Object>>),
@@ -178,6 +179,7 @@ impl<'a> ApplyContext<'a> {
             Change::PutNode(node) => self.put_node(*node),
             Change::SetNodeSpec { node, if_version, spec } => self.set_node_spec(node, if_version, spec),
             Change::SetNotify(record) => self.set_notify(record),
+            Change::SetRoutePause(pause) => self.set_route_pause(*pause),
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),
             Change::RemoveNode { node, if_version } => self.remove_node(node, if_version),
             Change::CreateService { service, spec } => self.create_service(service, *spec),
@@ -230,6 +232,7 @@ impl<'a> ApplyContext<'a> {
                 UndoEntry::Cluster(cluster) => drop(self.state.set_cluster(cluster)),
                 UndoEntry::Node(id, node) => drop(self.state.set_node(id, node)),
                 UndoEntry::Notify(record) => self.state.notify = record,
+                UndoEntry::Pause(pause) => drop(self.state.set_pause(*pause)),
                 UndoEntry::Service(id, service) => drop(self.state.set_service(id, service)),
                 UndoEntry::Task(id, task) => self.undo_task(id, task),
                 UndoEntry::Object(key, object) => drop(self.state.objects.set(key, object)),
@@ -270,6 +273,12 @@ impl<'a> ApplyContext<'a> {
     pub(super) fn write_notify(&mut self, record: NotifyRecord) {
         let before = std::mem::replace(&mut self.state.notify, record);
         self.push_undo(UndoEntry::Notify(before));
+    }
+
+    pub(super) fn write_pause(&mut self, pause: skep_proto::pb::RoutePause) {
+        let before = self.state.set_pause(pause);
+        self.push_undo(UndoEntry::Pause(Box::new(before)));
+        self.effects.changed.cluster = true;
     }
 
     pub(super) fn write_backup_record(&mut self, record: skep_proto::pb::BackupRecord) {

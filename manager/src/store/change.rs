@@ -69,6 +69,8 @@ impl Change {
             Self::Assign(_) => true,
             // The operator must hear of the full disk.
             Self::SetNotify(_) => true,
+            // The operator may need a maintenance page while the disk is full.
+            Self::SetRoutePause(_) => true,
             Self::SetBackupRecord(_) => true,
             // A move can free the disk, and stops tasks until it ends.
             Self::SetVolumeMove(_) | Self::SetDataClaims(_) | Self::UpdateClaims(_) => true,
@@ -127,6 +129,9 @@ pub enum Change {
     /// Replaces the state of the notifications.
     #[doc(hidden)]
     SetNotify(super::rule::notify::NotifyRecord),
+    /// Stores, replaces or ends the pause of a host or a stack.
+    #[doc(hidden)]
+    SetRoutePause(Box<skep_proto::pb::RoutePause>),
     /// Adds records to the audit log. It must be the last change of its transaction.
     Audit(Box<skep_proto::pb::AuditBatch>),
     /// Creates a node if `meta.version` is 0. Replaces it otherwise.
@@ -360,6 +365,7 @@ impl Change {
             Self::SetCertificates(_) => feature::CERTIFICATES,
             Self::SetAttachment(..) => feature::WORKLOADS,
             Self::SetNotify(_) => feature::NOTIFICATIONS,
+            Self::SetRoutePause(_) => feature::SITE_OPTIONS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.image().is_some() => feature::LOCAL_DATA,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,

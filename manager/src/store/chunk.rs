@@ -60,6 +60,7 @@ pub(super) struct HeadChunks {
     backups: IntoIter<pb::BackupRecord>,
     audit: IntoIter<Bytes>,
     notify: Option<pb::NotifyState>,
+    pauses: IntoIter<Arc<pb::RoutePause>>,
     claims: IntoIter<Arc<DataClaim>>,
 }
 
@@ -79,6 +80,7 @@ impl HeadChunks {
             backups: frozen.backups.into_iter(),
             audit: audit.into_iter(),
             notify: Some(Arc::unwrap_or_clone(frozen.notify.0)).filter(|it| it.version > 0),
+            pauses: frozen.pauses.into_iter(),
             claims: claims.into_iter(),
         }
     }
@@ -135,6 +137,12 @@ impl Iterator for HeadChunks {
             chunk.api_tokens.push(token);
         }
         chunk.notify = self.notify.take();
+        while bytes < CHUNK_BYTES
+            && let Some(pause) = self.pauses.next()
+        {
+            bytes += pause.encoded_len();
+            chunk.route_pauses.push(Arc::unwrap_or_clone(pause));
+        }
         while bytes < CHUNK_BYTES
             && let Some(record) = self.audit.next()
         {
@@ -205,6 +213,9 @@ impl StateBuilder {
         }
         if let Some(notify) = chunk.notify {
             self.state.notify.0 = Arc::new(notify);
+        }
+        for pause in chunk.route_pauses {
+            self.state.set_pause(pause);
         }
         for record in chunk.backups {
             self.state.backups.set(record);

@@ -92,6 +92,7 @@ impl From<&Change> for Wire {
             Change::RemoveApiToken(id) => Self::RemoveApiToken(id.to_bytes()),
             Change::Audit(batch) => Self::Audit(pb::AuditBatch::clone(batch)),
             Change::SetNotify(record) => Self::SetNotify(Box::new(pb::NotifyState::clone(&record.0))),
+            Change::SetRoutePause(pause) => Self::SetRoutePause(pause.clone()),
             Change::PutNode(node) => Self::PutNode(Box::new((&**node).into())),
             Change::SetNodeSpec { node, if_version, spec } => Self::SetNodeSpec(pb::NodeSpecChange {
                 r#ref: some_ref(node.to_bytes(), *if_version),
@@ -208,6 +209,7 @@ impl TryFrom<Wire> for Change {
             Wire::RemoveApiToken(id) => Self::RemoveApiToken(ApiTokenId::from_bytes(&id)?),
             Wire::Audit(batch) => Self::Audit(Box::new(batch)),
             Wire::SetNotify(state) => Self::notify(*state),
+            Wire::SetRoutePause(pause) => Self::SetRoutePause(pause),
             Wire::PutNode(node) => Self::PutNode(Box::new((*node).try_into()?)),
             Wire::SetNodeSpec(change) => set_node_spec(change)?,
             Wire::SetNodeStatus(change) => set_node_status(change)?,

@@ -49,6 +49,7 @@ pub(super) struct FrozenState {
     pub(super) backups: Vec<skep_proto::pb::BackupRecord>,
     pub(super) audit: Vec<Bytes>,
     pub(super) notify: NotifyRecord,
+    pub(super) pauses: Vec<Arc<skep_proto::pb::RoutePause>>,
     pub(super) claims: Vec<Arc<DataClaim>>,
     /// Length of the task table when the state was frozen. Records at later positions were added
     /// afterwards.
@@ -74,6 +75,7 @@ impl State {
             backups: self.backups.records(),
             audit: self.audit_records(),
             notify: self.notify.clone(),
+            pauses: self.pauses.values().cloned().collect(),
             claims: self.claims.iter().cloned().collect(),
             positions: self.tasks.positions(),
             preserved: BTreeMap::new(),
@@ -91,6 +93,7 @@ impl State {
             backups: Vec::new(),
             audit: Vec::new(),
             notify: NotifyRecord::default(),
+            pauses: Vec::new(),
             preserved: BTreeMap::new(),
             ..frozen
         };

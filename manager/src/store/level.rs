@@ -4,6 +4,7 @@
 //! managers. The functions in this file list the fields that existed before the feature level
 //! [`feature::WORKLOADS`]. A change that sets any unlisted field needs that level.
 
+use prost::Message;
 use skep_proto::model::{Allowance, FeatureLevel, ObjectKind};
 use skep_proto::pb;
 
@@ -51,6 +52,9 @@ impl Change {
         if level < feature::HANDOVERS && self.has_handover_fields() {
             return Some(feature::HANDOVERS);
         }
+        if level < feature::SITE_OPTIONS && self.has_site_options() {
+            return Some(feature::SITE_OPTIONS);
+        }
         Some(self.first_level()).filter(|needed| *needed > level)
     }
 
@@ -87,6 +91,24 @@ impl Change {
             }
             Self::CreateApiToken(token) => {
                 token.rights.allowed.iter().any(|it| matches!(it, Allowance::Domain(_) | Allowance::Service(_)))
+            }
+            _ => false,
+        }
+    }
+
+    fn has_site_options(&self) -> bool {
+        let has_options = |routes: &[pb::HttpRoute]| routes.iter().any(pb::HttpRoute::has_site_options);
+        match self {
+            Self::CreateService { spec, .. } | Self::UpdateService { spec, .. } => has_options(&spec.routes),
+            // An update that waits for its turn is only in the revision.
+            Self::ChangeStack { change, .. } => {
+                let snapshots =
+                    change.added.iter().filter_map(|it| pb::StackSnapshot::decode(it.snapshot.clone()).ok());
+                snapshots.flat_map(|it| it.services).any(|spec| has_options(&spec.routes))
+            }
+            Self::PutCluster(cluster) => {
+                cluster.feature_level < feature::SITE_OPTIONS
+                    && (cluster.edge.proxy_senders.is_some() || cluster.edge.only_client_headers.is_some())
             }
             _ => false,
         }
@@ -253,6 +275,15 @@ mod tests {
             assert_eq!(change.missing_level(feature::OBJECTS), Some(feature::WORKLOADS), "{change:?}");
             assert_eq!(change.missing_level(feature::WORKLOADS), None);
         }
+    }
+
+    #[test]
+    fn newer_options_of_a_route_need_a_higher_feature_level() {
+        let plain = creation(|spec| spec.routes = vec!["a,sticky".parse().unwrap()]);
+        let newer = creation(|spec| spec.routes = vec!["a,protocol=https".parse().unwrap()]);
+        assert_eq!(plain.missing_level(feature::ROUTES), None);
+        assert_eq!(newer.missing_level(feature::ROUTES), Some(feature::SITE_OPTIONS));
+        assert_eq!(newer.missing_level(feature::SITE_OPTIONS), None);
     }
 
     #[test]

@@ -86,6 +86,7 @@ mod load;
 mod network_entry;
 mod network_index;
 mod object_table;
+mod pauses;
 mod port;
 mod read_guard;
 mod restored;

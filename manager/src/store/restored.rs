@@ -35,6 +35,7 @@ impl State {
         self.certificates.issuers.encode_to_vec().hash(hash);
         self.certificates.hosts.values().for_each(|it| it.encode_to_vec().hash(hash));
         self.notify().url.hash(hash);
+        self.pauses().for_each(|it| it.encode_to_vec().hash(hash));
         hash.finish()
     }
 

@@ -41,6 +41,7 @@ pub struct State {
     pub(super) api_tokens: BTreeMap<ApiTokenId, Arc<ApiToken>>,
     pub(super) audit: AuditLog,
     pub(super) notify: NotifyRecord,
+    pub(super) pauses: super::pauses::PauseTable,
     pub(super) networks: NetworkIndex,
     pub(super) backups: super::backup_table::BackupTable,
     pub(super) data: DataIndex,

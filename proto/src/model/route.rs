@@ -2,6 +2,8 @@
 //!
 //! A spec stores its routes as messages. The API checks them before they are stored.
 
+#[doc(hidden)]
+pub mod passwords;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -12,7 +14,7 @@ use ipnet::IpNet;
 
 use super::{Constraint, Node, Protocol, ServiceName, ServiceSpec};
 use crate::convert::ConvertError;
-use crate::pb::{self, RouteTls};
+use crate::pb::{self, RouteCompression, RouteTls};
 
 /// The service label with which clients of Docker's API set routes.
 pub const ROUTES_LABEL: &str = "skep.http";
@@ -149,6 +151,7 @@ impl pb::HttpRoute {
         }
         self.check_path()?;
         self.check_tls()?;
+        self.check_options()?;
         let is_port = u16::try_from(self.port).is_ok();
         require(is_port, "the port of a route", &self.port.to_string(), "write a number from 1 to 65535")?;
         let is_loop = self.redirect_from.contains(&self.host);
@@ -157,6 +160,22 @@ impl pb::HttpRoute {
         require(has_auth, "forward_auth", &self.forward_auth, "write SERVICE:PORT/PATH, as in auth:9000/check")?;
         self.allow.iter().try_for_each(|text| check_network(text, "an allowed client"))?;
         self.headers.iter().try_for_each(|(name, value)| check_header(name, value))
+    }
+
+    /// Returns whether the route has an option that version 0.2.0 does not know.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_site_options(&self) -> bool {
+        self.https || self.compress != 0 || self.hide_password || self.allow_preflight || self.is_unjudged
+    }
+
+    fn check_options(&self) -> Result<(), ConvertError> {
+        let key = self.key();
+        require(!(self.h2c && self.https), "a route", &key, "its protocol must be either http, https or h2c")?;
+        let is_known = RouteCompression::try_from(self.compress).is_ok();
+        require(is_known, "a route", &key, "its compression must be static, all or off")?;
+        let lacks_password = self.basic_auth.is_empty() && (self.hide_password || self.allow_preflight);
+        require(!lacks_password, "a route", &key, "hide_password and allow_preflight need basic_auth")
     }
 
     fn check_path(&self) -> Result<(), ConvertError> {
@@ -205,6 +224,13 @@ impl pb::EdgeSettings {
             .map(|(port, usual)| u16::try_from(port).ok().filter(|port| *port != 0).unwrap_or(usual))
     }
 
+    /// Returns the networks whose connections must begin with a PROXY header.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn senders(&self) -> &[String] {
+        self.proxy_senders.as_ref().map_or(&[], |senders| &senders.networks)
+    }
+
     /// Returns whether the edge of a node accepts clients.
     #[must_use]
     pub fn is_public(&self, node: &Node) -> bool {
@@ -230,6 +256,7 @@ impl pb::EdgeSettings {
         }
         let has_senders = !self.proxy_protocol || !self.trusted_proxies.is_empty();
         require(has_senders, "a protocol of the edge", "PROXY", "name its senders with --edge-trusted-proxy")?;
+        self.senders().iter().try_for_each(|text| check_network(text, "a sender of the PROXY protocol"))?;
         self.trusted_proxies.iter().try_for_each(|text| check_network(text, "a trusted proxy"))
     }
 }

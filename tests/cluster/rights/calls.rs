@@ -25,7 +25,7 @@ const CALLS: [(&str, &str); 5] = [
     (
         "operator",
         "CreateSnapshots CheckSnapshots \
-         UpdateService RetryCertificate \
+         UpdateService RetryCertificate PauseRoutes ResumeRoutes \
          ScaleService RestartService RunJob RebalanceService RollbackService ControlUpdate RollbackStack",
     ),
     (

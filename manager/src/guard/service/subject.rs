@@ -37,6 +37,7 @@ fn name_field(method: &str) -> Option<(&'static str, &'static [u32])> {
         "MoveVolumes" | "RemoveClusterVolume" | "RestoreClusterVolume" => ("volume", &[1]),
         "RemoveClusterImage" => ("image", &[1]),
         "RetryCertificate" => ("host", &[1]),
+        "PauseRoutes" | "ResumeRoutes" => ("routes of", &[1]),
         "GetTunnelTarget" => ("task", &[1]),
         _ if method.ends_with("Service") => ("service", &[1]),
         _ => return None,

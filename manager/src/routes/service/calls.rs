@@ -15,6 +15,7 @@ use super::logs::AccessLogReader;
 use crate::api::{ApiError, validate};
 use crate::caller::Caller;
 use crate::routes::listing::RouteListing;
+use crate::routes::{pause, proxies};
 use crate::store::{Change, Transaction};
 use crate::sys;
 
@@ -102,7 +103,8 @@ impl Routes for RouteService {
         request: Request<pb::GetEdgeSettingsRequest>,
     ) -> Result<Response<pb::EdgeSettings>, Status> {
         self.require_manager(&request)?;
-        Ok(Response::new(self.store.read().edge_settings()))
+        let state = self.store.read();
+        Ok(Response::new(proxies::shown(state.edge_settings(), state.feature_level())))
     }
 
     async fn set_edge_settings(
@@ -113,9 +115,28 @@ impl Routes for RouteService {
         let edge = request.into_inner();
         validate::routes::settings(&self.store.read(), &edge)?;
         let mut cluster = Cluster::clone(self.store.read().cluster().ok_or(ApiError::NoCluster)?);
-        cluster.edge.clone_from(&edge);
+        cluster.edge = proxies::stored(edge, cluster.edge, cluster.feature_level);
+        let edge = proxies::shown(cluster.edge.clone(), cluster.feature_level);
         let changes = vec![Change::PutCluster(Box::new(cluster))];
         self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(ApiError::Write)?;
         Ok(Response::new(edge))
+    }
+
+    async fn pause_routes(
+        &self,
+        request: Request<pb::PauseRoutesRequest>,
+    ) -> Result<Response<pb::PausedHosts>, Status> {
+        self.require_manager(&request)?;
+        let plan = pause::pause(&self.store.read(), request.into_inner(), sys::now())?;
+        self.carry_out(plan).await.map(Response::new)
+    }
+
+    async fn resume_routes(
+        &self,
+        request: Request<pb::ResumeRoutesRequest>,
+    ) -> Result<Response<pb::PausedHosts>, Status> {
+        self.require_manager(&request)?;
+        let plan = pause::resume(&self.store.read(), &request.get_ref().r#ref)?;
+        self.carry_out(plan).await.map(Response::new)
     }
 }

@@ -3,6 +3,7 @@
 mod calls;
 mod feed;
 mod logs;
+mod pause;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

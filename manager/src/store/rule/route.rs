@@ -69,8 +69,11 @@ pub(crate) fn check_route_overlap<'a>(
     Ok(())
 }
 
-/// Checks the content of a secret that a route may use.
-fn check_secret(route: &pb::HttpRoute, secret: &Object) -> Result<(), Refusal> {
+/// Checks the content of a secret that a route may use. At later levels, only the leader does that.
+fn check_secret(state: &State, route: &pb::HttpRoute, secret: &Object) -> Result<(), Refusal> {
+    if state.feature_level() >= crate::feature::SITE_OPTIONS {
+        return Ok(());
+    }
     let name = &secret.spec.name;
     let text = String::from_utf8_lossy(secret.data_of(None).unwrap_or_default());
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
@@ -130,7 +133,7 @@ impl State {
 
     /// Checks that the new content of a secret suits its routes.
     pub(super) fn check_route_secret(&self, secret: &Object) -> Result<(), Refusal> {
-        self.routes_with(secret).try_for_each(|(_, route)| check_secret(route, secret))
+        self.routes_with(secret).try_for_each(|(_, route)| check_secret(self, route, secret))
     }
 
     /// Checks that no other stack has a host of these routes. The services outside of stacks count as one
@@ -158,6 +161,14 @@ impl State {
 }
 
 impl ApplyContext<'_> {
+    pub(in super::super) fn set_route_pause(&mut self, pause: pb::RoutePause) -> Result<(), Refusal> {
+        if pause.stack.is_empty() && pause.host.is_empty() {
+            return Err(Refusal::Route("pause routes: name a host or a stack".to_owned()));
+        }
+        self.write_pause(pause);
+        Ok(())
+    }
+
     /// Checks the routes of a new or changed service, and keeps its published ports off those of the edge.
     pub(super) fn check_routes(&self, service: &Service, before: Option<&Service>) -> Result<(), Refusal> {
         let spec = &service.spec;
@@ -173,7 +184,11 @@ impl ApplyContext<'_> {
             for name in route.secrets() {
                 let kind = ObjectKind::Secret;
                 let secret = self.state.object_by_name(kind, name);
-                check_secret(route, secret.ok_or_else(|| FileError::Missing { kind, name: name.to_owned() })?)?;
+                check_secret(
+                    self.state,
+                    route,
+                    secret.ok_or_else(|| FileError::Missing { kind, name: name.to_owned() })?,
+                )?;
             }
         }
         Ok(())

@@ -12,6 +12,9 @@ fn route_is_printed_in_a_form_that_reads_back() {
         ("*.a.localhost,allow=10.0.0.0/8,allow=::1", "*.a.localhost,allow=10.0.0.0/8,allow=::1"),
         (r#"a.example,"header=Vary: a, ""b""""#, r#"a.example,header="Vary:a, ""b""""#),
         ("a.example,forward-auth=http://auth:9000/v?a=b", "a.example,forward-auth=auth:9000/v?a=b"),
+        ("a,judge=false,compress=all,protocol=https", "a,protocol=https,compress=all,judge=false"),
+        ("a,judge=true,compress=static,protocol=https,protocol=http", "a"),
+        ("a,allow-preflight,hide-password,basic-auth=b", "a,basic-auth=b,hide-password=true,allow-preflight=true"),
     ] {
         let route: pb::HttpRoute = written.parse().unwrap();
         assert_eq!(route.to_string(), printed);
@@ -42,6 +45,9 @@ fn invalid_route_is_refused_with_advice() {
         ("a.example,header=A:\"b,allow=::1", "not closed"),
         ("a.example,redirect-from=A.example", "own host"),
         ("a.example,cache=true", "the options are"),
+        ("a.example,compress=true", "write static"),
+        ("a.example,hide-password", "need basic_auth"),
+        ("true", "write its host"),
     ] {
         let error = text.parse::<pb::HttpRoute>().unwrap_err().to_string();
         assert!(error.contains(advice), "{text}: {error}");
@@ -51,8 +57,12 @@ fn invalid_route_is_refused_with_advice() {
 #[test]
 fn label_replaces_only_its_own_routes() {
     let mut spec = pb::ServiceSpec { routes: vec!["own".parse().unwrap()], ..Default::default() };
-    for (label, hosts) in [("a\n b,header=\"A: b\"", vec!["own", "a", "b"]), ("c", vec!["own", "c"]), ("", vec!["own"])]
-    {
+    for (label, hosts) in [
+        ("a\n b,header=\"A: b\"", vec!["own", "a", "b"]),
+        ("false", vec!["own"]),
+        ("c", vec!["own", "c"]),
+        ("", vec!["own"]),
+    ] {
         spec.labels.insert(ROUTES_LABEL.to_owned(), label.to_owned());
         spec.complete_routes().unwrap();
         assert_eq!(spec.routes.iter().map(pb::HttpRoute::key).collect::<Vec<_>>(), hosts);

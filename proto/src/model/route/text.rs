@@ -9,10 +9,14 @@ use skep_common::{duration, size};
 use super::ROUTES_LABEL;
 use crate::convert::ConvertError;
 use crate::model::moment::millis;
-use crate::pb::{self, RouteTls};
+use crate::pb::{self, RouteCompression, RouteTls};
 
 const OPTIONS: &str = "the options are port, path, strip-path, protocol, redirect-from, allow, basic-auth, \
-                       forward-auth, header, tls, tls-secret, sticky, timeout and max-body";
+                       hide-password, allow-preflight, forward-auth, header, tls, tls-secret, sticky, compress, \
+                       timeout, max-body and judge";
+
+/// The options that mean `true` without a value.
+const SWITCHES: [&str; 4] = ["sticky", "strip-path", "hide-password", "allow-preflight"];
 
 /// Splits a text at the separators outside of double quotes.
 fn split(text: &str, is_separator: fn(char) -> bool) -> impl Iterator<Item = &str> {
@@ -48,8 +52,18 @@ impl pb::HttpRoute {
             ("path", _) => value.clone_into(&mut self.path),
             ("strip-path", _) => self.strip_path = switch()?,
             ("sticky", _) => self.sticky = switch()?,
-            ("protocol", "http" | "h2c") => self.h2c = value == "h2c",
-            ("protocol", _) => return Err("write http, or h2c for gRPC"),
+            ("hide-password", _) => self.hide_password = switch()?,
+            ("allow-preflight", _) => self.allow_preflight = switch()?,
+            ("judge", _) => self.is_unjudged = !switch()?,
+            ("protocol", "http" | "https" | "h2c") => {
+                self.h2c = value == "h2c";
+                self.https = value == "https";
+            }
+            ("protocol", _) => return Err("write http, https, or h2c for gRPC"),
+            ("compress", "static") => self.set_compress(RouteCompression::Static),
+            ("compress", "all") => self.set_compress(RouteCompression::All),
+            ("compress", "off" | "false") => self.set_compress(RouteCompression::Off),
+            ("compress", _) => return Err("write static (scripts and styles), all (also pages and data) or off"),
             ("redirect-from", _) => self.redirect_from.push(value.to_owned()),
             ("allow", _) => self.allow.push(value.to_owned()),
             ("basic-auth", _) => value.clone_into(&mut self.basic_auth),
@@ -96,12 +110,18 @@ impl pb::HttpRoute {
         let mut options = vec![
             ("strip-path", only_if(self.strip_path, "true")),
             ("protocol", only_if(self.h2c, "h2c")),
+            ("protocol", only_if(self.https, "https")),
             ("tls", only_if(self.tls() == RouteTls::Internal, "internal")),
             ("tls", only_if(self.tls() == RouteTls::Off, "off")),
             ("tls-secret", self.tls_secret.clone()),
             ("basic-auth", self.basic_auth.clone()),
+            ("hide-password", only_if(self.hide_password, "true")),
+            ("allow-preflight", only_if(self.allow_preflight, "true")),
             ("forward-auth", self.forward_auth.clone()),
             ("sticky", only_if(self.sticky, "true")),
+            ("compress", only_if(self.compress() == RouteCompression::All, "all")),
+            ("compress", only_if(self.compress() == RouteCompression::Off, "off")),
+            ("judge", only_if(self.is_unjudged, "false")),
             ("timeout", only_if(self.timeout_ms != 0, &duration::go_duration(Duration::from_millis(self.timeout_ms)))),
             ("max-body", only_if(self.max_body != 0, &self.max_body.to_string())),
         ];
@@ -121,12 +141,15 @@ impl FromStr for pb::HttpRoute {
         if !text.matches('"').count().is_multiple_of(2) {
             return Err(refuse("a route", text, "a double quote is not closed"));
         }
+        if ["true", "false"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
+            return Err(refuse("a route", text, "write its host, such as shop.example.com"));
+        }
         let mut route = Self::default();
         for part in split(text, |character| character == ',').map(unquote) {
             let result = match part.split_once('=') {
                 Some((key, value)) => route.set_option(key, &unquote(value)),
                 None if route.host.is_empty() => route.set_address(&part),
-                None if ["sticky", "strip-path"].contains(&part.as_str()) => route.set_option(&part, "true"),
+                None if SWITCHES.contains(&part.as_str()) => route.set_option(&part, "true"),
                 None => Err("write OPTION=VALUE; repeat an option for more values, and give each host its own route"),
             };
             result.map_err(|rule| refuse("a part of a route", &part, rule))?;
@@ -160,7 +183,8 @@ impl pb::ServiceSpec {
     pub fn complete_routes(&mut self) -> Result<(), ConvertError> {
         self.routes.retain(|route| !route.from_label);
         self.routes.iter_mut().try_for_each(pb::HttpRoute::normalize)?;
-        for text in self.labels.get(ROUTES_LABEL).into_iter().flat_map(|label| split(label, char::is_whitespace)) {
+        let label = self.labels.get(ROUTES_LABEL).filter(|label| !label.eq_ignore_ascii_case("false"));
+        for text in label.into_iter().flat_map(|label| split(label, char::is_whitespace)) {
             let route: pb::HttpRoute = text.parse()?;
             self.routes.push(pb::HttpRoute { from_label: true, ..route });
         }

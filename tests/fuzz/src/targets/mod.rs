@@ -6,6 +6,7 @@ mod build_files;
 mod compose;
 mod dns;
 mod dockerfile;
+mod edge;
 mod manifest;
 mod mount_options;
 mod raw_http;
@@ -28,7 +29,7 @@ pub(crate) struct FuzzTarget {
 }
 
 /// All targets. `tests/fuzz/run` reads the names from these lines.
-pub(crate) static ALL: [FuzzTarget; 13] = [
+pub(crate) static ALL: [FuzzTarget; 14] = [
     FuzzTarget { name: "dns", check: dns::check, seeds: dns::seeds, needs_root: false },
     FuzzTarget { name: "archive", check: archive::check, seeds: archive::seeds, needs_root: true },
     FuzzTarget { name: "manifest", check: manifest::check, seeds: manifest::seeds, needs_root: true },
@@ -42,6 +43,7 @@ pub(crate) static ALL: [FuzzTarget; 13] = [
     FuzzTarget { name: "build-files", check: build_files::check, seeds: build_files::seeds, needs_root: true },
     FuzzTarget { name: "authority", check: raw_http::check_h2, seeds: raw_http::seeds_h2, needs_root: false },
     FuzzTarget { name: "quotes", check: raw_http::check_h1, seeds: raw_http::seeds_h1, needs_root: false },
+    FuzzTarget { name: "edge", check: edge::check, seeds: edge::seeds, needs_root: false },
 ];
 
 fn bytes_of(texts: &[&str]) -> Vec<Vec<u8>> {

@@ -123,7 +123,7 @@ impl NodeNetworks {
         faults.extend(errors.iter().flat_map(|error| faults_of(error, &config)));
         faults.extend(check.faults(&config));
         edge.state.lock().config = Some(config);
-        let report = pb::EdgeReport { generation: routes.generation, faults };
+        let report = pb::EdgeReport { generation: routes.generation, faults, has_site_options: true };
         let earlier = edge.report.borrow().clone();
         if let Some(fault) = report.faults.iter().find(|it| !it.is_temporary).filter(|it| !earlier.faults.contains(it))
         {

@@ -1,0 +1,190 @@
+//! Decides which routes a pause concerns, and tells edges and users about it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use skep_proto::model::route::plain_host;
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{Moment, NodeId, NodeState, Service};
+use skep_proto::pb::edge_item::Item;
+use skep_proto::pb::{self, RouteState};
+
+use crate::limits::{PAUSE_PAGE_BYTES_MAX, STACK_PAUSES_BYTES_MAX};
+use crate::store::{Change, EdgeReports, State};
+
+/// The ways in which a pause cannot begin or end.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PauseError {
+    #[error("find a host or a stack with routes named {0:.300}; see `skep route ls`")]
+    Unknown(String),
+    #[error("pause {0}: give either a message or a page")]
+    TwoTexts(String),
+    #[error("pause {0}: its page has more than {kib} KiB; load large images from another host", kib = PAUSE_PAGE_BYTES_MAX >> 10)]
+    LargePage(String),
+    #[error("pause {0}: the pauses of its stack have too many pages; pause the whole stack with one page")]
+    ManyPages(String),
+    #[error("resume {host}: its whole stack is paused; use `skep route resume {stack}`")]
+    WholeStack { host: String, stack: String },
+    #[error(
+        "change the pause on node {0}: it has not answered; the change is stored, and the node follows when it can"
+    )]
+    LateNode(String),
+    #[error("pause the routes on node {0}: it runs an older Skep; the other nodes are paused, so upgrade it or resume")]
+    OldNode(String),
+}
+
+/// A stack, or one of its hosts.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct PauseTarget {
+    /// In lower case. Empty for the services outside of stacks.
+    pub(crate) stack: String,
+    /// Empty for the whole stack.
+    host: String,
+}
+
+fn owner(service: &Service) -> String {
+    stack_of(&service.spec.labels).unwrap_or_default().to_ascii_lowercase()
+}
+
+impl PauseTarget {
+    /// Returns the stack with this name, or else the host. Either must have a route or a pause.
+    pub(crate) fn find(state: &State, word: &str) -> Option<Self> {
+        let stack = Some(word.to_ascii_lowercase()).filter(|stack| !stack.is_empty())?;
+        if state.routed_services().any(|it| owner(it) == stack) || state.pauses().any(|it| it.stack == stack) {
+            return Some(Self { stack, host: String::new() });
+        }
+        let host = Some(plain_host(word)).filter(|host| !host.is_empty())?;
+        match state.routes().find(|(_, route)| route.hosts().any(|it| it == host)) {
+            Some((service, route)) => Some(Self { stack: owner(service), host: route.host.clone() }),
+            None => state.pauses().find(|it| it.host == host).map(|it| Self { stack: it.stack.clone(), host }),
+        }
+    }
+
+    fn includes(&self, stack: &str, host: &str) -> bool {
+        self.stack == stack && (self.host.is_empty() || self.host == host)
+    }
+
+    fn hosts<'a>(&self, state: &'a State) -> BTreeSet<&'a str> {
+        let routes = state.routes().filter(|(service, route)| self.includes(&owner(service), &route.host));
+        routes.map(|(_, route)| route.host.as_str()).collect()
+    }
+}
+
+/// The changes of one call, and the hosts that they concern.
+#[derive(Debug)]
+pub(super) struct PausePlan {
+    pub(super) changes: Vec<Change>,
+    pub(super) hosts: Vec<String>,
+    pub(super) begins: bool,
+}
+
+/// Plans a pause, or another page for it.
+pub(super) fn pause(state: &State, request: pb::PauseRoutesRequest, now: Moment) -> Result<PausePlan, PauseError> {
+    let pb::PauseRoutesRequest { r#ref: word, message, page } = request;
+    let Some(target) = PauseTarget::find(state, &word) else { return Err(PauseError::Unknown(word)) };
+    if !message.is_empty() && !page.is_empty() {
+        return Err(PauseError::TwoTexts(word));
+    }
+    if message.len().max(page.len()) > PAUSE_PAGE_BYTES_MAX {
+        return Err(PauseError::LargePage(word));
+    }
+    let hosts = target.hosts(state).into_iter().map(str::to_owned).collect();
+    let PauseTarget { stack, host } = target;
+    let (same, others): (Vec<_>, Vec<_>) =
+        state.pauses().filter(|it| it.stack == stack).partition(|it| it.host == host);
+    if !host.is_empty() && others.iter().map(|it| it.encoded_len()).sum::<usize>() > STACK_PAUSES_BYTES_MAX {
+        return Err(PauseError::ManyPages(word));
+    }
+    let since = same.first().map_or(now.0, |it| it.since);
+    let pause = pb::RoutePause { stack, host, message, page, since, is_ended: false };
+    Ok(PausePlan { changes: vec![Change::SetRoutePause(Box::new(pause))], hosts, begins: true })
+}
+
+/// Plans the end of the pause of a host, or of all pauses of a stack.
+pub(super) fn resume(state: &State, word: &str) -> Result<PausePlan, PauseError> {
+    let target = PauseTarget::find(state, word).ok_or_else(|| PauseError::Unknown(word.to_owned()))?;
+    if !target.host.is_empty() && state.pause_of(&target.stack, "").is_some() {
+        return Err(PauseError::WholeStack { host: target.host, stack: target.stack });
+    }
+    let ended = state.pauses().filter(|it| target.includes(&it.stack, &it.host)).map(|it| {
+        let end =
+            pb::RoutePause { stack: it.stack.clone(), host: it.host.clone(), is_ended: true, ..Default::default() };
+        Change::SetRoutePause(Box::new(end))
+    });
+    let hosts = target.hosts(state).into_iter().filter(|host| state.pause_of(&target.stack, host).is_some());
+    Ok(PausePlan { changes: ended.collect(), hosts: hosts.map(str::to_owned).collect(), begins: false })
+}
+
+/// Checks that each of the `public` nodes that may serve visitors has this generation of the table.
+pub(super) fn check_edges(
+    state: &State,
+    public: &BTreeSet<NodeId>,
+    reports: &EdgeReports,
+    generation: u64,
+    begins: bool,
+) -> Result<(), PauseError> {
+    let nodes = public.iter().filter_map(|id| state.node(*id));
+    for node in nodes.filter(|it| it.status.state == NodeState::Ready || state.away_node(it.id).is_some()) {
+        let name = node.description.hostname.clone();
+        match reports.get(&node.id).filter(|report| report.generation >= generation) {
+            None => return Err(PauseError::LateNode(name)),
+            Some(report) if begins && !report.has_site_options => return Err(PauseError::OldNode(name)),
+            Some(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Adds one item to the route table for each pause that concerns one of its routes.
+pub(super) fn with_pauses(state: &State, mut items: BTreeMap<String, Item>) -> BTreeMap<String, Item> {
+    let mut pauses = BTreeMap::new();
+    for item in items.values().take_while(|_| state.pauses().next().is_some()) {
+        if let Item::Route(served) = item
+            && let Some((route, service)) = served.route.as_ref().zip(state.service_by_name(&served.service))
+            && let Some(pause) = state.pause_of(&owner(service), &route.host)
+        {
+            let new =
+                || pb::ServedPause { hosts: Vec::new(), message: pause.message.clone(), page: pause.page.clone() };
+            let entry = pauses.entry(format!("pause {} {}", pause.stack, pause.host)).or_insert_with(new);
+            entry.hosts.push(route.host.clone());
+        }
+    }
+    items.extend(pauses.into_iter().map(|(key, pause)| (key, Item::Pause(pause))));
+    items
+}
+
+/// Adds the pause to the description of a route, and says if an older edge ignores it or an option.
+pub(super) fn marked(state: &State, reports: &EdgeReports, mut entry: pb::RouteEntry) -> pb::RouteEntry {
+    let Some(route) = &entry.route else { return entry };
+    let pause = state.pause_of(&entry.stack, &route.host);
+    let needs_new_edge =
+        route.https || route.hide_password || route.allow_preflight || !state.edge_settings().senders().is_empty();
+    let old_node = || {
+        let mut old = reports.iter().filter(|(_, report)| report.generation != 0 && !report.has_site_options);
+        old.find_map(|(id, _)| Some(&state.node(*id)?.description.hostname))
+    };
+    if entry.state() == RouteState::Ready {
+        if needs_new_edge && let Some(name) = old_node() {
+            entry.message = format!("node {name} runs an older Skep, which ignores a setting of the route; upgrade it");
+            entry.state = RouteState::Failed.into();
+        } else if let Some(pause) = pause {
+            let word = if pause.host.is_empty() { &pause.stack } else { &pause.host };
+            let own =
+                format!("{word} is paused, so visitors get the maintenance page until `skep route resume {word}`");
+            let ignored = old_node().map(|name| format!("node {name} runs an older Skep, which ignores the pause"));
+            let earlier = Some(std::mem::take(&mut entry.message)).filter(|it| !it.is_empty());
+            entry.message = [Some(own), ignored, earlier].into_iter().flatten().collect::<Vec<_>>().join("; ");
+        }
+    }
+    entry.pause = pause.map(|it| pb::RoutePause {
+        stack: it.stack.clone(),
+        host: it.host.clone(),
+        message: it.message.clone(),
+        since: it.since,
+        ..Default::default()
+    });
+    entry
+}
+
+#[cfg(test)]
+mod tests;
