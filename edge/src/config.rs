@@ -70,6 +70,9 @@ pub struct EdgeRoute {
     pub service: String,
     /// A key of [`EdgeConfig::upstreams`].
     pub upstream: String,
+    /// The earlier and the newest version during a release. `upstream` gets the requests that neither takes.
+    #[doc(hidden)]
+    pub versions: Option<[RouteVersion; 2]>,
     /// Whether the task gets the path without the prefix.
     pub strip_path: bool,
     /// Whether requests without TLS are served. Otherwise, they are redirected to HTTPS.
@@ -124,6 +127,23 @@ pub struct EdgePause {
     pub message: String,
     /// HTML instead of the standard page, unless it is empty.
     pub page: String,
+}
+
+/// One version of the service behind a route.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouteVersion {
+    /// A key of [`EdgeConfig::upstreams`].
+    pub upstream: String,
+    /// The counts begin again when the newest version gets another number.
+    pub number: u64,
+    /// The path of the route, if this version must not get it. It replaces [`EdgeRoute::strip_path`].
+    pub stripped_prefix: String,
+    /// Its part of the visitors. With 0, it gets only repeats.
+    pub share: u32,
+    /// For the earlier version: the ids of its tasks on all nodes. Their sticky sessions stay with it.
+    pub tasks: Vec<String>,
 }
 
 /// The place to which forward auth sends its question.

@@ -20,15 +20,18 @@ mod tls;
 mod upstream;
 
 pub use config::{
-    AuthService, ChallengeAnswer, EdgeConfig, EdgeRoute, PEER_NAME, PeerTls, PemIdentity, PortRole, SecretText,
-    Upstream, UpstreamTask,
+    AuthService, ChallengeAnswer, EdgeConfig, EdgeRoute, PEER_NAME, PeerTls, PemIdentity, PortRole, RouteVersion,
+    SecretText, Upstream, UpstreamTask,
 };
 #[doc(hidden)]
 pub use config::{CompressionScope, EdgePause};
 pub use error::EdgeError;
 pub use process::{EDGE_WORD, Edge, check_port, halt, kill, main};
-pub use report::{AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, ServiceCounters};
+pub use report::{
+    AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, ServiceCounters, VersionCounts, VersionReport,
+};
 #[doc(hidden)]
 pub use server::serve_in_process;
 pub use site::PING_PATH;
 pub use tls::check_identity;
+pub use upstream::{ProbeFailure, TaskProbe};

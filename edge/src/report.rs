@@ -37,6 +37,32 @@ pub struct ServiceCounters {
     pub latency_sum: Duration,
 }
 
+/// The requests of this node's clients for a route with two versions.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VersionReport {
+    /// The number of the newest version.
+    pub number: u64,
+    /// The requests of the earlier version.
+    pub earlier: VersionCounts,
+    /// The requests of the newest version, without those that the earlier one has failed too.
+    pub newest: VersionCounts,
+    /// The failures of the newest version, by texts such as `GET shop.example.com/cart got 500`.
+    pub paths: BTreeMap<String, u64>,
+}
+
+/// The requests of one version. Repeats do not count.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VersionCounts {
+    /// Number of all requests.
+    pub requests: u64,
+    /// Number of requests that got 5xx, a broken response, or none in time.
+    pub failures: u64,
+}
+
 /// Selects records of the access log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -6,6 +6,7 @@
 
 mod clients;
 pub(crate) mod images;
+mod judged;
 mod losses;
 mod project;
 

@@ -1,10 +1,12 @@
 //! Tests of routes, with real edges. Their hosts end in `.test`, so the internal CA signs them.
 
 mod clients;
+pub(crate) mod judged;
 mod load;
 mod pause;
 mod site;
 mod verdicts;
+pub(crate) mod visitors;
 
 use std::{fs, thread};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use skep_edge::{
     AuthService, ChallengeAnswer, CompressionScope, EdgeConfig, EdgePause, EdgeRoute, PeerTls, PemIdentity, PortRole,
-    SecretText, Upstream, UpstreamTask,
+    RouteVersion, SecretText, Upstream, UpstreamTask,
 };
 use skep_proto::model::route::PEER_PORT;
 use skep_proto::model::route::passwords::PasswordFile;
@@ -198,6 +198,11 @@ fn add_item(config: &mut EdgeConfig, item: &Item) {
     }
 }
 
+fn route_version(version: &pb::RouteVersion) -> RouteVersion {
+    let pb::RouteVersion { target, spec_version, stripped_prefix, share, tasks } = version.clone();
+    RouteVersion { upstream: target, number: spec_version, stripped_prefix, share, tasks }
+}
+
 fn edge_route(route: &pb::HttpRoute, served: &pb::ServedRoute) -> EdgeRoute {
     let auth = route.auth_service().map(|auth| AuthService {
         upstream: auth.address.to_owned(),
@@ -210,6 +215,7 @@ fn edge_route(route: &pb::HttpRoute, served: &pb::ServedRoute) -> EdgeRoute {
         path: route.path.clone(),
         service: served.service.clone(),
         upstream: route.key(),
+        versions: Vec::from_iter(served.versions.iter().map(route_version)).try_into().ok(),
         strip_path: route.strip_path,
         plain_http: route.tls() == pb::RouteTls::Off,
         redirect_from: route.redirect_from.clone(),

@@ -31,7 +31,11 @@ fn word(name: &str) -> String {
 /// Returns the state for users. A pause hides all states but a failure.
 fn state_word(entry: &pb::RouteEntry) -> String {
     let is_paused = entry.pause.is_some() && entry.state() != pb::RouteState::Failed;
-    if is_paused { "paused".to_owned() } else { word(entry.state().as_str_name()) }
+    match entry.state() {
+        _ if is_paused => "paused".to_owned(),
+        _ if !entry.failures.is_empty() => "failing".to_owned(),
+        state => word(state.as_str_name()),
+    }
 }
 
 pub(super) fn time_until(ms: u64) -> String {
@@ -51,14 +55,16 @@ pub(super) fn certificate_problem(status: &pb::CertificateStatus) -> Option<Stri
 }
 
 fn problems(entry: &pb::RouteEntry) -> Vec<String> {
+    let failures =
+        (!entry.failures.is_empty()).then(|| format!("{}; see `skep route logs {}`", entry.failures, entry.service));
     let own = Some(entry.message.clone()).filter(|message| !message.is_empty());
-    own.into_iter().chain(entry.certificates.iter().filter_map(certificate_problem)).collect()
+    own.into_iter().chain(failures).chain(entry.certificates.iter().filter_map(certificate_problem)).collect()
 }
 
 /// Lists the routes. Their problems follow the table, because a column would cut them off.
 pub(super) async fn list(daemon: &Daemon, flags: &ListFlags, words: &[String]) -> anyhow::Result<()> {
     let mut filters = flags.filters(&["host", "service", "stack", "state"])?;
-    filters.expect_words("state", &["ready", "pending", "failed", "stopped", "shadowed", "paused"])?;
+    filters.expect_words("state", &["ready", "pending", "failed", "failing", "stopped", "shadowed", "paused"])?;
     let request =
         pb::ListRoutesRequest { refs: words.iter().map(|word| route_ref(word)).collect(), ..Default::default() };
     let mut entries = daemon.routes().list_routes(request).await?.into_inner().routes;
@@ -135,7 +141,7 @@ fn details(entry: &pb::RouteEntry, settings: &pb::EdgeSettings) -> Value {
         "Stack": entry.stack,
         "Tasks": entry.ready_tasks,
         "State": state_word(entry),
-        "Error": entry.message,
+        "Error": if entry.failures.is_empty() { &entry.message } else { &entry.failures },
         "Pause": entry.pause.as_ref().map(|pause| json!({"Since": time(pause.since), "Message": pause.message})),
         "Certificates": entry.certificates.iter().map(certificate).collect::<Vec<_>>(),
         "ServiceTraffic": {

@@ -1,10 +1,11 @@
-//! The first page: the problems, and a map of the nodes with their tasks.
+//! The first page: the problems, the sites, and a map of the nodes with their tasks.
 
 use futures_util::future::join_all;
 use maud::{Markup, html};
 use skep_proto::pb;
 use tonic::Status;
 
+use super::routes;
 use crate::html::{Tone, missing, prose, url};
 use crate::layout::WebPage;
 use crate::problems;
@@ -19,7 +20,8 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let (services, nodes) = tokio::try_join!(view.services(), view.nodes())?;
     let shown = &nodes[..nodes.len().min(NODES_MAX)];
     let limit = u32::try_from(TASKS_MAX / shown.len().max(8)).unwrap_or(1);
-    let (found, note, cards) = tokio::join!(
+    let (sites, found, note, cards) = tokio::join!(
+        routes::sites(view, &services),
         problems::of_swarm(view, &services, &nodes, problems::SHOWN_MAX),
         problems::backup_note(view),
         join_all(shown.iter().map(|node| card(view, node, limit))),
@@ -36,6 +38,7 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
         } @else { (found.map_or_else(|status| missing(&status), problems::list)) }
         @if let Some(note) = note { #note .card.padded.muted { (prose(&note)) } }
         (totals(&services, &nodes))
+        (sites)
         h2 { "Nodes and their tasks" }
         .grid.map { @for card in cards { (card) } }
         @if nodes.len() > NODES_MAX { a href="/ui/nodes" { "All " (nodes.len()) " nodes" } }

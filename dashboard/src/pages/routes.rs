@@ -4,11 +4,15 @@ use maud::{Markup, Render, html};
 use skep_proto::pb::{self, CertificateSource, CertificateState, RouteState};
 use tonic::Status;
 
+use crate::chart::{self, ReleaseMark};
 use crate::html::{Badge, ROWS_MAX, Tone, commas, empty, link, missing, now_ms, table, time};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::summary::ServiceSummary;
 use crate::view::ClusterView;
+
+/// The first page shows so many sites, and links to the rest.
+const SITES_MAX: usize = 24;
 
 const COLUMNS: [&str; 8] = ["Route", "Service", "State", "Certificate", "Requests", "4xx", "5xx", "Mean time"];
 
@@ -29,37 +33,63 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     Ok(WebPage::new("Routes", body))
 }
 
-/// Shows the routes of these services, if they have any.
-pub(super) async fn section(view: &ClusterView<'_>, services: &[ServiceSummary]) -> Markup {
+/// Shows the routes of these services, if they have any, and their requests.
+pub(super) async fn section(view: &ClusterView<'_>, services: &[ServiceSummary], releases: &[ReleaseMark]) -> Markup {
     let refs: Vec<String> =
         services.iter().filter(|it| !it.spec.routes.is_empty()).map(|it| it.spec.name.clone()).collect();
     if refs.is_empty() {
         return Markup::default();
     }
     // The traffic is left out, because a silent node would delay the whole page.
-    let list = view.routes(pb::ListRoutesRequest { refs: refs.clone(), ..Default::default() }).await;
+    let list =
+        view.routes(pb::ListRoutesRequest { refs: refs.clone(), with_history: true, ..Default::default() }).await;
     let own = list.iter().flat_map(|list| &list.routes).filter(|entry| refs.contains(&entry.service));
+    let series = Vec::from_iter(own.clone().filter_map(|entry| entry.history.as_ref()));
     html! {
         h2 { a href="/ui/routes" { "Routes" } }
+        @if !series.is_empty() { (chart::traffic(&series, releases)) }
         @if let Err(status) = &list { (missing(status)) } @else { (table(COLUMNS, own.take(ROWS_MAX as usize).map(row))) }
     }
 }
 
-fn row(entry: &pb::RouteEntry) -> [Markup; 8] {
-    let state = match entry.state() {
+/// Shows a link to each site.
+pub(super) async fn sites(view: &ClusterView<'_>, services: &[ServiceSummary]) -> Markup {
+    if services.iter().all(|service| service.spec.routes.is_empty()) {
+        return Markup::default();
+    }
+    let list = view.routes(pb::ListRoutesRequest::default()).await.unwrap_or_default();
+    let sites = list.routes.iter().filter(|entry| entry.state() != RouteState::Shadowed && !entry.url.contains('*'));
+    html! {
+        h2 { a href="/ui/routes" { "Sites" } }
+        .card.padded { ul.row {
+            @for entry in sites.take(SITES_MAX) {
+                @let Badge(tone, name) = state(entry);
+                li { a.chip.(tone.class()) href=(entry.url) title=(name) target="_blank" rel="noreferrer" { (tone.icon()) (entry.url) } }
+            }
+            @if list.routes.len() > SITES_MAX { li { a href="/ui/routes" { "All " (list.routes.len()) " routes" } } }
+        } }
+    }
+}
+
+fn state(entry: &pb::RouteEntry) -> Badge {
+    match entry.state() {
         RouteState::Failed => Badge(Tone::Bad, "Failed"),
         _ if entry.pause.is_some() => Badge(Tone::Warning, "Paused"),
+        RouteState::Ready if !entry.failures.is_empty() => Badge(Tone::Bad, "Failing"),
         RouteState::Ready => Badge(Tone::Good, "Ready"),
         RouteState::Pending | RouteState::Unspecified => Badge(Tone::Busy, "Pending"),
         RouteState::Stopped => Badge(Tone::Idle, "Stopped"),
         RouteState::Shadowed => Badge(Tone::Idle, "Shadowed"),
-    };
+    }
+}
+
+fn row(entry: &pb::RouteEntry) -> [Markup; 8] {
     let traffic = entry.traffic.as_ref();
     let mean_us = traffic.and_then(|it| it.latency_sum_us.checked_div(it.requests));
     [
         html! { @if entry.url.contains('*') { (entry.url) } @else { a href=(entry.url) target="_blank" rel="noreferrer" { (entry.url) } } },
         link("services", &entry.service),
-        html! { span title=(entry.message) { (state) } },
+        html! { span title=(entry.message) { (state(entry)) } },
         certificate(entry),
         commas(traffic.map(|it| it.requests)),
         commas(traffic.map(|it| it.client_errors)),

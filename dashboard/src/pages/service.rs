@@ -97,7 +97,7 @@ async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
         update(view, service),
         view.usage(&service.spec.name),
         task::section(view, selection),
-        routes::section(view, slice::from_ref(service)),
+        async { routes::section(view, slice::from_ref(service), &releases(view, service).await).await },
         lists::volumes_of(view, slice::from_ref(service)),
     );
     let warnings = if found.is_empty() { service.warnings.as_slice() } else { &[] };
@@ -129,6 +129,17 @@ async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
         (routes)
         (volumes)
     }
+}
+
+/// Returns the versions that have changed the tasks or the routes of a service with routes.
+async fn releases(view: &ClusterView<'_>, service: &ServiceSummary) -> Vec<chart::ReleaseMark> {
+    if service.spec.routes.is_empty() {
+        return Vec::new();
+    }
+    let records = view.history(&service.spec.name).await.unwrap_or_default();
+    let content = |place: usize| records[place].spec.as_ref().map(|spec| (&spec.task, &spec.routes));
+    let changes = (0..records.len()).filter(|place| *place == 0 || content(*place) != content(place - 1));
+    changes.map(|place| (records[place].created_at, format!("Version {}", records[place].spec_version))).collect()
 }
 
 /// Shows the progress of an unfinished update, or the cause of an automatic rollback.

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::generation::EdgeGeneration;
 use super::ports;
 use super::wire::{EdgeCommand, StoppedTasks, WireMessage, WorkerSetup, WorkerStatus};
-use crate::{AccessQuery, AccessRecord, EdgeConfig, EdgeCounters, EdgeError};
+use crate::{AccessQuery, AccessRecord, EdgeConfig, EdgeCounters, EdgeError, VersionReport};
 
 /// The folder of the sockets in the run directory.
 const FOLDER: &str = "edge";
@@ -102,6 +102,19 @@ impl Edge {
     /// If the process does not answer.
     pub async fn counters(&self) -> Result<Option<EdgeCounters>, EdgeError> {
         self.blocking(EdgeLink::counters).await
+    }
+
+    /// Returns the counts of the newest process for the routes with two versions, by their upstreams.
+    ///
+    /// # Errors
+    /// If the process does not answer.
+    #[doc(hidden)]
+    pub async fn version_reports(&self) -> Result<BTreeMap<String, VersionReport>, EdgeError> {
+        let ask = |link: &EdgeLink| {
+            let generations = EdgeGeneration::list(&link.dir)?;
+            generations.iter().find_map(|it| it.ask(&EdgeCommand::Versions).transpose()).transpose()
+        };
+        Ok(self.blocking(ask).await?.unwrap_or_default())
     }
 
     /// Returns recent requests, the oldest first.

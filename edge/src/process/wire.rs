@@ -45,6 +45,8 @@ pub(super) enum EdgeCommand {
     /// The reply is the same number, without the responses of unknown length.
     FiniteRequests(String),
     Counters,
+    /// The reply has a `VersionReport` for each route with two versions.
+    Versions,
     /// Asks for the records before a time.
     AccessLog(AccessQuery, SystemTime),
     /// Closes the listening sockets. The proxy ends with its last connection, or after this time.

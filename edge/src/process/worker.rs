@@ -150,6 +150,7 @@ impl EdgeWorker {
                 let services = self.server.sites.counters();
                 WireMessage::new(&EdgeCounters { services, connections, restarts: self.start.restarts }, Vec::new())
             }
+            EdgeCommand::Versions => WireMessage::new(&self.server.sites.upstreams.version_reports(), Vec::new()),
             EdgeCommand::AccessLog(query, end) => {
                 WireMessage::new(&self.server.sites.access_log(&query, end), Vec::new())
             }

@@ -19,7 +19,7 @@ use super::pages;
 use super::table::{RouteAction, RouteRules, SiteRoute, SiteTable};
 use crate::refusal::EdgeRefusal;
 use crate::tls::canonical_host;
-use crate::upstream::{Delivery, ReplyBody, RequestHead, Upload, UpstreamDirectory};
+use crate::upstream::{Delivery, ReplyBody, RequestHead, Upload, UpstreamDirectory, VersionReply};
 use crate::{AccessQuery, AccessRecord, EdgeConfig, EdgeError, ServiceCounters};
 
 /// The edge answers this path itself with the status 200, for any host or none.
@@ -188,16 +188,23 @@ impl Sites {
                 AuthVerdict::Deny(response) => return Ok(*response),
             }
         }
-        if let Some(prefix) = &rules.stripped_prefix {
-            let rest = &head.target.as_str()[prefix.len()..];
-            head.target =
-                ["/", rest.strip_prefix('/').unwrap_or(rest)].concat().parse().map_err(|_| EdgeRefusal::BadPath)?;
-            head.headers.insert("x-forwarded-prefix", prefix.clone());
-        }
         let affinity = rules.sticky.as_ref().and_then(|sticky| sticky.read(&head.headers));
-        let delivery = Delivery { directory, group: &rules.group, head, upload, affinity, timeout: rules.timeout };
-        let mut reply = delivery.run().await?;
-        cookies.extend(rules.sticky.as_ref().and_then(|sticky| sticky.renewal(affinity, &reply, origin.is_https)));
+        let (group, timeout) = (&*rules.group, rules.timeout);
+        let mut from_version = None;
+        if let Some(versions) = &rules.versions {
+            let delivery = Delivery { directory, group, head, upload, affinity, timeout };
+            from_version = Box::pin(versions.deliver(&delivery)).await?;
+        }
+        let VersionReply { mut reply, is_repeat } = match from_version {
+            Some(reply) => reply,
+            None => {
+                rules.stripped_prefix.iter().try_for_each(|prefix| head.strip_prefix(prefix))?;
+                let reply = Delivery { directory, group, head, upload, affinity, timeout }.run().await?;
+                VersionReply { reply, is_repeat: false }
+            }
+        };
+        let sticky = rules.sticky.as_ref().filter(|_| !is_repeat);
+        cookies.extend(sticky.and_then(|sticky| sticky.renewal(affinity, &reply, origin.is_https)));
         for cookie in cookies {
             reply.response.headers_mut().append(SET_COOKIE, cookie);
         }

@@ -16,7 +16,7 @@ use super::path::{self, PathPrefix};
 use super::sticky::StickyCookie;
 use crate::refusal::EdgeRefusal;
 use crate::tls::{canonical_host, find_host};
-use crate::upstream::{TaskGroup, UpstreamDirectory};
+use crate::upstream::{RouteVersions, TaskGroup, UpstreamDirectory};
 use crate::{ChallengeAnswer, CompressionScope, EdgeConfig, EdgeError, EdgeRoute, PortRole};
 
 #[derive(Default)]
@@ -49,6 +49,7 @@ pub(super) enum RouteAction {
 
 pub(super) struct RouteRules {
     pub(super) group: Arc<TaskGroup>,
+    pub(super) versions: Option<Arc<RouteVersions>>,
     pub(super) stripped_prefix: Option<HeaderValue>,
     pub(super) allow: Option<NetworkList>,
     pub(super) passwords: Option<Arc<PasswordList>>,
@@ -136,6 +137,7 @@ impl SiteTable {
         });
         Ok(Box::new(RouteRules {
             group: directory.group(&route.upstream),
+            versions: directory.versions(&route.upstream),
             stripped_prefix: stripped_prefix.map_err(|_| "its path contains a control code")?,
             allow: (!route.allow.is_empty()).then(|| NetworkList::parse(&route.allow)).transpose()?,
             passwords: route.basic_auth.as_ref().map(|text| self.password_list(&text.0, previous)).transpose()?,

@@ -47,7 +47,16 @@ struct DeliveryRound {
 }
 
 impl Delivery<'_> {
-    pub(crate) async fn run(&self) -> Result<TaskReply, EdgeRefusal> {
+    pub(crate) fn run(&self) -> impl Future<Output = Result<TaskReply, EdgeRefusal>> {
+        self.try_targets(true)
+    }
+
+    /// Tries each target once.
+    pub(super) fn run_without_hold(&self) -> impl Future<Output = Result<TaskReply, EdgeRefusal>> {
+        self.try_targets(false)
+    }
+
+    async fn try_targets(&self, may_hold: bool) -> Result<TaskReply, EdgeRefusal> {
         let mut round = DeliveryRound::default();
         let mut held_since = None;
         let mut arrivals = 0;
@@ -55,7 +64,10 @@ impl Delivery<'_> {
             let Some(target) = self.next_target(&mut round) else {
                 let since = *held_since.get_or_insert_with(uptime);
                 let left = self.group.hold().saturating_sub(uptime().saturating_sub(since));
-                if left.is_zero() {
+                if !may_hold && arrivals > 0 {
+                    return Err(EdgeRefusal::BrokenResponse);
+                }
+                if !may_hold || left.is_zero() {
                     return Err(if round.has_unreachable { EdgeRefusal::Unreachable } else { EdgeRefusal::NoTask });
                 }
                 let _ = Box::pin(timeout(left, self.group.next_chance())).await;

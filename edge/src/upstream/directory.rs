@@ -1,6 +1,6 @@
 //! All groups, tasks and other edges. They keep their connections when the configuration changes.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -11,13 +11,16 @@ use super::group::{GroupTarget, TargetPlace, TaskGroup};
 use super::hop::TaskReservations;
 use super::link::UpstreamLink;
 use super::task::ServedTask;
+use super::versions::RouteVersions;
 use crate::clock::uptime;
 use crate::tls::PeerKeys;
-use crate::{EdgeConfig, EdgeError, PeerTls, UpstreamTask};
+use crate::{EdgeConfig, EdgeError, PeerTls, UpstreamTask, VersionReport};
 
 #[derive(Default)]
 pub(crate) struct UpstreamDirectory {
     groups: RwLock<HashMap<String, Arc<TaskGroup>>>,
+    /// The routes with two versions, by the keys of their upstreams.
+    versions: Mutex<HashMap<String, Arc<RouteVersions>>>,
     /// Includes removed tasks while they have requests. The flag says whether a task is called with TLS.
     tasks: Mutex<HashMap<(UpstreamTask, bool), Arc<ServedTask>>>,
     peers: Mutex<KnownPeers>,
@@ -67,6 +70,20 @@ impl UpstreamDirectory {
             groups.insert(key.clone(), group);
         }
         *self.groups.write() = groups;
+        let mut versions = self.versions.lock();
+        let previous = std::mem::take(&mut *versions);
+        for (key, pair) in config.routes.iter().filter_map(|route| Some((&route.upstream, route.versions.as_ref()?))) {
+            versions.insert(key.clone(), Arc::new(RouteVersions::new(pair, self, previous.get(key).map(Arc::as_ref))));
+        }
+    }
+
+    /// Returns the versions of the route with this upstream, if it has two.
+    pub(crate) fn versions(&self, key: &str) -> Option<Arc<RouteVersions>> {
+        self.versions.lock().get(key).cloned()
+    }
+
+    pub(crate) fn version_reports(&self) -> BTreeMap<String, VersionReport> {
+        self.versions.lock().iter().map(|(key, versions)| (key.clone(), versions.report())).collect()
     }
 
     /// Returns the group with a key, or an empty one.

@@ -131,6 +131,13 @@ impl TaskGroup {
         self.members.lock().hold
     }
 
+    /// Returns whether the group has no target that seems to work.
+    pub(super) fn is_avoided(&self) -> bool {
+        let now = uptime();
+        let is_avoided = |it: &GroupTarget| it.health.lock().is_avoided(now) || it.link().health.lock().is_avoided(now);
+        self.members.lock().targets.iter().all(|(target, _)| is_avoided(target))
+    }
+
     /// Returns some of the other nodes that the configuration names.
     pub(super) fn nodes(&self) -> Vec<SocketAddr> {
         let members = self.members.lock();

@@ -69,6 +69,15 @@ impl RequestHead {
         Ok(Self { headers, ..head })
     }
 
+    /// Takes the path of the route away from the start of the request's path.
+    pub(crate) fn strip_prefix(&mut self, prefix: &HeaderValue) -> Result<(), EdgeRefusal> {
+        let rest = self.target.as_str().get(prefix.len()..).ok_or(EdgeRefusal::BadPath)?;
+        self.target =
+            ["/", rest.strip_prefix('/').unwrap_or(rest)].concat().parse().map_err(|_| EdgeRefusal::BadPath)?;
+        self.headers.insert("x-forwarded-prefix", prefix.clone());
+        Ok(())
+    }
+
     pub(super) fn to_http1(&self, body: UploadReader) -> Request<UploadReader> {
         let mut request = self.to_request(self.target.clone().into(), body);
         if !request.body().is_end_stream() && !self.headers.contains_key(CONTENT_LENGTH) {

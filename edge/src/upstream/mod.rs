@@ -7,6 +7,7 @@
 //! - **Invariant.** A request that may have reached a task is repeated only if it is idempotent.
 //! - **Stale configuration.** An edge without a task answers "not delivered", and names the nodes that
 //!   it knows. If that leads nowhere, the first edge asks other nodes, and holds the request.
+//! - **Two versions.** During a release, each version of a route has its own group (`versions.rs`).
 //! - **Why not hyper's pool?** It cannot close the connections of one task.
 //!
 //! Read next: `deliver.rs` (the first edge), `hop.rs` (the second edge), `group.rs` (the choice).
@@ -19,14 +20,18 @@ mod hop;
 mod link;
 mod message;
 mod pool;
+mod probe;
 mod spelling;
 mod task;
 mod upload;
+mod versions;
 
 pub(crate) use deliver::Delivery;
 pub(crate) use directory::UpstreamDirectory;
 pub(crate) use group::{Affinity, TaskGroup, tag};
 pub(crate) use link::{ByteStream, HEAD_BYTES_MAX, PEER_STREAMS_MAX, STREAM_WINDOW, WINDOW_MAX};
 pub(crate) use message::{HOP_RETIRED, ReplyBody, RequestHead, TaskReply, list_items};
+pub use probe::{ProbeFailure, TaskProbe};
 pub(crate) use spelling::websocket_spelling;
 pub(crate) use upload::Upload;
+pub(crate) use versions::{RouteVersions, VersionReply};

@@ -50,6 +50,10 @@ impl Upload {
         }))))
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
     /// Returns whether the whole body is certain to be kept.
     pub(super) fn is_small(&self) -> bool {
         let Some(state) = self.0.as_deref().map(Mutex::lock) else { return true };

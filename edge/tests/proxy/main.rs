@@ -15,6 +15,7 @@ mod proxies;
 mod quirks;
 mod routing;
 mod streams;
+mod versions;
 
 use std::time::Duration;
 

@@ -24,7 +24,7 @@ type SeenRequests = Arc<Mutex<Vec<Request<()>>>>;
 pub(crate) struct TestProgram {
     pub(crate) task: UpstreamTask,
     pub(crate) seen: SeenRequests,
-    listener: Arc<TcpListener>,
+    pub(crate) listener: Arc<TcpListener>,
     server: JoinSet<()>,
 }
 
@@ -88,7 +88,10 @@ async fn answer(mut request: Request<Incoming>, id: String, seen: SeenRequests) 
     let upgrade = hyper::upgrade::on(&mut request);
     let (head, mut body) = request.into_parts();
     seen.lock().push(Request::from_parts(head.clone(), ()));
-    let response = Response::builder().header("task", id);
+    // A header such as `a-status: 500` sets the status of the program `a`.
+    let status =
+        head.headers.get(format!("{id}-status")).map_or(200, |it| it.to_str().unwrap().parse::<u16>().unwrap());
+    let response = Response::builder().status(status).header("task", id);
     let response = match head.uri.path() {
         "/socket" => {
             tokio::spawn(async {

@@ -77,8 +77,7 @@ impl<'a> RouteListing<'a> {
                 message,
                 ready_tasks: u32::try_from(self.nodes_of(service).len()).unwrap_or(u32::MAX),
                 certificates: hosts.map(|host| self.state.certificate_status(host, now)).collect(),
-                traffic: None,
-                pause: None,
+                ..Default::default()
             }
         };
         routes.into_iter().map(entry).map(|it| super::pause::marked(self.state, self.reports, it)).collect()

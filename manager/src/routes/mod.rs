@@ -13,6 +13,7 @@
 //!
 //! Read next: `table.rs`, `versions.rs`, `listing.rs`, then `service/feed.rs`.
 
+mod judge;
 mod listing;
 mod pause;
 mod proxies;

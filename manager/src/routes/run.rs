@@ -3,15 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join;
 use skep_proto::model::Cluster;
 use skep_proto::pb;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::judge;
 use super::pause::with_pauses;
 use super::table::{items, successor};
 use crate::edge_identity::edge_identity;
-use crate::store::{State, Store, Topics, update_pause};
+use crate::store::{Findings, State, Store, Topics, update_pause};
 use crate::sys;
 
 /// After each round, the loop pauses for its processor time multiplied by this factor.
@@ -31,7 +33,8 @@ impl IdentityCache {
 
 /// Runs the loop until `stop` is cancelled, and then ends the streams of the nodes.
 pub(crate) async fn run(store: Store, stop: CancellationToken) {
-    stop.run_until_cancelled(publish(&store)).await;
+    stop.run_until_cancelled(join(publish(&store), judge::run(&store))).await;
+    store.edges().findings.send_replace(Findings::new());
     store.edges().checked.send_replace(0);
     store.edges().table.send_replace(None);
 }

@@ -99,6 +99,7 @@ mod task_name;
 mod task_table;
 #[cfg(test)]
 mod tests;
+mod traffic;
 mod trials;
 mod usage;
 mod volume_users;
@@ -126,7 +127,7 @@ pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
 pub use read_guard::ReadGuard;
 pub use retired::RetiredReason;
 pub(crate) use rule::route::check_route_overlap;
-pub(crate) use run::edges::{EdgeReports, RouteTable};
+pub(crate) use run::edges::{EdgeReports, OpenQuestion, RouteTable};
 pub(crate) use run::one_offs::OneOff;
 #[doc(hidden)]
 pub use run::testing;
@@ -137,6 +138,7 @@ pub use run::{
     TransactionResult, Watch,
 };
 pub use state::State;
+pub(crate) use traffic::TrafficHistory;
 pub(crate) use trials::{
     Finding, Findings, Release, ReleaseGate, Trial, TrialStage, fallback_spec, release_version, runs_earlier_program,
     spec_in_force,

@@ -68,6 +68,8 @@ const WORK: &[Action] = &[
     action!(release_on_new_volume),
     action!(release_without_override_file),
     action!(release_crashing_code),
+    action!(release_failing_code),
+    action!(release_wrong_protocol),
     action!(release_bad_migration),
     action!(roll_back_release),
     action!(roll_back_hotfix),

@@ -75,7 +75,7 @@ impl Operator {
             volume: format!("{name}_data"),
             has_database: true,
             has_override: true,
-            release: (database == SHOP).then_some(Release { version: self.version, crashes: false }),
+            release: (database == SHOP).then_some(Release { version: self.version, fault: None }),
         }
     }
 

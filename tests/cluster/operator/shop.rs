@@ -30,11 +30,24 @@ busybox chmod +x /www/cgi-bin/state
 httpd -h /www
 trap 'exit 0' TERM; sleep 1000000 & wait"#;
 
+const FAILING_WEB: &str = r#"nc -ll -p 80 -e sh -c \
+  'while read line && [ ${#line} -gt 1 ]; do :; done; printf "HTTP/1.0 500 Error\r\n\r\n"' &
+trap 'exit 0' TERM; sleep 1000000 & wait"#;
+
+/// The mistake in a release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReleaseFault {
+    Crash,
+    /// The program runs, and answers each request with 500.
+    ServerError,
+    WrongProtocol,
+}
+
 /// The code of the site.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Release {
     pub(super) version: u64,
-    pub(super) crashes: bool,
+    pub(super) fault: Option<ReleaseFault>,
 }
 
 impl Release {
@@ -45,10 +58,17 @@ impl Release {
         services["migrate"]["restart"] = json!("no");
         services["migrate"]["volumes"] = json!(["./sql:/sql"]);
         services["migrate"]["depends_on"] = json!(["db"]);
-        services["web"] = service(if self.crashes { "exit 1" } else { WEB });
+        services["web"] = service(match self.fault {
+            Some(ReleaseFault::Crash) => "exit 1",
+            Some(ReleaseFault::ServerError) => FAILING_WEB,
+            Some(ReleaseFault::WrongProtocol) | None => WEB,
+        });
         services["web"]["environment"] = json!({"REVISION": self.version.to_string()});
         services["web"]["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
         services["web"]["x-skep"] = json!({"http": [{"host": "shop.test", "port": 80, "tls": "off"}]});
+        if self.fault == Some(ReleaseFault::WrongProtocol) {
+            services["web"]["x-skep"]["http"][0]["protocol"] = json!("h2c");
+        }
     }
 }
 

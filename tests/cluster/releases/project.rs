@@ -7,7 +7,7 @@ use super::{Edition, Release};
 use crate::support::swarm::Swarm;
 use crate::support::{SKEP, SOON, wait_for};
 
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/examples/notes");
+pub(super) const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/examples/notes");
 
 pub(super) struct Project {
     folder: tempfile::TempDir,

@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine};
@@ -41,7 +42,8 @@ pub(super) fn skep(machine: &Machine, line: &str) -> CommandResult {
 /// Writes a Compose file whose services can begin with `<<: *app`, and returns the flags that read it.
 pub(super) fn compose_file(machine: &Machine, text: &str) -> String {
     let app = "{image: app, stop_signal: KILL, deploy: {update_config: {monitor: 100ms}}}";
-    let file = machine.scratch("compose.yaml");
+    static FILES: AtomicUsize = AtomicUsize::new(0);
+    let file = machine.scratch(&format!("compose-{}.yaml", FILES.fetch_add(1, Ordering::Relaxed)));
     fs::write(&file, format!("x-app: &app {app}\n{text}")).unwrap();
     format!("--resolve-image never -c {}", file.display())
 }

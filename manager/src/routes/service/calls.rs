@@ -1,5 +1,6 @@
 //! The RPCs with which users see routes and change the settings of the edges.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -55,8 +56,24 @@ impl RouteService {
         timeout(NODES_WAIT_MAX, self.store.until_edges_have(index)).await.is_ok()
     }
 
+    /// Adds what the leader remembers of the requests.
+    fn add_history(&self, routes: &mut [pb::RouteEntry], with_series: bool) {
+        let state = self.store.read();
+        let traffic = self.store.edges().traffic.lock();
+        let mut services = BTreeSet::new();
+        for entry in routes {
+            let service = state
+                .service_by_name(&entry.service)
+                .filter(|_| entry.state() == pb::RouteState::Ready && entry.pause.is_none());
+            entry.failures = service.and_then(|it| traffic.failures(&state, it, sys::now())).unwrap_or_default();
+            if with_series && services.insert(entry.service.clone()) {
+                entry.history = Some(traffic.series(&entry.service));
+            }
+        }
+    }
+
     async fn add_traffic(&self, routes: &mut [pb::RouteEntry]) {
-        let answers = self.ask(|_| pb::EdgeQuestion::default()).await;
+        let answers = self.store.ask_edges(|_| pb::EdgeQuestion::default()).await;
         for route in routes {
             let sum = route.traffic.insert(pb::ServiceTraffic::default());
             for part in answers.iter().filter_map(|(_, answer)| answer.as_ref()?.traffic.get(&route.service)) {
@@ -82,6 +99,7 @@ impl Routes for RouteService {
             // The list may show a certificate that has arrived during the first wait.
             self.await_nodes().await;
         }
+        self.add_history(&mut routes, request.with_history);
         if request.with_traffic {
             self.add_traffic(&mut routes).await;
         }

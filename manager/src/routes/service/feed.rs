@@ -14,11 +14,11 @@ use skep_proto::pb::edge_item::Item;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{OpenQuestion, RouteService};
+use super::RouteService;
 use crate::api::ApiError;
 use crate::caller::Caller;
 use crate::limits::{EDGE_FAULT_BYTES_MAX, EDGE_FAULTS_MAX};
-use crate::store::{ProposeError, RouteTable, UpdateTurn};
+use crate::store::{OpenQuestion, ProposeError, RouteTable, UpdateTurn};
 
 /// Once a page has this size, further items go into the next one.
 const PAGE_BYTES: usize = 256 << 10;
@@ -127,7 +127,7 @@ impl EdgeFeed {
 
 impl Drop for EdgeFeed {
     fn drop(&mut self) {
-        let mut streams = self.service.streams.lock();
+        let mut streams = self.service.store.edges().streams.lock();
         // A newer stream of the node closes the channel of this one.
         if !self.questions.is_closed() {
             streams.remove(&self.node);
@@ -153,7 +153,7 @@ impl EdgeAgent for RouteService {
         }
         tables.mark_changed();
         let (sender, questions) = mpsc::channel(QUESTIONS_MAX);
-        self.streams.lock().insert(node, sender);
+        self.store.edges().streams.lock().insert(node, sender);
         let feed = EdgeFeed {
             service: self.clone(),
             node,

@@ -69,12 +69,12 @@ impl AccessLogReader {
         let selection = self.selection();
         let since_ns = self.request.since.saturating_mul(1_000_000);
         let question = |node: NodeId| pb::EdgeQuestion {
-            id: 0,
             tail: RECORDS_MAX,
             after_ns: self.positions.get(&node).copied().unwrap_or(since_ns),
             services: selection.keys().cloned().collect(),
+            ..Default::default()
         };
-        let answers = self.service.ask(question).await;
+        let answers = self.service.store.ask_edges(question).await;
         let mut records = self.merge(answers);
         records.retain(|record| {
             let names = [Some(record.host.clone()), wildcard_of(&record.host)];

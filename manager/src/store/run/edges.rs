@@ -3,13 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::join_all;
+use parking_lot::Mutex;
 use skep_proto::model::{NodeId, NodeState};
 use skep_proto::pb;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::timeout;
 
 use super::Store;
-use crate::store::Findings;
+use crate::store::{Findings, TrafficHistory};
+
+/// A node that has not answered a question after this time is left out. A probe gets its own limit too.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A question to a node, and the channel for its answer.
+pub(crate) type OpenQuestion = (pb::EdgeQuestion, oneshot::Sender<pb::EdgeReply>);
 
 /// The newest report of each node that follows the table.
 pub(crate) type EdgeReports = BTreeMap<NodeId, pb::EdgeReport>;
@@ -39,6 +49,10 @@ pub(crate) struct EdgeBoard {
     pub(crate) table: watch::Sender<Option<Arc<RouteTable>>>,
     /// The Raft index of the state with which the table was last compared.
     pub(crate) checked: watch::Sender<u64>,
+    /// Passes questions to the newest stream of each node.
+    pub(crate) streams: Mutex<BTreeMap<NodeId, mpsc::Sender<OpenQuestion>>>,
+    /// Lock the state first.
+    pub(crate) traffic: Mutex<TrafficHistory>,
     /// Asks for another comparison.
     pub(crate) recheck: Notify,
     pub(crate) reports: watch::Sender<EdgeReports>,
@@ -50,6 +64,28 @@ impl Store {
     /// Returns the route table and the reports of the edges.
     pub(crate) fn edges(&self) -> &EdgeBoard {
         &self.inner.edges
+    }
+
+    /// Asks the agent of a node about its edge. Returns `None` if it does not answer.
+    pub(crate) async fn ask_edge(&self, node: NodeId, question: pb::EdgeQuestion) -> Option<pb::EdgeReply> {
+        let limit = ANSWER_TIME_MAX + Duration::from_millis(question.probe.as_ref().map_or(0, |probe| probe.limit_ms));
+        let (sender, answer) = oneshot::channel();
+        self.edges().streams.lock().get(&node)?.try_send((question, sender)).ok()?;
+        timeout(limit, answer).await.ok()?.ok()
+    }
+
+    /// Asks all nodes that accept clients, and returns their answers.
+    pub(crate) async fn ask_edges(
+        &self,
+        question: impl Fn(NodeId) -> pb::EdgeQuestion,
+    ) -> Vec<(NodeId, Option<pb::EdgeReply>)> {
+        let table = self.edges().table.borrow().clone().unwrap_or_default();
+        let mut answers = Vec::new();
+        for &node in &table.public {
+            let answer = self.ask_edge(node, question(node));
+            answers.push(async move { (node, answer.await) });
+        }
+        join_all(answers).await
     }
 
     /// Waits until each connected node that accepts clients serves what the state had at this Raft

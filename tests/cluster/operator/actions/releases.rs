@@ -6,7 +6,7 @@ use super::Outcome;
 use crate::operator::knowledge::{Operator, SHOP};
 use crate::operator::project::{FOLDERS, Project};
 use crate::operator::reports::problems;
-use crate::operator::shop::{BAD_MIGRATION, Release};
+use crate::operator::shop::{BAD_MIGRATION, Release, ReleaseFault};
 use crate::operator::site::Client::{Docker, Skep};
 use crate::operator::site::MANAGER;
 
@@ -30,10 +30,10 @@ impl Operator {
     }
 
     /// Returns the project of the next version, and this version. Some releases also replace the database's task.
-    fn next_release(&mut self, crashes: bool) -> Option<(Project, u64)> {
+    fn next_release(&mut self, fault: Option<ReleaseFault>) -> Option<(Project, u64)> {
         let mut project = self.shop()?;
         let version = self.add_migration();
-        project.release = Some(Release { version, crashes });
+        project.release = Some(Release { version, fault });
         if self.dice.coin() {
             project.revision = self.servers("shop").first()?.revision;
         }
@@ -46,7 +46,7 @@ impl Operator {
     }
 
     pub(super) fn release(&mut self) -> Outcome {
-        let (project, version) = self.next_release(false)?;
+        let (project, version) = self.next_release(None)?;
         self.harmless(Skep, &self.deploy(&project, ""));
         self.migrations.insert(version);
         self.expect_version(version);
@@ -61,20 +61,32 @@ impl Operator {
     }
 
     pub(super) fn release_without_override_file(&mut self) -> Outcome {
-        let (project, _) = self.next_release(false)?;
+        let (project, _) = self.next_release(None)?;
         self.must_be_refused(&self.deploy(&Project { has_override: false, ..project }, "-d"));
         self.check_shop_at_once();
         Some(true)
     }
 
     pub(super) fn release_crashing_code(&mut self) -> Outcome {
-        let (project, _) = self.next_release(true)?;
+        let (project, _) = self.next_release(Some(ReleaseFault::Crash))?;
+        self.must_be_rolled_back(&project);
+        Some(true)
+    }
+
+    pub(super) fn release_failing_code(&mut self) -> Outcome {
+        let (project, _) = self.next_release(Some(ReleaseFault::ServerError))?;
+        self.must_be_rolled_back(&project);
+        Some(true)
+    }
+
+    pub(super) fn release_wrong_protocol(&mut self) -> Outcome {
+        let (project, _) = self.next_release(Some(ReleaseFault::WrongProtocol))?;
         self.must_be_rolled_back(&project);
         Some(true)
     }
 
     pub(super) fn release_bad_migration(&mut self) -> Outcome {
-        let (project, version) = self.next_release(false)?;
+        let (project, version) = self.next_release(None)?;
         let file = self.write_file(&migration_file(version), BAD_MIGRATION);
         self.must_be_rolled_back(&project);
         fs::remove_file(file).unwrap();

@@ -14,6 +14,7 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::probe::version_report;
 use super::{NodeEdge, NodeNetworks, ReceivedRoutes};
 
 /// Delay before the stream is opened again.
@@ -29,7 +30,7 @@ impl NodeNetworks {
             self.until_has_routes(true).await;
             tokio::select! {
                 () = self.until_has_routes(false) => self.0.edge.state.lock().routes = None,
-                ended = self.0.edge.follow(channel.clone()) => {
+                ended = self.0.edge.follow(self, channel.clone()) => {
                     tracing::debug!(?ended, "the manager sends no routes; will try again");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -46,7 +47,7 @@ impl NodeNetworks {
 }
 
 impl NodeEdge {
-    async fn follow(&self, channel: Channel) -> Result<(), Status> {
+    async fn follow(&self, networks: &NodeNetworks, channel: Channel) -> Result<(), Status> {
         // The generation of an earlier table means nothing to a leader that was restored from a backup.
         let reports = WatchStream::from_changes(self.report.subscribe());
         let reports = reports.map(|report| pb::EdgeReply { report: Some(report), ..Default::default() });
@@ -60,7 +61,7 @@ impl NodeEdge {
                 order = orders.message() => {
                     let Some(mut order) = order? else { return Ok(()) };
                     if let Some(question) = order.question.take().filter(|_| answering.len() < QUESTIONS_MAX) {
-                        answering.push(self.answer(question, &answers));
+                        answering.push(self.answer(networks, question, &answers));
                     }
                     self.receive(&mut routes, order);
                 }
@@ -87,7 +88,17 @@ impl NodeEdge {
         }
     }
 
-    async fn answer(&self, question: pb::EdgeQuestion, answers: &mpsc::Sender<pb::EdgeReply>) {
+    async fn answer(&self, networks: &NodeNetworks, question: pb::EdgeQuestion, answers: &mpsc::Sender<pb::EdgeReply>) {
+        if let Some(probe) = question.probe {
+            if let Some(result) = networks.probe_task(probe).await {
+                drop(
+                    answers
+                        .send(pb::EdgeReply { question: question.id, probe: Some(result), ..Default::default() })
+                        .await,
+                );
+            }
+            return;
+        }
         match self.read(question).await {
             Ok(reply) => drop(answers.send(reply).await),
             Err(error) => tracing::debug!(%error, "the edge does not answer"),
@@ -96,7 +107,10 @@ impl NodeEdge {
 
     async fn read(&self, question: pb::EdgeQuestion) -> Result<pb::EdgeReply, EdgeError> {
         let mut reply = pb::EdgeReply { question: question.id, ..Default::default() };
-        if question.tail == 0 {
+        if question.asks_versions {
+            let reports = self.process.version_reports().await?;
+            reply.versions = reports.into_iter().map(|(key, report)| (key, version_report(report))).collect();
+        } else if question.tail == 0 {
             let services = self.process.counters().await?.unwrap_or_default().services;
             reply.traffic = services.into_iter().map(|(name, counters)| (name, traffic(&counters))).collect();
         } else {

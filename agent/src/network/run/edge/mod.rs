@@ -10,6 +10,7 @@
 
 mod feed;
 mod peers;
+mod probe;
 mod supervisor;
 mod tasks;
 

@@ -1,0 +1,45 @@
+//! Answers the questions with which the leader judges a release.
+
+use std::time::Duration;
+
+use skep_edge::{ProbeFailure, TaskProbe, UpstreamTask, VersionReport};
+use skep_proto::pb;
+
+use super::NodeNetworks;
+use crate::network::edge_config::choose_port;
+
+impl NodeNetworks {
+    /// Asks a task of this node for a path. Returns `None` if the task does not run.
+    pub(super) async fn probe_task(&self, probe: pb::TaskProbe) -> Option<pb::ProbeResult> {
+        let task = self.inspect_routed_task(probe.task.parse().ok()?).await?;
+        let port = probe.port?;
+        let limit = Duration::from_millis(probe.limit_ms);
+        let request =
+            TaskProbe { host: probe.host, path: probe.path, is_https: probe.is_https, task_has_tls: port.https, limit };
+        let result = match task.address.zip(choose_port(port.number, &task.exposed).ok()) {
+            Some(address) => {
+                request.send(&UpstreamTask { id: probe.task, address: address.into(), h2c: port.h2c }).await
+            }
+            None => Err(ProbeFailure::Unreachable),
+        };
+        let failure = match result {
+            Ok(_) => pb::ProbeFailure::None,
+            Err(ProbeFailure::Unreachable) => pb::ProbeFailure::Unreachable,
+            Err(ProbeFailure::Broken) => pb::ProbeFailure::Broken,
+            Err(ProbeFailure::Silent) => pb::ProbeFailure::Silent,
+        };
+        Some(pb::ProbeResult { status: result.unwrap_or(0).into(), failure: failure.into() })
+    }
+}
+
+/// Converts the counts of the edge for the leader.
+pub(super) fn version_report(report: VersionReport) -> pb::VersionReport {
+    pb::VersionReport {
+        number: report.number,
+        earlier_requests: report.earlier.requests,
+        earlier_failures: report.earlier.failures,
+        newest_requests: report.newest.requests,
+        newest_failures: report.newest.failures,
+        paths: report.paths,
+    }
+}

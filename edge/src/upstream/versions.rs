@@ -1,0 +1,165 @@
+//! Divides the requests of a route between two versions of its service, and counts their failures.
+//!
+//! A page and its hashed script can reach different versions. So a GET or HEAD that gets 404 or 5xx from
+//! one version is repeated once on the other. Both belong to one route, whose rules the request has passed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use http::{HeaderValue, Method, StatusCode};
+use parking_lot::Mutex;
+use skep_common::terminal::escape_line;
+
+use super::deliver::Delivery;
+use super::directory::UpstreamDirectory;
+use super::group::{TaskGroup, tag};
+use super::message::{RequestHead, TaskReply};
+use crate::refusal::EdgeRefusal;
+use crate::{RouteVersion, VersionReport};
+
+/// The places of the versions.
+const EARLIER: usize = 0;
+const NEWEST: usize = 1;
+
+/// If the other version is silent for this time, the client gets the first response.
+const REPEAT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Failures on further paths are counted without their path.
+const PATHS_MAX: usize = 32;
+
+/// The two versions of a route.
+pub(crate) struct RouteVersions {
+    versions: [ServedVersion; 2],
+    /// The tags of the earlier version's tasks.
+    earlier_tasks: Vec<u64>,
+    /// Outlasts a new configuration with the same newest version.
+    tally: Arc<VersionTally>,
+}
+
+struct ServedVersion {
+    group: Arc<TaskGroup>,
+    stripped_prefix: Option<HeaderValue>,
+    share: u64,
+}
+
+#[derive(Default)]
+struct VersionTally {
+    turn: AtomicU64,
+    report: Mutex<VersionReport>,
+}
+
+/// The response of one of the versions.
+pub(crate) struct VersionReply {
+    pub(crate) reply: TaskReply,
+    /// A sticky session does not follow a repeat.
+    pub(crate) is_repeat: bool,
+}
+
+type DeliveryResult = Result<TaskReply, EdgeRefusal>;
+
+fn status(result: &DeliveryResult) -> StatusCode {
+    result.as_ref().map_or_else(|refusal| refusal.status(), |reply| reply.response.status())
+}
+
+fn is_miss(status: StatusCode) -> bool {
+    status == StatusCode::NOT_FOUND || status.is_server_error()
+}
+
+impl RouteVersions {
+    pub(super) fn new(versions: &[RouteVersion; 2], directory: &UpstreamDirectory, previous: Option<&Self>) -> Self {
+        let number = versions[NEWEST].number;
+        let inherited = previous.map(|it| Arc::clone(&it.tally)).filter(|it| it.report.lock().number == number);
+        let tally = inherited.unwrap_or_default();
+        tally.report.lock().number = number;
+        let served = |version: &RouteVersion| ServedVersion {
+            group: directory.group(&version.upstream),
+            stripped_prefix: version.stripped_prefix.parse().ok().filter(|it: &HeaderValue| !it.is_empty()),
+            share: version.share.into(),
+        };
+        let earlier_tasks = versions[EARLIER].tasks.iter().map(|id| tag(id)).collect();
+        Self { versions: versions.each_ref().map(served), earlier_tasks, tally }
+    }
+
+    pub(super) fn report(&self) -> VersionReport {
+        self.tally.report.lock().clone()
+    }
+
+    /// Delivers a request whose path still has its prefix. Returns `None` if no version takes it at once.
+    pub(crate) async fn deliver(&self, request: &Delivery<'_>) -> Result<Option<VersionReply>, EdgeRefusal> {
+        let Some(first) = self.choose(request) else { return Ok(None) };
+        for place in [first, 1 - first].into_iter().filter(|place| self.versions[*place].share > 0) {
+            if let Some(result) = self.send(place, request, request.timeout).await {
+                return self.finish(place, request, result).await.map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Chooses the version of the session. Otherwise, each task gets the same share.
+    fn choose(&self, request: &Delivery<'_>) -> Option<usize> {
+        let [earlier, newest] = &self.versions;
+        let position = self.tally.turn.fetch_add(1, Ordering::Relaxed).checked_rem(earlier.share + newest.share)?;
+        if let Some(session) = request.affinity {
+            return Some(if self.earlier_tasks.contains(&session.task) { EARLIER } else { NEWEST });
+        }
+        let place = if position < earlier.share { EARLIER } else { NEWEST };
+        let is_worse = self.versions[place].group.is_avoided() && !self.versions[1 - place].group.is_avoided();
+        Some(if is_worse { 1 - place } else { place })
+    }
+
+    /// Returns `None` if the request has reached no task of the version.
+    async fn send(&self, place: usize, request: &Delivery<'_>, timeout: Option<Duration>) -> Option<DeliveryResult> {
+        let version = &self.versions[place];
+        let mut head = request.head.clone();
+        if let Some(Err(refusal)) = version.stripped_prefix.as_ref().map(|prefix| head.strip_prefix(prefix)) {
+            return Some(Err(refusal));
+        }
+        let delivery = Delivery { group: &version.group, head: &head, timeout, ..*request };
+        Some(delivery.run_without_hold().await)
+            .filter(|result| !matches!(result, Err(EdgeRefusal::NoTask | EdgeRefusal::Unreachable)))
+    }
+
+    /// Repeats the request if the other version may do better, and counts it.
+    async fn finish(
+        &self,
+        place: usize,
+        request: &Delivery<'_>,
+        result: DeliveryResult,
+    ) -> Result<VersionReply, EdgeRefusal> {
+        let first = status(&result);
+        let is_read = matches!(request.head.method, Method::GET | Method::HEAD) && request.upload.is_empty();
+        if !is_read || !is_miss(first) {
+            self.count(place, request.head, first);
+            return result.map(|reply| VersionReply { reply, is_repeat: false });
+        }
+        let limit = request.timeout.map_or(REPEAT_TIME_MAX, |limit| limit.min(REPEAT_TIME_MAX));
+        let repeat = self.send(1 - place, request, Some(limit)).await;
+        // A failure says something about the newest version only if the earlier one does not have it.
+        if place == EARLIER || repeat.as_ref().is_some_and(|it| !status(it).is_server_error()) {
+            self.count(place, request.head, first);
+        }
+        match repeat {
+            Some(Ok(reply)) if !is_miss(reply.response.status()) => Ok(VersionReply { reply, is_repeat: true }),
+            _ => result.map(|reply| VersionReply { reply, is_repeat: false }),
+        }
+    }
+
+    /// Counts a request. The counts of both versions begin when the newest one gets visitors.
+    fn count(&self, place: usize, head: &RequestHead, status: StatusCode) {
+        if self.versions[NEWEST].share == 0 {
+            return;
+        }
+        let report = &mut *self.tally.report.lock();
+        let counts = if place == NEWEST { &mut report.newest } else { &mut report.earlier };
+        counts.requests += 1;
+        counts.failures += u64::from(status.is_server_error());
+        if place == NEWEST && status.is_server_error() {
+            let (method, host, path) = (head.method.as_str(), head.authority.host(), head.target.path());
+            let line = escape_line(&format!("{method:.16} {host:.80}{path:.80} got {}", status.as_u16()));
+            if report.paths.len() < PATHS_MAX || report.paths.contains_key(&line) {
+                *report.paths.entry(line).or_default() += 1;
+            }
+        }
+    }
+}

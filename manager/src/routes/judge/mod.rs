@@ -1,0 +1,23 @@
+//! Decides from requests and probes whether a release works.
+//!
+//! - **Owns** the findings about open releases, and the history of each service's requests. Both exist only
+//!   in the leader's memory. The orchestrator and the stacks wait for the findings, and act on them.
+//! - **Requests.** While two versions serve, the edges count the failures of each ([`statistic`]).
+//! - **Probes.** The node of a task asks it for the path of each route ([`probes`]), before the change and
+//!   at each later stage. So a release is also judged without visitors, and without a second version.
+//! - **Visits.** The access logs show other paths that had an answer before, and only fail ([`visits`]).
+//! - **Invariants.** A release without a failure waits only for its probes. Each wait has a bound. A route
+//!   that has failed before the change, a silent node and a node of an older version fail no release.
+//! - **Leader change.** A new leader probes the old tasks again. If none is left, any response passes.
+//!
+//! Read next: [`trial`], then `run.rs`.
+
+mod probes;
+mod run;
+mod statistic;
+#[cfg(test)]
+mod tests;
+mod trial;
+mod visits;
+
+pub(super) use run::run;

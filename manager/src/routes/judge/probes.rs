@@ -1,0 +1,176 @@
+//! Chooses the routes and tasks that a release probes, and says what their answers mean.
+
+use std::time::Duration;
+
+use skep_proto::model::moment::millis;
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskState, UpdateState};
+use skep_proto::pb::{self, ProbeFailure, RouteTls, StackState};
+
+use crate::routes::table::port_in;
+use crate::store::{Release, State, is_ready, runs_earlier_program};
+
+/// A route that is slower before the change counts as broken.
+const EARLIER_LIMIT: Duration = Duration::from_secs(3);
+
+/// The limit for a new task, whose caches are empty.
+const NEWEST_LIMIT: Duration = Duration::from_secs(10);
+
+/// A route of one spec, with the tasks that can answer for it.
+pub(super) struct ProbedRoute<'a> {
+    pub(super) service: ServiceId,
+    pub(super) route: &'a pb::HttpRoute,
+    spec: &'a ServiceSpec,
+    tasks: Vec<(NodeId, &'a Task)>,
+    limit: Duration,
+}
+
+impl ProbedRoute<'_> {
+    /// Returns a probe and its node. Each turn takes the next task.
+    pub(super) fn probe(&self, turn: usize) -> (NodeId, pb::TaskProbe) {
+        let (node, task) = self.tasks[turn % self.tasks.len()];
+        let route = self.route;
+        let probe = pb::TaskProbe {
+            task: task.id.to_string(),
+            port: Some(port_in(self.spec, route)),
+            host: route.host.replace('*', "skep-probe"),
+            path: if route.strip_path || route.path.is_empty() { "/".to_owned() } else { route.path.clone() },
+            is_https: route.tls() != RouteTls::Off,
+            limit_ms: millis(self.limit),
+        };
+        (node, probe)
+    }
+}
+
+/// The services that a release concerns.
+pub(super) struct ReleaseScope<'a> {
+    state: &'a State,
+    /// The service of the release. A release of a stack has none.
+    pub(super) own: Option<&'a Service>,
+    /// The other services of the stack, without its jobs.
+    others: Vec<&'a Service>,
+    /// Whether a failure of their routes would be the fault of this release.
+    answers_for_others: bool,
+}
+
+fn is_completed(service: &Service) -> bool {
+    service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Completed)
+}
+
+impl<'a> ReleaseScope<'a> {
+    pub(super) fn new(state: &'a State, release: &Release) -> Self {
+        let (own, stack) = match release {
+            Release::Stack { name, .. } => (None, Some(name.as_str())),
+            Release::Service { id, .. } => {
+                let own = state.service(*id).map(|service| &**service);
+                (own, own.and_then(|service| stack_of(&service.spec.labels)))
+            }
+        };
+        let mut others: Vec<&Service> = Vec::new();
+        for service in stack.into_iter().flat_map(|name| state.services_of_stack(name)) {
+            if !service.removing && !service.spec.mode.is_job() && own.is_none_or(|own| own.id != service.id) {
+                others.push(service);
+            }
+        }
+        let is_alone = |own: &Service| {
+            let stack = stack.and_then(|name| state.stack(name));
+            let has_rested = |other: &&Service| {
+                let completed_at = other.update_status.as_ref().and_then(|status| status.completed_at);
+                completed_at.is_some() && completed_at <= own.history.changed_at
+            };
+            stack.is_none_or(|(_, stack)| stack.state() != Some(StackState::Deploying)) && others.iter().all(has_rested)
+        };
+        Self { state, own, answers_for_others: own.is_none_or(is_alone), others }
+    }
+
+    fn judged(&self) -> impl Iterator<Item = &'a Service> {
+        self.own.into_iter().chain(self.others.iter().copied().filter(|_| self.answers_for_others))
+    }
+
+    /// Returns the routes as they were before the change, if their tasks still run.
+    pub(super) fn earlier_routes(&self) -> Vec<ProbedRoute<'a>> {
+        let mut routes = Vec::new();
+        for service in self.judged().filter(|service| is_completed(service) || !service.is_new()) {
+            let good = service.last_good_version().filter(|_| !is_completed(service));
+            let spec = good.and_then(|version| service.past_spec(version)).unwrap_or(&service.spec);
+            let has_spec =
+                |task: &Task| service.revision_of(task).is_some_and(|it| it.task.container == spec.task.container);
+            routes.extend(self.routes_of((service, spec), &has_spec, EARLIER_LIMIT));
+        }
+        routes
+    }
+
+    /// Returns the routes that have a task of their newest spec.
+    pub(super) fn newest_routes(&self) -> Vec<ProbedRoute<'a>> {
+        let mut routes = Vec::new();
+        for service in self.judged().filter(|service| !service.spec.routes.is_empty()) {
+            let is_new = |task: &Task| !runs_earlier_program(service, task);
+            routes.extend(self.routes_of((service, &service.spec), &is_new, NEWEST_LIMIT));
+        }
+        routes.retain(|it| !it.route.is_unjudged);
+        routes
+    }
+
+    fn routes_of(
+        &self,
+        (service, spec): (&Service, &'a ServiceSpec),
+        is_wanted: &dyn Fn(&Task) -> bool,
+        limit: Duration,
+    ) -> Vec<ProbedRoute<'a>> {
+        let mut tasks = Vec::new();
+        for task in self.state.tasks_of(service.id).filter(|task| is_ready(task) && is_wanted(task)) {
+            let node = task.node.and_then(|id| self.state.node(id)).filter(|it| it.status.state != NodeState::Down);
+            tasks.extend(node.map(|node| (node.id, task)));
+        }
+        let routes = spec.routes.iter().filter(|_| !tasks.is_empty());
+        routes.map(|route| ProbedRoute { service: service.id, route, spec, tasks: tasks.clone(), limit }).collect()
+    }
+
+    /// Returns the names of the services whose access logs judge the release.
+    pub(super) fn logged_services(&self) -> Vec<String> {
+        let is_judged = |it: &&Service| !it.spec.routes.is_empty() && it.spec.routes.iter().all(|it| !it.is_unjudged);
+        self.judged().filter(is_judged).map(|service| service.spec.name.to_string()).collect()
+    }
+
+    /// Returns whether a replaced task still runs, which the route of another service could reach.
+    pub(super) fn has_stopping_backend(&self) -> bool {
+        let has_front = |backend: &Service| self.judged().any(|it| it.id != backend.id && !it.spec.routes.is_empty());
+        let is_stopping = |task: &Task| !task.desired.is_live() && task.status.state == TaskState::Running;
+        self.judged().filter(|service| self.state.tasks_of(service.id).any(is_stopping)).any(has_front)
+    }
+
+    /// Returns whether another service is starting a new task. A route may fail until that task runs.
+    pub(super) fn has_starting_neighbor(&self) -> bool {
+        let is_under_way = |service: &&&Service| {
+            service.update_status.as_ref().is_none_or(|it| it.state == UpdateState::Updating && it.failure.is_none())
+        };
+        let mut tasks = self.others.iter().filter(is_under_way).flat_map(|service| self.state.tasks_of(service.id));
+        tasks.any(|task| task.desired.is_live() && task.status.state < TaskState::Running)
+    }
+}
+
+/// Returns whether a visitor would get the page. Programs answer a wrong host or protocol with 400 or 421.
+pub(super) fn is_answer(result: pb::ProbeResult) -> bool {
+    result.failure() == ProbeFailure::None && !matches!(result.status, 400 | 421 | 500..)
+}
+
+/// Returns whether the port or the protocol of a route is wrong.
+pub(super) fn is_misdirected(result: pb::ProbeResult) -> bool {
+    matches!(result.failure(), ProbeFailure::Unreachable | ProbeFailure::Broken)
+}
+
+/// Explains why a route has failed.
+pub(super) fn explain(route: &pb::HttpRoute, last: pb::ProbeResult, probes: usize) -> String {
+    let request = format!("GET {}{}", route.host, if route.path.is_empty() { "/" } else { route.path.as_str() });
+    let port = if route.port == 0 { "its port".to_owned() } else { format!("port {}", route.port) };
+    match last.failure() {
+        ProbeFailure::None => format!("{request} got {} ({probes} probes)", last.status),
+        ProbeFailure::Silent => format!("{request} got no response in time ({probes} probes)"),
+        ProbeFailure::Unreachable => {
+            format!("{request} got no connection on {port} ({probes} probes); write the right port as HOST:PORT")
+        }
+        ProbeFailure::Broken => {
+            format!("{request} got no valid response on {port} ({probes} probes); check the protocol of the route")
+        }
+    }
+}

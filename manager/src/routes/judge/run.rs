@@ -1,0 +1,180 @@
+//! The leader's loops that send the probes, and collect the counts of the edges.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use skep_proto::model::moment::millis;
+use skep_proto::model::{Moment, NodeId};
+use skep_proto::pb;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::probes::ReleaseScope;
+use super::statistic::RequestCounts;
+use super::trial::{CheckKey, ProbeOrder, ReleaseTrial, TrialOrders};
+use super::visits::LogOrder;
+use crate::store::{Findings, Release, Store, Topics, TrafficHistory, TrialStage};
+use crate::sys;
+
+/// The interval at which open trials are checked without any news.
+const TICK: Duration = Duration::from_millis(250);
+
+/// The pause between two questions for the counts of the versions.
+const COUNT_PAUSE: Duration = Duration::from_millis(500);
+
+/// The requests of this period before a release show how often a service usually fails.
+const HISTORY_TIME: Duration = Duration::from_secs(600);
+
+/// A reading of the access logs takes so many records from each of so many nodes, within this time.
+const RECORDS_MAX: u32 = 500;
+const LOGS_MAX: usize = 8;
+const LOG_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// After each round, the loop pauses for its processor time multiplied by this factor.
+const PAUSE_FACTOR: u32 = 4;
+
+/// The reply to a question of the judge.
+enum EdgeAnswer {
+    Probe(Release, CheckKey, Option<Box<pb::EdgeReply>>),
+    Counts(Vec<pb::EdgeReply>),
+    Logs(Release, Vec<(NodeId, Vec<pb::RequestRecord>)>),
+}
+
+struct ReleaseJudge<'a> {
+    store: &'a Store,
+    began: Instant,
+    trials: BTreeMap<Release, ReleaseTrial>,
+    questions: FuturesUnordered<BoxFuture<'a, EdgeAnswer>>,
+    is_counting: bool,
+}
+
+/// Runs until the caller drops the future.
+pub(in crate::routes) async fn run(store: &Store) {
+    let mut judge = ReleaseJudge {
+        store,
+        began: Instant::now(),
+        trials: BTreeMap::new(),
+        questions: FuturesUnordered::new(),
+        is_counting: false,
+    };
+    tokio::join!(judge.run(), record_traffic(store));
+}
+
+async fn record_traffic(store: &Store) {
+    *store.edges().traffic.lock() = TrafficHistory::default();
+    loop {
+        let answers = store.ask_edges(|_| pb::EdgeQuestion::default()).await;
+        store.edges().traffic.lock().record(answers, sys::now());
+        sleep(TrafficHistory::until_next_step(sys::now())).await;
+    }
+}
+
+impl ReleaseJudge<'_> {
+    fn now(&self) -> Moment {
+        Moment(millis(self.began.elapsed()))
+    }
+
+    async fn run(&mut self) {
+        let mut subscription = self.store.subscribe_to(Topics { services: true, objects: true, ..Topics::NONE });
+        loop {
+            let begun = sys::thread_time();
+            self.step();
+            let pause = sys::thread_time().saturating_sub(begun) * PAUSE_FACTOR;
+            if pause >= Duration::from_millis(1) {
+                sleep(pause).await;
+            }
+            let has_trials = !self.trials.is_empty();
+            tokio::select! {
+                _ = subscription.changed() => {}
+                Some(answer) = self.questions.next() => self.receive(answer),
+                () = sleep(TICK), if has_trials => {}
+            }
+            while let Some(Some(answer)) = self.questions.next().now_or_never() {
+                self.receive(answer);
+            }
+        }
+    }
+
+    /// Asks the questions that are due, and publishes the findings.
+    fn step(&mut self) {
+        let (store, now) = (self.store, self.now());
+        let state = store.read();
+        let mut earlier = std::mem::take(&mut self.trials);
+        let mut findings = Findings::new();
+        for open in state.trials() {
+            let scope = ReleaseScope::new(&state, &open.release);
+            let mut trial = earlier.remove(&open.release).unwrap_or_else(|| {
+                let name = scope.own.map_or("", |service| service.spec.name.as_str());
+                let (requests, failures) = store.edges().traffic.lock().totals(name, sys::now() - HISTORY_TIME);
+                ReleaseTrial::new(RequestCounts::new(requests, failures), now)
+            });
+            let mut orders = TrialOrders::default();
+            findings.extend(trial.step(&scope, open.stage, now, &mut orders).map(|it| (open.release.clone(), it)));
+            self.questions.extend(orders.probes.into_iter().map(|it| probe(store, open.release.clone(), it).boxed()));
+            self.questions.extend(orders.log.map(|order| read_logs(store, open.release.clone(), order).boxed()));
+            if open.stage == TrialStage::Beside && !std::mem::replace(&mut self.is_counting, true) {
+                self.questions.push(count(store).boxed());
+            }
+            self.trials.insert(open.release, trial);
+        }
+        drop(state);
+        store.edges().findings.send_if_modified(|known| std::mem::replace(known, findings) != *known);
+    }
+
+    fn receive(&mut self, answer: EdgeAnswer) {
+        let now = self.now();
+        match answer {
+            EdgeAnswer::Probe(release, check, reply) => {
+                if let Some(trial) = self.trials.get_mut(&release) {
+                    trial.receive_probe(&check, reply.as_deref(), now);
+                }
+            }
+            EdgeAnswer::Logs(release, logs) => {
+                if let Some(trial) = self.trials.get_mut(&release) {
+                    trial.visits.receive(logs, now);
+                }
+            }
+            EdgeAnswer::Counts(replies) => {
+                self.is_counting = false;
+                let state = self.store.read();
+                for (release, trial) in &mut self.trials {
+                    if let Release::Service { id, spec_version } = release
+                        && let Some(service) = state.service(*id)
+                    {
+                        trial.receive_counts(service, *spec_version, &replies);
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn probe(store: &Store, release: Release, order: ProbeOrder) -> EdgeAnswer {
+    let question = pb::EdgeQuestion { probe: Some(order.probe), ..Default::default() };
+    EdgeAnswer::Probe(release, order.check, store.ask_edge(order.node, question).await.map(Box::new))
+}
+
+async fn count(store: &Store) -> EdgeAnswer {
+    sleep(COUNT_PAUSE).await;
+    let answers = store.ask_edges(|_| pb::EdgeQuestion { asks_versions: true, ..Default::default() }).await;
+    EdgeAnswer::Counts(answers.into_iter().filter_map(|(_, reply)| reply).collect())
+}
+
+async fn read_logs(store: &Store, release: Release, order: LogOrder) -> EdgeAnswer {
+    let positions = order.positions.unwrap_or_else(|| {
+        let table = store.edges().table.borrow().clone().unwrap_or_default();
+        let streams = store.edges().streams.lock();
+        table.public.iter().filter(|node| streams.contains_key(node)).take(LOGS_MAX).map(|node| (*node, 0)).collect()
+    });
+    let mut logs = Vec::new();
+    for (node, after_ns) in positions {
+        let question =
+            pb::EdgeQuestion { tail: RECORDS_MAX, after_ns, services: order.services.clone(), ..Default::default() };
+        logs.push(
+            async move { Some((node, timeout(LOG_TIME_MAX, store.ask_edge(node, question)).await.ok()??.records)) },
+        );
+    }
+    EdgeAnswer::Logs(release, join_all(logs).await.into_iter().flatten().collect())
+}

@@ -1,0 +1,322 @@
+//! Plays trials against nodes whose answers the tests choose.
+
+use std::time::Duration;
+
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::model::{DesiredState, Moment, ServiceId, ServiceName, ServiceSpec, Slot, TaskId, TaskState};
+use skep_proto::pb::{self, ProbeFailure};
+
+use super::probes::ReleaseScope;
+use super::statistic::RequestCounts;
+use super::trial::{DOUBT_TIME_MAX, PATIENCE, ReleaseTrial, TrialOrders};
+use crate::fixture::{World, node_id, replicated};
+use crate::store::TrialStage::{After, Before, Beside};
+use crate::store::{Finding, Release, TrialStage};
+
+const TICK: Duration = Duration::from_millis(250);
+
+/// The behaviour of a node and its task.
+#[derive(Clone, Copy, Debug)]
+enum Reply {
+    Status(u32),
+    NoResponse(ProbeFailure),
+    /// The node has version 0.2.0.
+    OldAgent,
+    SilentNode,
+}
+
+use Reply::{NoResponse, OldAgent, SilentNode, Status};
+
+impl Reply {
+    fn message(self) -> Option<pb::EdgeReply> {
+        let probe = match self {
+            Status(status) => Some(pb::ProbeResult { status, failure: 0 }),
+            NoResponse(failure) => Some(pb::ProbeResult { status: 0, failure: failure.into() }),
+            OldAgent => None,
+            SilentNode => return None,
+        };
+        Some(pb::EdgeReply { probe, ..Default::default() })
+    }
+}
+
+/// The stack `shop`, in which `web` has the route `a.test`, and `api` has none.
+struct Shop {
+    world: World,
+    web: ServiceId,
+    api: ServiceId,
+    release: Release,
+    trial: ReleaseTrial,
+    now: Moment,
+    probes: Vec<pb::TaskProbe>,
+    /// The status that visitors get for `/cart`, once in each reading of the logs.
+    cart: Option<u32>,
+}
+
+impl Shop {
+    fn new() -> Self {
+        let mut world = World::new(1);
+        world.create_cluster(5);
+        let route = pb::HttpRoute { host: "a.test".into(), port: 80, ..Default::default() };
+        let [web, api] = [("web", vec![route]), ("api", Vec::new())].map(|(name, routes)| {
+            let labels = [(NAMESPACE_LABEL.to_owned(), "shop".to_owned())].into();
+            let id =
+                world.create(ServiceSpec { name: ServiceName::new(name).unwrap(), labels, routes, ..replicated(1) });
+            start_task(&mut world, id);
+            world.complete_update(id);
+            id
+        });
+        world.wait(Duration::from_secs(60));
+        let release = Release::Service { id: web, spec_version: 2 };
+        let trial = ReleaseTrial::new(RequestCounts::new(1_000, 0), Moment(0));
+        Self { world, web, api, release, trial, now: Moment(0), probes: Vec::new(), cart: None }
+    }
+
+    /// Changes the program of a service, and lets the old tasks give this reply.
+    fn begin(&mut self, id: ServiceId, before: Reply, edit: impl FnOnce(&mut ServiceSpec)) {
+        self.world.update(id, |spec| {
+            spec.task.container.image = "new".into();
+            edit(spec);
+        });
+        self.release = Release::Service { id, spec_version: 2 };
+        assert_eq!(self.play(Before, before).0, Finding::Passed(Before));
+    }
+
+    /// Plays until the stage has a result. Returns it with the time that it has taken.
+    fn play(&mut self, stage: TrialStage, reply: Reply) -> (Finding, Duration) {
+        let start = self.now;
+        for _ in 0..1_000 {
+            match self.step(stage, reply) {
+                Some(Finding::Passed(passed)) if passed < stage => {}
+                Some(finding) => return (finding, self.now.since(start)),
+                None => {}
+            }
+        }
+        panic!("the trial does not end");
+    }
+
+    /// Answers all questions at once. Time passes only if there is none.
+    fn step(&mut self, stage: TrialStage, reply: Reply) -> Option<Finding> {
+        let mut orders = TrialOrders::default();
+        let scope = ReleaseScope::new(&self.world.state, &self.release);
+        let finding = self.trial.step(&scope, stage, self.now, &mut orders);
+        if orders.probes.is_empty() && orders.log.is_none() && finding != Some(Finding::Passed(stage)) {
+            self.now = self.now + TICK;
+        }
+        for order in orders.probes {
+            self.trial.receive_probe(&order.check, reply.message().as_ref(), self.now);
+            self.probes.push(order.probe);
+        }
+        if orders.log.is_some() {
+            let [method, host, path, task] = ["POST", "a.test", "/cart", "t"].map(str::to_owned);
+            let record =
+                self.cart.map(|status| pb::RequestRecord { method, host, path, task, status, ..Default::default() });
+            self.trial.visits.receive(vec![(node_id(1), Vec::from_iter(record))], self.now);
+        }
+        finding
+    }
+
+    /// Reports the requests of both versions. The earlier one has no failure.
+    fn count(&mut self, number: u64, requests: u64, failures: u64) {
+        let report = pb::VersionReport {
+            number,
+            earlier_requests: requests,
+            earlier_failures: 0,
+            newest_requests: requests,
+            newest_failures: failures,
+            paths: [("GET a.test/a got 502".to_owned(), 1), ("GET a.test/b got 500".to_owned(), failures - 1)].into(),
+        };
+        let reply = pb::EdgeReply { versions: [("a.test".to_owned(), report)].into(), ..Default::default() };
+        self.trial.receive_counts(self.world.service(self.web), 2, &[reply]);
+    }
+
+    /// Returns a release of `web` in which both versions serve.
+    fn beside(before: Reply, edit: impl FnOnce(&mut ServiceSpec)) -> Self {
+        let mut shop = Self::new();
+        shop.begin(shop.web, before, edit);
+        start_task(&mut shop.world, shop.web);
+        shop
+    }
+
+    /// Replaces the task of `api`. Visitors have got `/cart` before.
+    fn with_new_backend() -> Self {
+        let mut shop = Self::new();
+        shop.cart = Some(200);
+        shop.begin(shop.api, Status(200), |_| {});
+        let old = shop.world.running(shop.api)[0].id;
+        shop.world.set_desired(old, DesiredState::Shutdown);
+        shop.world.report(old, TaskState::Shutdown);
+        start_task(&mut shop.world, shop.api);
+        shop
+    }
+}
+
+fn start_task(world: &mut World, service: ServiceId) -> TaskId {
+    let task = world.task(service, Slot::Replica(1));
+    world.place();
+    world.report(task, TaskState::Running);
+    task
+}
+
+fn failure(result: (Finding, Duration)) -> String {
+    if let Finding::Failed(why) = result.0 { why } else { String::new() }
+}
+
+#[test]
+fn good_release_without_visitors_passes_without_delay() {
+    let mut shop = Shop::beside(Status(200), |_| {});
+    assert_eq!(shop.play(Beside, Status(200)), (Finding::Passed(Beside), Duration::ZERO));
+    assert_eq!(shop.now, Moment(0));
+}
+
+#[test]
+fn each_version_is_probed_on_its_own_task_and_in_its_own_form() {
+    let mut shop = Shop::new();
+    let old = shop.world.running(shop.web)[0].id;
+    let route = pb::HttpRoute { host: "*.a.test".into(), path: "/api".into(), port: 81, ..Default::default() };
+    shop.begin(shop.web, Status(200), |spec| spec.routes = vec![route]);
+    let new = start_task(&mut shop.world, shop.web);
+    shop.play(Beside, Status(200));
+    let seen = shop.probes.iter().map(|it| format!("{} {}:{}{}", it.task, it.host, it.port.unwrap().number, it.path));
+    assert_eq!(Vec::from_iter(seen), [format!("{old} a.test:80/"), format!("{new} skep-probe.a.test:81/api")]);
+}
+
+#[test]
+fn route_fails_only_if_it_has_answered_before() {
+    let (refused, garbled) = (NoResponse(ProbeFailure::Unreachable), NoResponse(ProbeFailure::Broken));
+    for (before, after, expected) in [
+        (Status(200), Status(500), "GET a.test/ got 500"),
+        (Status(404), Status(503), "GET a.test/ got 503"),
+        (Status(302), Status(400), "GET a.test/ got 400"),
+        (Status(200), NoResponse(ProbeFailure::Silent), "no response in time"),
+        (Status(200), refused, "no connection on port 80"),
+        (Status(200), garbled, "check the protocol"),
+        (SilentNode, garbled, "check the protocol"),
+        (SilentNode, Status(500), ""),
+        (Status(200), Status(401), ""),
+        (Status(200), Status(404), ""),
+        (Status(500), Status(500), ""),
+        (garbled, garbled, ""),
+        (Status(200), OldAgent, ""),
+        (Status(200), SilentNode, ""),
+    ] {
+        let why = failure(Shop::beside(before, |_| {}).play(Beside, after));
+        assert!(why.contains(expected) && why.is_empty() == expected.is_empty(), "{before:?} {after:?}: {why}");
+    }
+}
+
+#[test]
+fn new_host_is_compared_with_the_old_one() {
+    let mut shop = Shop::beside(Status(200), |spec| spec.routes[0].host = "b.test".into());
+    assert!(failure(shop.play(Beside, Status(400))).contains("GET b.test/ got 400"));
+}
+
+#[test]
+fn program_may_need_the_headers_of_a_new_rule_for_access() {
+    let mut shop = Shop::beside(Status(200), |spec| spec.routes[0].forward_auth = "api:80".into());
+    assert_eq!(shop.play(Beside, Status(500)).0, Finding::Passed(Beside));
+}
+
+#[test]
+fn program_may_fail_while_it_warms_up() {
+    let mut shop = Shop::beside(Status(200), |_| {});
+    while shop.now + 2 * TICK < Moment(0) + PATIENCE {
+        assert_eq!(shop.step(Beside, Status(503)), Some(Finding::Passed(Before)));
+    }
+    assert_eq!(shop.play(Beside, Status(200)).0, Finding::Passed(Beside));
+}
+
+#[test]
+fn route_may_fail_while_another_service_starts() {
+    let mut shop = Shop::beside(Status(200), |_| {});
+    shop.world.update(shop.api, |spec| spec.task.container.image = "slow".into());
+    let starting = shop.world.task(shop.api, Slot::Replica(1));
+    while shop.now < Moment(0) + 3 * PATIENCE {
+        assert_eq!(shop.step(Beside, Status(502)), Some(Finding::Passed(Before)));
+    }
+    shop.world.place();
+    shop.world.report(starting, TaskState::Running);
+    assert!(failure(shop.play(Beside, Status(502))).contains("got 502"));
+}
+
+#[test]
+fn key_turns_probes_and_counts_off() {
+    let mut shop = Shop::beside(Status(200), |spec| spec.routes[0].is_unjudged = true);
+    shop.count(2, 50, 50);
+    assert_eq!(shop.play(Beside, Status(500)), (Finding::Passed(Beside), Duration::ZERO));
+}
+
+#[test]
+fn version_that_fails_more_often_is_reported_with_its_paths() {
+    let mut shop = Shop::beside(Status(200), |_| {});
+    assert_eq!(shop.play(Beside, Status(200)).0, Finding::Passed(Beside));
+    shop.count(2, 14, 12);
+    let expected = "the new version failed 12 of 14 requests, and the earlier one 0 of 1014: \
+                    GET a.test/b got 500 (11 times), GET a.test/a got 502 (once)";
+    assert_eq!(failure(shop.play(Beside, Status(200))), expected);
+}
+
+#[test]
+fn counts_of_another_release_are_ignored() {
+    let mut shop = Shop::beside(Status(200), |_| {});
+    shop.count(1, 50, 50);
+    assert_eq!(shop.play(Beside, Status(200)), (Finding::Passed(Beside), Duration::ZERO));
+}
+
+#[test]
+fn stray_failure_holds_a_release_for_a_limited_time() {
+    let mut shop = Shop::beside(Status(200), |_| {});
+    shop.count(2, 5, 1);
+    assert_eq!(shop.play(Beside, Status(200)), (Finding::Passed(Beside), DOUBT_TIME_MAX));
+}
+
+#[test]
+fn pass_beside_the_old_task_does_not_count_for_the_end() {
+    let mut shop = Shop::beside(Status(200), |_| {});
+    shop.play(Beside, Status(200));
+    assert!(failure(shop.play(After, Status(500))).contains("got 500"));
+}
+
+#[test]
+fn backend_is_judged_by_the_route_of_its_proxy() {
+    assert!(failure(Shop::with_new_backend().play(After, Status(502))).contains("GET a.test/ got 502"));
+    assert_eq!(Shop::with_new_backend().play(After, Status(200)), (Finding::Passed(After), Duration::ZERO));
+}
+
+#[test]
+fn backend_is_not_blamed_after_a_change_of_its_proxy() {
+    let mut shop = Shop::with_new_backend();
+    shop.world.wait(TICK);
+    shop.world.update(shop.web, |spec| spec.task.container.image = "new".into());
+    start_task(&mut shop.world, shop.web);
+    shop.world.complete_update(shop.web);
+    assert_eq!(shop.play(After, Status(502)).0, Finding::Passed(After));
+}
+
+#[test]
+fn path_that_visitors_got_before_must_not_only_fail() {
+    let mut shop = Shop::with_new_backend();
+    shop.cart = Some(500);
+    assert!(failure(shop.play(After, Status(200))).contains("only fail: POST a.test/cart got 500 ("));
+}
+
+#[test]
+fn path_that_recovers_or_gets_few_visits_fails_no_release() {
+    for later in [Some(200), None] {
+        let mut shop = Shop::with_new_backend();
+        shop.cart = Some(500);
+        while shop.now < Moment(1_200) {
+            shop.step(After, Status(200));
+        }
+        shop.cart = later;
+        assert_eq!(shop.play(After, Status(200)).0, Finding::Passed(After), "{later:?}");
+    }
+}
+
+#[test]
+fn path_that_was_already_broken_fails_no_release() {
+    let mut shop = Shop::new();
+    shop.cart = Some(500);
+    shop.begin(shop.web, Status(200), |_| {});
+    start_task(&mut shop.world, shop.web);
+    assert_eq!(shop.play(After, Status(200)), (Finding::Passed(After), Duration::ZERO));
+}

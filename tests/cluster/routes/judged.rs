@@ -1,0 +1,162 @@
+//! Releases that pass their health check, but fail their requests.
+
+use std::thread;
+
+use hyper_util::rt::TokioIo;
+use skep_proto::pb;
+use skep_proto::pb::automation_client::AutomationClient;
+
+use super::site::{deploy, get, skep, swarm_with_app};
+use super::visitors::Visitors;
+use super::{USERS, assert_has};
+use crate::support::{CommandResult, Machine, SOON, can_run, wait_for, wait_for_value};
+
+const ROLLED_BACK: i32 = 3;
+
+/// Checks that a deploy was rolled back for a reason, and that gRPC and the history say the same.
+#[track_caller]
+pub(crate) fn assert_rolled_back(manager: &Machine, stack: &str, result: CommandResult, reason: &str) {
+    assert_has(&result.refused(ROLLED_BACK), reason);
+    assert_has(&skep(manager, &format!("stack history --format json {stack}")).ok(), reason);
+    let socket = manager.run_dir().join("skep.sock");
+    let connect = tower::service_fn(move |_| {
+        let socket = socket.clone();
+        async move { tokio::net::UnixStream::connect(socket).await.map(TokioIo::new) }
+    });
+    let waiting = async {
+        let channel = tonic::transport::Endpoint::from_static("http://skep").connect_with_connector(connect).await;
+        let request = pb::WaitForStackRequest { name: stack.to_owned(), timeout_ms: 60_000, ..Default::default() };
+        AutomationClient::new(channel.unwrap()).wait_for_stack(request).await.unwrap_err()
+    };
+    let status = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(waiting);
+    assert_eq!(status.metadata().get("skep-reason").unwrap(), "rolled-back", "{status:?}");
+    assert_has(status.message(), reason);
+}
+
+/// Returns a service of a Compose file, with its variables and the fields of its route.
+fn service(name: &str, variables: &str, route: &str, order: &str) -> String {
+    let route = if route.is_empty() { String::new() } else { format!("x-skep: {{http: {{tls: 'off', {route}}}}},") };
+    let deploy = format!("{{update_config: {{order: {order}, monitor: 2s}}, rollback_config: {{monitor: 100ms}}}}");
+    format!("  {name}: {{<<: *app, environment: [{variables}], {route} deploy: {deploy}}}\n")
+}
+
+fn site(variables: &str, route: &str) -> String {
+    format!("services:\n{}", service("web", variables, route, "start-first"))
+}
+
+fn behind_proxy(variables: &str, route: &str) -> String {
+    site(variables, "") + &service("proxy", "BACKEND=web", route, "start-first")
+}
+
+#[test]
+fn visitors_get_whole_pages_and_roll_back_failing_code() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 2);
+    let manager = &swarm.machines[0];
+    let release = |variables: &str| deploy(manager, "shop", &site(variables, "host: shop.test"));
+    release("VERSION=1").ok();
+    let visitors = Visitors::start(&swarm, "shop.test");
+    release("VERSION=2").ok();
+    visitors.await_pages();
+    visitors.check_scripts();
+    // The probes ask for `/`, which works.
+    assert_rolled_back(manager, "shop", release("VERSION=3, FAIL=/version"), "GET shop.test/version got 500 (");
+    assert_eq!(visitors.count("GET /version", 500), 0, "the old version answers the repeats");
+    assert_eq!(get(&swarm, 1, "http://shop.test"), "2 /");
+}
+
+#[test]
+fn broken_release_without_visitors_is_rolled_back() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 1);
+    let manager = &swarm.machines[0];
+    std::fs::write(manager.scratch("users"), USERS[0]).unwrap();
+    let secret = format!("secrets: {{users: {{file: {}}}}}\n", manager.scratch("users").display());
+    let stop_first = |variables| format!("services:\n{}", service("web", variables, "host: alone.test", "stop-first"));
+    let guarded = |variables| secret.clone() + &site(variables, "host: auth.test, basic_auth: users");
+    let cases = [
+        ("auth", guarded("VERSION=1"), guarded("FAIL=/"), "GET auth.test/ got 500"),
+        ("alone", stop_first("VERSION=1"), stop_first("FAIL=/"), "GET alone.test/ got 500"),
+        (
+            "proxy",
+            behind_proxy("VERSION=1", "host: proxy.test"),
+            behind_proxy("FAIL=/", "host: proxy.test"),
+            "GET proxy.test/ got 500",
+        ),
+        ("port", site("VERSION=1", "host: port.test"), site("VERSION=1", "host: port.test, port: 81"), "port 81"),
+        ("h2", site("VERSION=1", "host: h2.test"), site("VERSION=2", "host: h2.test, protocol: h2c"), "protocol"),
+    ];
+    thread::scope(|scope| {
+        for (stack, good, bad, reason) in &cases {
+            let swarm = &swarm;
+            scope.spawn(move || {
+                deploy(manager, stack, good).ok();
+                let pause = |word| (*stack == "auth").then(|| skep(manager, &format!("route {word} auth.test")).ok());
+                pause("pause");
+                assert_rolled_back(manager, stack, deploy(manager, stack, bad), reason);
+                pause("resume");
+                wait_for_value(stack, "1 /", || get(swarm, 0, &format!("-u ann:one http://{stack}.test")));
+            });
+        }
+    });
+}
+
+#[test]
+fn visitors_roll_back_a_backend_that_fails_one_page() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 0);
+    let manager = &swarm.machines[0];
+    let release = |variables: &str| deploy(manager, "shop", &behind_proxy(variables, "host: shop.test"));
+    release("VERSION=1").ok();
+    let _visitors = Visitors::start(&swarm, "shop.test");
+    release("VERSION=2").ok();
+    assert_rolled_back(manager, "shop", release("VERSION=3, FAIL=/notes"), "POST shop.test/notes got 500 (");
+    assert_eq!(get(&swarm, 0, "-d x http://shop.test/notes"), "2 /notes");
+}
+
+#[test]
+fn unjudged_release_that_keeps_failing_is_a_problem_until_its_cure() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 0);
+    let manager = &swarm.machines[0];
+    deploy(manager, "shop", &site("VERSION=1", "host: shop.test")).ok();
+    deploy(manager, "shop", &site("VERSION=2, FAIL=/", "host: shop.test, judge: false")).ok();
+    let problem = wait_for("the problem", SOON * 2, || {
+        assert_eq!(get(&swarm, 0, "http://shop.test"), "500");
+        Some(skep(manager, "problems").out).filter(|text| text.contains("keep failing"))
+    });
+    assert_has(&problem, "requests for service shop_web have failed");
+    assert_eq!(manager.column(&["route", "ls"], "{{.State}}"), ["failing"]);
+    // The first attempt does not help, but the route was already broken.
+    deploy(manager, "shop", &site("VERSION=3, FAIL=/", "host: shop.test")).ok();
+    deploy(manager, "shop", &site("VERSION=4", "host: shop.test")).ok();
+    assert_eq!(manager.column(&["route", "ls"], "{{.State}}"), ["ready"]);
+}
+
+#[test]
+#[ignore = "takes about 10 minutes"]
+fn at_most_one_of_hundred_good_releases_is_rolled_back() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 2);
+    let release = |number: usize| {
+        let file = site(&format!("VERSION={number}, FAILS_ONE_IN=200"), "host: shop.test");
+        deploy(&swarm.machines[0], "shop", &file.replace("monitor: 2s", "monitor: 5s"))
+    };
+    release(0).ok();
+    let visitors = Visitors::start(&swarm, "shop.test");
+    let failed = Vec::from_iter((1..=100).map(release).filter(|result| result.code != 0));
+    let [random, crawled] = ["POST /notes", "GET /broken"].map(|request| visitors.count(request, 500));
+    println!("{} rollbacks, with {random} failed POSTs and {crawled} requests of the crawler", failed.len());
+    assert!(random > 0 && crawled > 0);
+    assert!(failed.len() <= 1 && failed.iter().all(|result| result.code == ROLLED_BACK), "{failed:?}");
+}
