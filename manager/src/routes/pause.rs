@@ -157,11 +157,13 @@ pub(super) fn with_pauses(state: &State, mut items: BTreeMap<String, Item>) -> B
 pub(super) fn marked(state: &State, reports: &EdgeReports, mut entry: pb::RouteEntry) -> pb::RouteEntry {
     let Some(route) = &entry.route else { return entry };
     let pause = state.pause_of(&entry.stack, &route.host);
-    let needs_new_edge =
-        route.https || route.hide_password || route.allow_preflight || !state.edge_settings().senders().is_empty();
+    let settings = state.edge_settings();
+    let needs_new_edge = route.https || route.hide_password || route.allow_preflight || !settings.senders().is_empty();
+    // The node of a task speaks its protocol. All other settings concern only the nodes that accept clients.
     let old_node = || {
-        let mut old = reports.iter().filter(|(_, report)| report.generation != 0 && !report.has_site_options);
-        old.find_map(|(id, _)| Some(&state.node(*id)?.description.hostname))
+        let old = reports.iter().filter(|(_, report)| report.generation != 0 && !report.has_site_options);
+        let node = old.filter_map(|(id, _)| state.node(*id)).find(|node| route.https || settings.is_public(node))?;
+        Some(&node.description.hostname)
     };
     if entry.state() == RouteState::Ready {
         if needs_new_edge && let Some(name) = old_node() {
