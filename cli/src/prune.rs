@@ -235,8 +235,13 @@ async fn prune(client: &DockerClient, flags: &PruneFlags, what: &[&str], calls: 
 }
 
 /// Asks the user to confirm the removal of these objects. Returns whether the user agreed.
-async fn is_confirmed(what: &[&str]) -> anyhow::Result<bool> {
-    prompt(&warning(what))?;
+pub(crate) async fn is_confirmed(what: &[&str]) -> anyhow::Result<bool> {
+    agrees(&warning(what)).await
+}
+
+/// Asks a question. Returns whether the user has answered with yes.
+pub(crate) async fn agrees(question: &str) -> anyhow::Result<bool> {
+    prompt(question)?;
     let answer = spawn_blocking(|| {
         let mut line = String::new();
         io::stdin().read_line(&mut line).map(|_| line)

@@ -4,11 +4,12 @@ pub(crate) mod backup_jobs;
 pub(crate) mod cluster;
 pub(crate) mod moving;
 pub(crate) mod snapshot;
+mod snapshot_list;
+pub(crate) mod undo;
 mod verdict;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use hyper::Method;
 use serde_json::{Value, json};
 use skep_docker::model::{Volume, VolumeCreate, VolumeList, VolumeUsage};
 
@@ -227,8 +228,7 @@ pub(crate) fn row(volume: &Volume) -> Row {
 async fn remove(client: &DockerClient, flags: &VolumeRemoveFlags) -> anyhow::Result<Exit> {
     let mut errors = Vec::new();
     for name in &flags.volumes {
-        let request = ApiRequest::new(Method::DELETE, "/volumes/{}", name).with_flag("force", flags.force);
-        match client.call(request).await {
+        match undo::remove_here(client, name, flags.force).await {
             Ok(()) => print(&format!("{name}\n"))?,
             Err(error) => errors.push(error),
         }

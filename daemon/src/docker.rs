@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
+use futures_util::future::BoxFuture;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -326,6 +327,10 @@ impl NodeInfo for SwarmInfo {
 
     fn audit(&self, record: pb::AuditRecord) {
         self.audit.add(record);
+    }
+
+    fn snapshot_before_removal(&self, volume: pb::FoundVolume) -> BoxFuture<'_, Option<pb::SafetySnapshot>> {
+        Box::pin(async move { self.membership.targets().await?.snapshot_before_removal(volume).await })
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use ipnet::Ipv4Net;
 use skep_proto::model::{ApiToken, BearerToken};
 use skep_proto::pb;
@@ -34,6 +35,12 @@ pub trait NodeInfo: Send + Sync + fmt::Debug {
 
     /// Adds a record to the audit log. The function must not block.
     fn audit(&self, _record: pb::AuditRecord) {}
+
+    /// Lets the leader take a snapshot of a volume before its removal. Returns `None` if it needs none.
+    #[doc(hidden)]
+    fn snapshot_before_removal(&self, _volume: pb::FoundVolume) -> BoxFuture<'_, Option<pb::SafetySnapshot>> {
+        Box::pin(std::future::ready(None))
+    }
 }
 
 /// The state and the role of a node in its swarm.

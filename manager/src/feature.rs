@@ -90,6 +90,9 @@ pub(crate) const TARGET_SETTINGS: FeatureLevel = FeatureLevel(6);
 /// The first level at which a move or a restore stores the slots that it has stopped, and a restore its obstacle.
 pub(crate) const HANDOVERS: FeatureLevel = FeatureLevel(6);
 
+/// The first level at which the record of a volume stores its retention, and the leader takes safety snapshots.
+pub(crate) const UNDO: FeatureLevel = FeatureLevel(6);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

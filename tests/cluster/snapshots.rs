@@ -1,6 +1,7 @@
 //! Tests snapshots of volumes and their restores with real daemons, and with folders as targets.
 
 mod handover;
+mod undo;
 
 use std::fs;
 use std::path::PathBuf;
@@ -136,12 +137,9 @@ fn new_volume_with_the_same_name_displaces_no_snapshot() {
     let first = snapshot(&machine, "shop_data");
     let second = snapshot(&machine, "shop_data");
     let listed = machine.column(&["volume", "snapshot", "ls"], "{{.ID}}");
-    assert_eq!([&good, &first, &second].map(|id| listed.contains(id)), [true, false, true]);
+    assert_eq!([&good, &first, &second].map(|id| listed.contains(id)), [true; 3]);
 
-    assert_has(
-        &skep(&machine, "volume snapshot restore shop_data").refused(1),
-        &format!("{good} is the newest of an earlier copy"),
-    );
+    assert_has(&skep(&machine, "volume snapshot restore shop_data").refused(1), "is the newest of an earlier copy");
     skep(&machine, &format!("volume snapshot restore shop_data {good}")).ok();
     wait_for_start(&machine, "good");
 }
@@ -320,8 +318,8 @@ fn plan_names_a_volume_that_services_only_read() {
     let network = TestNetwork::new();
     let machine = single(&network);
     let notices = deploy(&machine, DATABASE, "'data:/d', 'data:/again:ro', 'wal:/w:ro'", "").err;
-    assert_has(&notices, "volume shop_wal gets NO snapshots, because no service writes to it");
-    assert!(!notices.contains("shop_data gets NO"), "{notices}");
+    assert_has(&notices, "volume shop_wal gets snapshots in safe");
+    assert_eq!(notices.matches("shop_data gets").count(), 1, "{notices}");
 }
 
 #[test]

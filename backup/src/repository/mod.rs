@@ -21,6 +21,7 @@ mod lock;
 mod prune;
 mod reader;
 mod snapshot;
+mod space;
 mod writer;
 
 pub use self::api::Repository;

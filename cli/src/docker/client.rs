@@ -149,7 +149,7 @@ impl DockerClient {
 }
 
 /// Reads the whole response body.
-async fn document(answer: Response<Incoming>) -> anyhow::Result<bytes::Bytes> {
+pub(crate) async fn document(answer: Response<Incoming>) -> anyhow::Result<bytes::Bytes> {
     let body = Limited::new(answer.into_body(), DOCUMENT_BYTES_MAX).collect().await;
     Ok(body.map_err(|error| anyhow!(error)).context("read the daemon's answer")?.to_bytes())
 }

@@ -58,7 +58,7 @@ mod tests {
         let stack = pb::StackContent { revisions: states.iter().zip(1..).map(revision).collect(), rollout: None };
         let progress = Some(pb::ServiceProgress { converged, ..Default::default() });
         let web = pb::StackServiceProgress { name: "web".to_owned(), progress, ..Default::default() };
-        pb::StackProgress { stack: Some(stack), services: vec![web] }
+        pb::StackProgress { stack: Some(stack), services: vec![web], ..Default::default() }
     }
 
     #[test]

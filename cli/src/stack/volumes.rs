@@ -13,6 +13,7 @@ use crate::error;
 use crate::json::id_text;
 use crate::output::{print, print_to_stderr};
 use crate::volume::cluster::explained;
+use crate::volume::undo::remove_on_node;
 
 /// Maximum number of volumes in a notice. The others are only counted.
 const NAMED_MAX: usize = 10;
@@ -39,6 +40,7 @@ pub(super) async fn remove(daemon: &Daemon, stack: &str, external: &BTreeSet<Str
     if volumes.is_empty() && unasked.is_empty() {
         return print_to_stderr(&format!("No volumes found in stack: {stack}"));
     }
+    let mut saved = BTreeSet::new();
     for pb::ClusterVolume { name, node, node_name, state, .. } in volumes {
         if external.contains(&name) {
             print_to_stderr(&format!("NOTICE: volume {name} stays on {node_name}, because it is external"))?;
@@ -46,11 +48,18 @@ pub(super) async fn remove(daemon: &Daemon, stack: &str, external: &BTreeSet<Str
         }
         // With a stack, `force` only accepts that the volume is already gone.
         let (volume, node, stack) = (name.clone(), id_text(&node), stack.to_owned());
-        let request = pb::RemoveClusterVolumeRequest { volume, node, stack, force: true };
+        let mut request = pb::RemoveClusterVolumeRequest { volume, node, stack, force: true, ..Default::default() };
+        // The volumes of a task get one snapshot together.
+        if saved.contains(&(request.node.clone(), name.clone())) {
+            request.set_snapshot(pb::RemovalSnapshot::Skip);
+        }
         let copy = if state == "old" { "the old copy of " } else { "" };
-        match daemon.volumes().remove_cluster_volume(request).await {
-            Ok(_) => print(&format!("Removed {copy}volume {name} on {node_name}\n"))?,
-            Err(status) => errors.push(status.into()),
+        match remove_on_node(daemon, &request).await {
+            Ok(volumes) => {
+                saved.extend(volumes.into_iter().map(|volume| (request.node.clone(), volume)));
+                print(&format!("Removed {copy}volume {name} on {node_name}\n"))?;
+            }
+            Err(error) => errors.push(error),
         }
     }
     for pb::UnaskedNode { node_name, reason, mut volumes } in unasked {

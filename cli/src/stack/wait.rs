@@ -37,7 +37,13 @@ pub(super) async fn converge(
     let last = RefCell::new(pb::StackProgress::default());
     let new_failure = Notify::new();
     let failures = |progress: &pb::StackProgress| progress.services.iter().filter(|it| !it.failure.is_empty()).count();
+    let mut snapshots = Vec::new();
     let is_over = |progress: &mut pb::StackProgress| {
+        for snapshot in progress.snapshots.drain(..).filter(|_| applied.changes && verb == "deploy") {
+            if !snapshots.contains(&snapshot) {
+                snapshots.push(snapshot);
+            }
+        }
         let verdict = deploy_verdict(progress, applied.revision, &applied.steps);
         if failures(progress) > failures(&last.borrow()) {
             new_failure.notify_one();
@@ -66,6 +72,7 @@ pub(super) async fn converge(
         fetch_lines(daemon, (name, applied.revision), &last.take(), &mut last_lines).await;
         last_lines.print()?;
     }
+    snapshots.iter().try_for_each(crate::volume::undo::show)?;
     if result.as_ref().is_err_and(|it| it.downcast_ref::<Status>().is_some_and(|it| it.code() == Code::Unauthenticated))
     {
         print_to_stderr(&format!("NOTICE: the managers continue to {verb} stack {name} without this command"))?;

@@ -67,9 +67,9 @@ pub(super) async fn remove(daemon: &Daemon, flags: &VolumeRemoveFlags) -> anyhow
     for name in &flags.volumes {
         let (volume, node, force) = (name.clone(), node.clone(), flags.force);
         let request = pb::RemoveClusterVolumeRequest { volume, node, force, ..Default::default() };
-        match daemon.volumes().remove_cluster_volume(request).await {
+        match super::undo::remove_on_node(daemon, &request).await {
             Ok(_) => print(&format!("{name}\n"))?,
-            Err(status) => errors.push(explained(status)),
+            Err(error) => errors.push(error),
         }
     }
     all(errors).map(|()| Exit::Done)

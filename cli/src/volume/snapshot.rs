@@ -1,26 +1,22 @@
 //! `skep volume snapshot`: takes, lists, checks, exports and restores the snapshots of volumes.
 
-use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use jiff::Timestamp;
-use serde_json::json;
 use skep_proto::model::Moment;
 use skep_proto::pb;
 
 use super::backup_jobs::wait;
+use super::snapshot_list;
 use crate::backup::AtomicFile;
 use crate::connect::{Daemon, resolve_self};
-use crate::error::{all, silent, usage};
+use crate::error::{silent, usage};
 use crate::exit::Exit;
 use crate::flags::since::since;
 use crate::format::progress::{ProgressOutput, Screen};
-use crate::format::table::{Column, Listing};
-use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size};
 use crate::list::ListFlags;
 use crate::output::{Sink, now, print, progress_output_on, write, zone};
@@ -48,8 +44,20 @@ pub(crate) enum SnapshotCommand {
         volume: Option<String>,
         #[command(flatten)]
         place: SnapshotPlaceFlags,
+        /// List each volume of a removed stack or service once, with the size of all its snapshots
+        #[arg(long)]
+        removed: bool,
         #[command(flatten)]
         list: ListFlags,
+    },
+    /// Delete all snapshots of removed stacks and services, and free their space
+    Prune {
+        /// Only those of these stacks
+        #[arg(value_name = "STACK", value_parser = NonEmptyStringValueParser::new())]
+        stacks: Vec<String>,
+        /// Do not prompt for confirmation
+        #[arg(short, long)]
+        force: bool,
     },
     /// Return a volume and the other volumes of its tasks to a snapshot, and keep the replaced files
     Restore {
@@ -119,18 +127,6 @@ pub(crate) struct SnapshotFlags {
     place: SnapshotPlaceFlags,
 }
 
-const COLUMNS: [Column; 9] = [
-    Column { header: "ID", field: "ID" },
-    Column { header: "VOLUME", field: "Volume" },
-    Column { header: "COPY", field: "Copy" },
-    Column { header: "NODE", field: "Node" },
-    Column { header: "TARGET", field: "Target" },
-    Column { header: "CREATED AT", field: "CreatedAt" },
-    Column { header: "FILES", field: "Files" },
-    Column { header: "SIZE", field: "Size" },
-    Column { header: "ADDED", field: "Added" },
-];
-
 impl SnapshotPlaceFlags {
     fn selector(self, volume: Option<String>, id: Option<String>) -> pb::SnapshotSelector {
         let [volume, node, target, snapshot] = [volume, self.from, self.target, id].map(Option::unwrap_or_default);
@@ -160,20 +156,10 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
                 _ = tokio::signal::ctrl_c() => return Err(silent()),
             }
         }
-        SnapshotCommand::Ls { volume, place, list } => {
-            let filters = list.filters(&["id", "volume"])?;
-            let found = client.list_snapshots(place.selector(volume, None)).await?.into_inner();
-            let wanted = found
-                .snapshots
-                .iter()
-                .filter(|it| filters.is_prefix("id", &it.id) && filters.is_prefix("volume", &it.volume));
-            let records = client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await?.into_inner().volumes;
-            let current: BTreeSet<&String> =
-                records.iter().filter(|it| it.protected_since > 0).map(|it| &it.name).collect();
-            let rows = wanted.map(|it| row(it, current.contains(&it.backup))).collect();
-            list.show_whole(&Listing { columns: &COLUMNS, rows, id_field: "ID" })?;
-            all(found.errors.iter().map(|error| anyhow!("list the snapshots of {error}")).collect())?;
+        SnapshotCommand::Ls { volume, place, removed, list } => {
+            snapshot_list::list(daemon, place.selector(volume, None), removed, &list).await?;
         }
+        SnapshotCommand::Prune { stacks, force } => snapshot_list::prune(daemon, &stacks, force).await?,
         SnapshotCommand::Rm { volume, ids, wait: flags } => {
             wait(daemon, client.remove_snapshots(pb::RemoveSnapshotsRequest { volume, ids }), &flags).await?;
         }
@@ -204,23 +190,6 @@ fn limited(selector: pb::SnapshotSelector, before: Option<&str>) -> anyhow::Resu
     let Some(text) = before else { return Ok(selector) };
     let before = since(text, now(), &zone())?.0.max(1);
     Ok(pb::SnapshotSelector { before, snapshot: pb::SnapshotSelector::BEFORE.to_owned(), ..selector })
-}
-
-fn row(snapshot: &pb::VolumeSnapshot, is_current: bool) -> Row {
-    let time = i64::try_from(snapshot.created_at).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    Row::new(json!({
-        "ID": format!("{:.8}", snapshot.id),
-        "Volume": snapshot.volume,
-        "Copy": if is_current { "current" } else { "earlier" },
-        "Node": snapshot.node_name,
-        "Target": snapshot.target,
-        "CreatedAt": time.unwrap_or_default().to_zoned(zone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string(),
-        "CreatedSince": age(snapshot.created_at),
-        "Files": snapshot.files,
-        "Size": decimal_size(snapshot.size_bytes),
-        "Added": decimal_size(snapshot.added_bytes),
-        "Repository": snapshot.repository,
-    }))
 }
 
 async fn export(daemon: &Daemon, selector: pb::SnapshotSelector, path: Option<&Path>) -> anyhow::Result<()> {

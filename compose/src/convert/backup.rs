@@ -40,10 +40,13 @@ fn backup_key<'a>(owner: &Fields<'a>) -> Result<Field<'a>> {
     Ok(owner.get("x-skep").fields()?.get("backup"))
 }
 
-/// Returns the labels for the mounts at which a service writes to a volume.
-fn labels_for(spec: &pb::ServiceSpec, volume: &str) -> Vec<String> {
+/// Returns the labels for the mounts at which a service writes to a volume, or only reads it.
+fn labels_for(spec: &pb::ServiceSpec, volume: &str, read_only: bool) -> Vec<String> {
     let mounts = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
-    mounts.filter(|mount| mount.source == volume && !mount.read_only).map(|mount| policy_label(&mount.target)).collect()
+    mounts
+        .filter(|mount| mount.source == volume && mount.read_only == read_only)
+        .map(|mount| policy_label(&mount.target))
+        .collect()
 }
 
 /// Adds the policies that a service has for itself and for its mounts.
@@ -72,17 +75,19 @@ pub(super) fn check_keys(owner: &Fields<'_>) -> Result<()> {
 }
 
 impl Converter<'_> {
-    /// Gives the policy of each top-level volume to the services that write to it. Only one of them gets
-    /// the command.
+    /// Gives the policy of each top-level volume to the services that write to it, or else to its readers.
+    /// Only one of them gets the command.
     pub(super) fn add_backup_labels(&mut self, root: &Fields<'_>, services: &mut [pb::StackService]) -> Result<()> {
         for (key, declaration) in root.get("volumes").entries()? {
             let field = backup_key(&declaration.fields()?)?;
             let (Some(text), Some((volume, _))) = (policy(field)?, self.declared.volumes.get(key)) else { continue };
+            let read_only =
+                services.iter().flat_map(|it| &it.spec).all(|spec| labels_for(spec, volume, false).is_empty());
             let specs = services.iter_mut().filter_map(|service| service.spec.as_mut());
-            let writers: Vec<_> = specs.filter(|spec| !labels_for(spec, volume).is_empty()).collect();
+            let writers: Vec<_> = specs.filter(|spec| !labels_for(spec, volume, read_only).is_empty()).collect();
             if writers.is_empty() {
                 self.remarks
-                    .notice(field.place, format!("{key:?} gets no snapshots: no service of the stack writes to it"));
+                    .notice(field.place, format!("{key:?} gets no snapshots: no service of the stack mounts it"));
                 continue;
             }
             let common = text.split_once("tar_command=").map(|(common, _)| common.trim_end_matches("; "));
@@ -90,7 +95,7 @@ impl Converter<'_> {
             let runner = common.map(|_| self.runner(field, &names)).transpose()?;
             for spec in writers {
                 let own = common.filter(|_| runner.as_ref() != Some(&spec.name)).unwrap_or(&text);
-                for label in labels_for(spec, volume) {
+                for label in labels_for(spec, volume, read_only) {
                     spec.labels.entry(label).or_insert_with(|| own.to_owned());
                 }
             }

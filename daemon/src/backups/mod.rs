@@ -17,6 +17,7 @@ mod own_storage;
 mod pause;
 mod permits;
 mod restore;
+mod retention;
 mod snapshot;
 mod target_rules;
 mod targets;

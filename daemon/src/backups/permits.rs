@@ -75,6 +75,24 @@ impl Targets {
         }
     }
 
+    /// Lets the leader take a snapshot of a volume before its removal. Returns `None` if it needs none.
+    pub(crate) async fn snapshot_before_removal(&self, volume: pb::FoundVolume) -> Option<pb::SafetySnapshot> {
+        let name = volume.name.clone();
+        let channel = self.sessions.borrow().1.clone();
+        let result = match channel {
+            Some(channel) => BackupAgentClient::new(channel).snapshot_before_removal(volume).await,
+            None => Err(Status::unavailable("this node has no connection to the managers")),
+        };
+        match result {
+            Ok(reply) => Some(reply.into_inner()).filter(|it| !it.message.is_empty()),
+            Err(status) if status.code() == Code::Unimplemented => None,
+            Err(status) => {
+                let message = format!("volume {name} has got no snapshot before the removal: {}", status.message());
+                Some(pb::SafetySnapshot { volumes: vec![name], message, ..Default::default() })
+            }
+        }
+    }
+
     /// Opens a repository of a job. Unless the job only reads, this swarm must be the writer of the target.
     pub(super) async fn open(
         &self,

@@ -9,15 +9,15 @@ use skep_backup::{
     Repository, capture,
 };
 use skep_engine::volume::{Volume, Volumes};
-use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, Retention};
+use skep_proto::model::backup_policy::{CaptureMode, Retention};
 use skep_proto::model::data::image_volume_path;
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 
 use super::install::anonymous_volumes;
-use super::listing::{MANUAL, describe, tags};
+use super::listing::{describe, tags};
 use super::pause::WriterPause;
-use super::{BackupWorker, RepoResult, blocking, command, local, refused};
+use super::{BackupWorker, RepoResult, blocking, command, local, refused, retention};
 
 /// The scheduled checks read all data of a repository in this many parts.
 const CHECK_PARTS: u32 = 30;
@@ -27,7 +27,7 @@ const PRUNE_GRACE: Duration = Duration::from_secs(23 * 3_600);
 
 /// Returns the volume with the data that the leader means. Other data must not enter its repository.
 pub(super) fn find(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResult<Volume> {
-    let gone = || refused(format!("the data of volume {} is no longer on this node", wanted.volume));
+    let gone = || refused(absence(wanted));
     if image_volume_path(&wanted.source).is_some() {
         let all = anonymous_volumes(volumes, &wanted.labels);
         return all
@@ -38,11 +38,23 @@ pub(super) fn find(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResul
             .ok_or_else(gone);
     }
     let volume = volumes.get(&wanted.source).map_err(|_| gone())?;
-    if !volume.options.is_empty() {
-        return Err(refused(format!("volume {} has mount options; give it `x-skep: {{backup: false}}`", volume.name)));
+    let has_options = !volume.options.is_empty();
+    let identity = if has_options { None } else { volumes.identity(&volume.name).map_err(local)? };
+    let current = identity.filter(|_| !volume.is_old()).map(|it| it.id.get());
+    obstacle(wanted, has_options, current).map_or(Ok(volume), |reason| Err(refused(reason)))
+}
+
+/// Returns why the volume with the wanted name gets no snapshot. `current` is the id of its data, unless it
+/// is an old copy.
+fn obstacle(wanted: &pb::BackupJobVolume, has_options: bool, current: Option<u64>) -> Option<String> {
+    if has_options {
+        return Some(format!("volume {} has mount options; give it `x-skep: {{backup: false}}`", wanted.source));
     }
-    let identity = volumes.identity(&volume.name).map_err(local)?;
-    if identity.is_some_and(|it| it.id.get() == wanted.data_id) && !volume.is_old() { Ok(volume) } else { Err(gone()) }
+    (current != Some(wanted.data_id)).then(|| absence(wanted))
+}
+
+fn absence(wanted: &pb::BackupJobVolume) -> String {
+    format!("the data of volume {} is no longer on this node", wanted.volume)
 }
 
 fn with_remedy(error: RepoError) -> RepoError {
@@ -57,17 +69,47 @@ fn with_remedy(error: RepoError) -> RepoError {
     refused(format!("{error}; {remedy}, or set tar_command or `mode: live` in x-skep.backup"))
 }
 
-/// Forgets the snapshots that no rule keeps. Scheduled ones do not displace those of users.
-async fn expire(repository: &Repository, keep: Retention, newest: ContentId) -> RepoResult<()> {
-    let all = repository.snapshots().await?.snapshots;
-    let mut expired: Vec<ContentId> = Vec::new();
-    for is_manual in [false, true] {
-        let alike: Vec<_> =
-            all.iter().filter(|it| it.tags.iter().any(|tag| tag == MANUAL) == is_manual).map(describe).collect();
-        expired.extend(keep.expired(&alike).iter().filter_map(|it| it.id.parse::<ContentId>().ok()));
+async fn list(repository: &Repository) -> RepoResult<Vec<pb::VolumeSnapshot>> {
+    Ok(repository.snapshots().await?.snapshots.iter().map(describe).collect())
+}
+
+fn content_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> RepoResult<Vec<ContentId>> {
+    ids.into_iter().map(|id| id.parse()).collect()
+}
+
+/// Forgets the snapshots that no rule keeps. `started_at` is by the clock of the leader.
+async fn expire(repository: &Repository, keep: Retention, newest: ContentId, started_at: u64) -> RepoResult<()> {
+    if keep.union(Retention::ALL) == keep {
+        return Ok(());
     }
-    expired.retain(|id| *id != newest);
+    let all = list(repository).await?;
+    let newest = newest.to_string();
+    // Both clocks must agree that a snapshot is old.
+    let now = all.iter().find(|it| it.id == newest).map_or(0, |it| it.created_at.min(started_at));
+    let expired = content_ids(retention::expired(keep, &all, now).iter().filter(|id| **id != newest))?;
     if expired.is_empty() { Ok(()) } else { repository.forget(&expired).await }
+}
+
+/// Takes the new snapshots of a job back if no file has changed, and names the earlier ones instead.
+async fn drop_if_unchanged(job: &mut pb::BackupJob, repositories: &[Repository]) -> Option<()> {
+    let mut places: Vec<_> = job.volumes.iter_mut().flat_map(|it| &mut it.repositories).collect();
+    if places.iter().any(|it| !it.error.is_empty() || it.added_bytes > 0) {
+        return None;
+    }
+    let mut earlier = Vec::new();
+    for (place, repository) in places.iter().zip(repositories) {
+        earlier.push(retention::stand_in(&list(repository).await.ok()?, &place.snapshot)?.clone());
+    }
+    if earlier.iter().any(|it| it.order() != earlier[0].order()) {
+        return None;
+    }
+    for ((place, repository), earlier) in places.iter_mut().zip(repositories).zip(earlier) {
+        let needless = std::mem::replace(&mut place.snapshot, earlier.id);
+        if let Err(error) = repository.forget(&[needless.parse().ok()?]).await {
+            tracing::debug!(%error, "a snapshot without changes stays");
+        }
+    }
+    Some(())
 }
 
 impl BackupWorker {
@@ -94,12 +136,10 @@ impl BackupWorker {
         let mut request = CaptureRequest { volumes: Vec::new(), pause: None, hostname: job.node_name.clone() };
         let mut paused = Vec::new();
         let mut limit = Duration::ZERO;
-        // Snapshots of one moment must expire together.
-        let mut keep = Retention::default();
+        let keep = retention::common_keep(&job.volumes);
         let mut commands = Vec::new();
         for (wanted, repositories) in job.volumes.iter().zip(&repositories) {
-            let policy: BackupPolicy = wanted.policy.parse().unwrap_or_default();
-            keep = keep.union(policy.keep);
+            let policy = retention::policy(&wanted.policy);
             if repositories.is_empty() {
                 continue;
             }
@@ -141,12 +181,15 @@ impl BackupWorker {
                     place.snapshot = info.id.to_string();
                     place.size_bytes = info.bytes;
                     place.added_bytes = info.added_bytes;
-                    if let Err(error) = expire(&repository, keep, info.id).await {
+                    if let Err(error) = expire(&repository, keep, info.id, job.started_at).await {
                         tracing::warn!(%error, "old snapshots cannot be removed; the next run tries again");
                     }
                 }
                 Err(error) => place.error = error.to_string(),
             }
+        }
+        if job.cause() == pb::SnapshotCause::Job {
+            drop_if_unchanged(job, &repositories.concat()).await;
         }
         Ok(())
     }
@@ -154,19 +197,21 @@ impl BackupWorker {
     /// Deletes the snapshots that a user has named, and the data that no other one needs.
     pub(super) async fn remove(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
         let repositories = self.open_all(job).await.concat();
-        let backup = job.volumes.first().map(|it| it.backup.clone()).unwrap_or_default();
         for (place, repository) in open_places(&mut job.volumes).into_iter().zip(repositories) {
-            let ids = place.removed.iter().map(|id| id.parse()).collect::<RepoResult<Vec<ContentId>>>()?;
-            repository.forget(&ids).await?;
-            let left = repository.snapshots().await?.snapshots;
-            let newest = left.iter().map(describe).max_by_key(pb::VolumeSnapshot::order).unwrap_or_default();
+            let listed = list(&repository).await?;
+            repository.forget(&content_ids(&place.removed)?).await?;
+            let Some(left) = retention::left_by_removal(&listed, place) else {
+                job.notices.push("the space is not free yet: the target does not list the newest snapshot".to_owned());
+                continue;
+            };
+            let newest = left.last().copied().cloned().unwrap_or_default();
             place.snapshot = newest.id;
             place.saved_at = newest.created_at;
-            let left: Vec<ContentId> = left.iter().map(|it| it.id).collect();
-            if left.is_empty() {
-                let path = place.target.as_ref().map(|it| it.repository_path(&backup)).unwrap_or_default();
-                job.notices.push(format!("no snapshot is left; to free the space, delete {path} in the target"));
-            } else if let Err(error) = repository.prune(&left, Duration::ZERO, meter).await {
+            let freed = match &content_ids(left.iter().map(|it| &it.id))?[..] {
+                [] => repository.clear(meter).await,
+                expected => repository.prune(expected, Duration::ZERO, meter).await.map(drop),
+            };
+            if let Err(error) = freed {
                 job.notices.push(format!("the space is not free yet: {error}"));
             }
         }
@@ -210,4 +255,22 @@ async fn check_one(
         repository.prune(&listed, PRUNE_GRACE, meter).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_data_that_the_leader_means_enters_its_repository() {
+        let wanted = pb::BackupJobVolume { volume: "db".into(), source: "db".into(), data_id: 7, ..Default::default() };
+        for (has_options, current, expected) in [
+            (false, Some(7), None),
+            (false, Some(8), Some("the data of volume db is no longer on this node")),
+            (false, None, Some("the data of volume db is no longer on this node")),
+            (true, Some(7), Some("volume db has mount options; give it `x-skep: {backup: false}`")),
+        ] {
+            assert_eq!(obstacle(&wanted, has_options, current).as_deref(), expected, "{has_options} {current:?}");
+        }
+    }
 }

@@ -161,7 +161,12 @@ impl TargetAccess for Targets {
             return pb::VolumeSnapshots::default();
         }
         let list = async { self.repository(target, volume).await?.snapshots().await }.await;
-        listed(target, volume, &list)
+        let mut found = listed(target, volume, &list);
+        if volume.protected_since == 0 && !found.snapshots.is_empty() {
+            let bytes = async { self.repository(target, volume).await?.stored_bytes().await }.await.unwrap_or(0);
+            found.snapshots.iter_mut().for_each(|it| it.stored_bytes = bytes);
+        }
+        found
     }
 
     fn export(

@@ -6,11 +6,15 @@ use http::StatusCode;
 use skep_engine::container::{ContainerState, RemoveRequest};
 use skep_engine::event::EventKind;
 use skep_engine::volume::{NewVolume, VolumeError};
+use skep_proto::pb;
 
 use super::{Answer, blocking};
 use crate::call::{Call, Reply};
 use crate::error::HttpError;
-use crate::model::{VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumePruneReport, is_prunable, wants_volume};
+use crate::model::{
+    VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumePruneReport, VolumeSnapshotReport, is_prunable,
+    wants_volume,
+};
 use crate::request::ApiVersion;
 
 /// The label that marks the containers of swarm tasks.
@@ -58,8 +62,13 @@ async fn update(_: Call) -> Answer {
     Err(HttpError::unavailable("volume update only valid for cluster volumes, but swarm is unavailable"))
 }
 
+/// Removes a volume. Docker lacks the parameter `snapshot`, with the values of [`pb::RemovalSnapshot`].
 async fn remove(call: Call) -> Answer {
     let force = call.query.flag("force");
+    let wish = call.query.optional("snapshot").map(str::to_owned);
+    if wish.as_deref().is_some_and(|it| !["try", "require", "skip"].contains(&it)) {
+        return Err(HttpError::invalid("the parameter snapshot must be try, require or skip"));
+    }
     let volumes = call.api.config.volumes.clone();
     // Ended tasks still refer to an old copy, or to the data of their service. They never start again.
     let containers = &call.api.config.containers;
@@ -71,13 +80,44 @@ async fn remove(call: Call) -> Answer {
     let is_forced = force && volumes.bindings().copies.iter().any(|copy| copy.source == call.name);
     let found =
         volumes.get(&call.name).ok().filter(|it| it.is_old() || (is_forced && it.users.iter().all(is_ended_task)));
+    let leaves = force || !volumes.bindings().copies.iter().any(|copy| copy.source == call.name && copy.is_in_use);
+    let doomed = volumes.get(&call.name).ok().filter(|it| leaves && (it.users.is_empty() || found.is_some()));
+    let snapshot = match doomed.filter(|it| wish.as_deref() != Some("skip") && !it.is_old()) {
+        Some(volume) => snapshot_before_removal(&call, volume).await,
+        None => None,
+    };
+    let has_failed = snapshot.as_ref().is_some_and(pb::SafetySnapshot::has_failed);
+    let reply = match snapshot.filter(|_| wish.is_some()) {
+        Some(pb::SafetySnapshot { command, message, .. }) => Reply::json(&VolumeSnapshotReport { command, message }),
+        None => Reply::status(StatusCode::NO_CONTENT),
+    };
+    if has_failed && wish.as_deref() == Some("require") {
+        return Ok(reply);
+    }
     for id in found.into_iter().flat_map(|volume| volume.users) {
         if containers.get(&id).is_ok_and(|container| container.config.spec.labels.contains_key(TASK_LABEL)) {
             containers.remove(&id, RemoveRequest { force: false, volumes: true }).await?;
         }
     }
     blocking(move || volumes.remove(&call.name, force)).await?;
-    Ok(Reply::status(StatusCode::NO_CONTENT))
+    Ok(reply)
+}
+
+/// Asks the leader only about a volume that a service has written, or that has had snapshots. So other
+/// removals do not depend on the managers.
+async fn snapshot_before_removal(call: &Call, volume: skep_engine::volume::Volume) -> Option<pb::SafetySnapshot> {
+    let volumes = &call.api.config.volumes;
+    let is_bound = volumes.bindings().copies.iter().any(|copy| copy.source == volume.name);
+    let cache = volumes.snapshot_dir().join(&volume.name);
+    if !is_bound && !blocking(move || cache.exists()).await {
+        return None;
+    }
+    let found = pb::FoundVolume { name: volume.name, labels: volume.labels, ..Default::default() };
+    let snapshot = call.api.config.node.snapshot_before_removal(found).await?;
+    if snapshot.has_failed() {
+        tracing::warn!("{}", snapshot.message);
+    }
+    Some(snapshot)
 }
 
 /// Lets containers use the old copy of a moved volume again. Docker has no such call.

@@ -55,10 +55,10 @@ pub use progress::{ErrorLine, ProgressLine};
 use serde::{Deserialize, Deserializer};
 pub(crate) use system::{AuthReply, Info, MachineSummary, ObjectCounts, VersionSummary, node_plugins};
 pub use system::{BuildCacheItem, DiskUsage, NodeDiskUsage};
-#[doc(hidden)]
-pub use volume::VolumePruneReport;
 pub(crate) use volume::{VOLUME_FILTERS, is_prunable, wants_volume};
 pub use volume::{Volume, VolumeCreate, VolumeList, VolumeUsage, VolumesPruned};
+#[doc(hidden)]
+pub use volume::{VolumePruneReport, VolumeSnapshotReport};
 
 pub use crate::request::AuthConfig;
 

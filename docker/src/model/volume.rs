@@ -121,6 +121,18 @@ pub struct VolumePruneReport {
     pub volumes_kept: BTreeMap<String, Vec<String>>,
 }
 
+/// The result of the snapshot before the removal of a volume. Only a client that sets the parameter
+/// `snapshot` gets it.
+#[doc(hidden)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeSnapshotReport {
+    /// The command that returns to the snapshot. Empty if the snapshot has failed.
+    pub command: String,
+    /// A sentence for the user.
+    pub message: String,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,9 +17,11 @@ pub(super) fn short_id(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
 
-/// Returns whether a caller with these stacks may see a record. No stacks means all.
+/// Returns whether a caller with these stacks may see a record. No stacks means all. A record that only
+/// says that a volume gets no snapshots is hidden.
 pub(super) fn is_visible(stacks: &[String], record: &pb::VolumeBackup) -> bool {
-    stacks.is_empty() || stacks.iter().any(|stack| stack.eq_ignore_ascii_case(&record.stack))
+    !super::retention::only_excludes(record)
+        && (stacks.is_empty() || stacks.iter().any(|stack| stack.eq_ignore_ascii_case(&record.stack)))
 }
 
 /// Returns the records that a selector means, among those of some stacks.
@@ -129,6 +131,10 @@ pub(super) fn snapshot<'s>(
     let is_current = |name: &str| state.volume_backup(name).is_some_and(|it| !it.is_replaced);
     if is_default && all.iter().any(|it| is_current(&it.backup)) {
         all.retain(|it| is_current(&it.backup));
+    }
+    // The snapshot before a restore has the data that a user has given up.
+    if is_default && selector.before == 0 && all.iter().any(|it| it.cause() != pb::SnapshotCause::Restore) {
+        all.retain(|it| it.cause() != pb::SnapshotCause::Restore);
     }
     let is_complete = |it: &'s pb::VolumeSnapshot| !is_whole || moment(found, it).is_some();
     let Some(best) = all.iter().copied().max_by_key(|it| (is_complete(it), it.order(), it.created_at)) else {

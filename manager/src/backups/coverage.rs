@@ -1,29 +1,36 @@
 //! Finds the data that gets snapshots, and keeps one record for each copy.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
 use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::mount::VolumeOptions;
-use skep_proto::model::{DataKind, Moment, MountKind, NodeId, ServiceId, ServiceSpec, Slot, Task, TaskState};
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
+use skep_proto::model::{DataKind, Moment, MountKind, NodeId, Service, ServiceId, ServiceSpec, Slot, Task, TaskState};
 use skep_proto::pb;
 use skep_proto::pb::backup_record::Record;
 
+use super::retention::{self, KeepPlan};
 use crate::data::explain::bound_data;
 use crate::data::mark_on;
+use crate::feature;
 use crate::store::{Change, DataClaim, DataView, State};
 
 /// The name of a repository has at most this many characters of the name of its volume.
 const NAME_CHARS_MAX: usize = 100;
 
-/// One copy of a volume in which existing services have left files.
+/// One copy of a volume with files that existing services write or read.
 #[derive(Clone, Debug)]
 pub(super) struct CoveredCopy<'a> {
     pub(super) id: DataId,
+    /// The claims of the writers.
     pub(super) claims: Vec<&'a DataClaim>,
-    /// The claim and the spec of the service whose policy counts.
-    pub(super) claim: &'a DataClaim,
+    /// The services whose labels count, each with the text of its policy.
+    pub(super) users: Vec<(&'a Service, &'a str)>,
+    /// The claim and the spec of the service whose policy counts. The claim of a reader is not stored.
+    pub(super) claim: Cow<'a, DataClaim>,
     pub(super) spec: &'a ServiceSpec,
     pub(super) policy: BackupPolicy,
 }
@@ -53,21 +60,93 @@ fn has_had_files(state: &State, claim: &DataClaim) -> bool {
 /// Returns the copies that should have snapshots.
 pub(super) fn covered(state: &State) -> BTreeMap<DataId, CoveredCopy<'_>> {
     let mut all = BTreeMap::<DataId, CoveredCopy<'_>>::new();
-    for claim in state.claims().iter().map(|it| &**it).filter(|it| has_had_files(state, it) && !it.is_shared) {
-        let Some((id, service)) = claim.mark.id.zip(state.claimant(claim)) else { continue };
-        let spec = &service.spec;
-        if !claim.rival.is_empty() || !is_plain_volume(spec, &claim.source, &claim.target) {
-            continue;
-        }
-        let copy = CoveredCopy { id, claims: Vec::new(), claim, spec, policy: policy_at(spec, &claim.target) };
-        let known = all.entry(id).or_insert_with(|| copy.clone());
-        if copy.rank() > known.rank() {
-            *known = CoveredCopy { claims: std::mem::take(&mut known.claims), ..copy };
-        }
-        known.claims.push(claim);
+    for copy in written_copies(state).filter(|it| is_plain_volume(it.spec, &it.claim.source, &it.claim.target)) {
+        copy.add_to(&mut all);
+    }
+    for copy in state.services().filter(|it| !it.removing).flat_map(|it| read_copies(state, it)) {
+        copy.add_to(&mut all);
     }
     all.retain(|_, copy| copy.policy.mode != CaptureMode::Off);
     all
+}
+
+/// Returns one copy for each claim of an existing service on local files.
+fn written_copies(state: &State) -> impl Iterator<Item = CoveredCopy<'_>> {
+    let claims = state.claims().iter().map(|it| &**it).filter(move |it| has_had_files(state, it) && !it.is_shared);
+    claims.filter(|it| it.rival.is_empty()).filter_map(move |claim| {
+        let copy = CoveredCopy::new(state.claimant(claim)?, Cow::Borrowed(claim))?;
+        Some(CoveredCopy { claims: vec![claim], ..copy })
+    })
+}
+
+/// Returns the plain volumes that a spec mounts read-only, with their paths.
+fn read_volumes(spec: &ServiceSpec) -> impl Iterator<Item = (String, &str)> {
+    let read = spec.task.data_targets().filter(|(mount, _)| !mount.is_written && !mount.is_per_slot);
+    read.map(|(mount, path)| (mount.source, path)).filter(move |(source, path)| is_plain_volume(spec, source, path))
+}
+
+/// Returns whether a service writes a source. The specs in `planned` replace the stored ones.
+fn has_writer(state: &State, source: &str, planned: &[&ServiceSpec]) -> bool {
+    let stored = state.data_users(source).filter(|it| !it.removing).map(|it| &it.spec);
+    let mut users = stored.filter(|it| planned.iter().all(|own| own.name != it.name)).chain(planned.iter().copied());
+    users.any(|user| user.task.data_mounts().any(|it| it.is_written && it.source == source))
+}
+
+/// Returns the copies that the tasks of a service read, and that no service writes. A copy stays covered
+/// after its tasks are gone.
+fn read_copies<'a>(state: &'a State, service: &'a Service) -> Vec<CoveredCopy<'a>> {
+    let view = DataView::of_spec(state, service.id, &service.spec);
+    let mut copies = Vec::new();
+    for (source, path) in read_volumes(&service.spec).filter(|(source, _)| !has_writer(state, source, &[])) {
+        let holders = state.data_holders(&source).filter(|(_, kind)| kind.is_local());
+        for node in holders.filter_map(|(id, _)| state.node(id)) {
+            let mark = mark_on(node, &source).unwrap_or_default();
+            let record = mark.id.and_then(|id| state.backup_of_data(id));
+            let is_known = record.is_some_and(|it| it.protected_since > 0 && !it.is_replaced);
+            let is_read = || state.tasks_on(node.id).any(|task| task.service == service.id && task.is_live());
+            let is_written = |it: &DataClaim| it.mark.id == mark.id && state.claimant(it).is_some();
+            if (is_known || (mark.content != DataContent::Empty && is_read()))
+                && !state.claims().on_source(&source).any(is_written)
+            {
+                let claim = DataClaim { mark, ..view.new_claim(&source, path, Slot::Replica(1), node.id) };
+                copies.extend(CoveredCopy::new(service, Cow::Owned(claim)));
+            }
+        }
+    }
+    copies
+}
+
+/// Returns the written volumes that get no snapshots. Their records tell this after the services are gone.
+fn excluded<'a>(state: &'a State, covered: &BTreeMap<DataId, CoveredCopy<'_>>) -> BTreeMap<DataId, CoveredCopy<'a>> {
+    let mut all = BTreeMap::new();
+    if state.feature_level() >= feature::UNDO && state.backup_targets().next().is_some() {
+        for copy in written_copies(state).filter(|it| !covered.contains_key(&it.id) && !is_path(&it.claim.source)) {
+            let policy = BackupPolicy { mode: CaptureMode::Off, ..BackupPolicy::default() };
+            CoveredCopy { policy, ..copy }.add_to(&mut all);
+        }
+    }
+    all
+}
+
+impl<'a> CoveredCopy<'a> {
+    fn new(service: &'a Service, claim: Cow<'a, DataClaim>) -> Option<Self> {
+        let spec = &service.spec;
+        let users = vec![(service, policy_text(&spec.labels, &claim.target))];
+        let policy = policy_at(spec, &claim.target);
+        Some(Self { id: claim.mark.id?, claims: Vec::new(), users, claim, spec, policy })
+    }
+
+    /// Adds this use of a copy to the known ones.
+    fn add_to(mut self, all: &mut BTreeMap<DataId, Self>) {
+        if let Some(mut known) = all.remove(&self.id) {
+            if self.rank() <= known.rank() {
+                std::mem::swap(&mut self, &mut known);
+            }
+            self.claims.append(&mut known.claims);
+            self.users.append(&mut known.users);
+        }
+        all.insert(self.id, self);
+    }
 }
 
 impl CoveredCopy<'_> {
@@ -86,7 +165,7 @@ impl CoveredCopy<'_> {
         let runs = |task: &Task| task.node == Some(self.claim.node) && task.status.state == TaskState::Running;
         let mut tasks = self.claims.iter().filter_map(|it| state.claimant(it)).flat_map(|it| state.tasks_of(it.id));
         let emptied = || (self.is_emptied(state) && tasks.any(runs)).then_some(self.claim.node);
-        state.nodes_with_data(self.claim).first().copied().or_else(emptied).filter(|_| !state.is_given_up(self.claim))
+        state.nodes_with_data(&self.claim).first().copied().or_else(emptied).filter(|_| !state.is_given_up(&self.claim))
     }
 
     /// Returns whether the node of the claim has the same volume, but without its files.
@@ -97,9 +176,9 @@ impl CoveredCopy<'_> {
 
     /// Returns the record of this copy, which `stored` is an earlier form of.
     fn record(&self, state: &State, stored: Option<&pb::VolumeBackup>, now: Moment) -> pb::VolumeBackup {
-        let DataClaim { source, service, stack, target, hostname, .. } = self.claim;
+        let DataClaim { source, stack, target, hostname, .. } = &*self.claim;
         let mut record = stored.cloned().unwrap_or_default();
-        record.volume = image_volume_path(source).map_or_else(|| source.clone(), |path| format!("{service}:{path}"));
+        record.volume = volume_name(&self.claim);
         if stored.is_none() {
             record.name = repository_name(state, &record.volume, self.id);
         }
@@ -109,6 +188,7 @@ impl CoveredCopy<'_> {
         wanted.extend(targets.map(|it| &it.name).filter(|name| self.policy.uses(name)));
         want(&mut record, &wanted, now);
         super::own_storage::skip_held_targets(state, &mut record);
+        retention::store(state, self, &mut record);
         for status in &mut record.repositories {
             // The snapshots on a removed holder are out of reach.
             if NodeId::from_bytes(&status.holder).is_ok_and(|holder| state.node(holder).is_none()) {
@@ -116,10 +196,11 @@ impl CoveredCopy<'_> {
                 status.snapshot.clear();
             }
         }
+        let is_of_stack = |(user, _): &(&Service, &str)| stack_of(&user.spec.labels).unwrap_or_default() == stack;
         pb::VolumeBackup {
             source: source.clone(),
             data_id: self.id.get(),
-            stack: if self.claims.iter().all(|it| it.stack == *stack) { stack.clone() } else { String::new() },
+            stack: if self.users.iter().all(is_of_stack) { stack.clone() } else { String::new() },
             node: node.to_bytes(),
             node_name: state.node(node).map_or(hostname, |node| &node.description.hostname).clone(),
             labels: volume_at(self.spec, target).map(|options| options.labels.clone()).unwrap_or_default(),
@@ -127,6 +208,34 @@ impl CoveredCopy<'_> {
             ..record
         }
     }
+}
+
+fn volume_name(DataClaim { source, service, .. }: &DataClaim) -> String {
+    image_volume_path(source).map_or_else(|| source.clone(), |path| format!("{service}:{path}"))
+}
+
+/// Returns the first record of data whose service was removed before it got one.
+pub(super) fn late_record(state: &State, claim: &DataClaim, id: DataId) -> pb::VolumeBackup {
+    let volume = volume_name(claim);
+    let owner = Some(claim.stack.clone()).filter(|stack| !stack.is_empty() && !claim.is_external);
+    pb::VolumeBackup {
+        name: repository_name(state, &volume, id),
+        volume,
+        source: claim.source.clone(),
+        data_id: id.get(),
+        stack: claim.stack.clone(),
+        labels: owner.map(|stack| (NAMESPACE_LABEL.to_owned(), stack)).into_iter().collect(),
+        ..Default::default()
+    }
+}
+
+/// Returns whether the data of a record is gone with its stack, or at least used by no service.
+pub(super) fn is_left_over(state: &State, record: &pb::VolumeBackup) -> bool {
+    let service = record.volume.split_once(':').and_then(|(name, _)| state.service_by_name(name));
+    let users = state.services_of_stack(&record.stack).map(AsRef::as_ref).filter(|_| !record.stack.is_empty());
+    let claimants = state.claims().on_source(&record.source).filter_map(|claim| state.claimant(claim));
+    let mut users = users.chain(state.data_users(&record.source)).chain(claimants);
+    record.protected_since == 0 && service.is_none() && users.all(|it: &Service| it.removing)
 }
 
 /// Returns a name that restored managers can derive again from a claim.
@@ -159,8 +268,10 @@ fn want(record: &mut pb::VolumeBackup, targets: &BTreeSet<&String>, now: Moment)
 /// Returns the changes that make the records match the copies.
 pub(super) fn update_records(state: &State, copies: &BTreeMap<DataId, CoveredCopy<'_>>, now: Moment) -> Vec<Change> {
     let mut records: Vec<_> = copies.values().map(|it| it.record(state, state.backup_of_data(it.id), now)).collect();
+    let excluded = excluded(state, copies);
+    records.extend(excluded.values().map(|it| it.record(state, state.backup_of_data(it.id), now)));
     for stored in state.volume_backups().filter(|it| it.protected_since > 0) {
-        if DataId::new(stored.data_id).is_none_or(|id| !copies.contains_key(&id)) {
+        if DataId::new(stored.data_id).is_none_or(|id| !copies.contains_key(&id) && !excluded.contains_key(&id)) {
             let mut record = stored.clone();
             want(&mut record, &BTreeSet::new(), now);
             records.push(record);
@@ -210,15 +321,16 @@ pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
     labels.into_iter().map(|(key, value)| (format!("skep.kept.{key}"), value)).collect()
 }
 
-/// Says for each mount that a service writes whether it gets snapshots. Without a target, names only the
-/// mounts that ask for them.
-pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> Vec<String> {
+/// Says for each mount with data whether it gets snapshots. Without a target, names only the mounts that
+/// ask for them.
+pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec, plan: KeepPlan<'_>) -> Vec<String> {
     let mut notices = Vec::new();
     let written = DataView::of_spec(state, id, spec).written_targets().map(|(mount, path)| (mount.source, path));
+    let read = read_volumes(spec).filter(|(source, _)| !has_writer(state, source, plan.specs));
     let filesystem = |path: &str| volume_at(spec, path).and_then(|it| it.driver_options.get("type"));
     let mounts = spec.task.container.mounts.iter().filter(|it| !it.read_only);
     let on_servers = mounts.filter(|it| filesystem(&it.target).is_some_and(|kind| is_shared_filesystem(kind)));
-    for (source, path) in written.chain(on_servers.map(|it| (it.source.clone(), it.target.as_str()))) {
+    for (source, path) in written.chain(read).chain(on_servers.map(|it| (it.source.clone(), it.target.as_str()))) {
         let policy = policy_at(spec, path);
         let is_asked = policy.mode != CaptureMode::Off && !policy_text(&spec.labels, path).is_empty();
         if !is_asked && state.backup_targets().next().is_none() {
@@ -239,10 +351,14 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> 
             (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
             (active.is_empty(), "its targets are read-only (see `skep backup-target resume --help`)"),
         ];
-        notices.push(match obstacles.iter().find(|(applies, _)| *applies) {
-            Some((_, reason)) => format!("{subject} gets NO snapshots, because {reason}"),
-            None => format!("{subject} gets snapshots in {} ({})", active.join(" and "), policy.schedule),
-        });
+        if let Some((_, reason)) = obstacles.iter().find(|(applies, _)| *applies) {
+            notices.push(format!("{subject} gets NO snapshots, because {reason}"));
+        } else {
+            let (keep, shortening) = plan.outcome(state, (&source, path), spec);
+            let places = active.join(" and ");
+            notices.push(format!("{subject} gets snapshots in {places} ({}, keep {keep})", policy.schedule));
+            notices.extend(shortening);
+        }
         let is_new = state.data_holders(&source).next().is_none() && state.claims().on_source(&source).next().is_none();
         if is_new && state.volume_backups().any(|it| it.source == source && it.saved_at().is_some()) {
             notices.push(format!(
@@ -251,21 +367,6 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec) -> 
         }
         let unknown = policy.targets.iter().filter(|name| state.backup_target(name).is_none());
         notices.extend(unknown.map(|name| format!("there is no backup target {name:?}")));
-    }
-    notices
-}
-
-/// Names the volumes that a service reads and no service writes. `planned` has the specs of its stack.
-pub(crate) fn read_only_notices(state: &State, spec: &ServiceSpec, planned: &[&ServiceSpec]) -> Vec<String> {
-    let mut notices = Vec::new();
-    for mount in spec.task.data_mounts().filter(|it| !it.is_written && !is_path(&it.source)) {
-        let writes = |user: &ServiceSpec| user.task.data_mounts().any(|it| it.is_written && it.source == mount.source);
-        let mut others =
-            state.data_users(&mount.source).filter(|it| planned.iter().all(|own| own.name != it.spec.name));
-        let has_writer = planned.iter().any(|user| writes(user)) || others.any(|it| !it.removing && writes(&it.spec));
-        if !has_writer && state.backup_targets().next().is_some() {
-            notices.push(format!("{} gets NO snapshots, because no service writes to it", source_text(&mount.source)));
-        }
     }
     notices
 }
@@ -292,7 +393,7 @@ pub(super) fn uncovered_records(state: &State) -> Vec<pb::VolumeBackup> {
     let claims = if state.backup_targets().next().is_some() {
         uncovered(state)
     } else {
-        covered(state).values().filter(|it| !it.policy_text().is_empty()).map(|it| it.claim).collect()
+        covered(state).values().filter(|it| !it.policy_text().is_empty()).flat_map(|it| it.claims.clone()).collect()
     };
     let sources: BTreeSet<_> =
         claims.iter().filter(|it| !it.is_shared).map(|it| (it.source.clone(), it.stack.clone())).collect();

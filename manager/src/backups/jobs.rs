@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skep_proto::model::backup_policy::split_command;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
 use skep_proto::model::{Moment, NodeId, NodeState, Seed};
 use skep_proto::pb::backup_record::Record;
@@ -78,10 +79,10 @@ pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>) -> 
     steps
 }
 
-/// Returns a job whose turn has come. A check must expect the snapshot of the job before it.
+/// Returns a job whose turn has come. A check or a removal must expect the snapshot of the job before it.
 fn started(state: &State, job: &pb::BackupJob, now: Moment) -> pb::BackupJob {
     let mut next = pb::BackupJob { counter: state.index(), started_at: now.0, ..job.in_phase(Phase::Running) };
-    for volume in next.volumes.iter_mut().filter(|_| job.kind() == Kind::Check) {
+    for volume in next.volumes.iter_mut().filter(|_| matches!(job.kind(), Kind::Check | Kind::Remove)) {
         for place in &mut volume.repositories {
             if let Some(status) = state.volume_backup(&volume.backup).and_then(|it| it.status(place.target_name())) {
                 place.snapshot.clone_from(&status.snapshot);
@@ -100,7 +101,8 @@ fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Op
     // A command that hangs must not block the one that corrects it.
     let has_old_command = |it: &pb::BackupJobVolume| {
         let labels = state.service_by_name(&it.service).map(|service| &service.spec.labels);
-        it.policy.contains("tar_command=") && labels.is_some_and(|all| all.values().all(|text| *text != it.policy))
+        let command = split_command(&it.policy).1;
+        command.is_some() && labels.is_some_and(|all| all.values().all(|text| split_command(text).1 != command))
     };
     if !job.error.is_empty() {
         Some(job.error.clone())

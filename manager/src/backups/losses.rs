@@ -41,7 +41,9 @@ impl<'a> RestoredSwarm<'a> {
         claims.sort_by_key(|claim| claim.since);
         let mut seen = BTreeSet::new();
         let records = claims.into_iter().filter_map(|claim| self.record(claim));
-        records.filter(|it| it.protected_since > 0 && seen.insert(it.data_id)).cloned().collect()
+        let read = covered(self.0).into_values().filter(|copy| copy.claims.is_empty());
+        let read = read.filter_map(|copy| self.0.backup_of_data(copy.id)).filter(|it| !self.is_back(it));
+        records.chain(read).filter(|it| it.protected_since > 0 && seen.insert(it.data_id)).cloned().collect()
     }
 
     /// Returns the volumes of a machine that a service would take for new, empty ones, such as the
@@ -109,7 +111,8 @@ impl<'a> RestoredSwarm<'a> {
         }
         for service in state.services().filter(|service| !service.removing) {
             losses.gaps.extend(self.unmet_constraints(service));
-            let read = service.spec.task.data_mounts().filter(|mount| !mount.is_written);
+            let is_back = |source: &str| state.volume_backups().any(|it| it.source == source && self.is_back(it));
+            let read = service.spec.task.data_mounts().filter(|mount| !mount.is_written && !is_back(&mount.source));
             for mount in read.filter(|mount| state.claims().on_source(&mount.source).next().is_none()) {
                 let source = source_text(&mount.source);
                 losses.notices.insert(format!("Service {} reads {source}, which is in no backup.", service.spec.name));

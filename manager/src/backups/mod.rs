@@ -9,6 +9,8 @@
 //! - **A restore** writes a second copy, stops the users, installs the copy, and rebinds their slots in
 //!   one transaction. The copy has a new identity, so no slot returns to the replaced data. From the
 //!   installation on, it only goes forward, like a move (`volumes/handover.rs`).
+//! - **Undo.** A removal, a restore in place and an awaited job first get a snapshot (`safety.rs`). The record
+//!   stores the retention, so a lost label does not shorten it (`retention.rs`).
 //! - **Crash and leader change.** Each step follows from the stored state. A node continues its jobs
 //!   under the next leader, and repeats them after a restart of its daemon.
 //! - **Why is the list of snapshots not stored?** It would outlive a deleted bucket, and restored
@@ -27,21 +29,25 @@ mod rebind;
 mod removal;
 mod restore;
 mod restored;
+mod retention;
 mod run;
+mod safety;
 mod schedule;
 mod service;
 mod targets;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use coverage::{plan_notices, read_only_notices};
+pub(crate) use coverage::plan_notices;
 pub use holders::{former_holders, state_holder, state_lacks_holder};
 pub(crate) use jobs::may_use;
 pub use losses::{Losses, RestoredSwarm};
 #[doc(hidden)]
 pub use restored::{snapshots_of_job, utc_time};
+pub(crate) use retention::{KeepPlan, shortening_notices};
 pub(crate) use run::run;
-pub(crate) use service::BackupService;
+pub(crate) use safety::before_jobs_of;
+pub(crate) use service::{BackupService, snapshot_before_removal};
 
 use crate::store::ProposeError;
 

@@ -1,6 +1,7 @@
 //! The leader's steps in a restore: it stops the users, and binds their slots to the restored data.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use skep_proto::model::backup_policy::CaptureMode;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
@@ -10,6 +11,7 @@ use skep_proto::pb::{self, BackupJobPhase as Phase};
 
 use super::coverage::policy_at;
 use super::jobs::{ended, epoch, put};
+use super::safety;
 use crate::data::mark_on;
 use crate::feature;
 use crate::store::{Change, DataClaim, State};
@@ -81,7 +83,7 @@ pub(super) fn advance(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Ch
     match job.phase() {
         Phase::Stopping => match moving_volume(state, job) {
             Some(error) => ended(state, pb::BackupJob { error, ..job.clone() }, now),
-            None => stop_users(state, job),
+            None => stop_users(state, job, now),
         },
         Phase::Binding => commit(state, job, now).unwrap_or_default(),
         _ => Vec::new(),
@@ -111,7 +113,7 @@ pub(super) fn check_arrivals(state: &State, job: &pb::BackupJob, node: &Node) ->
 }
 
 /// Also stops the tasks on a lost node, which would otherwise keep their slots when it returns.
-fn stop_users(state: &State, job: &pb::BackupJob) -> Vec<Change> {
+fn stop_users(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Change> {
     let nodes = job.volumes.iter().flat_map(|it| &it.former_nodes).chain([&job.node]);
     let nodes: BTreeSet<NodeId> = nodes.filter_map(|id| NodeId::from_bytes(id).ok()).collect();
     let tasks = nodes.into_iter().flat_map(|node| state.tasks_on(node));
@@ -121,7 +123,15 @@ fn stop_users(state: &State, job: &pb::BackupJob) -> Vec<Change> {
     let is_lost =
         |it: &&Task| it.node.and_then(|id| state.node(id)).is_none_or(|it| it.status.state == NodeState::Down);
     let have_stopped = users.iter().all(|it| is_lost(it) && !it.desired.is_live());
-    if have_stopped && state.away_node(job.node_id()).is_none() { put(job.in_phase(Phase::Installing)) } else { stops }
+    if !have_stopped || state.away_node(job.node_id()).is_some() {
+        return stops;
+    }
+    match safety::before_restore(state, job, now) {
+        ControlFlow::Break(changes) => changes,
+        ControlFlow::Continue(notices) => {
+            put(pb::BackupJob { notices: [job.notices.clone(), notices].concat(), ..job.in_phase(Phase::Installing) })
+        }
+    }
 }
 
 /// Returns the changes that make the restored copies the current ones, once their node has reported them.

@@ -10,7 +10,7 @@ use skep_proto::pb::{self, BackupJobKind};
 
 use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_records};
 use super::jobs::{ended, job_repository, new_job};
-use super::{SnapshotError, holders};
+use super::{SnapshotError, holders, retention, safety};
 use crate::store::{Change, State};
 
 /// A node gets no scheduled job while it has this many. The volume that has waited longest is next.
@@ -46,6 +46,10 @@ pub(super) fn plan(state: &State, now: Moment, mut seed: Seed) -> Vec<Vec<Change
     let updates = update_records(state, &copies, now);
     if !updates.is_empty() {
         return updates.into_iter().map(|change| vec![change]).collect();
+    }
+    let urgent = safety::plan(state, &copies, now, &mut seed);
+    if !urgent.is_empty() {
+        return urgent;
     }
     let mut busy = BTreeSet::<&String>::new();
     let mut load = BTreeMap::<NodeId, usize>::new();
@@ -83,7 +87,7 @@ fn wanted(record: &pb::VolumeBackup) -> impl Iterator<Item = &pb::RepositoryStat
 fn must_wait(state: &State, (copy, record): Member<'_>, now: Moment) -> bool {
     let starts = |task: &Task| task.is_live() && task.holds_resources() && task.status.running_since.is_none();
     let is_young = |task: &Task| task.is_live() && now.since(task.meta.created_at) < COMMAND_DELAY;
-    let tasks = || state.claimant(copy.claim).into_iter().flat_map(|it| state.slot(it.id, copy.claim.slot));
+    let tasks = || state.claimant(&copy.claim).into_iter().flat_map(|it| state.slot(it.id, copy.claim.slot));
     let is_new = record.saved_at().is_none() && now.since(Moment(record.protected_since)) < START_TIME_MAX;
     let is_first_command =
         matches!(copy.policy.mode, CaptureMode::Command(_)) && wanted(record).all(|it| it.tried_at == 0);
@@ -170,9 +174,9 @@ fn snapshot_job(
             source: record.source.clone(),
             data_id: record.data_id,
             repositories: repositories.collect(),
-            policy: copy.policy_text().to_owned(),
+            policy: retention::job_policy(state, copy, record),
             service: copy.spec.name.to_string(),
-            labels: anonymous_labels(copy.claim),
+            labels: anonymous_labels(&copy.claim),
             ..Default::default()
         });
     }
@@ -181,7 +185,7 @@ fn snapshot_job(
 }
 
 /// Returns a repository for a new snapshot. It has an error if the node must not try it.
-fn destination(
+pub(super) fn destination(
     state: &State,
     record: &pb::VolumeBackup,
     status: &pb::RepositoryStatus,

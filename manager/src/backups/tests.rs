@@ -1,6 +1,7 @@
 //! Tests the decisions about snapshots and restores, with nodes that only report.
 
 mod handover;
+mod undo;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -35,6 +35,7 @@ mod owners;
 pub(crate) mod rebind;
 pub(crate) mod record;
 pub(crate) mod review;
+pub(crate) mod step_data;
 #[cfg(test)]
 mod tests;
 mod tie;

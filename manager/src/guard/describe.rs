@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ApiToken, ClusterSpec, Mode, NodeId, NodeSpec, ObjectSpec, ServiceId, ServiceSpec};
+use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{AuditBatch, AuditKind, AuditRecord, StackChange};
 
 use super::backlog::bounded;
@@ -27,6 +28,16 @@ pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
         record.detail += &format!("; {}: {}", part.object, part.detail);
     }
     record
+}
+
+/// Returns the records of a transaction. Each backup job has its own, because it may concern another stack.
+pub(super) fn records(state: &State, changes: &[Change]) -> Vec<AuditRecord> {
+    let is_job =
+        |change: &Change| matches!(change, Change::SetBackupRecord(it) if matches!(it.record, Some(Record::Job(_))));
+    if changes.len() > 1 && changes.iter().all(is_job) {
+        return changes.iter().filter_map(|change| part(state, change)).collect();
+    }
+    vec![describe(state, changes)]
 }
 
 /// Names the revision of a change, and the services whose change waits for their dependencies.

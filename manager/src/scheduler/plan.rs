@@ -112,6 +112,7 @@ const OTHER_WRITER: &str = "waits for the previous task of its slot to release t
 const OTHER_REPLICA: &str = "waits for another replica to stop and release the volumes";
 const FORMER_WRITER: &str = "waits for a task of another service to stop and release the volumes";
 const NO_REPORTS: &str = "waits for the nodes to report which of them has its host paths";
+const SNAPSHOT_FIRST: &str = "waits for a snapshot of the data, for 30 seconds at most";
 const PARTNER_FIRST: &str = "waits for the node of a service with the same data";
 const VOLUME_MOVES: &str = "waits for the move of its volumes; see `skep volume ls --cluster`";
 const ROOM_SOON: &str = "waits for other tasks to stop and free their resources";
@@ -282,6 +283,10 @@ impl<'a> PassBuilder<'a> {
         if let Some(end) = report_deadline(self.state, service, task).filter(|end| *end > self.now) {
             self.wake_at(end);
             return Some(NO_REPORTS);
+        }
+        if let Some(end) = self.state.snapshot_wait(service, self.now).map(|wait| wait.until) {
+            self.wake_at(end);
+            return Some(SNAPSHOT_FIRST);
         }
         if self.decided.contains(&service.id) {
             return Some(PARTNER_FIRST);

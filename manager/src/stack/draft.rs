@@ -292,7 +292,7 @@ impl<'a> StackDraft<'a> {
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
         self.announce_lost_rules();
-        self.add_data_notices();
+        self.add_data_notices(revision.origin() == pb::StackOrigin::Rollback);
         self.put_in_order(&revision);
         let history = self.history();
         // Do not reuse the revision number of a deploy that was rolled back, because a client may

@@ -54,7 +54,8 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
     };
     let mut services: Vec<pb::StackServiceProgress> = services_of(state, name).map(entry).collect();
     services.sort_by(|a, b| a.name.cmp(&b.name));
-    pb::StackProgress { stack: stack.map(|stack| stack.without_snapshots()), services }
+    let snapshots = crate::backups::before_jobs_of(state, name);
+    pb::StackProgress { stack: stack.map(|stack| stack.without_snapshots()), services, snapshots }
 }
 
 /// Computes the progress of a service. Uses only the replicated state.

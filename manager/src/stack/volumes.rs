@@ -14,7 +14,7 @@ use skep_proto::model::{MountKind, Service, ServiceSpec, Slot};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, Stage};
-use crate::backups::{plan_notices, read_only_notices};
+use crate::backups::{KeepPlan, plan_notices};
 use crate::data::review::{DataReview, SpecChange, SpecOrigin, review};
 use crate::data::warnings::data_warnings;
 use crate::store::{Change, State};
@@ -87,7 +87,7 @@ impl StackDraft<'_> {
     }
 
     /// Adds the warnings about data to the steps of the services. They depend on the whole stack.
-    pub(super) fn add_data_notices(&mut self) {
+    pub(super) fn add_data_notices(&mut self, is_rollback: bool) {
         let with_data = self.wanted.values().filter(|(_, spec)| spec.task.data_mounts().next().is_some());
         let with_data: Vec<&ServiceSpec> = with_data.map(|(_, spec)| spec).collect();
         for step in self.plan.steps.iter_mut().filter(|step| step.kind == "service") {
@@ -106,8 +106,7 @@ impl StackDraft<'_> {
         let mut seen = BTreeSet::new();
         let mut notices = Vec::new();
         for (id, spec) in self.wanted.values() {
-            let mut all = plan_notices(self.state, *id, spec);
-            all.extend(read_only_notices(self.state, spec, &with_data));
+            let all = plan_notices(self.state, *id, spec, KeepPlan { specs: &with_data, is_rollback });
             let new = all.into_iter().filter(|text| seen.insert(text.clone()));
             notices.extend(new.map(|text| (spec.name.to_string(), text)));
         }

@@ -109,7 +109,7 @@ impl ApplyContext<'_> {
         *version = self.state.index;
         if let Some(Record::Job(job)) = &change.record {
             self.effects.changed.assignments.insert(job.node_id());
-            self.freed |= job.kind() == BackupJobKind::Restore;
+            self.freed |= job.kind() == BackupJobKind::Restore || job.cause() == pb::SnapshotCause::Job;
         }
         self.write_backup_record(change);
         Ok(())

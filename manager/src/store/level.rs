@@ -40,6 +40,12 @@ impl Change {
         {
             return Some(feature::ORDERED_RELEASES);
         }
+        if let Self::SetBackupRecord(change) = self
+            && level < feature::UNDO
+            && has_undo_fields(change)
+        {
+            return Some(feature::UNDO);
+        }
         if let Self::SetDataClaims(claims) = self
             && level < feature::LEADER_CLAIMS
             && claims.iter().any(|it| it.is_abandoned || !it.partners.is_empty() || it.stack_shape != 0)
@@ -130,6 +136,14 @@ impl Change {
             Self::CreateObject { spec, .. } => !matches!(spec.content.kind(), ObjectKind::Config | ObjectKind::Secret),
             _ => false,
         }
+    }
+}
+
+fn has_undo_fields(change: &pb::BackupRecord) -> bool {
+    match &change.record {
+        Some(pb::backup_record::Record::Volume(it)) => !(it.settings.is_empty() && it.written_keeps.is_empty()),
+        Some(pb::backup_record::Record::Job(it)) => it.cause != 0 || it.awaited_until != 0,
+        _ => false,
     }
 }
 

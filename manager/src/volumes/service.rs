@@ -172,7 +172,7 @@ impl Volumes for VolumeService {
     ) -> Result<Response<pb::ClusterVolumes>, Status> {
         self.require_manager(&request)?;
         let usages = if request.get_ref().with_usage { self.ask_for_usage().await } else { VolumeUsages::new() };
-        Ok(Response::new(pb::ClusterVolumes { volumes: cluster_volumes(&self.store.read(), &usages) }))
+        Ok(Response::new(pb::ClusterVolumes { volumes: cluster_volumes(&self.store.read(), &usages), snapshot: None }))
     }
 
     async fn move_volumes(

@@ -139,6 +139,15 @@ impl pb::JobRepository {
 }
 
 #[doc(hidden)]
+impl pb::SafetySnapshot {
+    /// Returns whether the snapshot does not exist.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.command.is_empty()
+    }
+}
+
+#[doc(hidden)]
 impl pb::VolumeSnapshot {
     /// Returns the position among the snapshots of a volume. It does not depend on a clock.
     #[must_use]

@@ -3,6 +3,7 @@
 //! A policy is a label of a service, so a change restarts no task, and Docker's clients can set it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -75,12 +76,27 @@ pub fn policy_text<'a>(labels: &'a BTreeMap<String, String>, path: &str) -> &'a 
     labels.get(&policy_label(path)).or_else(|| labels.get(POLICY_LABEL)).map_or("", String::as_str)
 }
 
+/// Returns the settings of a policy without its command, and the command.
+#[doc(hidden)]
+#[must_use]
+pub fn split_command(text: &str) -> (&str, Option<&str>) {
+    text.split_once("tar_command=").map_or((text, None), |(settings, command)| (settings, Some(command.trim())))
+}
+
+/// Returns the retention that the text of a policy states, or `None` if it leaves it open.
+#[doc(hidden)]
+#[must_use]
+pub fn written_keep(text: &str) -> Option<Retention> {
+    let mut settings = split_command(text).0.split(';').filter_map(|setting| setting.split_once('='));
+    settings.rfind(|(key, _)| key.trim() == "keep")?.1.parse().ok()
+}
+
 impl Default for BackupPolicy {
     fn default() -> Self {
         Self {
             schedule: "@every 1h".parse().expect("the expression is valid"),
             targets: Vec::new(),
-            keep: Retention([10, 24, 14, 8, 0, 0]),
+            keep: Retention::STANDARD,
             max_pause: Duration::from_secs(10),
             mode: CaptureMode::Pause,
         }
@@ -102,7 +118,7 @@ impl FromStr for BackupPolicy {
     /// Reads `true`, `false`, or settings as in `schedule=@daily; keep=daily:7,weekly:4`.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut policy = Self::default();
-        let (settings, command) = text.split_once("tar_command=").map_or((text, None), |(a, b)| (a, Some(b.trim())));
+        let (settings, command) = split_command(text);
         for setting in settings.split(';').map(str::trim).filter(|it| !it.is_empty()) {
             let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
             policy.set(key.trim(), value.trim())?;
@@ -154,8 +170,10 @@ impl BackupPolicy {
 impl FromStr for Retention {
     type Err = String;
 
+    /// Reads rules as in `daily:7,weekly:4`. The rule `last` has its default unless it is written.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut keep = Self::default();
+        let mut has_last = false;
         for rule in text.split(',') {
             let (name, count) = rule.split_once(':').unwrap_or_default();
             let position = PERIODS.iter().position(|(known, _)| *known == name.trim());
@@ -163,12 +181,36 @@ impl FromStr for Retention {
                 format!("keep has numbers for last, hourly, daily, weekly, monthly or yearly, not {rule:?}")
             })?;
             keep.0[position] = count;
+            has_last |= position == 0;
         }
-        if keep == Self::default() { Err("keep needs a number above 0".to_owned()) } else { Ok(keep) }
+        if keep == Self::default() {
+            return Err("keep needs a number above 0".to_owned());
+        }
+        if !has_last {
+            keep.0[0] = Self::STANDARD.0[0];
+        }
+        Ok(keep)
+    }
+}
+
+impl fmt::Display for Retention {
+    /// Writes the text that [`FromStr`] reads.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "last:{}", self.0[0])?;
+        let mut rules = PERIODS.iter().zip(self.0).skip(1).filter(|(_, count)| *count > 0);
+        rules.try_for_each(|((name, _), count)| write!(f, ",{name}:{count}"))
     }
 }
 
 impl Retention {
+    /// The retention of a volume without the setting `keep`.
+    #[doc(hidden)]
+    pub const STANDARD: Self = Self([10, 24, 14, 8, 0, 0]);
+
+    /// Keeps every snapshot.
+    #[doc(hidden)]
+    pub const ALL: Self = Self([1_000_000_000, 0, 0, 0, 0, 0]);
+
     /// Returns the rules that keep what either keeps.
     #[must_use]
     pub fn union(self, other: Self) -> Self {
@@ -216,7 +258,10 @@ mod tests {
 
     #[test]
     fn newest_snapshot_of_each_period_stays() {
-        assert_eq!(expired("hourly:2,daily:2", &[(1, 1), (2, 1), (25, 1), (26, 1), (27, 1), (27, 1)]), [5, 3, 1]);
+        assert_eq!(
+            expired("last:1,hourly:2,daily:2", &[(1, 1), (2, 1), (25, 1), (26, 1), (27, 1), (27, 1)]),
+            [5, 3, 1]
+        );
     }
 
     #[test]
@@ -227,7 +272,19 @@ mod tests {
     #[test]
     fn snapshot_from_the_future_is_not_the_newest_and_expires_no_other() {
         assert_eq!(expired("last:1", &[(9_000, 1), (2, 1)]), [1]);
-        assert!(expired("hourly:3", &[(1, 1), (2, 1), (9_000, 1)]).is_empty());
+        assert!(expired("last:1,hourly:3", &[(1, 1), (2, 1), (9_000, 1)]).is_empty());
+    }
+
+    #[test]
+    fn last_keeps_its_default_unless_it_is_written() {
+        for (text, expected) in [
+            ("keep=daily:7,weekly:4", Some("last:10,daily:7,weekly:4")),
+            ("schedule=@daily; keep = last:0, yearly:1", Some("last:0,yearly:1")),
+            ("keep=last:1; keep=last:2", Some("last:2")),
+            ("tar_command=keep=last:1", None),
+        ] {
+            assert_eq!(written_keep(text).map(|it| it.to_string()).as_deref(), expected, "{text}");
+        }
     }
 
     #[test]

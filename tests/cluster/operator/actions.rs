@@ -11,6 +11,7 @@ mod mistakes;
 mod releases;
 mod stacks;
 mod strangers;
+mod undo;
 
 use super::knowledge::{Operator, SHOP};
 use super::site::Client;
@@ -85,6 +86,8 @@ const WORK: &[Action] = &[
     action!(take_snapshot),
     action!(restore_snapshot after take_snapshot),
     action!(restore_snapshot_of_lost_node after take_snapshot),
+    action!(undo_removal),
+    action!(undo_restore after take_snapshot),
     action!(back_up),
     action!(restore),
     action!(lose_all_machines),

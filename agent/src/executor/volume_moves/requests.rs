@@ -43,7 +43,12 @@ fn find(volumes: &Volumes, request: &pb::VolumeRequest) -> Vec<pb::FoundVolume> 
     let all = volumes.list();
     let found = all.iter().filter(|it| fits(&request.volume, &it.name) && fits(&request.stack, stack(it)));
     found
-        .map(|it| pb::FoundVolume { name: it.name.clone(), stack: stack(it).to_owned(), is_old: it.is_old() })
+        .map(|it| pb::FoundVolume {
+            name: it.name.clone(),
+            stack: stack(it).to_owned(),
+            is_old: it.is_old(),
+            labels: if request.volume.is_empty() { Default::default() } else { it.labels.clone() },
+        })
         .collect()
 }
 

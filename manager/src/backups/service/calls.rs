@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use super::{BackupService, RpcResult};
 use crate::backups::choice::{self, is_visible, short_id};
-use crate::backups::coverage::{covered, uncovered_records, uncovered_warning, update_records};
+use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncovered_warning, update_records};
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::{cancellation, removal_jobs};
 use crate::backups::restore::RestoreDraft;
@@ -242,6 +242,7 @@ impl Backups for BackupService {
         let copies = if volumes.is_empty() { Default::default() } else { covered(&state) };
         for record in &mut volumes {
             record.labels.clear();
+            record.is_left_over = is_left_over(&state, record);
             let Some(copy) = DataId::new(record.data_id).and_then(|id| copies.get(&id)) else { continue };
             for status in record.repositories.iter_mut().filter(|status| status.wanted_since > 0) {
                 holders::show_outage(&state, status);

@@ -3,12 +3,14 @@
 mod calls;
 mod holders;
 mod nodes;
+mod removal;
 
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
+pub(crate) use self::removal::snapshot_before_removal;
 use super::SnapshotError;
 use crate::store::run::TargetAccess;
 use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};

@@ -7,7 +7,7 @@ use skep_proto::pb::backup_agent_server::BackupAgent;
 use skep_proto::pb::{self, TargetMethod};
 use tonic::{Request, Response, Status};
 
-use super::{BackupService, RpcResult};
+use super::{BackupService, RpcResult, snapshot_before_removal};
 use crate::backups::jobs::after_report;
 use crate::backups::{SnapshotError, may_use, own_storage, targets};
 use crate::caller::Caller;
@@ -85,6 +85,11 @@ impl BackupAgent for BackupService {
             self.write(|state| Ok(after_report(state, node, &report, sys::now()))).await?;
         }
         Ok(Response::new(pb::BackupReportReply {}))
+    }
+
+    async fn snapshot_before_removal(&self, request: Request<pb::FoundVolume>) -> RpcResult<pb::SafetySnapshot> {
+        let node = self.calling_node(&request)?;
+        Ok(Response::new(snapshot_before_removal(&self.store, node, request.get_ref()).await?.unwrap_or_default()))
     }
 
     async fn get_repository_key(&self, request: Request<pb::RepositoryRequest>) -> RpcResult<pb::RepositoryGrant> {

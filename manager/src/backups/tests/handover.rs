@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::{FeatureLevel, Mode, NodeState, ServiceId};
-use skep_proto::pb::{self, BackupJobPhase as Phase, HandoverState};
+use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase, HandoverState};
 
 use super::{HOUR, NAMES, database, finish, lead, report_volume, restore};
 use crate::api::service_progress::placement_reason;
@@ -70,6 +70,8 @@ impl RestoreBed {
         for (name, id) in ["db", "db2"].into_iter().zip(self.disk) {
             report_volume(&mut self.world, 1, name, id);
         }
+        let safety = self.world.state.backup_jobs_on(node_id(1)).find(|it| it.kind() == Kind::Snapshot).cloned();
+        safety.into_iter().for_each(|job| finish(&mut self.world, job));
         let mut job = self.job();
         match job.phase() {
             Phase::Running => finish(&mut self.world, job),

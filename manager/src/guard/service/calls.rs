@@ -20,7 +20,7 @@ use super::body::{BodySide, GuardedBody};
 use super::named_object;
 use crate::caller::{ApiUser, Caller, ForwardedBy, PeerAddress, has_limited_rights};
 use crate::guard::backlog::{AuditBacklog, bounded};
-use crate::guard::describe::{describe, hostname};
+use crate::guard::describe::{describe, hostname, records};
 use crate::guard::identity::{ANONYMOUS, Actor};
 use crate::guard::rules::{self, Right};
 use crate::guard::scope::{Filter, Scope};
@@ -269,8 +269,9 @@ impl Reviewer for UserCall {
         if state.feature_level() < feature::API_RIGHTS {
             return None;
         }
-        let record = bounded(self.completed(AuditKind::Change, describe(state, &transaction.changes)));
-        let mut batch = pb::AuditBatch { records: vec![record], ..Default::default() };
+        let completed = |record| bounded(self.completed(AuditKind::Change, record));
+        let records = records(state, &transaction.changes).into_iter().map(completed).collect();
+        let mut batch = pb::AuditBatch { records, ..Default::default() };
         if let Actor::Token(token) = &self.actor
             && token.last_used_at.is_none_or(|stored| transaction.at.since(stored) > WRITE_PERIOD)
         {

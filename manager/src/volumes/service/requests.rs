@@ -6,12 +6,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use skep_proto::model::{NodeId, NodeState};
-use skep_proto::pb::{self, VolumeAction};
+use skep_proto::pb::{self, RemovalSnapshot, VolumeAction};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::VolumeService;
+use crate::backups::snapshot_before_removal;
 use crate::guard::UserCall;
 use crate::store::State;
 use crate::sys;
@@ -155,10 +156,21 @@ impl VolumeService {
         let is_early =
             |state: &State| change.awaits_report(state, node) || change.users(state, node).iter().any(|it| it.removing);
         self.until(CHANGE_TIME_MAX, |state| !is_early(state)).await;
-        {
+        let admit = || -> Result<(), Status> {
             let state = self.store.read();
             change.refusal(&state, node, &found).map_or(Ok(()), |reason| Err(refused(reason)))?;
-            change.users(&state, node).into_iter().try_for_each(|user| call.admit_service(&state, &user.spec))?;
+            change.users(&state, node).into_iter().try_for_each(|user| call.admit_service(&state, &user.spec))
+        };
+        admit()?;
+        let mut snapshot = None;
+        if change.action == VolumeAction::Remove && change.request.snapshot() != RemovalSnapshot::Skip {
+            snapshot = snapshot_before_removal(&self.store, node, &found).await?;
+            let has_failed = snapshot.as_ref().is_some_and(pb::SafetySnapshot::has_failed);
+            if has_failed && change.request.snapshot() == RemovalSnapshot::Require {
+                return Ok(pb::ClusterVolumes { volumes: Vec::new(), snapshot });
+            }
+            // A service may have returned during the snapshot.
+            admit()?;
         }
         let (object, stack) = (format!("volume {volume}"), found.stack.clone());
         let force = *force && change.request.stack.is_empty();
@@ -175,7 +187,7 @@ impl VolumeService {
         if !self.until(CHANGE_TIME_MAX, |state| !state.node(node).is_some_and(|node| change.is_due(node))).await {
             return Err(unconfirmed().into());
         }
-        Ok(pb::ClusterVolumes { volumes: vec![entry(node, &hostname, &found)] })
+        Ok(pb::ClusterVolumes { volumes: vec![entry(node, &hostname, &found)], snapshot })
     }
 }
 

@@ -1,0 +1,292 @@
+//! Orders the snapshots before steps that may destroy data: a removal, a restore in place, and an awaited job.
+//!
+//! A safety snapshot is an ordinary job with a cause. Its failure never stops the step.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, Retention};
+use skep_proto::model::data_mark::DataId;
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{DataKind, Moment, Node, NodeId, Seed};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupJobKind, BackupJobPhase as Phase, SnapshotCause as Cause};
+
+use super::choice::short_id;
+use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, late_record};
+use super::jobs::{new_job, put};
+use super::retention::with_keep;
+use super::schedule::destination;
+use crate::data::mark_on;
+use crate::data::step_data::SNAPSHOT_WAIT_MAX;
+use crate::feature;
+use crate::store::{Change, State};
+
+/// The labels by which a node knows the anonymous volume of a slot.
+const KEPT_LABELS: [&str; 3] = ["skep.kept.service-id", "skep.kept.path", "skep.kept.slot"];
+
+/// Returns the node of a record, if its last report shows the data.
+pub(super) fn present_on<'a>(state: &'a State, record: &pb::VolumeBackup) -> Option<&'a Node> {
+    let node = state.node(NodeId::from_bytes(&record.node).ok()?)?;
+    (data_on(node, &record.source)?.get() == record.data_id).then_some(node)
+}
+
+/// Returns the identity of the current copy that a node has under a name.
+fn data_on(node: &Node, source: &str) -> Option<DataId> {
+    mark_on(node, source)?.id.filter(|_| node.description.data.kind(source) != Some(DataKind::Old))
+}
+
+/// Keeps the items that fit, if there are any.
+fn prefer<T>(items: &mut Vec<T>, fits: impl Fn(&T) -> bool) {
+    if items.iter().any(&fits) {
+        items.retain(fits);
+    }
+}
+
+/// Plans safety snapshots with one cause.
+struct SafetyDraft<'c, 'a> {
+    state: &'a State,
+    copies: &'c BTreeMap<DataId, CoveredCopy<'a>>,
+    cause: Cause,
+    now: Moment,
+}
+
+impl SafetyDraft<'_, '_> {
+    fn copy(&self, record: &pb::VolumeBackup) -> Option<&CoveredCopy<'_>> {
+        self.copies.get(&DataId::new(record.data_id)?)
+    }
+
+    /// Returns the part of a job for one volume. Without a service, the stored settings choose the targets.
+    fn volume(&self, record: &pb::VolumeBackup, node: NodeId) -> pb::BackupJobVolume {
+        let copy = self.copy(record);
+        let stored: BackupPolicy = record.settings.parse().unwrap_or_default();
+        let is_used = |it: &&pb::RepositoryStatus| match record.protected_since {
+            0 => stored.uses(&it.target) && !it.holds_target,
+            _ => it.wanted_since > 0,
+        };
+        // The id stays empty unless the node stores a snapshot.
+        let place =
+            |status| pb::JobRepository { snapshot: String::new(), ..destination(self.state, record, status, node) };
+        let mut statuses: Vec<_> = record.repositories.iter().filter(is_used).collect();
+        // The targets get a snapshot together, so one that fails would delay the others.
+        prefer(&mut statuses, |it| {
+            it.failures == 0 && self.state.backup_target(&it.target).is_some_and(|it| it.is_active())
+        });
+        pb::BackupJobVolume {
+            backup: record.name.clone(),
+            volume: record.volume.clone(),
+            source: record.source.clone(),
+            data_id: record.data_id,
+            repositories: statuses.into_iter().map(place).collect(),
+            // An expiry costs time, and could hit the snapshot that a restore reads.
+            policy: with_keep(copy.map_or("", CoveredCopy::policy_text), Retention::ALL),
+            service: copy.map(|it| it.spec.name.to_string()).unwrap_or_default(),
+            labels: self.state.claims().on_source(&record.source).next().map(anonymous_labels).unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+
+    /// Returns the job for volumes of one node, or `None` if none of them has a target.
+    fn job(&self, records: &[&pb::VolumeBackup], node: NodeId, seed: &mut Seed) -> Option<pb::BackupJob> {
+        let mut job = new_job(self.state, BackupJobKind::Snapshot, node, self.now, seed);
+        job.set_cause(self.cause);
+        job.volumes.extend(records.iter().map(|it| self.volume(it, node)).filter(|it| !it.repositories.is_empty()));
+        Some(job).filter(|job| !job.volumes.is_empty())
+    }
+
+    /// Returns the other volumes of the same tasks on a node, which a restore must return together with this one.
+    fn partners(&self, record: &pb::VolumeBackup, node: &Node) -> Vec<&pb::VolumeBackup> {
+        let state = self.state;
+        let own = state.claims().on_source(&record.source).filter(|it| it.mark.id == DataId::new(record.data_id));
+        let claims = own.flat_map(|it| state.claims().of_slot(&it.service, it.slot)).filter(|it| !it.is_abandoned);
+        let ids: BTreeSet<DataId> = claims.filter_map(|it| it.mark.id).collect();
+        let pauses = |it: &pb::VolumeBackup| self.copy(it).is_none_or(|copy| copy.policy.mode == CaptureMode::Pause);
+        let is_here = |it: &pb::VolumeBackup| present_on(state, it).is_some_and(|other| other.id == node.id);
+        let all = ids.into_iter().filter_map(|id| state.backup_of_data(id));
+        all.filter(|it| it.name != record.name && is_here(it) && pauses(it)).collect()
+    }
+}
+
+/// Returns the changes that end the safety snapshots which are too late, or else those that order the
+/// snapshots for which jobs wait.
+pub(super) fn plan<'a>(
+    state: &'a State,
+    copies: &BTreeMap<DataId, CoveredCopy<'a>>,
+    now: Moment,
+    seed: &mut Seed,
+) -> Vec<Vec<Change>> {
+    // The records do not count this as a failure, because the target may only be slow.
+    let given_up = |job: &pb::BackupJob| put(pb::BackupJob { ended_at: now.0, ..job.in_phase(Phase::Failed) });
+    let late = state.backup_jobs().filter(|it| !it.has_ended() && (1..=now.0).contains(&it.awaited_until));
+    let mut transactions: Vec<Vec<Change>> = late.map(given_up).collect();
+    let draft = SafetyDraft { state, copies, cause: Cause::Job, now };
+    let waiting: BTreeSet<_> = state.unassigned().map(|((service, _), _)| service).collect();
+    let mut ordered = BTreeSet::new();
+    for service in waiting.into_iter().filter_map(|id| state.service(id)) {
+        let Some(wait) = state.snapshot_wait(service, now).filter(|it| !it.unordered.is_empty()) else { continue };
+        for group in groups(state, copies, true) {
+            let records: Vec<_> = group.iter().filter_map(|copy| state.backup_of_data(copy.id)).collect();
+            let is_meant = records.iter().any(|it| wait.unordered.iter().any(|other| other.name == it.name));
+            if is_meant && ordered.insert(group[0].id) {
+                let node = group[0].node(state).unwrap_or(group[0].claim.node);
+                let services = vec![service.spec.name.to_string()];
+                let job = draft.job(&records, node, seed);
+                transactions.extend(job.map(|job| put(pb::BackupJob { services, awaited_until: wait.until.0, ..job })));
+            }
+        }
+    }
+    transactions
+}
+
+/// Returns the results of the snapshots before the jobs of a stack's newest deploy.
+pub(crate) fn before_jobs_of(state: &State, stack: &str) -> Vec<pb::SafetySnapshot> {
+    let mut revisions = state.stack(stack).into_iter().flat_map(|(_, it)| &it.revisions);
+    let Some(deploy) = revisions.rfind(|it| it.origin() == pb::StackOrigin::Deploy) else { return Vec::new() };
+    let is_own = |name: &String| state.service_by_name(name).is_some_and(|it| stack_of(&it.spec.labels) == Some(stack));
+    let jobs = state.backup_jobs().filter(|it| it.cause() == Cause::Job && it.started_at >= deploy.created_at);
+    jobs.filter(|it| it.has_ended() && it.services.iter().any(is_own)).map(outcome).collect()
+}
+
+/// Decides whether a restore whose users have stopped may replace its volumes. It breaks with the changes
+/// to store while it must wait, and continues with the notices for the user.
+pub(super) fn before_restore(
+    state: &State,
+    restore: &pb::BackupJob,
+    now: Moment,
+) -> ControlFlow<Vec<Change>, Vec<String>> {
+    let prefix = format!("{}-", restore.id);
+    let ordered: Vec<_> = state.backup_jobs().filter(|it| it.id.starts_with(&prefix)).collect();
+    if ordered.iter().any(|it| !it.has_ended()) {
+        return ControlFlow::Break(Vec::new());
+    }
+    if !ordered.is_empty() || state.feature_level() < feature::UNDO {
+        return ControlFlow::Continue(ordered.into_iter().map(|it| outcome(it).message).collect());
+    }
+    let copies = covered(state);
+    let draft = SafetyDraft { state, copies: &copies, cause: Cause::Restore, now };
+    let uses = |job: &pb::BackupJob, name: &str| job.volumes.iter().any(|it| it.backup == name);
+    let is_free = |name: &str| uses(restore, name) || state.backup_jobs().all(|it| it.has_ended() || !uses(it, name));
+    let mut changes = Vec::new();
+    for (node, records) in replaced(state, restore) {
+        let Some(mut job) = draft.job(&records, node, &mut Seed::new(0)) else { continue };
+        // The services are down meanwhile, so only the target that has just answered counts.
+        let answers = |it: &pb::JobRepository| {
+            let mut read = restore.volumes.iter().filter_map(|volume| volume.repositories.first());
+            it.error.is_empty() && read.any(|read| read.target_name() == it.target_name())
+        };
+        job.volumes.iter_mut().for_each(|volume| prefer(&mut volume.repositories, answers));
+        job.id = format!("{prefix}{}", changes.len());
+        job.awaited_until = (now + SNAPSHOT_WAIT_MAX).0;
+        // The restore has the lease on its repositories, and is idle.
+        if job.volumes.iter().all(|it| is_free(&it.backup)) {
+            job.counter = state.index();
+            job.set_phase(Phase::Running);
+        }
+        if job.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.error.is_empty()) {
+            changes.extend(put(job));
+        }
+    }
+    if changes.is_empty() { ControlFlow::Continue(Vec::new()) } else { ControlFlow::Break(changes) }
+}
+
+/// Returns the records of the data that a restore replaces, for each node that can still read it.
+fn replaced<'a>(state: &'a State, restore: &pb::BackupJob) -> BTreeMap<NodeId, Vec<&'a pb::VolumeBackup>> {
+    let mut ids = BTreeSet::new();
+    for volume in restore.volumes.iter().filter(|it| !it.replaced_ids.is_empty()) {
+        ids.extend(state.node(restore.node_id()).and_then(|node| data_on(node, &volume.source)));
+        let claimed = state.claims().on_source(&volume.source).filter_map(|claim| claim.mark.id);
+        ids.extend(claimed.filter(|id| volume.replaced_ids.contains(&id.get())));
+    }
+    let mut all = BTreeMap::<NodeId, Vec<_>>::new();
+    for record in ids.into_iter().filter_map(|id| state.backup_of_data(id)) {
+        if let Some(node) = present_on(state, record).filter(|node| node.has_contact()) {
+            all.entry(node.id).or_default().push(record);
+        }
+    }
+    all
+}
+
+/// Returns the id of the job that a removal must await, and the changes that order it. Returns `None` if
+/// the volume has no data of a service, or gets no snapshots.
+pub(super) fn before_removal(
+    state: &State,
+    node: NodeId,
+    found: &pb::FoundVolume,
+    now: Moment,
+    mut seed: Seed,
+) -> Option<(String, Vec<Change>)> {
+    let node = state.node(node).filter(|_| state.feature_level() >= feature::UNDO && !found.is_old)?;
+    let [service, path, _] = KEPT_LABELS.map(|key| found.labels.get(key));
+    let anonymous = service.zip(path).map(|(service, path)| format!(":{service}:{path}"));
+    let record = record_for_removal(state, node, anonymous.as_ref().unwrap_or(&found.name))?;
+    let mut open = state.backup_jobs().filter(|it| it.cause() == Cause::Removal && !it.has_ended());
+    if let Some(job) = open.find(|job| job.volumes.iter().any(|it| it.backup == record.name)) {
+        return Some((job.id.clone(), Vec::new()));
+    }
+    let copies = covered(state);
+    let draft = SafetyDraft { state, copies: &copies, cause: Cause::Removal, now };
+    let mut records = vec![&record];
+    records.extend(draft.partners(&record, node));
+    let mut job = draft.job(&records, node.id, &mut seed).filter(|job| job.volumes[0].backup == record.name)?;
+    if anonymous.is_some() {
+        job.volumes[0].labels.clone_from(&found.labels);
+        job.volumes[0].labels.retain(|key, _| KEPT_LABELS.contains(&key.as_str()));
+    }
+    let id = job.id.clone();
+    let mut changes = put(job);
+    if state.volume_backup(&record.name) != Some(&record) {
+        changes.push(Change::put_backup(Record::Volume(record)));
+    }
+    Some((id, changes))
+}
+
+/// Returns the record of the data that a node has under a name, with a status for each of its targets.
+fn record_for_removal(state: &State, node: &Node, source: &str) -> Option<pb::VolumeBackup> {
+    let mut known = state.volume_backups().filter(|it| it.source == source && it.node == node.id.to_bytes());
+    // A node reports no identity for the anonymous volume of a removed service.
+    let last = || DataId::new(known.find(|it| !it.is_replaced && source.starts_with(':'))?.data_id);
+    let id = data_on(node, source).or_else(last)?;
+    let claim = state.claims().on_source(source).find(|it| it.mark.id == Some(id) && it.is_filled() && !it.is_shared);
+    let stored = state.backup_of_data(id).filter(|it| it.source == source).cloned();
+    let mut record = stored.or_else(|| Some(late_record(state, claim?, id)))?;
+    if record.protected_since == 0 {
+        record.node = node.id.to_bytes();
+        record.node_name.clone_from(&node.description.hostname);
+        let policy: BackupPolicy = record.settings.parse().unwrap_or_default();
+        for target in state.backup_targets().filter(|it| policy.uses(&it.name) && !it.is_copy_of_nodes()) {
+            if record.status(&target.name).is_none() {
+                record.repositories.push(pb::RepositoryStatus { target: target.name.clone(), ..Default::default() });
+            }
+        }
+    }
+    Some(record)
+}
+
+/// Describes a safety snapshot that has ended. It counts if each volume has reached one target in time.
+pub(super) fn outcome(job: &pb::BackupJob) -> pb::SafetySnapshot {
+    let volumes: Vec<String> = job.volumes.iter().map(|it| it.volume.escape_debug().to_string()).collect();
+    let subject = format!("{} {}", if volumes.len() == 1 { "volume" } else { "volumes" }, volumes.join(", "));
+    let step = match job.cause() {
+        Cause::Job => format!("job {}", job.services.join(", ")),
+        Cause::Restore => "the restore".to_owned(),
+        _ => "the removal".to_owned(),
+    };
+    let is_stored = |it: &&pb::JobRepository| it.error.is_empty() && !it.snapshot.is_empty();
+    let stored: Option<Vec<_>> = job.volumes.iter().map(|it| it.repositories.iter().find(is_stored)).collect();
+    let is_late = (1..=job.ended_at).contains(&job.awaited_until);
+    let Some((volume, place)) = job.volumes.first().zip(stored.as_deref().and_then(<[_]>::first)).filter(|_| !is_late)
+    else {
+        let late = format!("it has not finished within {} seconds", SNAPSHOT_WAIT_MAX.as_secs());
+        let reason = if is_late { late } else { job.error.replace(char::is_control, " ") };
+        let message = format!("the snapshot of {subject} before {step} has failed: {reason}");
+        return pb::SafetySnapshot { volumes, message, ..Default::default() };
+    };
+    // The name of the record needs no quotes in a shell.
+    let is_plain = volume.volume.chars().all(|it| it.is_ascii_alphanumeric() || "_.-:/".contains(it));
+    let name = if is_plain { &volume.volume } else { &volume.backup };
+    let command = format!("skep volume snapshot restore {name} {}", short_id(&place.snapshot));
+    let needs_service = job.cause() == Cause::Removal && job.volumes.iter().any(|it| it.source.starts_with(':'));
+    let first = if needs_service { "start the service again, and " } else { "" };
+    let message = format!("to get {subject} back as before {step}, {first}run `{command}`");
+    pb::SafetySnapshot { volumes, command, message }
+}

@@ -1,0 +1,95 @@
+//! Finds the data that an awaited job, such as a migration, may change. The scheduler holds the job back
+//! until `backups/safety.rs` has taken a snapshot of that data.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_proto::model::backup_policy::{BackupPolicy, policy_text};
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{Moment, Service};
+use skep_proto::pb::{self, DependencyCondition, SnapshotCause, StackState};
+
+use crate::feature;
+use crate::store::State;
+
+/// A job or a restore waits this long for its safety snapshot, and then goes on without it.
+pub(crate) const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The snapshots for which the run of a job waits.
+#[derive(Debug)]
+pub(crate) struct SnapshotWait<'a> {
+    /// The time at which the run begins without them.
+    pub(crate) until: Moment,
+    /// The volumes whose snapshot has not been ordered yet.
+    pub(crate) unordered: Vec<&'a pb::VolumeBackup>,
+}
+
+/// Returns the services whose data a job reaches: itself, and all on which it depends. Returns `None` if
+/// it declares no dependency, and so may use any service of its stack.
+fn reached<'g>(graph: &'g [pb::ServiceDependencies], job: &'g str) -> Option<BTreeSet<&'g str>> {
+    let mut found = BTreeSet::from([job]);
+    let mut open = vec![job];
+    while let Some(next) = open.pop() {
+        let direct = graph.iter().filter(|own| own.service == next).flat_map(|own| &own.dependencies);
+        open.extend(direct.map(|other| other.service.as_str()).filter(|other| found.insert(*other)));
+    }
+    Some(found).filter(|found| found.len() > 1)
+}
+
+impl State {
+    /// Returns the snapshots for which the tasks of a job must wait at the time `now`, if any.
+    pub(crate) fn snapshot_wait(&self, service: &Service, now: Moment) -> Option<SnapshotWait<'_>> {
+        let run = service.job_status.as_ref()?.runs.last().filter(|run| run.is_active())?;
+        let stack = stack_of(&service.spec.labels).filter(|_| self.feature_level() >= feature::UNDO)?;
+        let revision = self.stack(stack)?.1.revisions.last()?;
+        let name = service.spec.name.as_str();
+        let awaits = |it: &pb::Dependency| it.service == name && it.condition() == DependencyCondition::Completed;
+        if !revision.dependencies.iter().flat_map(|own| &own.dependencies).any(awaits) {
+            return None;
+        }
+        // The run of a new job begins long before the stack lets it have tasks.
+        let tasks = self.tasks_of(service.id).filter(|task| task.job_iteration == run.iteration);
+        let until = Some(tasks.map(|task| task.meta.created_at).min()? + SNAPSHOT_WAIT_MAX).filter(|it| *it > now)?;
+        // One snapshot serves all jobs of a deploy.
+        let deployed_at = (revision.state() == StackState::Deploying).then_some(revision.created_at);
+        let since = deployed_at.unwrap_or(run.started_at.0);
+        let is_of_deploy = |record: &pb::VolumeBackup| {
+            deployed_at.is_some_and(|at| {
+                (record.protected_since == 0 || record.protected_since >= at)
+                    && record.saved_at().is_none_or(|saved_at| saved_at >= at)
+            })
+        };
+        let names = reached(&revision.dependencies, name);
+        let is_reached = |it: &Service| names.as_ref().is_none_or(|names| names.contains(it.spec.name.as_str()));
+        let users = self.services_of_stack(stack).filter(|it| !it.removing && is_reached(it));
+        let mut wait = SnapshotWait { until, unordered: Vec::new() };
+        let mut is_under_way = false;
+        for record in users.flat_map(|it| self.protected_data(it)).filter(|it| !is_of_deploy(it)) {
+            let mut jobs = self.backup_jobs().filter(|it| it.cause() == SnapshotCause::Job && it.started_at >= since);
+            match jobs.find(|job| job.volumes.iter().any(|it| it.backup == record.name)) {
+                Some(job) => is_under_way |= !job.has_ended(),
+                None => wait.unordered.push(record),
+            }
+        }
+        (is_under_way || !wait.unordered.is_empty()).then_some(wait)
+    }
+
+    /// Returns the records of the volumes that a service writes, and that get snapshots in an active target.
+    fn protected_data(&self, service: &Service) -> Vec<&pb::VolumeBackup> {
+        let mut records = Vec::new();
+        for claim in self.claims().of_service(&service.spec.name.folded()).filter(|it| self.claimant(it).is_some()) {
+            let Some(record) = claim.mark.id.and_then(|id| self.backup_of_data(id)) else { continue };
+            // The record of a stack that has just returned may not be protected again yet.
+            let returns = record.protected_since == 0 && claim.is_filled() && claim.rival.is_empty();
+            let policy: BackupPolicy = policy_text(&service.spec.labels, &claim.target).parse().unwrap_or_default();
+            let is_usable = |it: &pb::RepositoryStatus| {
+                (it.wanted_since > 0 || (returns && policy.uses(&it.target)))
+                    && self.backup_target(&it.target).is_some_and(pb::BackupTarget::is_active)
+            };
+            if record.repositories.iter().any(is_usable) {
+                records.push(record);
+            }
+        }
+        records
+    }
+}
