@@ -90,6 +90,10 @@ impl RepoError {
         Self::new(RepoErrorKind::Damaged, format!("{what} is damaged in the target"))
     }
 
+    pub(crate) fn lost(what: impl Display) -> Self {
+        Self::new(RepoErrorKind::Damaged, format!("{what} is damaged or missing in the target"))
+    }
+
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(RepoErrorKind::Invalid, message)
     }
@@ -119,6 +123,14 @@ impl From<RepoError> for io::Error {
 pub(crate) fn unless<T>(kind: RepoErrorKind, result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.kind == kind => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Turns the error of a missing or damaged object into `None`.
+pub(crate) fn unless_lost<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.is_loss() => Ok(None),
         result => result.map(Some),
     }
 }

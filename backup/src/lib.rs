@@ -23,6 +23,8 @@ pub use error::{RepoError, RepoErrorKind};
 pub use format::{ContentId, RepositoryKey, new_recovery_key};
 pub use job::Meter;
 pub use repository::{CheckOptions, CheckSummary, PruneReport, Repository, SnapshotInfo, SnapshotList};
+#[doc(hidden)]
+pub use restore::{LostFiles, Replicas};
 pub use storage::{
     FolderList, FolderStorage, S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage, Storage,
     StoredObject, TARGET_MARKER, decode_text, is_object_name, probe, retrying,

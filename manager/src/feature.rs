@@ -93,6 +93,9 @@ pub(crate) const HANDOVERS: FeatureLevel = FeatureLevel(6);
 /// The first level at which the record of a volume stores its retention, and the leader takes safety snapshots.
 pub(crate) const UNDO: FeatureLevel = FeatureLevel(6);
 
+/// The first level at which the status of a repository has the damage that any read has met.
+pub(crate) const DAMAGE_RECORDS: FeatureLevel = FeatureLevel(6);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

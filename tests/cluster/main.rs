@@ -12,6 +12,7 @@ mod build_clients;
 mod build_steps;
 mod certificates;
 mod daily;
+mod damage;
 mod dashboard;
 mod data;
 mod data_identity;

@@ -1,12 +1,15 @@
 //! A repository, and the operations that maintain it. `restore` adds those that return files.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use super::files::{CONFIG, Section};
 use super::{CheckOptions, CheckSummary, PruneReport, RepoFiles, SnapshotList, check, lock, prune, snapshot};
-use crate::error::{RepoError, RepoErrorKind, Result};
+use crate::error::{RepoError, RepoErrorKind, Result, unless, unless_lost};
 use crate::format::{ContentId, RepositoryKey};
 use crate::job::{Job, Meter};
 use crate::storage::{Storage, retrying};
@@ -20,15 +23,18 @@ pub struct Repository {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) path: String,
     pub(super) key: RepositoryKey,
+    /// All clones share it.
+    damage: Arc<Mutex<Option<RepoError>>>,
 }
 
 impl Repository {
     /// Returns the repository in the folder `path` of a storage. It need not exist yet.
     pub fn new(storage: Arc<dyn Storage>, path: &str, key: RepositoryKey) -> Self {
-        Self { storage: retrying(storage), path: path.into(), key }
+        Self { storage: retrying(storage), path: path.into(), key, damage: Arc::default() }
     }
 
-    /// Opens an existing repository.
+    /// Opens an existing repository. If no key file opens it, tries the key that [`RepositoryKey::derive`]
+    /// returns with the first folder of `path` as the salt.
     ///
     /// # Errors
     /// If the target fails, the repository is missing, or the password opens none of its keys.
@@ -37,14 +43,20 @@ impl Repository {
         let path = path.to_owned();
         let password = password.to_owned();
         Job::run(&Meter::default(), move |job| {
-            let config = job.wait(storage.get(&format!("{path}/{CONFIG}"), None))?;
+            let open = |key| {
+                let repository = Self { storage: storage.clone(), path: path.clone(), key, damage: Arc::default() };
+                RepoFiles::open(repository.clone(), job.clone()).map(|_| repository)
+            };
             for object in job.wait(storage.list(&format!("{path}/{}", Section::Keys)))?.iter().take(KEYS_MAX) {
-                let key = RepositoryKey::unlock(job.wait(storage.get(&object.name, None))?, &password);
-                if let Some(key) = key.filter(|key| key.open(config.to_vec()).is_some()) {
-                    return Ok(Self { storage, path, key });
+                let file = unless_lost(job.wait(storage.get(&object.name, None)))?;
+                let Some(key) = file.and_then(|file| RepositoryKey::unlock(file, &password)) else { continue };
+                if let Some(repository) = unless(RepoErrorKind::WrongKey, open(key))? {
+                    return Ok(repository);
                 }
             }
-            Err(wrong_key(&path))
+            let salt = path.split('/').next().unwrap_or_default();
+            let derived = job.wait(RepositoryKey::derive(&password, salt.as_bytes(), &path));
+            open(unless(RepoErrorKind::Invalid, derived)?.ok_or_else(|| wrong_key(&path))?)
         })
         .await
     }
@@ -55,15 +67,36 @@ impl Repository {
     /// If the target fails.
     pub async fn find(storage: Arc<dyn Storage>, folder: &str) -> Result<Vec<String>> {
         let objects = retrying(storage).list(folder).await?;
-        let paths = objects.iter().filter_map(|object| object.name.strip_suffix(CONFIG)?.strip_suffix('/'));
-        let mut paths: Vec<String> = paths.map(String::from).collect();
-        paths.sort();
-        Ok(paths)
+        let paths: BTreeSet<&str> = objects.iter().filter_map(|object| repository_of(&object.name)).collect();
+        Ok(paths.into_iter().map(String::from).collect())
     }
 
     /// Returns the key.
     pub fn key(&self) -> &RepositoryKey {
         &self.key
+    }
+
+    /// Returns the first damage that an operation has met, even if it has succeeded. A check returns its
+    /// findings instead.
+    #[doc(hidden)]
+    pub fn damage(&self) -> Option<RepoError> {
+        self.damage.lock().clone()
+    }
+
+    pub(crate) fn note_damage(&self, error: RepoError) {
+        self.damage.lock().get_or_insert(error);
+    }
+
+    /// Returns whether the repository has this snapshot, intact or not.
+    ///
+    /// # Errors
+    /// If the target fails.
+    #[doc(hidden)]
+    pub async fn contains(&self, snapshot: ContentId) -> Result<bool> {
+        match self.storage.get(&format!("{}/{}/{snapshot}", self.path, Section::Snapshots), None).await {
+            Err(error) if error.is_loss() => Ok(error.kind() == RepoErrorKind::Damaged),
+            read => read.map(|_| true),
+        }
     }
 
     /// Creates the repository, unless it exists.
@@ -115,7 +148,7 @@ impl Repository {
     }
 
     /// Opens the repository, and runs `work` on a thread.
-    pub(crate) async fn run<T: Send + 'static>(
+    async fn run<T: Send + 'static>(
         &self,
         meter: &Meter,
         work: impl FnOnce(&RepoFiles) -> Result<T> + Send + 'static,
@@ -129,6 +162,16 @@ impl fmt::Debug for Repository {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Repository").field("path", &self.path).finish_non_exhaustive()
     }
+}
+
+/// Returns the path of a repository, if `name` is its config or one of its snapshots.
+fn repository_of(name: &str) -> Option<&str> {
+    let (folder, file) = name.rsplit_once('/')?;
+    if file == CONFIG {
+        return Some(folder);
+    }
+    file.parse::<ContentId>().ok()?;
+    folder.strip_suffix(&format!("/{}", Section::Snapshots))
 }
 
 pub(super) fn wrong_key(path: &str) -> RepoError {

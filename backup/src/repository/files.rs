@@ -1,6 +1,6 @@
 //! Names, reads and writes the files of an open repository.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::Repository;
 use super::api::wrong_key;
-use crate::error::{RepoError, RepoErrorKind, Result, unless};
+use crate::error::{RepoError, RepoErrorKind, Result, unless, unless_lost};
 use crate::format::{ContentId, RepositoryKey};
 use crate::job::{Job, parallel};
 use crate::storage::{Storage, TEMPORARY_INFIX, put_verified};
@@ -48,6 +48,15 @@ impl fmt::Display for Section {
     }
 }
 
+/// The state of the file `config`. Only restic needs its content.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ConfigState {
+    Intact,
+    /// The file is missing or damaged. The next writer replaces it.
+    Lost,
+    NoRepository,
+}
+
 /// A repository that exists, and whose key is right.
 #[derive(Clone)]
 pub(crate) struct RepoFiles {
@@ -58,7 +67,7 @@ pub(crate) struct RepoFiles {
 impl RepoFiles {
     pub(super) fn open(repository: Repository, job: Job) -> Result<Self> {
         let files = Self { repository, job };
-        if files.exists()? {
+        if files.config()? != ConfigState::NoRepository {
             return Ok(files);
         }
         Err(RepoError::new(RepoErrorKind::NotFound, format!("the target has no repository {}", files.path())))
@@ -67,12 +76,12 @@ impl RepoFiles {
     /// Opens a repository for writing, and adds its key file and its config if they are missing.
     pub(super) fn create(repository: Repository, job: Job) -> Result<Self> {
         let files = Self { repository, job };
-        let exists = files.exists()?;
+        let config = files.config()?;
         // A user who has replaced the key file on purpose must not find the old password working again.
-        if !files.has_key_file()? && !(exists && files.has_other_key_file()?) {
+        if !files.has_key_file()? && !(config != ConfigState::NoRepository && files.has_other_key_file()?) {
             files.job.wait(files.put(Section::Keys, files.key().file.clone()))?;
         }
-        if !exists {
+        if config != ConfigState::Intact {
             let config = json!({"version": VERSION, "id": ContentId::random(), "chunker_polynomial": POLYNOMIAL});
             let mut sealed = Vec::new();
             files.key().seal(config.to_string().as_bytes(), &mut sealed);
@@ -81,23 +90,48 @@ impl RepoFiles {
         Ok(files)
     }
 
-    fn exists(&self) -> Result<bool> {
+    /// Looks at the config, and verifies the key.
+    pub(super) fn config(&self) -> Result<ConfigState> {
         let name = format!("{}/{CONFIG}", self.path());
-        let Some(sealed) = unless(RepoErrorKind::NotFound, self.job.wait(self.storage().get(&name, None)))? else {
-            return if self.list(Section::Snapshots)?.is_empty() { Ok(false) } else { Err(RepoError::damaged(name)) };
-        };
-        match self.key().open_json::<Value>(sealed) {
-            Some(config) if config["version"] == VERSION => Ok(true),
-            Some(_) => Err(RepoError::invalid(format!("{} is no restic repository of version {VERSION}", self.path()))),
-            None if self.has_key_file()? => Err(RepoError::damaged(name)),
-            None => Err(wrong_key(self.path())),
+        let sealed = unless_lost(self.job.wait(self.storage().get(&name, None)))?;
+        match sealed.clone().and_then(|sealed| self.key().open_json::<Value>(sealed)) {
+            Some(config) if config["version"] == VERSION => return Ok(ConfigState::Intact),
+            Some(_) => {
+                return Err(RepoError::invalid(format!(
+                    "{} is no restic repository of version {VERSION}",
+                    self.path()
+                )));
+            }
+            None => {}
         }
+        let snapshots = self.ids(Section::Snapshots)?;
+        if sealed.is_none() && snapshots.is_empty() {
+            return Ok(ConfigState::NoRepository);
+        }
+        if !self.has_key_file()? && !self.opens_any(&snapshots)? {
+            return Err(wrong_key(self.path()));
+        }
+        self.note_damage(RepoError::lost(name));
+        Ok(ConfigState::Lost)
+    }
+
+    /// Returns whether the key opens one of these snapshots. Fails if archived ones leave that open.
+    fn opens_any(&self, snapshots: &[ContentId]) -> Result<bool> {
+        let mut archived = None;
+        for &id in snapshots {
+            match self.load::<Value>(Section::Snapshots, id) {
+                Err(error) if error.is_archived() => archived = Some(error),
+                Err(error) if error.is_loss() => {}
+                loaded => return loaded.map(|_| true),
+            }
+        }
+        archived.map_or(Ok(false), Err)
     }
 
     /// Returns whether the password alone would open the repository.
     pub(super) fn has_key_file(&self) -> Result<bool> {
         let file = &self.key().file;
-        Ok(unless(RepoErrorKind::NotFound, self.get(Section::Keys, ContentId::of(file), None))?.as_ref() == Some(file))
+        Ok(unless_lost(self.get(Section::Keys, ContentId::of(file), None))?.as_ref() == Some(file))
     }
 
     fn has_other_key_file(&self) -> Result<bool> {
@@ -122,6 +156,10 @@ impl RepoFiles {
         &self.repository.path
     }
 
+    pub(super) fn note_damage(&self, error: RepoError) {
+        self.repository.note_damage(error);
+    }
+
     pub(super) fn key(&self) -> &RepositoryKey {
         &self.repository.key
     }
@@ -139,9 +177,15 @@ impl RepoFiles {
 
     /// Returns the files of a section, with their sizes.
     pub(super) fn list(&self, section: Section) -> Result<BTreeMap<ContentId, u64>> {
-        let objects = self.job.wait(self.storage().list(&format!("{}/{section}", self.path())))?;
+        Ok(self.list_whole(section)?.0)
+    }
+
+    /// Like [`Self::list`]. Also returns the files that the target has moved to an archive.
+    pub(super) fn list_whole(&self, section: Section) -> Result<(BTreeMap<ContentId, u64>, BTreeSet<ContentId>)> {
+        let list = self.job.wait(self.storage().list_whole(&format!("{}/{section}", self.path())))?;
         let id_of = |name: &str| name.rsplit('/').next()?.parse().ok().filter(|id| self.name(section, *id) == name);
-        Ok(objects.iter().filter_map(|object| Some((id_of(&object.name)?, object.size))).collect())
+        let sizes = list.objects.iter().filter_map(|object| Some((id_of(&object.name)?, object.size))).collect();
+        Ok((sizes, list.archived.iter().filter_map(|name| id_of(name)).collect()))
     }
 
     pub(super) fn ids(&self, section: Section) -> Result<Vec<ContentId>> {
@@ -152,11 +196,16 @@ impl RepoFiles {
         self.job.wait(self.storage().get(&self.name(section, id), range))
     }
 
-    /// Returns a whole pack, or `None` if it is damaged.
+    /// Returns a whole pack, or `None` if it is damaged or missing.
     pub(super) fn verified_pack(&self, id: ContentId, size: u64) -> Result<Option<Bytes>> {
+        unless_lost(self.pack(id, size))
+    }
+
+    /// Returns a whole pack, if it is intact.
+    pub(super) fn pack(&self, id: ContentId, size: u64) -> Result<Bytes> {
         let pack = self.get(Section::Data, id, Some(0..size.saturating_add(1)))?;
         self.job.count_bytes(size);
-        Ok((ContentId::of(&pack) == id).then_some(pack))
+        if ContentId::of(&pack) == id { Ok(pack) } else { Err(RepoError::damaged(self.name(Section::Data, id))) }
     }
 
     pub(super) fn load<T: DeserializeOwned>(&self, section: Section, id: ContentId) -> Result<T> {

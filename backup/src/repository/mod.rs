@@ -5,10 +5,11 @@
 //! only complete snapshots, and some unused files.
 //!
 //! **Locks.** Writers and prunes take restic's locks, so users may run `restic` beside them. Readers
-//! write nothing. A reader fails if a prune moves its data meanwhile.
+//! write nothing. A reader loads the index again if a prune has moved its data (`replicas`).
 //!
-//! **Damage.** A writer does not rely on a pack that is missing, or that a check has found damaged. So
-//! the next snapshot is complete again. The headers of the packs replace a damaged index.
+//! **Damage.** A writer does not rely on a pack that is missing or archived, or that a check has found
+//! damaged. So the next snapshot is complete again. The headers of the packs replace a lost index, and
+//! a writer replaces a lost config or key file. [`Repository::damage`] tells what an operation has met.
 //!
 //! Start reading in `api`.
 
@@ -20,6 +21,7 @@ mod inventory;
 mod lock;
 mod prune;
 mod reader;
+mod replicas;
 mod snapshot;
 mod space;
 mod writer;
@@ -28,7 +30,8 @@ pub use self::api::Repository;
 pub use self::check::{CheckOptions, CheckSummary};
 pub(crate) use self::files::RepoFiles;
 pub use self::prune::PruneReport;
-pub(crate) use self::reader::BlobReader;
+pub(crate) use self::reader::each_entry;
+pub(crate) use self::replicas::ReplicaReader;
 pub(crate) use self::snapshot::{SnapshotFile, SnapshotTotals};
 pub use self::snapshot::{SnapshotInfo, SnapshotList};
 pub(crate) use self::writer::SnapshotWriter;

@@ -9,8 +9,9 @@ use std::time::Duration;
 use super::files::Section;
 use super::inventory::{Inventory, PackNotes};
 use super::lock::{LockMode, RepoLock};
+use super::reader::BlobReader;
 use super::writer::{INDEX_BLOBS, PackWriter};
-use super::{BlobReader, RepoFiles, SnapshotFile};
+use super::{RepoFiles, SnapshotFile};
 use crate::error::{RepoError, RepoErrorKind, Result, unless};
 use crate::format::{Blob, BlobKind, ContentId, IndexedPack, JsonTime};
 
@@ -41,7 +42,7 @@ struct Pruner<'a> {
     files: &'a RepoFiles,
     lock: RepoLock,
     inventory: Inventory,
-    reader: BlobReader<'a>,
+    reader: BlobReader,
     /// For each of the reader's places: whether a snapshot needs it.
     used: Vec<bool>,
     notes: PackNotes,
@@ -91,7 +92,7 @@ fn all_top_trees(files: &RepoFiles, expected: &[ContentId]) -> Result<Vec<Conten
     Ok(snapshots.values().map(|snapshot| snapshot.tree).collect())
 }
 
-fn mark_used(reader: &BlobReader<'_>, tree: ContentId, depth: usize, used: &mut [bool]) -> Result<()> {
+fn mark_used(reader: &BlobReader, tree: ContentId, depth: usize, used: &mut [bool]) -> Result<()> {
     if std::mem::replace(&mut used[reader.find(BlobKind::Tree, tree)?], true) {
         return Ok(());
     }
@@ -120,7 +121,7 @@ impl Pruner<'_> {
         let faults = &self.reader.faults;
         let is_scattered = self.inventory.index_files.len() > self.used.len() / INDEX_BLOBS + SMALL_FILES_MAX;
         // Unused packs go first. In a nearly full target, that makes room for the repacking.
-        if !unused.is_empty() || is_scattered || faults.has_duplicates || faults.damaged_file.is_some() {
+        if !unused.is_empty() || is_scattered || faults.has_duplicates || !faults.damaged_files.is_empty() {
             self.remove(unused)?;
         }
         if !wasteful.is_empty() {
@@ -180,7 +181,7 @@ impl Pruner<'_> {
         let mut writer = PackWriter::new(self.files.clone());
         let mut unseen: BTreeSet<_> = self.reader.packs.iter().map(|pack| pack.id).collect();
         let mut damaged = Vec::new();
-        self.inventory.each_pack(self.files, &mut |pack| {
+        self.inventory.each_pack(self.files, &mut |pack, _| {
             if !unseen.remove(&pack.id) {
                 return Ok(());
             }

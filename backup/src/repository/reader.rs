@@ -1,6 +1,6 @@
 //! Finds blobs in their packs, and reads them with few requests.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 use std::num::NonZeroU32;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::RepoFiles;
 use super::files::{REQUESTS, Section};
 use super::inventory::{IndexFaults, Inventory};
-use crate::error::{RepoError, RepoErrorKind, Result};
+use crate::error::{RepoError, RepoErrorKind, Result, unless_lost};
 use crate::format::{BlobKey, BlobKind, ContentId, DEPTH_MAX, PIECE_BYTES_MAX, TreeNode, decompress, each_node};
 use crate::job::parallel;
 
@@ -53,26 +53,28 @@ pub(super) struct PackFacts {
     pub(super) blob_bytes: u64,
     pub(super) has_trees: bool,
     pub(super) is_sound: bool,
+    pub(super) is_indexed: bool,
 }
 
-pub(crate) struct BlobReader<'a> {
-    files: &'a RepoFiles,
+/// A decrypted tree, and its length after decompression.
+pub(crate) type PackedTree = (Bytes, Option<NonZeroU32>);
+
+pub(super) struct BlobReader {
+    pub(super) files: RepoFiles,
     pub(super) packs: Vec<PackFacts>,
     /// Sorted by key. The best copy of a blob is the first.
     pub(super) places: Vec<BlobPlace>,
     pub(super) faults: IndexFaults,
     cache: Mutex<VecDeque<(u32, Bytes)>>,
+    /// The packs that are missing or archived. They are requested only once.
+    gone: Mutex<BTreeMap<u32, RepoError>>,
 }
 
-impl<'a> BlobReader<'a> {
-    pub(crate) fn open(files: &'a RepoFiles) -> Result<Self> {
-        Self::new(files, &Inventory::load(files)?)
-    }
-
-    pub(super) fn new(files: &'a RepoFiles, inventory: &Inventory) -> Result<Self> {
+impl BlobReader {
+    pub(super) fn new(files: &RepoFiles, inventory: &Inventory) -> Result<Self> {
         let mut packs = Vec::new();
         let mut places = Vec::new();
-        let faults = inventory.each_pack(files, &mut |pack| {
+        let faults = inventory.each_pack(files, &mut |pack, is_indexed| {
             let number = u32::try_from(packs.len()).map_err(|_| RepoError::damaged("the index"))?;
             places.extend(pack.blobs.iter().map(|blob| BlobPlace {
                 key: blob.key(),
@@ -87,15 +89,16 @@ impl<'a> BlobReader<'a> {
                 blob_bytes: pack.blobs.iter().map(|blob| u64::from(blob.length)).sum(),
                 has_trees: pack.blobs.iter().any(|blob| blob.kind == BlobKind::Tree),
                 is_sound: inventory.is_sound(&pack),
+                is_indexed,
             });
             Ok(())
         })?;
         let rank = |place: &BlobPlace| {
             let pack = &packs[place.pack as usize];
-            (!pack.is_sound, inventory.notes.marked.contains_key(&pack.id), pack.id)
+            (!pack.is_sound, !pack.is_indexed, inventory.notes.marked.contains_key(&pack.id), pack.id)
         };
         places.sort_unstable_by(|a, b| a.key.cmp(&b.key).then_with(|| rank(a).cmp(&rank(b))));
-        Ok(Self { files, packs, places, faults, cache: Mutex::default() })
+        Ok(Self { files: files.clone(), packs, places, faults, cache: Mutex::default(), gone: Mutex::default() })
     }
 
     /// Returns the position of a blob's best copy in `places`.
@@ -105,9 +108,7 @@ impl<'a> BlobReader<'a> {
         if self.places.get(position).is_some_and(|place| place.key == key) {
             return Ok(position);
         }
-        let message =
-            format!("the index of {} lacks the blob {}; try `restic repair index`", self.files.path(), id.short());
-        Err(RepoError::new(RepoErrorKind::Damaged, message))
+        Err(RepoError::lost(format_args!("the blob {} of {}", id.short(), self.files.path())))
     }
 
     pub(super) fn pack(&self, place: &BlobPlace) -> &PackFacts {
@@ -115,37 +116,44 @@ impl<'a> BlobReader<'a> {
     }
 
     /// Returns about how much memory a piece needs.
-    pub(crate) fn piece_bytes(&self, id: ContentId) -> Result<u64> {
+    pub(super) fn piece_bytes(&self, id: ContentId) -> Result<u64> {
         Ok(self.places[self.find(BlobKind::Data, id)?].piece_bytes() as u64)
     }
 
     /// Calls `visit` for each entry of a tree that lies at this depth.
-    pub(crate) fn each_node(
+    pub(super) fn each_node(
         &self,
         id: ContentId,
         depth: usize,
         visit: &mut dyn FnMut(TreeNode) -> Result<()>,
     ) -> Result<()> {
-        self.files.job.check()?;
-        if depth > DEPTH_MAX {
-            return Err(RepoError::damaged(format_args!("the directory list {}", id.short())));
-        }
-        let (bytes, length) = self.any_copy(BlobKind::Tree, id, |place| {
-            let plain = self.sealed_tree(place)?.and_then(|sealed| self.files.key().open(sealed));
-            Ok(plain.map(|plain| (plain, place.uncompressed_length)))
-        })?;
-        each_node(id, bytes, length, visit)
+        each_entry(id, self.tree(id)?, depth, visit)
     }
 
-    /// Returns verified pieces of files. They lie in `buffer`, because the allocator is slow to reuse the
-    /// memory of threads that have ended.
-    pub(crate) fn pieces<'b>(
+    pub(super) fn tree(&self, id: ContentId) -> Result<PackedTree> {
+        self.files.job.check()?;
+        self.any_copy(BlobKind::Tree, id, |place| {
+            let plain = self.sealed_tree(place)?.and_then(|sealed| self.files.key().open(sealed));
+            Ok(plain.map(|plain| (plain, place.uncompressed_length)))
+        })
+    }
+
+    /// Gives the intact ones of these pieces to `accept`, and then fails if one is lost. They lie in `buffer`,
+    /// because the allocator is slow to reuse the memory of threads that have ended.
+    pub(super) fn pieces<'b>(
         &self,
-        ids: impl Iterator<Item = ContentId>,
+        ids: &[ContentId],
         buffer: &'b mut Vec<u8>,
-    ) -> Result<HashMap<ContentId, &'b [u8]>> {
-        let wanted = ids.map(|id| Ok((id, self.places[self.find(BlobKind::Data, id)?])));
-        let mut wanted = wanted.collect::<Result<Vec<_>>>()?;
+        accept: &mut dyn FnMut(ContentId, &'b [u8]),
+    ) -> Result<()> {
+        let mut loss = None;
+        let mut wanted = Vec::new();
+        for &id in ids {
+            match self.find(BlobKind::Data, id) {
+                Ok(position) => wanted.push((id, self.places[position])),
+                Err(error) => loss = Some(error),
+            }
+        }
         wanted.sort_unstable_by_key(|(_, place)| (place.pack, place.offset));
         wanted.dedup_by_key(|(id, _)| *id);
         let window = |place: &BlobPlace| (place.pack, place.range().start / REQUEST_BYTES_MAX);
@@ -158,30 +166,41 @@ impl<'a> BlobReader<'a> {
         for request in wanted.chunk_by(|(_, a), (_, b)| is_near(a, b)) {
             requests.push((request, Mutex::new(rest.split_off_mut(..total(request)).unwrap_or_default())));
         }
-        let mut pieces = HashMap::new();
         for batch in requests.chunks(2 * REQUESTS) {
             for found in parallel(batch, REQUESTS, |(request, room)| self.neighbours(request, take(&mut *room.lock())))
             {
-                pieces.extend(found?);
+                for piece in found? {
+                    match piece {
+                        Ok((id, bytes)) => accept(id, bytes),
+                        Err(error) => loss = Some(error),
+                    }
+                }
             }
         }
-        Ok(pieces)
+        loss.map_or(Ok(()), Err)
     }
 
+    /// Returns each piece, or the reason for its loss.
     fn neighbours<'b>(
         &self,
         wanted: &[(ContentId, BlobPlace)],
         mut room: &'b mut [u8],
-    ) -> Result<Vec<(ContentId, &'b [u8])>> {
+    ) -> Result<Vec<Result<(ContentId, &'b [u8])>>> {
         let first = &wanted[0].1;
-        let bytes = self.read(first, first.range().start..wanted[wanted.len() - 1].1.range().end)?;
+        let range = first.range().start..wanted[wanted.len() - 1].1.range().end;
+        let bytes = unless_lost(self.read(first, range))?.unwrap_or_default();
         let mut pieces = Vec::new();
         for &(id, place) in wanted {
             let sealed = cut(&bytes, place.offset - first.offset, place.length);
-            let piece = sealed.and_then(|sealed| self.decode(id, &place, sealed)).map_or_else(|| self.piece(id), Ok)?;
-            let copy = room.split_off_mut(..piece.len()).ok_or_else(|| RepoError::damaged("the index"))?;
-            copy.copy_from_slice(&piece);
-            pieces.push((id, &*copy));
+            match sealed.and_then(|sealed| self.decode(id, &place, sealed)).map_or_else(|| self.piece(id), Ok) {
+                Ok(piece) => {
+                    let copy = room.split_off_mut(..piece.len()).ok_or_else(|| RepoError::damaged("the index"))?;
+                    copy.copy_from_slice(&piece);
+                    pieces.push(Ok((id, &*copy)));
+                }
+                Err(error) if error.is_loss() => pieces.push(Err(error)),
+                Err(error) => return Err(error),
+            }
         }
         Ok(pieces)
     }
@@ -197,23 +216,30 @@ impl<'a> BlobReader<'a> {
     /// Tries the copies of a blob until `read` finds one without damage.
     fn any_copy<T>(&self, kind: BlobKind, id: ContentId, read: impl Fn(&BlobPlace) -> Result<Option<T>>) -> Result<T> {
         let places = &self.places[self.find(kind, id)?..];
+        let mut archived = None;
         for place in places.iter().take_while(|place| place.key == places[0].key) {
-            if let Some(found) = read(place)? {
-                return Ok(found);
+            match read(place) {
+                Ok(Some(found)) => return Ok(found),
+                Err(error) if error.is_archived() => archived = Some(error),
+                Err(error) if !error.is_loss() => return Err(error),
+                _ => {}
             }
         }
-        let name = self.files.name(Section::Data, self.pack(&places[0]).id);
-        let message =
-            format!("{name} is damaged or missing in the target; try again, or use another snapshot or target");
-        Err(RepoError::new(RepoErrorKind::Damaged, message))
+        Err(archived.unwrap_or_else(|| RepoError::lost(self.files.name(Section::Data, self.pack(&places[0]).id))))
     }
 
-    /// Returns a part of the pack of `place`. A missing pack has no bytes.
+    /// Returns a part of the pack of `place`.
     fn read(&self, place: &BlobPlace, range: Range<u64>) -> Result<Bytes> {
+        if let Some(error) = self.gone.lock().get(&place.pack) {
+            return Err(error.clone());
+        }
         let start = Instant::now();
         loop {
             match self.files.get(Section::Data, self.pack(place).id, Some(range.clone())) {
-                Err(error) if error.is_loss() => return Ok(Bytes::new()),
+                Err(error) if error.is_loss() => {
+                    self.gone.lock().insert(place.pack, error.clone());
+                    return Err(error);
+                }
                 // The storage has already waited between its own attempts.
                 Err(error) if error.kind() == RepoErrorKind::Unreachable && start.elapsed() < OUTAGE_MAX => {}
                 result => return result,
@@ -233,6 +259,19 @@ impl<'a> BlobReader<'a> {
         cache.truncate(CACHED_PACKS);
         Ok(cut(&bytes, place.offset, place.length))
     }
+}
+
+/// Calls `visit` for each entry of a tree that lies at this depth.
+pub(crate) fn each_entry(
+    id: ContentId,
+    (bytes, length): PackedTree,
+    depth: usize,
+    visit: &mut dyn FnMut(TreeNode) -> Result<()>,
+) -> Result<()> {
+    if depth > DEPTH_MAX {
+        return Err(RepoError::damaged(format_args!("the directory list {}", id.short())));
+    }
+    each_node(id, bytes, length, visit)
 }
 
 fn cut(bytes: &[u8], offset: u32, length: u32) -> Option<Vec<u8>> {

@@ -131,6 +131,8 @@ impl SnapshotWriter {
         inventory.each_indexed_pack(&files, &mut |pack| {
             if inventory.is_sound(&pack) {
                 existing.extend(pack.blobs.iter().map(IndexedBlob::key));
+            } else if !inventory.notes.damaged.contains(&pack.id) {
+                files.note_damage(inventory.fault(&files, pack.id));
             }
             Ok(())
         })?;

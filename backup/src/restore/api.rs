@@ -8,7 +8,7 @@ use super::directory::DirectorySink;
 use super::stream::{RestoreSink, RestoredEntry, SnapshotReader};
 use crate::error::{RepoError, Result};
 use crate::format::{ContentId, TreeNodeKind};
-use crate::job::Meter;
+use crate::job::{Job, Meter};
 use crate::repository::Repository;
 use crate::storage::StoredObject;
 
@@ -19,14 +19,7 @@ impl Repository {
     /// # Errors
     /// If any data or metadata cannot be read or written. The caller then removes the directory.
     pub async fn restore(&self, snapshot: ContentId, directory: &Path, meter: &Meter) -> Result<()> {
-        let directory = directory.to_owned();
-        self.run(meter, move |files| {
-            let reader = SnapshotReader::open(files, snapshot)?;
-            let root = reader.find("", TreeNodeKind::Dir)?;
-            let sink = DirectorySink::new(&directory);
-            reader.send(root, &mut sink.map_err(|error| RepoError::file("restore into", &directory, error))?)
-        })
-        .await
+        self.alone(snapshot).write(directory, false, meter).await.map(drop)
     }
 
     /// Writes a snapshot as a tar archive.
@@ -34,11 +27,7 @@ impl Repository {
     /// # Errors
     /// If the snapshot cannot be read, or `output` fails. The archive then lacks its end.
     pub async fn export(&self, snapshot: ContentId, output: Box<dyn Write + Send>, meter: &Meter) -> Result<()> {
-        self.run(meter, move |files| {
-            let reader = SnapshotReader::open(files, snapshot)?;
-            reader.send(reader.find("", TreeNodeKind::Dir)?, &mut ArchiveSink::new(output))
-        })
-        .await
+        self.alone(snapshot).export(&[], output, meter).await
     }
 
     /// Returns the regular files of a snapshot.
@@ -46,11 +35,7 @@ impl Repository {
     /// # Errors
     /// If the snapshot cannot be read.
     pub async fn files(&self, snapshot: ContentId) -> Result<Vec<StoredObject>> {
-        self.run(&Meter::default(), move |files| {
-            let reader = SnapshotReader::open(files, snapshot)?;
-            reader.list(&reader.find("", TreeNodeKind::Dir)?, "", 1)
-        })
-        .await
+        self.alone(snapshot).read(&Meter::default(), |reader| reader.list(&reader.root()?, "", 1)).await
     }
 
     /// Writes the content of one regular file.
@@ -64,12 +49,91 @@ impl Repository {
         output: Box<dyn Write + Send>,
         meter: &Meter,
     ) -> Result<()> {
-        let name = name.to_owned();
-        self.run(meter, move |files| {
-            let reader = SnapshotReader::open(files, snapshot)?;
-            reader.send(reader.find(&name, TreeNodeKind::File)?, &mut ContentSink(output))
+        self.alone(snapshot).read_file(name, output, meter).await
+    }
+
+    fn alone(&self, snapshot: ContentId) -> Replicas {
+        Replicas::new(vec![(self.clone(), Some(snapshot))])
+    }
+}
+
+/// One snapshot, and the repositories that may have its data. A read takes each piece from the first
+/// repository that has it intact. [`Repository::damage`] tells afterwards which ones are damaged.
+#[derive(Clone, Debug)]
+pub struct Replicas(Vec<(Repository, Option<ContentId>)>);
+
+/// The entries of a snapshot that no repository has intact.
+#[derive(Clone, Debug, Default)]
+pub struct LostFiles {
+    /// The sorted paths below the root. That of a directory ends with a slash, and stands for its content.
+    pub paths: Vec<String>,
+    /// The failure of a repository that could not be read, and may have these files.
+    pub outage: Option<RepoError>,
+}
+
+impl Replicas {
+    /// Takes each repository with the id that the snapshot has there. Pieces are found by their content,
+    /// so one id is enough.
+    pub fn new(places: Vec<(Repository, Option<ContentId>)>) -> Self {
+        Self(places)
+    }
+
+    /// Like [`Repository::restore`], but leaves out the files that are lost, and returns their paths.
+    ///
+    /// # Errors
+    /// If a write fails, if the first target fails and no other has the data, or if the root is lost.
+    pub async fn restore(&self, directory: &Path, meter: &Meter) -> Result<LostFiles> {
+        self.write(directory, true, meter).await
+    }
+
+    /// Like [`Repository::export`]. If there are `paths`, writes only these files and directories.
+    ///
+    /// # Errors
+    /// As for [`Repository::export`], and if the snapshot lacks a path.
+    pub async fn export(&self, paths: &[String], output: Box<dyn Write + Send>, meter: &Meter) -> Result<()> {
+        let plain = |path: &String| Vec::from_iter(path.split('/').filter(|it| !matches!(*it, "" | "."))).join("/");
+        let paths: Vec<String> = paths.iter().map(plain).collect();
+        self.read(meter, move |reader| {
+            paths.iter().try_for_each(|path| reader.find(path, None).map(drop))?;
+            let only: Vec<_> = paths.iter().map(|path| Path::new(".").join(path)).collect();
+            reader.send(reader.root()?, &only, &mut ArchiveSink::new(output)).map(drop)
         })
         .await
+    }
+
+    /// Like [`Repository::read_file`].
+    ///
+    /// # Errors
+    /// If the file is missing or cannot be read, or if `output` fails.
+    pub async fn read_file(&self, name: &str, output: Box<dyn Write + Send>, meter: &Meter) -> Result<()> {
+        let name = name.to_owned();
+        self.read(meter, move |reader| {
+            let file = reader.find(&name, Some(TreeNodeKind::File))?;
+            reader.send(file, &[], &mut ContentSink(output)).map(drop)
+        })
+        .await
+    }
+
+    async fn write(&self, directory: &Path, accepts_loss: bool, meter: &Meter) -> Result<LostFiles> {
+        let directory = directory.to_owned();
+        self.read(meter, move |reader| {
+            let root = reader.root()?;
+            let sink = DirectorySink::new(&directory, accepts_loss);
+            let mut sink = sink.map_err(|error| RepoError::file("restore into", &directory, error))?;
+            let lost = reader.send(root, &[], &mut sink)?;
+            let paths = lost.iter().map(|path| path.to_string_lossy().replacen("./", "", 1)).collect();
+            Ok(LostFiles { paths, outage: reader.blobs.outage() })
+        })
+        .await
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        meter: &Meter,
+        work: impl FnOnce(&SnapshotReader) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let places = self.0.clone();
+        Job::run(meter, |job| work(&SnapshotReader::open(places, job)?)).await
     }
 }
 

@@ -13,7 +13,7 @@ use std::path::Path;
 
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, Timespec, Timestamps, XattrFlags, chmodat, fchmod, fremovexattr, fsetxattr,
-    futimens, linkat, lsetxattr, mkdirat, mknodat, openat, symlinkat, syncfs, utimensat,
+    futimens, linkat, lsetxattr, mkdirat, mknodat, openat, symlinkat, syncfs, unlinkat, utimensat,
 };
 
 use super::stream::{RestoreSink, RestoredEntry};
@@ -24,10 +24,11 @@ pub(super) struct DirectorySink {
     /// The directories below the root that lead to the current entry, and then the current file.
     open: Vec<File>,
     ends_with_hole: bool,
+    accepts_loss: bool,
 }
 
 impl DirectorySink {
-    pub(super) fn new(path: &Path) -> io::Result<Self> {
+    pub(super) fn new(path: &Path, accepts_loss: bool) -> io::Result<Self> {
         fs::create_dir_all(path)?;
         if fs::read_dir(path)?.next().is_some() {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
@@ -38,7 +39,7 @@ impl DirectorySink {
             let _ = fremovexattr(&root, name);
         }
         fchmod(&root, Mode::RWXU)?;
-        Ok(Self { root, open: Vec::new(), ends_with_hole: false })
+        Ok(Self { root, open: Vec::new(), ends_with_hole: false, accepts_loss })
     }
 
     fn current(&self) -> &File {
@@ -112,6 +113,16 @@ impl RestoreSink for DirectorySink {
             syncfs(&self.root)?;
         }
         Ok(())
+    }
+
+    fn accepts_loss(&self) -> bool {
+        self.accepts_loss
+    }
+
+    fn discard(&mut self, entry: &RestoredEntry) -> io::Result<()> {
+        self.ends_with_hole = false;
+        self.open.pop();
+        Ok(unlinkat(self.current(), &entry.node.name[..], AtFlags::empty())?)
     }
 }
 

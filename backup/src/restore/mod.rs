@@ -7,3 +7,5 @@ mod api;
 mod archive;
 mod directory;
 mod stream;
+
+pub use self::api::{LostFiles, Replicas};

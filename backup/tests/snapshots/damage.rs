@@ -8,7 +8,7 @@ use skep_backup::*;
 use crate::bed::*;
 
 /// Changes a byte in the largest file of a section.
-fn damage(bed: &Bed, section: &str) {
+pub(crate) fn damage(bed: &Bed, section: &str) {
     let path = bed.path(&bed.sh(&format!("ls -S $(find target/db/{section} -type f) | head -1")));
     fs::write(&path, flip(&fs::read(&path).unwrap(), true)).unwrap();
 }
@@ -72,6 +72,71 @@ async fn next_snapshot_repairs_the_key_file() {
     assert!(bed.check().await.unwrap_err().to_string().contains("key file"));
     bed.snapshot().await.unwrap();
     Repository::with_password(bed.storage.clone(), "db", PASSWORD).await.unwrap();
+}
+
+#[tokio::test]
+async fn password_opens_a_repository_without_config_and_key_file() {
+    let (bed, id) = with_snapshot().await;
+    bed.sh("rm -r target/db/config target/db/keys");
+    assert_eq!(Repository::find(bed.storage.clone(), "").await.unwrap(), ["db"]);
+    let wrong = Repository::with_password(bed.storage.clone(), "db", "another").await.unwrap_err();
+    assert_eq!(wrong.kind(), RepoErrorKind::WrongKey);
+    let opened = Repository::with_password(bed.storage.clone(), "swarm/db", PASSWORD).await.unwrap_err();
+    assert_eq!(opened.kind(), RepoErrorKind::NotFound);
+    bed.assert_is_current(id).await;
+
+    let key = RepositoryKey::derive(PASSWORD, b"swarm", "swarm/db").await.unwrap();
+    let repositories = vec![Repository::new(bed.storage.clone(), "swarm/db", key)];
+    let id = take(CaptureVolume { repositories, ..bed.volume() }, None).await.unwrap().id;
+    bed.sh("rm -r target/swarm/db/config target/swarm/db/keys");
+    let opened = Repository::with_password(bed.storage.clone(), "swarm/db", PASSWORD).await.unwrap();
+    assert_eq!(opened.files(id).await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn next_snapshot_replaces_a_lost_config() {
+    for script in ["rm target/db/config", "echo x >target/db/config"] {
+        let (bed, _) = with_snapshot().await;
+        bed.sh(script);
+        assert!(bed.check().await.unwrap_err().to_string().contains("db/config is damaged or missing"));
+        bed.snapshot().await.unwrap();
+        bed.check().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn vanished_index_loses_no_data_and_a_check_repairs_it() {
+    let (bed, id) = with_snapshot().await;
+    bed.sh("rm target/db/index/*");
+    bed.assert_is_current(id).await;
+    assert!(bed.repository.damage().is_some());
+    assert!(bed.check().await.unwrap_err().to_string().contains("no snapshot has lost data"));
+    bed.check().await.unwrap();
+    assert_eq!(bed.prune(id).await.unwrap().deleted_packs, 0);
+}
+
+#[tokio::test]
+async fn snapshot_reports_a_vanished_pack_and_stores_its_data_again() {
+    let (bed, id) = with_snapshot().await;
+    assert!(bed.repository.damage().is_none());
+    bed.sh("rm $(ls -S target/db/data/*/* | head -1)");
+    bed.snapshot().await.unwrap();
+    assert!(bed.repository.damage().unwrap().to_string().contains("damaged or missing"));
+    bed.assert_is_current(id).await;
+}
+
+#[tokio::test]
+async fn prune_frees_space_beside_a_damaged_snapshot() {
+    let (bed, _) = with_snapshot().await;
+    damage(&bed, "data");
+    let mut ids = Vec::new();
+    for _ in 0..2 {
+        bed.write("file", 200_000);
+        ids.push(bed.snapshot().await.unwrap().id);
+    }
+    bed.check().await.unwrap_err();
+    bed.repository.forget(&ids[..1]).await.unwrap();
+    assert!(bed.prune(ids[1]).await.unwrap().freed_bytes > 200_000);
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Targets that fail or lie at each call in turn.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -117,8 +118,14 @@ async fn restic_accepts_a_repository_after_crashes_at_every_call() {
 async fn restore_is_right_or_fails() {
     let bed = Bed::new().await;
     let (id, files) = history(&bed).await.remove(0);
-    let verify = async |outcome: Outcome<Vec<String>>| assert!(outcome.iter().all(|found| *found == files));
+    let last = RefCell::new(None);
+    let verify = async |outcome: Outcome<Vec<String>>| {
+        assert!(outcome.iter().all(|found| *found == files));
+        last.replace(Some(outcome));
+    };
     at_every_call(&bed, async || bed.restored(id).await, verify).await;
+    // No fault has reached the last round.
+    last.take().unwrap().unwrap();
 }
 
 #[tokio::test]

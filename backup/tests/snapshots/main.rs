@@ -6,5 +6,6 @@ mod damage;
 mod faults;
 mod minio;
 mod moment;
+mod replicas;
 mod restic;
 mod streams;

@@ -36,6 +36,9 @@ pub(crate) enum SnapshotCommand {
         /// Write to a file, instead of STDOUT
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
+        /// Export only this file or folder, relative to the volume (can be repeated)
+        #[arg(long = "path", value_name = "PATH", value_parser = NonEmptyStringValueParser::new())]
+        paths: Vec<String>,
     },
     /// List the snapshots that the targets have
     #[command(visible_alias = "list")]
@@ -149,10 +152,11 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
         SnapshotCommand::Create(SnapshotJobFlags { volume, place, wait: flags }) => {
             wait(daemon, client.create_snapshots(place.selector(volume, None)), &flags).await?;
         }
-        SnapshotCommand::Export { snapshot: SnapshotFlags { volume, id, place }, output } => {
+        SnapshotCommand::Export { snapshot: SnapshotFlags { volume, id, place }, output, paths } => {
             let path = output.as_deref().filter(|path| *path != Path::new("-"));
+            let selector = pb::SnapshotSelector { paths, ..place.selector(Some(volume), id) };
             tokio::select! {
-                done = export(daemon, place.selector(Some(volume), id), path) => done?,
+                done = export(daemon, selector, path) => done?,
                 _ = tokio::signal::ctrl_c() => return Err(silent()),
             }
         }
@@ -200,11 +204,15 @@ async fn export(daemon: &Daemon, selector: pb::SnapshotSelector, path: Option<&P
         return Err(usage("failed to export the snapshot: --output needs a regular file; redirect the output instead"));
     }
     let mut file = path.map(|path| AtomicFile::create(path, true)).transpose()?;
+    let wants_selection = !selector.paths.is_empty();
     let mut parts = daemon.backups().export_snapshot(selector).await?.into_inner();
     let display = progress_output_on(Sink::Err);
     let mut screen = (file.is_some() && matches!(display, ProgressOutput::Terminal(_))).then(|| Screen::new(display));
     let mut bytes = 0;
     while let Some(part) = parts.message().await? {
+        if wants_selection && !part.is_selection {
+            bail!("export single files: the leader is too old for --path; upgrade it, or export the whole snapshot");
+        }
         match &mut file {
             Some(file) => file.write_all(&part.data).context("write the archive")?,
             None => write(Sink::Out, &part.data)?,

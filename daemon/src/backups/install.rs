@@ -65,6 +65,7 @@ fn must_continue(stages: &[CopyStage]) -> bool {
 
 /// Installs the copies that are not yet installed, unless `check` refuses one of them.
 pub(super) fn install(copies: &[RestoredCopy], check: impl Fn(&RestoredCopy) -> RepoResult<()>) -> Installation {
+    copies.iter().for_each(RestoredCopy::accept_loss);
     let checked = copies.iter().try_for_each(|copy| match copy.stage() {
         CopyStage::Lost => Err(refused(format!(
             "the restored copy of volume {} is gone; mount its disk, and repeat the restore",
@@ -124,6 +125,22 @@ impl RestoredCopy {
             labels.extend(own.map(|(key, value)| (key.to_owned(), value)));
         }
         self.volumes.complete_restore(&self.copy, labels).map_err(local)
+    }
+
+    /// Completes a copy that lacks files. Its loss is stored in the job by now.
+    fn accept_loss(&self) {
+        if self.stage() == CopyStage::Lost && self.order.repositories.iter().any(|place| !place.error.is_empty()) {
+            // After a failure, the copy counts as lost.
+            drop(self.complete());
+        }
+    }
+
+    /// Makes a copy that lacks files a volume of its own, and returns the name of that.
+    pub(super) fn set_aside(&self) -> RepoResult<String> {
+        let name = format!("{:.NAME_CHARS_MAX$}-intact-{:.8}", self.name(), self.copy);
+        self.volumes.complete_restore(&self.copy, BTreeMap::new()).map_err(local)?;
+        self.volumes.install_restore(&self.copy, &name, &format!("{name}-earlier")).map_err(local)?;
+        Ok(name)
     }
 
     /// Returns the id of the installed data.

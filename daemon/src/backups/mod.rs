@@ -6,13 +6,19 @@
 //! - **Leader change.** Jobs outlive the session, and wait for the next one.
 //! - **Crash.** The next daemon gets the jobs again and repeats their current phase. A snapshot exists
 //!   only when its last object is written, and a pause ends with the daemon.
+//! - **Damage.** Each job reports the damage that it meets. The next snapshot heals it (`mending.rs`).
 //!
 //! Read next: `worker.rs` for the loop, then `snapshot.rs`, `restore.rs` and `install.rs`.
 
+mod check;
 mod command;
+mod export;
 mod holder;
 mod install;
+mod intact;
 mod listing;
+mod listing;
+mod mending;
 mod own_storage;
 mod pause;
 mod permits;
@@ -40,6 +46,11 @@ fn refused(reason: impl Into<String>) -> RepoError {
 /// Converts an error of this machine whose text completes "failed to".
 fn local(error: impl std::error::Error + 'static) -> RepoError {
     RepoError::new(RepoErrorKind::Local, format!("failed to {}", chain(&error)))
+}
+
+/// Returns the text of a failure. A success has the empty text.
+fn error_text<T>(result: &RepoResult<T>) -> String {
+    result.as_ref().err().map(ToString::to_string).unwrap_or_default()
 }
 
 /// Runs work that waits for a disk.

@@ -44,25 +44,35 @@ impl BackupWorker {
     }
 
     /// Writes and verifies the copies. A copy that an earlier daemon has completed stays.
-    pub(super) async fn download(&self, job: &pb::BackupJob, meter: &Meter) -> RepoResult<()> {
-        for copy in self.copies(job, true).await? {
-            let place = copy.order.repositories.first().cloned().unwrap_or_default();
+    pub(super) async fn download(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
+        for (position, copy) in self.copies(job, true).await?.into_iter().enumerate() {
+            let size_bytes = copy.order.repositories.first().map_or(0, |place| place.size_bytes);
             let volumes = self.containers.volumes().clone();
             let name = copy.copy.clone();
             let begin =
                 move || Ok((volumes.begin_restore(&name).map_err(local)?, volumes.room_bytes().map_err(local)?));
             let (Some(directory), free) = blocking(begin).await? else { continue };
-            let repository = self.targets.open(job, &copy.order.backup, &place).await?;
-            let snapshot = place.snapshot.parse()?;
-            tokio::select! {
-                restored = repository.restore(snapshot, &directory, meter) => restored?,
+            let node = job.node_name.clone();
+            let loss = tokio::select! {
+                restored = self.restore_intact(job, position, &directory, meter) => restored?,
                 // Files with holes may fit although their size is too large.
-                () = self.until_room_below(free / 2), if place.size_bytes > free => {
-                    let [needed, free] = [place.size_bytes, free].map(|bytes| bytes / 1_000_000);
-                    return Err(refused(format!("it needs {needed} MB, but node {} has {free} MB free", job.node_name)));
+                () = self.until_room_below(free / 2), if size_bytes > free => {
+                    let [needed, free] = [size_bytes, free].map(|bytes| bytes / 1_000_000);
+                    return Err(refused(format!("it needs {needed} MB, but node {node} has {free} MB free")));
+                }
+            };
+            match loss {
+                None => blocking(move || copy.complete()).await?,
+                // The copy stays incomplete until its installation, so that a crash cannot hide the loss.
+                Some(loss) if copy.order.accepts_loss => {
+                    job.volumes[position].repositories[0].error = format!("only the intact files are back; {loss}");
+                }
+                Some(loss) => {
+                    let name = blocking(move || copy.set_aside()).await?;
+                    let place = format!("volume {name} on node {node}");
+                    return Err(refused(format!("nothing was replaced, and the intact files are in {place}; {loss}")));
                 }
             }
-            blocking(move || copy.complete()).await?;
         }
         Ok(())
     }

@@ -1,12 +1,12 @@
-//! Takes snapshots, lets old ones expire, and reads stored data back.
+//! Takes snapshots, and lets old ones expire.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use skep_backup::{
-    CaptureRequest, CaptureSource, CaptureVolume, CheckOptions, ContentId, Meter, Pause, RepoError, RepoErrorKind,
-    Repository, capture,
+    CaptureRequest, CaptureSource, CaptureVolume, ContentId, Meter, Pause, RepoError, RepoErrorKind, Repository,
+    capture,
 };
 use skep_engine::volume::{Volume, Volumes};
 use skep_proto::model::backup_policy::{CaptureMode, Retention};
@@ -16,14 +16,9 @@ use skep_proto::pb;
 
 use super::install::anonymous_volumes;
 use super::listing::{describe, tags};
+use super::mending::Mending;
 use super::pause::WriterPause;
-use super::{BackupWorker, RepoResult, blocking, command, local, refused, retention};
-
-/// The scheduled checks read all data of a repository in this many parts.
-const CHECK_PARTS: u32 = 30;
-
-/// Data is deleted when two checks that are this far apart have found it unused.
-const PRUNE_GRACE: Duration = Duration::from_secs(23 * 3_600);
+use super::{BackupWorker, RepoResult, blocking, command, error_text, local, refused, retention};
 
 /// Returns the volume with the data that the leader means. Other data must not enter its repository.
 pub(super) fn find(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResult<Volume> {
@@ -114,7 +109,7 @@ async fn drop_if_unchanged(job: &mut pb::BackupJob, repositories: &[Repository])
 
 impl BackupWorker {
     /// Opens the repositories of each volume. The job gets the errors of those that cannot be used.
-    async fn open_all(&self, job: &mut pb::BackupJob) -> Vec<Vec<Repository>> {
+    pub(super) async fn open_all(&self, job: &mut pb::BackupJob) -> Vec<Vec<Repository>> {
         let order = job.clone();
         let mut opening = Vec::new();
         for volume in &order.volumes {
@@ -133,6 +128,7 @@ impl BackupWorker {
     pub(super) async fn snapshot(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
         let repositories = self.open_all(job).await;
         let repositories = self.without_own_storage(job, repositories).await;
+        let mending = Mending::begin(job, &repositories, meter).await;
         let mut request = CaptureRequest { volumes: Vec::new(), pause: None, hostname: job.node_name.clone() };
         let mut paused = Vec::new();
         let mut limit = Duration::ZERO;
@@ -181,9 +177,8 @@ impl BackupWorker {
                     place.snapshot = info.id.to_string();
                     place.size_bytes = info.bytes;
                     place.added_bytes = info.added_bytes;
-                    if let Err(error) = expire(&repository, keep, info.id, job.started_at).await {
-                        tracing::warn!(%error, "old snapshots cannot be removed; the next run tries again");
-                    }
+                    let expired = expire(&repository, keep, info.id, job.started_at).await;
+                    place.findings.get_or_insert_default().expiry_error = Some(error_text(&expired));
                 }
                 Err(error) => place.error = error.to_string(),
             }
@@ -191,6 +186,7 @@ impl BackupWorker {
         if job.cause() == pb::SnapshotCause::Job {
             drop_if_unchanged(job, &repositories.concat()).await;
         }
+        mending.finish(job, meter).await;
         Ok(())
     }
 
@@ -217,44 +213,11 @@ impl BackupWorker {
         }
         Ok(())
     }
-
-    /// Reads stored data back. A scheduled check then deletes the data that no snapshot needs.
-    pub(super) async fn check(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
-        let repositories = self.open_all(job).await.concat();
-        for (place, repository) in open_places(&mut job.volumes).into_iter().zip(repositories) {
-            if let Err(error) = check_one(&repository, place, job.is_scheduled, meter).await {
-                place.error = error.to_string();
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Returns the places of the repositories that [`BackupWorker::open_all`] has returned, in their order.
-fn open_places(volumes: &mut [pb::BackupJobVolume]) -> Vec<&mut pb::JobRepository> {
+pub(super) fn open_places(volumes: &mut [pb::BackupJobVolume]) -> Vec<&mut pb::JobRepository> {
     volumes.iter_mut().flat_map(|it| &mut it.repositories).filter(|it| it.error.is_empty()).collect()
-}
-
-async fn check_one(
-    repository: &Repository,
-    place: &mut pb::JobRepository,
-    prunes: bool,
-    meter: &Meter,
-) -> RepoResult<()> {
-    let is_active = place.target.as_ref().is_some_and(pb::BackupTarget::is_active);
-    let parts = if place.check_part == 0 { 1 } else { CHECK_PARTS };
-    let options = CheckOptions { part: place.check_part, parts, record_damage: is_active };
-    place.size_bytes = repository.check(options, meter).await.map_err(with_remedy)?.bytes_read;
-    let listed: Vec<ContentId> = repository.snapshots().await?.snapshots.iter().map(|it| it.id).collect();
-    // The last snapshot that restored managers know may have expired since.
-    let last = place.snapshot.parse::<ContentId>().ok().filter(|_| is_active);
-    if listed.is_empty() || last.is_some_and(|id| !listed.contains(&id)) {
-        return Err(refused("the last snapshot is missing; take a new one with `skep volume snapshot create`"));
-    }
-    if prunes && is_active {
-        repository.prune(&listed, PRUNE_GRACE, meter).await?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

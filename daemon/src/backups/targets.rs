@@ -1,13 +1,14 @@
 //! Opens backup targets with their secrets, for the manager of this node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::BoxStream;
+use parking_lot::Mutex;
 use skep_backup::{
-    FolderStorage, Meter, RepoError, RepoErrorKind, Repository, RepositoryKey, S3Bucket, S3Credentials, S3Location,
-    S3Request, S3Storage, Storage, probe, retrying,
+    FolderStorage, RepoError, RepoErrorKind, Repository, RepositoryKey, S3Bucket, S3Credentials, S3Location, S3Request,
+    S3Storage, Storage, probe, retrying,
 };
 use skep_common::web::WebClient;
 use skep_image::registry::PooledWebClient;
@@ -15,15 +16,10 @@ use skep_manager::store::run::TargetAccess;
 use skep_proto::model::recovery_key::spellings;
 use skep_proto::pb::{self, TargetMethod};
 use tokio::sync::watch;
-use tokio_util::io::{ReaderStream, SyncIoBridge};
-use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 
 use super::target_rules::{check_writer_text, key_to_keep, listed};
 use super::{Holder, RepoResult, refused};
-
-/// Size of the parts of an export. The reader of the repository waits while one is unsent.
-const PART_BYTES: usize = 256 << 10;
 
 /// The number of the agent's newest session, and its connection to the leader while it lasts.
 pub(crate) type Sessions = watch::Receiver<(u64, Option<Channel>)>;
@@ -34,6 +30,8 @@ pub(crate) struct Targets {
     pub(super) web: Arc<dyn WebClient>,
     pub(super) sessions: Sessions,
     holder: Arc<Holder>,
+    /// The damage that lists and exports have met, by record and target, until the manager takes it.
+    pub(super) findings: Arc<Mutex<BTreeMap<(String, String), pb::RepositoryFindings>>>,
 }
 
 fn bucket(target: &pb::BackupTarget) -> RepoResult<S3Bucket> {
@@ -78,7 +76,7 @@ pub(crate) async fn check_writer(storage: Arc<dyn Storage>, target: &pb::BackupT
 
 impl Targets {
     pub(crate) fn new(sessions: Sessions, holder: Arc<Holder>) -> Self {
-        Self { web: Arc::new(PooledWebClient::default()), sessions, holder }
+        Self { web: Arc::new(PooledWebClient::default()), sessions, holder, findings: Arc::default() }
     }
 
     /// Opens a target. `holder` and the repository's `path` count only for the target `nodes`.
@@ -95,7 +93,11 @@ impl Targets {
         }
     }
 
-    async fn repository(&self, target: &pb::BackupTarget, volume: &pb::VolumeBackup) -> RepoResult<Repository> {
+    pub(super) async fn repository(
+        &self,
+        target: &pb::BackupTarget,
+        volume: &pb::VolumeBackup,
+    ) -> RepoResult<Repository> {
         let path = target.repository_path(&volume.name);
         let holder = volume.status(&target.name).map_or(&[][..], |status| &status.holder);
         let storage = self.storage(target, holder, &path).await?;
@@ -160,7 +162,7 @@ impl TargetAccess for Targets {
         if target.is_nodes() && volume.status(&target.name).is_none_or(|status| status.saved_at == 0) {
             return pb::VolumeSnapshots::default();
         }
-        let list = async { self.repository(target, volume).await?.snapshots().await }.await;
+        let list = self.snapshots(target, volume).await;
         let mut found = listed(target, volume, &list);
         if volume.protected_since == 0 && !found.snapshots.is_empty() {
             let bytes = async { self.repository(target, volume).await?.stored_bytes().await }.await.unwrap_or(0);
@@ -171,24 +173,14 @@ impl TargetAccess for Targets {
 
     fn export(
         &self,
-        target: pb::BackupTarget,
+        places: Vec<(pb::BackupTarget, String)>,
         volume: pb::VolumeBackup,
-        id: String,
+        paths: Vec<String>,
     ) -> BoxStream<'static, Result<pb::ExportPart, String>> {
-        let (writer, reader) = tokio::io::duplex(PART_BYTES);
-        let targets = self.clone();
-        let writing = AbortOnDropHandle::new(tokio::spawn(async move {
-            let repository = targets.repository(&target, &volume).await?;
-            repository.export(id.parse()?, Box::new(SyncIoBridge::new(writer)), &Meter::default()).await
-        }));
-        let parts = ReaderStream::with_capacity(reader, PART_BYTES).map(|read| match read {
-            Ok(data) => Ok(pb::ExportPart { data: data.into(), is_last: false }),
-            Err(error) => Err(error.to_string()),
-        });
-        let end = async move {
-            let written: RepoResult<()> = writing.await.unwrap_or_else(|error| Err(refused(error.to_string())));
-            written.map(|()| pb::ExportPart { data: Vec::new(), is_last: true }).map_err(|error| error.to_string())
-        };
-        parts.chain(stream::once(end)).boxed()
+        self.archive(places, volume, paths)
+    }
+
+    fn take_findings(&self) -> BTreeMap<(String, String), pb::RepositoryFindings> {
+        std::mem::take(&mut self.findings.lock())
     }
 }

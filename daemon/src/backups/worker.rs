@@ -153,7 +153,11 @@ impl BackupWorker {
             JobStep::Check => self.check(job, meter).await,
             JobStep::Download => self.download(job, meter).await,
             JobStep::Install => self.install(job).await,
-            JobStep::Remove => self.remove(job, meter).await,
+            JobStep::Remove => {
+                self.remove(job, meter).await?;
+                self.check_again(job, meter).await;
+                Ok(())
+            }
             JobStep::Probe => self.probe(job).await,
             JobStep::Unknown => Err(refused("the node does not know this kind of job; upgrade it")),
         }

@@ -20,6 +20,7 @@ mod restore;
 mod save;
 mod services;
 mod source;
+mod spares;
 mod timing;
 mod volumes;
 

@@ -27,7 +27,13 @@ fn read_only() -> RepoError {
 impl Storage for RememberingStorage {
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, RepoError> {
         if range.is_some() || name.contains("/data/") {
-            return self.inner.get(name, range).await;
+            let read = self.inner.get(name, range).await;
+            // A prune of the original swarm may have moved the data, and the reader then lists the index again.
+            if read.as_ref().is_err_and(|error| error.kind() == RepoErrorKind::NotFound) {
+                self.lists.lock().clear();
+                self.objects.lock().clear();
+            }
+            return read;
         }
         let known = self.objects.lock().get(name).cloned();
         if let Some(data) = known {

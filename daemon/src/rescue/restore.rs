@@ -124,10 +124,13 @@ impl SwarmRestore {
             let mut lacking = images(&store.read());
             lacking
                 .retain(|image| !image.holder_ids().any(|id| store.read().node(id).is_some_and(|it| it.has_contact())));
-            return saved.restore_images(&lacking, &blobs, &self.events).await.context("restore the images");
+            let others = saved.other_targets(&store.read());
+            let sources = saved.image_sources(others).await;
+            return saved.restore_images(&lacking, &sources, &blobs, &self.events).await.context("restore the images");
         }
         self.local.membership.require_free().await?;
-        let mut state = saved.state().await?;
+        let (state, substitution) = saved.intact_state(self.request.before).await?;
+        let mut state = saved.adopted(state)?;
         self.check_survivors(&state)?;
         if self.request.is_trial {
             for name in Manager::separate_for_trial(&mut state)? {
@@ -146,13 +149,15 @@ impl SwarmRestore {
             "restore the swarm: services would start on other files of this machine, such as those of a trial; use \
              another machine, or delete them with `skep volume rm {leftovers}`"
         );
-        if wants_newest(&self.request) {
+        if let Some(message) = substitution {
+            self.events.send(message).await;
+        } else if wants_newest(&self.request) {
             saved.refuse_outdated(&state).await?;
         }
         self.events
             .step("state", format!("swarm {}, saved {}", saved.target.prefix, ago(saved_at(&saved.states[0]))))
             .await;
-        let gaps = saved.restore_images(&images(&state), &blobs, &self.events).await.context("restore the images")?;
+        let gaps = saved.restore_all_images(&mut state, &blobs, &self.events).await.context("restore the images")?;
         let membership = self.local.membership.clone();
         let options = RestoreOptions { availability: Availability::Pause, ..self.options };
         // This step must not be cancelled halfway.

@@ -36,8 +36,8 @@ const SPACING_MIN: Duration = Duration::from_secs(5);
 /// Each day, unused data is deleted, and one of this many parts of the rest is read back.
 const CHECK_PARTS: u32 = 30;
 
-/// An error with this beginning stays until the next check.
-const CHECK_FAILED: &str = "it has accepted the newest state, but the daily check has failed: ";
+/// An error with this beginning makes the next copy check the target again.
+pub(super) const CHECK_FAILED: &str = "it has accepted the newest state, but the daily check has failed: ";
 
 /// Runs one loop for each active target while this node leads, so that a slow target delays no other.
 pub(crate) async fn run(local: Arc<LocalService>) {
@@ -213,17 +213,47 @@ async fn tidy(repository: &Repository, newest: ContentId, copy: &mut pb::StateCo
     if !expired.is_empty() {
         repository.forget(&expired).await?;
     }
-    if copy.checked_at == 0 {
+    let depth = check_depth(copy);
+    if copy.checked_at == 0 || is_check_due(copy) {
         copy.checked_at = copy.saved_at;
-    } else if is_check_due(copy) {
-        let options =
-            CheckOptions { part: u32::try_from(copy.saved_at / DAY_MS)?, parts: CHECK_PARTS, record_damage: true };
-        let checked = repository.check(options, &Meter::default()).await;
+    }
+    if let Some((part, parts)) = depth {
+        let checked = repository.check(CheckOptions { part, parts, record_damage: true }, &Meter::default()).await;
         let pruned = repository.prune(&[newest], Duration::from_millis(DAY_MS), &Meter::default()).await;
-        copy.checked_at = copy.saved_at;
         checked.and(pruned).map_err(|error| anyhow!("{CHECK_FAILED}{error}"))?;
-    } else {
-        ensure!(!copy.error.starts_with(CHECK_FAILED), "{}", copy.error);
     }
     Ok(())
+}
+
+/// Returns the part of the data that is read back after a copy, and the number of parts.
+fn check_depth(copy: &pb::StateCopy) -> Option<(u32, u32)> {
+    let has_failed = copy.error.starts_with(CHECK_FAILED);
+    if copy.checked_at == 0 {
+        // The restore of this swarm has met damage.
+        has_failed.then_some((0, 1))
+    } else if is_check_due(copy) {
+        Some((u32::try_from(copy.saved_at / DAY_MS).unwrap_or(0), CHECK_PARTS))
+    } else {
+        // The copy may have healed the known damage, which every check reads.
+        has_failed.then_some((0, u32::MAX))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_copy_after_a_failed_check_is_checked() {
+        for (checked_at, error, expected) in [
+            (0, "", None),
+            (0, CHECK_FAILED, Some((0, 1))),
+            (DAY_MS, "", Some((3, CHECK_PARTS))),
+            (3 * DAY_MS, "full", None),
+            (3 * DAY_MS, CHECK_FAILED, Some((0, u32::MAX))),
+        ] {
+            let copy = pb::StateCopy { saved_at: 3 * DAY_MS, checked_at, error: error.into(), ..Default::default() };
+            assert_eq!(check_depth(&copy), expected, "{checked_at} {error}");
+        }
+    }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use skep_backup::{ContentId, Meter, RepoErrorKind, Repository, SnapshotInfo, Storage};
+use skep_backup::{Meter, Replicas, RepoErrorKind, Repository, SnapshotInfo, Storage};
 use skep_image::Digest;
 use skep_image::blobs::BlobStore;
 use skep_image::registry::PooledWebClient;
@@ -18,11 +18,15 @@ use tokio::time::{sleep, timeout};
 use super::admission::usable_states;
 use super::archive::{self, STATE_FILE, blob_file, saved_at};
 use super::remembering::remembering;
+use super::spares::ImageSources;
 use super::{POLL_EVERY, RestoreEvents, ago};
 use crate::backups::{direct_storage, open_state, repository_key};
 
 /// After this time, another target of the swarm counts as unreadable.
 const OTHER_TARGET_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// A blob is read from this many older states after damage, which may only hide the files of one state.
+const DAMAGED_READS_MAX: usize = 3;
 
 /// The length of a whole id. With one, a restore lists only that folder.
 const SWARM_ID_CHARS: usize = 25;
@@ -33,8 +37,8 @@ pub(super) struct SavedSwarm {
     pub(super) target: pb::BackupTarget,
     /// The saved states, the newest first. There is at least one.
     pub(super) states: Vec<SnapshotInfo>,
-    storage: Arc<dyn Storage>,
-    repository: Repository,
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) repository: Repository,
     /// The names of the repositories of its volumes.
     pub(super) volumes: Vec<String>,
     has_damaged_state: bool,
@@ -149,8 +153,8 @@ impl SavedSwarm {
             if archive::position(&other.states[0]) <= archive::position(&self.states[0]) {
                 continue;
             }
-            let own = self.stored_state().await?.backup_fingerprint();
-            if other.stored_state().await.is_ok_and(|it| it.backup_fingerprint() != own) {
+            let own = self.stored_state(&self.states[0]).await?.backup_fingerprint();
+            if other.stored_state(&other.states[0]).await.is_ok_and(|it| it.backup_fingerprint() != own) {
                 bail!(
                     "restore the swarm: target {} has a newer state, saved {}; restore from {}, or add `--before 0s` to \
                      take the older one",
@@ -163,21 +167,20 @@ impl SavedSwarm {
         Ok(())
     }
 
-    async fn stored_state(&self) -> anyhow::Result<State> {
-        let newest = &self.states[0];
+    pub(super) async fn stored_state(&self, snapshot: &SnapshotInfo) -> anyhow::Result<State> {
         let decode = |mut input: PipeReader| {
             let mut bytes = Vec::new();
             input.read_to_end(&mut bytes)?;
             archive::decode(&bytes)
         };
-        let read = self.read(newest.id, STATE_FILE, &Meter::default(), decode).await;
-        read.with_context(|| format!("read the state of {} (--before selects an older one)", ago(saved_at(newest))))
+        let replicas = Replicas::new(vec![(self.repository.clone(), Some(snapshot.id))]);
+        let read = Self::read(&replicas, STATE_FILE, &Meter::default(), decode).await;
+        read.with_context(|| format!("read the state of {} (--before selects an older one)", ago(saved_at(snapshot))))
     }
 
-    /// Returns the newest state. Its target has the location and the credentials of this restore.
-    pub(super) async fn state(&self) -> anyhow::Result<State> {
+    /// Gives this target of a state the location and the credentials of this restore.
+    pub(super) fn adopted(&self, mut state: State) -> anyhow::Result<State> {
         let newest = &self.states[0];
-        let mut state = self.stored_state().await?;
         let stored = archive::tag(newest, "target").and_then(|name| state.backup_target(name));
         let stored = stored.context("read the state: it does not know this target")?.clone();
         // The other nodes stay a target, beside the folder that was copied from one of them.
@@ -191,15 +194,14 @@ impl SavedSwarm {
 
     /// Passes a file of a snapshot to `take`, which runs on a thread.
     async fn read<T: Send + 'static>(
-        &self,
-        snapshot: ContentId,
+        replicas: &Replicas,
         name: &str,
         meter: &Meter,
         take: impl FnOnce(PipeReader) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
         let (input, output) = io::pipe()?;
         let taking = tokio::task::spawn_blocking(move || take(input));
-        let read = self.repository.read_file(snapshot, name, Box::new(output), meter).await;
+        let read = replicas.read_file(name, Box::new(output), meter).await;
         match (read, taking.await?) {
             // The pipe has broken because of the other error.
             (Err(error), Err(cause)) if error.kind() == RepoErrorKind::Local => Err(cause),
@@ -212,6 +214,7 @@ impl SavedSwarm {
     pub(super) async fn restore_images(
         &self,
         images: &[pb::ImageContent],
+        sources: &ImageSources,
         blobs: &BlobStore,
         events: &RestoreEvents,
     ) -> anyhow::Result<BTreeSet<String>> {
@@ -233,7 +236,7 @@ impl SavedSwarm {
                     sleep(POLL_EVERY).await;
                 }
             };
-            let is_stored = tokio::select! { stored = self.restore_blob(&digest, size, blobs, &meter) => stored?, never = show => never };
+            let is_stored = tokio::select! { stored = self.restore_blob((&digest, size), sources, blobs, &meter) => stored?, never = show => never };
             for image in images.iter().filter(|image| !is_stored && image.has_blob(&digest)) {
                 gaps.insert(format!(
                     "the target has no intact copy of image {}; deploy or push it again",
@@ -247,19 +250,28 @@ impl SavedSwarm {
     }
 
     /// Returns false if no state has the blob. A state lacks it if its holders were away at that time.
-    async fn restore_blob(&self, text: &str, size: u64, blobs: &BlobStore, meter: &Meter) -> anyhow::Result<bool> {
+    async fn restore_blob(
+        &self,
+        (text, size): (&str, u64),
+        sources: &ImageSources,
+        blobs: &BlobStore,
+        meter: &Meter,
+    ) -> anyhow::Result<bool> {
         let digest = Digest::parse(text)?;
         if blobs.claim(&digest) == Some(size) {
             return Ok(true);
         }
         blobs.check_room(size)?;
+        let mut failures = 0;
         for state in &self.states {
             let store = blobs.clone();
             let digest = digest.clone();
             let write = move |input: PipeReader| Ok(store.write(&digest, input)?);
-            let Err(error) = self.read(state.id, &blob_file(text), meter, write).await else { return Ok(true) };
+            let replicas = sources.replicas(state.id);
+            let Err(error) = Self::read(&replicas, &blob_file(text), meter, write).await else { return Ok(true) };
             match error.downcast_ref::<skep_backup::RepoError>().map(skep_backup::RepoError::kind) {
                 Some(RepoErrorKind::NotFound) => {}
+                Some(RepoErrorKind::Damaged) if failures < DAMAGED_READS_MAX => failures += 1,
                 Some(RepoErrorKind::Damaged) => break,
                 None if matches!(error.downcast_ref(), Some(skep_image::ImageError::WrongDigest { .. })) => break,
                 _ => return Err(error),

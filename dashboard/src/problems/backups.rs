@@ -48,6 +48,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
         return vec![unprotected(volume, !targets.is_empty())];
     }
     let mut found = held_targets(volume);
+    found.extend(super::damage::of_volume(volume));
     let subject = format!("volume {} on {}", volume.volume, volume.node_name);
     let command =
         |verb: &str| format!("remove the cause, and run `skep volume snapshot {verb} {}`", quote(&volume.volume));
@@ -57,10 +58,6 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
         let problem = |kind: &str, tone: Tone, title: String| {
             Finding::new(format!("{kind}/{}/{target}", volume.name), tone, title, page.clone())
         };
-        if !status.check_error.is_empty() {
-            let title = format!("The snapshots of {subject} in {target} failed their check");
-            found.push(problem("check", Tone::Bad, title).because(&status.check_error, &command("check")));
-        }
         let (tone, title) = match status {
             _ if targets.iter().any(|it| it.name == *target && !it.is_active()) => continue,
             _ if is_overdue(status, now) => (Tone::Bad, format!("The snapshot of {subject} to {target} is overdue")),

@@ -6,6 +6,7 @@
 //! [`finding`] has the result of a rule. Each other file has the rules for one subject.
 
 mod backups;
+mod damage;
 mod finding;
 mod nodes;
 mod routes;

@@ -109,6 +109,11 @@ impl<'a> RestoredSwarm<'a> {
             let volume = state.volume_backup(&name).map_or(&name, |record| &record.volume);
             losses.gaps.insert(format!("all of volume {volume}: {failure}"));
         }
+        for record in
+            state.volume_backups().filter(|it| !it.restore_loss.is_empty() && !failures.contains_key(&it.name))
+        {
+            losses.gaps.insert(format!("all of volume {}: {}", record.volume, record.restore_loss));
+        }
         for service in state.services().filter(|service| !service.removing) {
             losses.gaps.extend(self.unmet_constraints(service));
             let is_back = |source: &str| state.volume_backups().any(|it| it.source == source && self.is_back(it));

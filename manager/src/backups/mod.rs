@@ -20,6 +20,7 @@
 
 mod choice;
 mod coverage;
+mod damage;
 mod holders;
 mod jobs;
 mod losses;
@@ -34,6 +35,7 @@ mod run;
 mod safety;
 mod schedule;
 mod service;
+mod sources;
 mod targets;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -45,6 +47,7 @@ pub use losses::{Losses, RestoredSwarm};
 #[doc(hidden)]
 pub use restored::{snapshots_of_job, utc_time};
 pub(crate) use retention::{KeepPlan, shortening_notices};
+pub use run::check_period;
 pub(crate) use run::run;
 pub(crate) use safety::before_jobs_of;
 pub(crate) use service::{BackupService, snapshot_before_removal};

@@ -7,12 +7,12 @@ use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Moment, Node, NodeState, Seed};
 use skep_proto::pb::{self, BackupJobKind};
 
-use super::SnapshotError;
 use super::choice::{self, moment};
 use super::coverage::anonymous_labels;
 use super::jobs::{job_repository, new_job};
 use super::rebind::{check_arrivals, data_id, is_dispensable, left_behind, moving_volume, other_data, rebound};
 use super::restored::time_notice;
+use super::{SnapshotError, sources};
 use crate::api::lookup;
 use crate::store::{DataClaim, State};
 use crate::volumes::Handover;
@@ -175,7 +175,10 @@ impl RestoreDraft<'_> {
             return Ok(());
         }
         let record = self.record(snapshot)?;
-        let target = self.state.backup_target(&snapshot.target).ok_or("its target was removed")?;
+        // The restore of a whole swarm names a target only to choose the moment.
+        let uses_others = self.request.ignores_placement || self.request.snapshot.iter().all(|it| it.target.is_empty());
+        let places =
+            sources::places(self.state, snapshot, self.found, uses_others).or(Err("its target was removed"))?;
         let mut volume = if self.request.name.is_empty() { self.replacement(job, record)? } else { self.new_volume()? };
         // A copy with a new name belongs to no stack, so `stack rm --volumes` leaves it alone.
         if self.request.name.is_empty() && !record.stack.is_empty() && record.volume.contains(':') {
@@ -183,12 +186,13 @@ impl RestoreDraft<'_> {
         }
         job.notices.push(time_notice(&volume.volume, snapshot, self.now));
         job.total_bytes = job.total_bytes.saturating_add(snapshot.size_bytes);
-        let repository = pb::JobRepository {
-            snapshot: snapshot.id.clone(),
+        let repository = |(target, id)| pb::JobRepository {
+            snapshot: id,
             size_bytes: snapshot.size_bytes,
-            ..job_repository(target, record)
+            ..job_repository(&target, record)
         };
-        job.volumes.push(pb::BackupJobVolume { backup: record.name.clone(), repositories: vec![repository], ..volume });
+        let repositories = places.into_iter().map(repository).collect();
+        job.volumes.push(pb::BackupJobVolume { backup: record.name.clone(), repositories, ..volume });
         Ok(())
     }
 

@@ -22,6 +22,14 @@ const REST_FACTOR: u32 = 50;
 /// Maximum number of transactions of one round. The next round plans the others again.
 const TRANSACTIONS_MAX: usize = 1_000;
 
+/// Returns the time between two scheduled checks of a repository. Only tests shorten it.
+#[doc(hidden)]
+#[must_use]
+pub fn check_period() -> Duration {
+    let seconds = std::env::var("SKEP_TEST_CHECK_SECONDS").ok().and_then(|text| text.parse::<u32>().ok());
+    seconds.map_or(schedule::CHECK_PERIOD, |seconds| Duration::from_secs(seconds.into()))
+}
+
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.
 pub(crate) async fn run(store: Store, stop: CancellationToken) {
     stop.run_until_cancelled(advance_backups(&store)).await;
@@ -30,6 +38,7 @@ pub(crate) async fn run(store: Store, stop: CancellationToken) {
 async fn advance_backups(store: &Store) {
     let link = store.backup_link();
     link.forget_reports();
+    let check_period = check_period();
     let mut next_scan = Instant::now();
     loop {
         let transactions: Vec<Transaction> = {
@@ -38,7 +47,7 @@ async fn advance_backups(store: &Store) {
             let mut steps = jobs::advance(&state, at, &link.silent_jobs(&state));
             let began = Instant::now();
             if steps.is_empty() && began >= next_scan {
-                steps = schedule::plan(&state, at, sys::seed());
+                steps = schedule::plan(&state, at, check_period, sys::seed());
                 next_scan = began + began.elapsed() * REST_FACTOR;
             }
             steps.into_iter().take(TRANSACTIONS_MAX).map(|changes| Transaction { changes, at }).collect()

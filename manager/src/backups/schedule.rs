@@ -32,7 +32,7 @@ const START_TIME_MAX: Duration = Duration::from_secs(120);
 const COMMAND_DELAY: Duration = Duration::from_secs(20);
 
 /// Time between two checks of a repository.
-const CHECK_PERIOD: Duration = Duration::from_secs(24 * 3_600);
+pub(super) const CHECK_PERIOD: Duration = Duration::from_secs(24 * 3_600);
 
 /// Time for the second scheduled run, before it counts as missed.
 const OVERDUE_GRACE: Duration = Duration::from_secs(60);
@@ -41,7 +41,7 @@ const OVERDUE_GRACE: Duration = Duration::from_secs(60);
 type Member<'a> = (&'a CoveredCopy<'a>, &'a pb::VolumeBackup);
 
 /// Returns the transactions that update the records, or else those that start the due jobs.
-pub(super) fn plan(state: &State, now: Moment, mut seed: Seed) -> Vec<Vec<Change>> {
+pub(super) fn plan(state: &State, now: Moment, check_period: Duration, mut seed: Seed) -> Vec<Vec<Change>> {
     let copies = if state.backup_targets().next().is_some() { covered(state) } else { BTreeMap::new() };
     let updates = update_records(state, &copies, now);
     if !updates.is_empty() {
@@ -62,7 +62,7 @@ pub(super) fn plan(state: &State, now: Moment, mut seed: Seed) -> Vec<Vec<Change
     all.sort_by_key(|group| group.iter().flat_map(|(_, record)| wanted(record)).map(|it| it.tried_at).min());
     let mut transactions = Vec::new();
     for group in all {
-        let Some(job) = due_job(state, &group, now, &mut seed) else { continue };
+        let Some(job) = due_job(state, &group, now, check_period, &mut seed) else { continue };
         let job = pb::BackupJob { is_scheduled: true, ..job };
         let count = load.entry(job.node_id()).or_default();
         if !job.error.is_empty() {
@@ -97,7 +97,13 @@ fn must_wait(state: &State, (copy, record): Member<'_>, now: Moment) -> bool {
         || state.volume_moves().any(|it| it.holds_users() && it.volumes.contains(&record.source))
 }
 
-fn due_job(state: &State, group: &[Member<'_>], now: Moment, seed: &mut Seed) -> Option<pb::BackupJob> {
+fn due_job(
+    state: &State,
+    group: &[Member<'_>],
+    now: Moment,
+    check_period: Duration,
+    seed: &mut Seed,
+) -> Option<pb::BackupJob> {
     let mut targets = BTreeSet::new();
     for (copy, record) in group {
         for status in wanted(record) {
@@ -110,7 +116,7 @@ fn due_job(state: &State, group: &[Member<'_>], now: Moment, seed: &mut Seed) ->
             if status.saved_at > 0
                 && status.tried_at > 0
                 && !(1..FAILURES_LASTING).contains(&status.failures)
-                && Duration::from_millis(unchecked) >= CHECK_PERIOD
+                && Duration::from_millis(unchecked) >= check_period
                 && let Ok(mut job) = check_job(state, record, &status.target, now, seed)
             {
                 // Only a check of all data can show that a damage is gone.

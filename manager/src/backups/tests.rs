@@ -63,7 +63,7 @@ pub(super) fn lead(world: &mut World) -> Vec<pb::BackupJob> {
         let seed = world.seed();
         let mut steps = jobs::advance(&world.state, world.now, &BTreeSet::new());
         if steps.is_empty() {
-            steps = schedule::plan(&world.state, world.now, seed);
+            steps = schedule::plan(&world.state, world.now, schedule::CHECK_PERIOD, seed);
         }
         steps.into_iter().for_each(|changes| world.apply(changes));
     }

@@ -61,6 +61,9 @@ impl Change {
         if level < feature::SITE_OPTIONS && self.has_site_options() {
             return Some(feature::SITE_OPTIONS);
         }
+        if level < feature::DAMAGE_RECORDS && self.has_damage_fields() {
+            return Some(feature::DAMAGE_RECORDS);
+        }
         Some(self.first_level()).filter(|needed| *needed > level)
     }
 
@@ -87,6 +90,14 @@ impl Change {
             ),
             _ => false,
         }
+    }
+
+    fn has_damage_fields(&self) -> bool {
+        let Self::SetBackupRecord(change) = self else { return false };
+        let Some(pb::backup_record::Record::Volume(volume)) = &change.record else { return false };
+        let mut all = volume.repositories.iter();
+        !volume.restore_loss.is_empty()
+            || all.any(|it| it.is_damage_recorded || !it.expiry_error.is_empty() || !it.prune_error.is_empty())
     }
 
     fn has_route_fields(&self) -> bool {

@@ -5,6 +5,7 @@
 //! [`knowledge`](super::knowledge) what must be true afterwards. The checks follow by themselves.
 
 mod backups;
+mod damage;
 mod disaster;
 mod machines;
 mod mistakes;
@@ -88,6 +89,7 @@ const WORK: &[Action] = &[
     action!(restore_snapshot_of_lost_node after take_snapshot),
     action!(undo_removal),
     action!(undo_restore after take_snapshot),
+    action!(damage_target),
     action!(back_up),
     action!(restore),
     action!(lose_all_machines),

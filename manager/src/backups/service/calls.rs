@@ -12,13 +12,14 @@ use skep_proto::pb::{self, BackupJobKind};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
+use super::reads::sort;
 use super::{BackupService, RpcResult};
 use crate::backups::choice::{self, is_visible, short_id};
 use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncovered_warning, update_records};
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::{cancellation, removal_jobs};
 use crate::backups::restore::RestoreDraft;
-use crate::backups::{SnapshotError, holders, note, schedule, targets};
+use crate::backups::{SnapshotError, holders, note, schedule, sources, targets};
 use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::store::run::review::unreviewed;
@@ -134,7 +135,7 @@ impl BackupService {
     }
 
     /// Reads the snapshots of some records from one target, or from all if `only` is empty.
-    async fn read(&self, names: &[String], only: &str) -> Result<pb::VolumeSnapshots, Status> {
+    pub(super) async fn read(&self, names: &[String], only: &str) -> Result<pb::VolumeSnapshots, Status> {
         let access = self.access()?;
         let mut places = Vec::new();
         {
@@ -152,7 +153,8 @@ impl BackupService {
                 all.errors.extend(found.errors);
             }
         }
-        all.snapshots.sort_by(|a, b| (&a.volume, a.order(), &a.target).cmp(&(&b.volume, b.order(), &b.target)));
+        sort(&mut all.snapshots);
+        self.store_findings().await;
         Ok(all)
     }
 
@@ -300,10 +302,11 @@ impl Backups for BackupService {
         let (call, request) = self.admit(request)?;
         let selector = request.snapshot.clone().unwrap_or_default();
         let names = self.own_names(&call, &selector, "restore")?;
-        let mut found = self.read(&names, &selector.target).await?;
+        let mut found = self.read_enough(&names, &selector).await?;
         if request.name.is_empty() {
             let relatives = choice::relatives(&self.store.read(), &names, &found);
-            let more = self.read(&relatives, &selector.target).await?;
+            let more =
+                self.read_enough(&relatives, &pb::SnapshotSelector { snapshot: String::new(), ..selector }).await?;
             found.snapshots.extend(more.snapshots);
             found.errors.extend(more.errors.into_iter().filter(|_| !found.snapshots.is_empty()));
         }
@@ -335,15 +338,15 @@ impl Backups for BackupService {
     async fn export_snapshot(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<Self::ExportSnapshotStream> {
         let (call, selector) = self.admit(request)?;
         let names = self.own_names(&call, &selector, "export")?;
-        let found = self.read(&names, &selector.target).await?;
+        let found = self.read_enough(&names, &selector).await?;
         let snapshot = choice::snapshot(&self.store.read(), &selector, &names, &found, false)?;
-        let target = targets::find(&self.store.read(), &snapshot.target)?.clone();
+        let places = sources::places(&self.store.read(), snapshot, &found, selector.target.is_empty())?;
         let record = self.store.read().volume_backup(&snapshot.backup).cloned().unwrap_or_default();
         let object = format!("volume {}", record.volume);
         let detail = format!("export of snapshot {}", short_id(&snapshot.id));
         call.record_order(pb::AuditRecord { object, stack: record.stack.clone(), detail, ..Default::default() })
             .await?;
-        let parts = self.access()?.export(target, record, snapshot.id.clone());
+        let parts = self.storing_findings(self.access()?.export(places, record, selector.paths));
         let parts =
             parts.map_err(|error| Status::from(SnapshotError::Refused(format!("export the snapshot: {error}"))));
         Ok(Response::new(parts.take_until(self.stop.clone().cancelled_owned()).boxed()))

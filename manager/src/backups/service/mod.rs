@@ -3,6 +3,7 @@
 mod calls;
 mod holders;
 mod nodes;
+mod reads;
 mod removal;
 
 use std::sync::Arc;

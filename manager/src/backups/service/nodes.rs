@@ -8,7 +8,7 @@ use skep_proto::pb::{self, TargetMethod};
 use tonic::{Request, Response, Status};
 
 use super::{BackupService, RpcResult, snapshot_before_removal};
-use crate::backups::jobs::after_report;
+use crate::backups::damage::{after_report, for_node};
 use crate::backups::{SnapshotError, may_use, own_storage, targets};
 use crate::caller::Caller;
 use crate::store::{Store, Watch};
@@ -28,7 +28,7 @@ impl JobStream {
         loop {
             self.changes.changed().await;
             let state = self.store.read();
-            let jobs = state.backup_jobs_on(state.node(self.node)?.id).cloned().collect();
+            let jobs = state.backup_jobs_on(state.node(self.node)?.id).map(|job| for_node(&state, job)).collect();
             if self.sent.replace(pb::BackupJobs { jobs }) != self.sent {
                 return self.sent.clone();
             }

@@ -37,13 +37,17 @@ pub trait TargetAccess: Debug + Send + Sync {
     /// Reads the list of a volume's snapshots.
     async fn list(&self, target: &pb::BackupTarget, volume: &pb::VolumeBackup) -> pb::VolumeSnapshots;
 
-    /// Returns the parts of a snapshot's tar archive.
+    /// Returns the parts of a snapshot's tar archive, or of one with only these `paths`. Each place has the
+    /// id of the snapshot there, which may be empty for all but the first.
     fn export(
         &self,
-        target: pb::BackupTarget,
+        places: Vec<(pb::BackupTarget, String)>,
         volume: pb::VolumeBackup,
-        id: String,
+        paths: Vec<String>,
     ) -> BoxStream<'static, Result<pb::ExportPart, String>>;
+
+    /// Returns the damage that lists and exports have met since the last call, by record and target.
+    fn take_findings(&self) -> BTreeMap<(String, String), pb::RepositoryFindings>;
 }
 
 /// The data about backups that is not stored.

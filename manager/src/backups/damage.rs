@@ -1,0 +1,156 @@
+//! Tells a node the known damage of its job's repositories, and stores the damage that any read has met.
+//!
+//! Jobs store neither. So a node always starts from the newest status.
+
+use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
+use skep_proto::model::{Moment, NodeId};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
+
+use super::jobs;
+use super::rebind::rebound;
+use crate::feature;
+use crate::store::{Change, DataClaim, State};
+
+/// Returns a job as its node gets it.
+pub(super) fn for_node(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
+    let mut sent = job.clone();
+    for volume in &mut sent.volumes {
+        volume.accepts_loss = job.kind() == BackupJobKind::Restore && !replaces_files(state, job.node_id(), volume);
+        let record = state.volume_backup(&volume.backup).filter(|_| state.feature_level() >= feature::DAMAGE_RECORDS);
+        for place in &mut volume.repositories {
+            place.status = record.and_then(|it| it.status(place.target_name())).cloned();
+        }
+    }
+    sent
+}
+
+/// Returns whether a restore replaces files that a node still has. An incomplete copy must not do that.
+fn replaces_files(state: &State, node: NodeId, volume: &pb::BackupJobVolume) -> bool {
+    let has_contact = |id: &NodeId| state.node(*id).is_some_and(|node| node.has_contact());
+    let is_present = |it: &DataClaim| it.is_filled() && state.nodes_with_data(it).iter().any(has_contact);
+    rebound(state, node, volume).into_iter().any(is_present)
+}
+
+/// Like [`jobs::after_report`]. Also stores the findings of the node, and tells the user of the job.
+pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobReport, now: Moment) -> Vec<Change> {
+    let mut changes = jobs::after_report(state, node, report, now);
+    let both = state.backup_job(&report.id).zip(report.result.as_ref());
+    let Some((job, result)) = both.filter(|_| !changes.is_empty()) else { return changes };
+    let mut notices = Vec::new();
+    for (volume, done) in job.volumes.iter().zip(&result.volumes) {
+        if let Some(loss) = restore_loss(job, volume).filter(|_| result.error.is_empty()) {
+            edit(state, &mut changes, &volume.backup, |record| record.restore_loss.clone_from(&loss));
+        }
+        for (place, done) in volume.repositories.iter().zip(&done.repositories) {
+            let Some(findings) = &done.findings else { continue };
+            let target = place.target_name();
+            store(state, &mut changes, &volume.backup, target, findings);
+            notices.extend(warnings(findings).map(|it| format!("volume {} in target {target}: {it}", volume.volume)));
+        }
+    }
+    for record in records(&mut changes) {
+        if let Record::Job(next) = record
+            && next.id == job.id
+        {
+            next.notices.append(&mut notices);
+        }
+    }
+    changes
+}
+
+/// Makes `changes` store the findings about one repository.
+pub(super) fn store(
+    state: &State,
+    changes: &mut Vec<Change>,
+    backup: &str,
+    target: &str,
+    findings: &pb::RepositoryFindings,
+) {
+    edit(state, changes, backup, |record| {
+        record.repositories.iter_mut().filter(|it| it.target == target).for_each(|status| apply(status, findings));
+    });
+}
+
+/// Returns the new value of `restore_loss` after a node has ended the phase of `job` without an error.
+fn restore_loss(job: &pb::BackupJob, volume: &pb::BackupJobVolume) -> Option<String> {
+    match job.kind() {
+        BackupJobKind::Snapshot if volume.repositories.iter().any(|it| it.error.is_empty()) => Some(String::new()),
+        BackupJobKind::Restore if job.phase() == BackupJobPhase::Installing && !volume.replaced_ids.is_empty() => {
+            volume.repositories.first().map(|it| it.error.clone())
+        }
+        _ => None,
+    }
+}
+
+fn edit(state: &State, changes: &mut Vec<Change>, backup: &str, update: impl Fn(&mut pb::VolumeBackup)) {
+    let Some(stored) = state.volume_backup(backup) else { return };
+    if state.feature_level() < feature::DAMAGE_RECORDS {
+        return;
+    }
+    // A transaction can change a record only once.
+    for record in records(changes) {
+        if let Record::Volume(record) = record
+            && record.name == backup
+        {
+            return update(record);
+        }
+    }
+    let mut record = stored.clone();
+    update(&mut record);
+    if record != *stored {
+        changes.push(Change::put_backup(Record::Volume(record)));
+    }
+}
+
+fn records(changes: &mut [Change]) -> impl Iterator<Item = &mut Record> {
+    changes.iter_mut().filter_map(|it| if let Change::SetBackupRecord(it) = it { it.record.as_mut() } else { None })
+}
+
+fn short(text: &str) -> String {
+    shorten(text, REASON_BYTES_MAX).into_owned()
+}
+
+fn apply(status: &mut pb::RepositoryStatus, findings: &pb::RepositoryFindings) {
+    for (stored, found) in [
+        (&mut status.check_error, &findings.damage),
+        (&mut status.expiry_error, &findings.expiry_error),
+        (&mut status.prune_error, &findings.prune_error),
+    ] {
+        if let Some(text) = found {
+            *stored = short(text);
+        }
+    }
+    status.is_damage_recorded =
+        findings.is_damage_recorded.unwrap_or(status.is_damage_recorded) && !status.check_error.is_empty();
+}
+
+fn warnings(findings: &pb::RepositoryFindings) -> impl Iterator<Item = String> {
+    let all = [("", findings.damage()), ("expired snapshots stay: ", findings.expiry_error())];
+    all.into_iter().filter(|(_, text)| !text.is_empty()).map(|(start, text)| format!("{start}{}", short(text)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn findings_change_only_the_fields_that_they_have() {
+        for (damage, is_damage_recorded, expiry_error, expected) in [
+            (None, None, None, ("old", true, "full")),
+            (Some("new"), Some(false), None, ("new", false, "full")),
+            (Some(""), Some(true), None, ("", false, "full")),
+            (None, None, Some(""), ("old", true, "")),
+        ] {
+            let mut status = pb::RepositoryStatus {
+                check_error: "old".into(),
+                is_damage_recorded: true,
+                expiry_error: "full".into(),
+                ..Default::default()
+            };
+            let [damage, expiry_error] = [damage, expiry_error].map(|text| text.map(str::to_owned));
+            apply(&mut status, &pb::RepositoryFindings { damage, is_damage_recorded, expiry_error, prune_error: None });
+            assert_eq!((&*status.check_error, status.is_damage_recorded, &*status.expiry_error), expected);
+        }
+    }
+}
