@@ -7,7 +7,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, Node, NodeState, Service};
 use skep_proto::pb::{self, RouteState, RouteTls};
 
-use super::table::{RouteOffer, chosen_routes, is_stopped, item_keys, serving_tasks};
+use super::table::{RouteOffer, chosen_routes, is_stopped, item_keys, serving_tasks, stand_in};
 use super::versions::{has_ready_newest, route_for};
 use crate::store::{EdgeReports, RouteTable, State, fallback_spec, spec_in_force};
 
@@ -125,6 +125,10 @@ impl<'a> RouteListing<'a> {
         }
         if is_stopped(service) {
             return Some((RouteState::Stopped, format!("service {name} is scaled to zero")));
+        }
+        if let Some(other) = stand_in(self.state, &self.chosen, service, route) {
+            let why = format!("service {} gets its requests until a new task of {name} runs", other.spec.name);
+            return Some((RouteState::Pending, why));
         }
         if self.is_withheld(service, route) {
             let why = format!(

@@ -9,8 +9,9 @@ use skep_proto::model::{Mode, Node, NodeState, ObjectKind, Service, ServiceSpec,
 use skep_proto::pb;
 use skep_proto::pb::edge_item::Item;
 
-use super::versions::{ServiceVersions, VersionedRoute, has_ready_newest};
-use crate::store::{RouteTable, State, is_ready, runs_earlier_program};
+use super::versions::{ServiceVersions, VersionedRoute, has_ready_newest, route_for};
+use crate::api::routes::access_rules;
+use crate::store::{RouteTable, State, fallback_spec, is_ready, runs_earlier_program};
 
 /// A route of a service. `spec` is its current spec, or the previous one.
 #[derive(Clone, Copy)]
@@ -93,11 +94,28 @@ pub(super) fn earlier_version<'a>(service: &'a Service, task: &Task) -> Option<(
     record.map(|it| (it.spec_version, &it.spec)).or_else(|| Some((service.spec_version - 1, previous()?)))
 }
 
-/// Returns the offer that would get the requests of a route that no service has.
+/// Returns the offer that gets the requests of a route while the table lacks this route.
 fn covering<'a, 'b>(chosen: &'b BTreeMap<String, RouteOffer<'a>>, route: &pb::HttpRoute) -> Option<&'b RouteOffer<'a>> {
-    let mut hosts = [Some(route.host.clone()), wildcard_of(&route.host)].into_iter().flatten();
-    let parents = || route.path.rmatch_indices('/').map(|(end, _)| &route.path[..end]);
-    hosts.find_map(|host| [&*route.path].into_iter().chain(parents()).find_map(|it| chosen.get(&format!("{host}{it}"))))
+    let hosts = [Some(route.host.clone()), wildcard_of(&route.host)].into_iter().flatten();
+    let paths = || [&*route.path].into_iter().chain(route.path.rmatch_indices('/').map(|(end, _)| &route.path[..end]));
+    hosts.flat_map(|host| paths().map(move |path| format!("{host}{path}"))).skip(1).find_map(|key| chosen.get(&key))
+}
+
+/// Returns the other service that keeps the requests of a route which a deploy adds, until a task can serve
+/// it. A route with a rule for access is in force at once.
+pub(super) fn stand_in<'a>(
+    state: &State,
+    chosen: &BTreeMap<String, RouteOffer<'a>>,
+    service: &Service,
+    route: &pb::HttpRoute,
+) -> Option<&'a Service> {
+    let (_, stack) = state.stack(stack_of(&service.spec.labels)?)?;
+    let revision = stack.revisions.last().filter(|it| it.state() == pb::StackState::Deploying)?;
+    let is_added = service.meta.created_at.0 >= revision.created_at
+        || fallback_spec(service).is_some_and(|(_, spec)| route_for(spec, route).is_none());
+    let waits = is_added && access_rules(route).is_empty() && !has_ready_newest(state, service);
+    let other = covering(chosen, route).filter(|_| waits && stack.rollback_target().is_some())?.service;
+    (other.id != service.id && stack_of(&other.spec.labels) == stack_of(&service.spec.labels)).then_some(other)
 }
 
 /// Decides between routes that use one host in different ways. The first kind wins.
@@ -119,6 +137,9 @@ fn served_routes(state: &State) -> Vec<(&Service, VersionedRoute)> {
     }
     let mut routes = BTreeMap::new();
     for (key, &RouteOffer { service, spec, route }) in &chosen {
+        if stand_in(state, &chosen, service, route).is_some() {
+            continue;
+        }
         let own = &versions[&service.id];
         let claim = if own.is_unproven(route) { HostClaim::Unproven } else { HostClaim::Current };
         routes.insert(key.clone(), (claim, service, own.served(route, spec, route)));

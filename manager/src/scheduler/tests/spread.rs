@@ -173,11 +173,11 @@ fn replacement_that_starts_first_keeps_the_replicas_on_different_nodes() {
         let old = world.state.slot(service, slot).last().unwrap().id;
         let mut next = pending(world.seed.draw(), service, slot);
         next.replaces = Some(old);
-        world.wait(std::time::Duration::from_secs(1));
+        world.wait(Duration::from_secs(1));
         world.apply(vec![Change::CreateTask(Box::new(next))]);
         world.schedule();
         let nodes: Vec<_> = world.state.slot(service, slot).filter(|it| it.is_live()).map(|it| it.node).collect();
         assert!(matches!(nodes[..], [old, new] if old == new), "round {round}: {nodes:?}");
-        world.report(old, skep_proto::model::TaskState::Shutdown);
+        world.report(old, TaskState::Shutdown);
     }
 }

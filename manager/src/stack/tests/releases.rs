@@ -118,6 +118,21 @@ fn each_task_serves_only_the_routes_of_its_own_spec() {
 }
 
 #[test]
+fn path_stays_with_the_site_until_its_new_service_runs() {
+    for (image, route, has_route) in
+        [("slow", "a:80/x", false), ("slow", "a:80/x,allow=::1", true), ("2", "a:80/x", true)]
+    {
+        let mut world = world();
+        world.deploy(&request(vec![site("1", "a:80")]));
+        let api = edited(site(image, route), |spec| spec.name = "api".to_owned());
+        world.begin_deploy(&request(vec![site("1", "a:80"), api]));
+        world.run_judged(2, passes);
+        let table = items(&world.state, pb::EdgeIdentity::default);
+        assert_eq!(table.contains_key("route a/x"), has_route, "{image} {route}");
+    }
+}
+
+#[test]
 fn host_of_a_running_task_keeps_its_certificate_during_a_release() {
     let mut world = release("a:80", "2", "b:80");
     let hosts = |world: &World| world.state.routes_in_use().map(|(_, it)| it.host.clone()).collect::<Vec<_>>();
