@@ -148,7 +148,7 @@ impl Repository {
     }
 
     /// Opens the repository, and runs `work` on a thread.
-    async fn run<T: Send + 'static>(
+    pub(super) async fn run<T: Send + 'static>(
         &self,
         meter: &Meter,
         work: impl FnOnce(&RepoFiles) -> Result<T> + Send + 'static,

@@ -64,7 +64,7 @@ pub(super) fn prune(files: &RepoFiles, expected: &[ContentId], grace: Duration) 
 }
 
 /// Returns the trees of all snapshots. Fails if the target may have hidden one.
-fn all_top_trees(files: &RepoFiles, expected: &[ContentId]) -> Result<Vec<ContentId>> {
+pub(super) fn all_top_trees(files: &RepoFiles, expected: &[ContentId]) -> Result<Vec<ContentId>> {
     let refuse = |fault: String| {
         RepoError::new(RepoErrorKind::Damaged, format!("nothing was pruned in {}, because {fault}", files.path()))
     };

@@ -3,6 +3,7 @@
 use super::Repository;
 use super::files::Section;
 use super::lock::{LockMode, RepoLock};
+use super::prune::all_top_trees;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::job::Meter;
 
@@ -14,6 +15,15 @@ impl Repository {
     /// If the target fails, the repository is missing, or the key is wrong.
     pub async fn stored_bytes(&self) -> Result<u64> {
         self.run(&Meter::default(), |files| Ok(files.list(Section::Data)?.values().sum())).await
+    }
+
+    /// Checks that the target hides no snapshot that is older than a listed one. Call this before the newest
+    /// snapshot is removed, because only that one names all others.
+    ///
+    /// # Errors
+    /// If the target fails, or its list is incomplete.
+    pub async fn check_listing(&self) -> Result<()> {
+        self.run(&Meter::default(), |files| all_top_trees(files, &[]).map(drop)).await
     }
 
     /// Deletes all data. The repository stays, and can get new snapshots. The caller must know that it

@@ -195,6 +195,7 @@ impl BackupWorker {
         let repositories = self.open_all(job).await.concat();
         for (place, repository) in open_places(&mut job.volumes).into_iter().zip(repositories) {
             let listed = list(&repository).await?;
+            let is_whole = repository.check_listing().await;
             repository.forget(&content_ids(&place.removed)?).await?;
             let Some(left) = retention::left_by_removal(&listed, place) else {
                 job.notices.push("the space is not free yet: the target does not list the newest snapshot".to_owned());
@@ -203,9 +204,11 @@ impl BackupWorker {
             let newest = left.last().copied().cloned().unwrap_or_default();
             place.snapshot = newest.id;
             place.saved_at = newest.created_at;
-            let freed = match &content_ids(left.iter().map(|it| &it.id))?[..] {
-                [] => repository.clear(meter).await,
-                expected => repository.prune(expected, Duration::ZERO, meter).await.map(drop),
+            let expected = content_ids(left.iter().map(|it| &it.id))?;
+            let freed = match is_whole {
+                Ok(()) if expected.is_empty() => repository.clear(meter).await,
+                Ok(()) => repository.prune(&expected, Duration::ZERO, meter).await.map(drop),
+                Err(error) => Err(error),
             };
             if let Err(error) = freed {
                 job.notices.push(format!("the space is not free yet: {error}"));

@@ -2,7 +2,7 @@
 
 use skep_proto::model::backup_policy::{BackupPolicy, Retention};
 use skep_proto::model::{Mode, ServiceId, ServiceName, ServiceSpec};
-use skep_proto::pb::SnapshotCause as Cause;
+use skep_proto::pb::{BackupJobPhase as Phase, SnapshotCause as Cause};
 
 use super::*;
 use crate::backups::{before_jobs_of, safety, shortening_notices};
