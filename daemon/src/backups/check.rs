@@ -110,13 +110,13 @@ mod tests {
     fn list_must_have_the_last_snapshot_of_its_own_swarm() {
         let [last, other] = [b"last", b"else"].map(|text| ContentId::of(text));
         for (listed, known, is_active, expected) in [
-            (&[last, other][..], last.to_string(), true, false),
-            (&[other], last.to_string(), true, true),
-            (&[other], last.to_string(), false, false),
-            (&[other], String::new(), true, false),
-            (&[], String::new(), false, true),
+            (vec![last, other], last.to_string(), true, false),
+            (vec![other], last.to_string(), true, true),
+            (vec![other], last.to_string(), false, false),
+            (vec![other], String::new(), true, false),
+            (vec![], String::new(), false, true),
         ] {
-            assert_eq!(lacks_last(listed, &known, is_active), expected, "{listed:?} {known} {is_active}");
+            assert_eq!(lacks_last(&listed, &known, is_active), expected, "{listed:?} {known} {is_active}");
         }
     }
 

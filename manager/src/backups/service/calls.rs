@@ -305,8 +305,9 @@ impl Backups for BackupService {
         let mut found = self.read_enough(&names, &selector).await?;
         if request.name.is_empty() {
             let relatives = choice::relatives(&self.store.read(), &names, &found);
-            let more =
-                self.read_enough(&relatives, &pb::SnapshotSelector { snapshot: String::new(), ..selector }).await?;
+            let more = self
+                .read_enough(&relatives, &pb::SnapshotSelector { snapshot: String::new(), ..selector.clone() })
+                .await?;
             found.snapshots.extend(more.snapshots);
             found.errors.extend(more.errors.into_iter().filter(|_| !found.snapshots.is_empty()));
         }
