@@ -12,7 +12,7 @@ pub(super) async fn moments(request: pb::RestoreSwarmRequest) -> anyhow::Result<
     let saved = SavedSwarm::find(&pb::RestoreSwarmRequest { before, ..request }).await?;
     let mut all = pb::VolumeSnapshots::default();
     all.snapshots.extend(saved.states.iter().map(describe_snapshot));
-    let state = saved.state().await.map_err(|error| all.errors.push(format!("{error:#}"))).ok();
+    let state = saved.stored_state(&saved.states[0]).await.map_err(|error| all.errors.push(format!("{error:#}"))).ok();
     for name in &saved.volumes {
         let volume = state.as_ref().and_then(|it| it.volume_backup(name)).map_or(name, |record| &record.volume);
         let list = match saved.snapshots_of(name).await {
