@@ -33,9 +33,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Time between two copies at least, unless a snapshot of a volume needs one.
 const SPACING_MIN: Duration = Duration::from_secs(5);
 
-/// Each day, unused data is deleted, and one of this many parts of the rest is read back.
-const CHECK_PARTS: u32 = 30;
-
 /// An error with this beginning makes the next copy check the target again.
 pub(super) const CHECK_FAILED: &str = "it has accepted the newest state, but the daily check has failed: ";
 
@@ -163,7 +160,7 @@ impl StateSaver {
             copy.holders = former_holders(&[], &copy.holders, &holder);
             copy.holders.insert(0, holder);
         }
-        tidy(&repository, id, copy).await?;
+        tidy(&repository, id, copy, target.check_parts()).await?;
         ensure!(
             lacking.is_empty(),
             "the leader has no room for these images, or no node has them: {}; deploy them again, or see `skep registry ls`",
@@ -205,7 +202,7 @@ fn blob(registry: ClusterRegistry, digest: String) -> NamedFile {
 }
 
 /// Removes the expired snapshots. Once a day, also checks the others and deletes unused data.
-async fn tidy(repository: &Repository, newest: ContentId, copy: &mut pb::StateCopy) -> anyhow::Result<()> {
+async fn tidy(repository: &Repository, newest: ContentId, copy: &mut pb::StateCopy, parts: u32) -> anyhow::Result<()> {
     let all = repository.snapshots().await?.snapshots;
     ensure!(all.iter().any(|it| it.id == newest), "the target does not list the state that it has just accepted");
     let mut expired = archive::expired(all);
@@ -213,7 +210,7 @@ async fn tidy(repository: &Repository, newest: ContentId, copy: &mut pb::StateCo
     if !expired.is_empty() {
         repository.forget(&expired).await?;
     }
-    let depth = check_depth(copy);
+    let depth = check_depth(copy, parts);
     if copy.checked_at == 0 || is_check_due(copy) {
         copy.checked_at = copy.saved_at;
     }
@@ -226,13 +223,13 @@ async fn tidy(repository: &Repository, newest: ContentId, copy: &mut pb::StateCo
 }
 
 /// Returns the part of the data that is read back after a copy, and the number of parts.
-fn check_depth(copy: &pb::StateCopy) -> Option<(u32, u32)> {
+fn check_depth(copy: &pb::StateCopy, daily_parts: u32) -> Option<(u32, u32)> {
     let has_failed = copy.error.starts_with(CHECK_FAILED);
     if copy.checked_at == 0 {
         // The restore of this swarm has met damage.
         has_failed.then_some((0, 1))
     } else if is_check_due(copy) {
-        Some((u32::try_from(copy.saved_at / DAY_MS).unwrap_or(0), CHECK_PARTS))
+        Some((u32::try_from(copy.saved_at / DAY_MS).unwrap_or(0), daily_parts))
     } else {
         // The copy may have healed the known damage, which every check reads.
         has_failed.then_some((0, u32::MAX))
@@ -248,12 +245,12 @@ mod tests {
         for (checked_at, error, expected) in [
             (0, "", None),
             (0, CHECK_FAILED, Some((0, 1))),
-            (DAY_MS, "", Some((3, CHECK_PARTS))),
+            (DAY_MS, "", Some((3, 90))),
             (3 * DAY_MS, "full", None),
             (3 * DAY_MS, CHECK_FAILED, Some((0, u32::MAX))),
         ] {
             let copy = pb::StateCopy { saved_at: 3 * DAY_MS, checked_at, error: error.into(), ..Default::default() };
-            assert_eq!(check_depth(&copy), expected, "{checked_at} {error}");
+            assert_eq!(check_depth(&copy, 90), expected, "{checked_at} {error}");
         }
     }
 }

@@ -187,7 +187,9 @@ impl SavedSwarm {
         let name = if stored.is_nodes() { format!("{}-copy", stored.name) } else { stored.name.clone() };
         let writer = if stored.is_nodes() { String::new() } else { stored.writer.clone() };
         let copy = pb::StateCopy { saved_at: saved_at(newest), index: state.index(), ..Default::default() };
-        let pb::BackupTarget { location, secrets, .. } = self.target.clone();
+        // A password from `restic key add` may have opened the state. It gives no key of a volume.
+        let pb::BackupTarget { location, secrets, .. } =
+            self.target.clone().with_recovery_key(stored.recovery_key().to_owned());
         state.set_backup_target(pb::BackupTarget { name, writer, location, secrets, state: Some(copy), ..stored });
         Ok(state)
     }
