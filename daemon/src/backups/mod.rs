@@ -17,7 +17,6 @@ mod holder;
 mod install;
 mod intact;
 mod listing;
-mod listing;
 mod mending;
 mod own_storage;
 mod pause;

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use super::target_rules::{check_writer_text, key_to_keep, listed};
-use super::{Holder, RepoResult, refused};
+use super::{Holder, RepoResult};
 
 /// The number of the agent's newest session, and its connection to the leader while it lasts.
 pub(crate) type Sessions = watch::Receiver<(u64, Option<Channel>)>;
