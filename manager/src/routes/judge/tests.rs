@@ -320,3 +320,16 @@ fn path_that_was_already_broken_fails_no_release() {
     start_task(&mut shop.world, shop.web);
     assert_eq!(shop.play(After, Status(200)), (Finding::Passed(After), Duration::ZERO));
 }
+
+#[test]
+fn loss_of_the_old_task_promotes_no_failing_version() {
+    let mut shop = Shop::new();
+    shop.cart = Some(200);
+    let old = shop.world.running(shop.web)[0].id;
+    shop.begin(shop.web, Status(200), |_| {});
+    start_task(&mut shop.world, shop.web);
+    assert_eq!(shop.play(Beside, Status(200)).0, Finding::Passed(Beside));
+    shop.world.report(old, TaskState::Failed);
+    shop.cart = Some(500);
+    assert!(failure(shop.play(After, Status(200))).contains("POST a.test/cart got 500"));
+}
