@@ -151,6 +151,26 @@ async fn prune_notices_any_snapshot_that_the_list_lacks() {
 }
 
 #[tokio::test]
+async fn listing_that_hides_an_older_snapshot_is_noticed() {
+    let bed = Bed::new().await;
+    let hidden = history(&bed).await[0].0;
+    bed.repository.check_listing().await.unwrap();
+    bed.sh(&format!("mv target/db/snapshots/{hidden} .; ln -s $PWD/{hidden} target/db/snapshots"));
+    assert!(bed.repository.check_listing().await.is_err());
+}
+
+#[tokio::test]
+async fn repository_is_cleared_only_without_snapshots_and_stays_usable() {
+    let bed = Bed::new().await;
+    let ids = Vec::from_iter(history(&bed).await.into_iter().map(|(id, _)| id));
+    assert!(bed.repository.clear(&Meter::default()).await.is_err());
+    bed.repository.forget(&ids).await.unwrap();
+    bed.repository.clear(&Meter::default()).await.unwrap();
+    assert_eq!(bed.repository.stored_bytes().await.unwrap(), 0);
+    bed.assert_is_current(bed.snapshot().await.unwrap().id).await;
+}
+
+#[tokio::test]
 async fn prune_removes_only_what_was_marked_long_enough_ago() {
     let bed = Bed::new().await;
     let newest = [history(&bed).await[1].0];

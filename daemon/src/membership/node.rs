@@ -246,11 +246,6 @@ impl Membership {
         state.manager().and(state.active()).map(|active| (active.identity.node, self.shared.gate.clone()))
     }
 
-    /// Returns the ways to the backup targets. Returns `None` if this node is not active in a swarm.
-    pub(crate) async fn targets(&self) -> Option<crate::backups::Targets> {
-        self.shared.state.lock().await.active().map(|active| active.targets.clone())
-    }
-
     /// Reads from the manager of this node. Returns `None` if no manager runs.
     pub(crate) async fn read_manager<T>(&self, read: impl FnOnce(&Manager) -> T) -> Option<T> {
         self.shared.state.lock().await.manager().map(read)
