@@ -54,20 +54,42 @@ impl PauseTarget {
             return Some(Self { stack, host: String::new() });
         }
         let host = Some(plain_host(word)).filter(|host| !host.is_empty())?;
-        match state.routes().find(|(_, route)| route.hosts().any(|it| it == host)) {
-            Some((service, route)) => Some(Self { stack: owner(service), host: route.host.clone() }),
-            None => state.pauses().find(|it| it.host == host).map(|it| Self { stack: it.stack.clone(), host }),
-        }
+        let routed = state.routes_in_use().find(|(_, route)| route.hosts().any(|it| it == host));
+        let paused = || Some(state.pauses().find(|it| it.host == host)?.stack.clone());
+        let stack = routed.map(|(service, _)| owner(service)).or_else(paused)?;
+        Some(Self { stack, host })
     }
 
-    fn includes(&self, stack: &str, host: &str) -> bool {
-        self.stack == stack && (self.host.is_empty() || self.host == host)
+    /// Returns the routes that the target names, also through a host that is redirected to them.
+    fn routes<'a>(&self, state: &'a State) -> Vec<&'a pb::HttpRoute> {
+        let own = state.routes_in_use().filter(|(service, _)| owner(service) == self.stack).map(|(_, route)| route);
+        own.filter(|route| self.host.is_empty() || route.hosts().any(|it| it == self.host)).collect()
     }
 
-    fn hosts<'a>(&self, state: &'a State) -> BTreeSet<&'a str> {
-        let routes = state.routes().filter(|(service, route)| self.includes(&owner(service), &route.host));
-        routes.map(|(_, route)| route.host.as_str()).collect()
+    fn hosts(&self, state: &State) -> BTreeSet<String> {
+        self.routes(state).into_iter().map(|route| route.host.clone()).collect()
     }
+
+    /// Returns the ends of all pauses of the stack, or of those under any name of the host.
+    fn ends(&self, state: &State) -> Vec<Change> {
+        let names: BTreeSet<&str> = self.routes(state).into_iter().flat_map(pb::HttpRoute::hosts).collect();
+        let is_named = |host: &str| self.host.is_empty() || self.host == host || names.contains(host);
+        let end = |pause: &pb::RoutePause| {
+            let (stack, host) = (pause.stack.clone(), pause.host.clone());
+            Change::SetRoutePause(Box::new(pb::RoutePause { stack, host, is_ended: true, ..Default::default() }))
+        };
+        state.pauses().filter(|it| it.stack == self.stack && is_named(&it.host)).map(end).collect()
+    }
+}
+
+/// Returns the pause of a host, or of a name that is redirected to it, or else that of its stack.
+fn pause_of<'a>(state: &'a State, stack: &str, host: &str) -> Option<&'a pb::RoutePause> {
+    if !state.pauses().any(|it| !it.host.is_empty() && it.stack.eq_ignore_ascii_case(stack)) {
+        return state.pause(stack, "");
+    }
+    let routes = state.routes_in_use().filter(|(_, route)| route.host == host);
+    let redirected = routes.flat_map(|(_, route)| &route.redirect_from).map(String::as_str);
+    [host].into_iter().chain(redirected).chain([""]).find_map(|name| state.pause(stack, name))
 }
 
 /// The changes of one call, and the hosts that they concern.
@@ -88,7 +110,10 @@ pub(super) fn pause(state: &State, request: pb::PauseRoutesRequest, now: Moment)
     if message.len().max(page.len()) > PAUSE_PAGE_BYTES_MAX {
         return Err(PauseError::LargePage(word));
     }
-    let hosts = target.hosts(state).into_iter().map(str::to_owned).collect();
+    let hosts = target.hosts(state).into_iter().collect();
+    // The new page replaces those under the other names of a host.
+    let mut changes = target.ends(state);
+    changes.retain(|it| !target.host.is_empty() && matches!(it, Change::SetRoutePause(end) if end.host != target.host));
     let PauseTarget { stack, host } = target;
     let (same, others): (Vec<_>, Vec<_>) =
         state.pauses().filter(|it| it.stack == stack).partition(|it| it.host == host);
@@ -97,22 +122,18 @@ pub(super) fn pause(state: &State, request: pb::PauseRoutesRequest, now: Moment)
     }
     let since = same.first().map_or(now.0, |it| it.since);
     let pause = pb::RoutePause { stack, host, message, page, since, is_ended: false };
-    Ok(PausePlan { changes: vec![Change::SetRoutePause(Box::new(pause))], hosts, begins: true })
+    changes.push(Change::SetRoutePause(Box::new(pause)));
+    Ok(PausePlan { changes, hosts, begins: true })
 }
 
 /// Plans the end of the pause of a host, or of all pauses of a stack.
 pub(super) fn resume(state: &State, word: &str) -> Result<PausePlan, PauseError> {
     let target = PauseTarget::find(state, word).ok_or_else(|| PauseError::Unknown(word.to_owned()))?;
-    if !target.host.is_empty() && state.pause_of(&target.stack, "").is_some() {
+    if !target.host.is_empty() && state.pause(&target.stack, "").is_some() {
         return Err(PauseError::WholeStack { host: target.host, stack: target.stack });
     }
-    let ended = state.pauses().filter(|it| target.includes(&it.stack, &it.host)).map(|it| {
-        let end =
-            pb::RoutePause { stack: it.stack.clone(), host: it.host.clone(), is_ended: true, ..Default::default() };
-        Change::SetRoutePause(Box::new(end))
-    });
-    let hosts = target.hosts(state).into_iter().filter(|host| state.pause_of(&target.stack, host).is_some());
-    Ok(PausePlan { changes: ended.collect(), hosts: hosts.map(str::to_owned).collect(), begins: false })
+    let hosts = target.hosts(state).into_iter().filter(|host| pause_of(state, &target.stack, host).is_some());
+    Ok(PausePlan { changes: target.ends(state), hosts: hosts.collect(), begins: false })
 }
 
 /// Checks that each of the `public` nodes that may serve visitors has this generation of the table.
@@ -141,7 +162,7 @@ pub(super) fn with_pauses(state: &State, mut items: BTreeMap<String, Item>) -> B
     for item in items.values().take_while(|_| state.pauses().next().is_some()) {
         if let Item::Route(served) = item
             && let Some((route, service)) = served.route.as_ref().zip(state.service_by_name(&served.service))
-            && let Some(pause) = state.pause_of(&owner(service), &route.host)
+            && let Some(pause) = pause_of(state, &owner(service), &route.host)
         {
             let new =
                 || pb::ServedPause { hosts: Vec::new(), message: pause.message.clone(), page: pause.page.clone() };
@@ -156,7 +177,7 @@ pub(super) fn with_pauses(state: &State, mut items: BTreeMap<String, Item>) -> B
 /// Adds the pause to the description of a route, and says if an older edge ignores it or an option.
 pub(super) fn marked(state: &State, reports: &EdgeReports, mut entry: pb::RouteEntry) -> pb::RouteEntry {
     let Some(route) = &entry.route else { return entry };
-    let pause = state.pause_of(&entry.stack, &route.host);
+    let pause = pause_of(state, &entry.stack, &route.host);
     let settings = state.edge_settings();
     let needs_new_edge = route.https || route.hide_password || route.allow_preflight || !settings.senders().is_empty();
     // The node of a task speaks its protocol. All other settings concern only the nodes that accept clients.

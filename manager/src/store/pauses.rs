@@ -16,10 +16,9 @@ impl State {
         self.pauses.values().map(AsRef::as_ref)
     }
 
-    /// Returns the pause of a host, or else that of its stack. `stack` is empty outside of stacks.
-    pub(crate) fn pause_of(&self, stack: &str, host: &str) -> Option<&pb::RoutePause> {
-        let find = |host: &str| self.pauses.get(&(stack.to_ascii_lowercase(), host.to_owned()));
-        find(host).or_else(|| find("")).map(AsRef::as_ref)
+    /// Returns one pause. `stack` is empty outside of stacks, and `host` is empty for a whole stack.
+    pub(crate) fn pause(&self, stack: &str, host: &str) -> Option<&pb::RoutePause> {
+        self.pauses.get(&(stack.to_ascii_lowercase(), host.to_owned())).map(AsRef::as_ref)
     }
 
     /// Stores or ends a pause. Returns the value that undoes this.

@@ -59,6 +59,19 @@ fn pause_of_a_stack_covers_the_routes_of_its_next_deploy() {
 }
 
 #[test]
+fn pause_of_a_host_follows_its_redirect_until_either_name_is_resumed() {
+    for word in ["b.test", "new.test"] {
+        let (mut world, shop) = shop_and_bank();
+        begin(&mut world, "b.test", "x");
+        world.remove(shop);
+        site(&mut world, "shop", "new.test,redirect-from=b.test");
+        assert_eq!(served(&world.state), "new.test=x");
+        world.apply(resume(&world.state, word).unwrap().changes);
+        assert_eq!(world.state.pauses().count(), 0, "{word}");
+    }
+}
+
+#[test]
 fn pause_does_not_pass_to_the_next_owner_of_a_host() {
     let (mut world, shop) = shop_and_bank();
     begin(&mut world, "a.test", "x");
