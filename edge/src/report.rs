@@ -61,6 +61,8 @@ pub struct VersionCounts {
     pub requests: u64,
     /// Number of requests that got 5xx, a broken response, or none in time.
     pub failures: u64,
+    /// Number of these failures whose repeat the other version has not failed.
+    pub sole_failures: u64,
 }
 
 /// Selects records of the access log.

@@ -51,6 +51,11 @@ impl TaskProbe {
     /// If there is no response.
     pub async fn send(&self, task: &UpstreamTask) -> Result<u16, ProbeFailure> {
         let result = self.ask(task, Request::get(&self.path)).await;
+        if result == Ok(400) && !self.task_has_tls {
+            // Many servers answer plain HTTP on a port for TLS in this way.
+            let with_tls = Self { task_has_tls: true, ..self.clone() }.ask(task, Request::get(&self.path)).await;
+            return if with_tls.is_ok_and(|status| status != 400) { Err(ProbeFailure::Broken) } else { result };
+        }
         if !task.h2c || result != Err(ProbeFailure::Broken) {
             return result;
         }

@@ -130,14 +130,15 @@ impl RouteVersions {
         let first = status(&result);
         let is_read = matches!(request.head.method, Method::GET | Method::HEAD) && request.upload.is_empty();
         if !is_read || !is_miss(first) {
-            self.count(place, request.head, first);
+            self.count(place, request.head, first, false);
             return result.map(|reply| VersionReply { reply, is_repeat: false });
         }
         let limit = request.timeout.map_or(REPEAT_TIME_MAX, |limit| limit.min(REPEAT_TIME_MAX));
         let repeat = self.send(1 - place, request, Some(limit)).await;
         // A failure says something about the newest version only if the earlier one does not have it.
-        if place == EARLIER || repeat.as_ref().is_some_and(|it| !status(it).is_server_error()) {
-            self.count(place, request.head, first);
+        let other_works = repeat.as_ref().is_some_and(|it| !status(it).is_server_error());
+        if place == EARLIER || other_works {
+            self.count(place, request.head, first, other_works);
         }
         match repeat {
             Some(Ok(reply)) if !is_miss(reply.response.status()) => Ok(VersionReply { reply, is_repeat: true }),
@@ -146,7 +147,7 @@ impl RouteVersions {
     }
 
     /// Counts a request. The counts of both versions begin when the newest one gets visitors.
-    fn count(&self, place: usize, head: &RequestHead, status: StatusCode) {
+    fn count(&self, place: usize, head: &RequestHead, status: StatusCode, other_works: bool) {
         if self.versions[NEWEST].share == 0 {
             return;
         }
@@ -154,6 +155,7 @@ impl RouteVersions {
         let counts = if place == NEWEST { &mut report.newest } else { &mut report.earlier };
         counts.requests += 1;
         counts.failures += u64::from(status.is_server_error());
+        counts.sole_failures += u64::from(status.is_server_error() && other_works);
         if place == NEWEST && status.is_server_error() {
             let (method, host, path) = (head.method.as_str(), head.authority.host(), head.target.path());
             let line = escape_line(&format!("{method:.16} {host:.80}{path:.80} got {}", status.as_u16()));

@@ -24,7 +24,7 @@ type SeenRequests = Arc<Mutex<Vec<Request<()>>>>;
 pub(crate) struct TestProgram {
     pub(crate) task: UpstreamTask,
     pub(crate) seen: SeenRequests,
-    pub(crate) listener: Arc<TcpListener>,
+    listener: Arc<TcpListener>,
     server: JoinSet<()>,
 }
 

@@ -33,14 +33,17 @@ async fn post_is_not_sent_on_a_connection_that_the_program_is_about_to_close() {
     assert_eq!(status(&mut client).await, 200);
 }
 
-#[tokio::test]
-async fn program_with_its_own_certificate_is_called_with_https() {
+/// Returns the TLS of a program that has its own certificate.
+pub(crate) fn own_tls() -> TlsAcceptor {
     let own = identity("other.invalid");
     let chain = vec![CertificateDer::from_pem_slice(own.chain.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(own.key.0.as_bytes()).unwrap();
-    let tls = TlsAcceptor::from(Arc::new(
-        ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap(),
-    ));
+    TlsAcceptor::from(Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap()))
+}
+
+#[tokio::test]
+async fn program_with_its_own_certificate_is_called_with_https() {
+    let tls = own_tls();
     let program = TestProgram::manual("a");
     let mut nodes = TestNode::two_hops(&[&program]).await;
     nodes[1].web().https.insert("a".into());

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use skep_edge::{ProbeFailure, RouteVersion, TaskProbe, Upstream, UpstreamTask, VersionCounts, VersionReport};
+use tokio::io::AsyncWriteExt;
 
 use crate::PATIENCE;
-use crate::client::{full, post};
+use crate::client::{full, post, read_until};
 use crate::node::{HOST, TestNode, new_address};
 use crate::program::TestProgram;
+use crate::quirks::own_tls;
 
 /// The earlier version runs on the node that the clients call, and the newest one on another node.
 struct TwoVersions {
@@ -99,8 +101,8 @@ async fn failure_of_both_versions_does_not_count_against_the_newest() {
     site.get_twice("/cart", &[("new-status", "502")]).await;
     let expected = VersionReport {
         number: 2,
-        earlier: VersionCounts { requests: 3, failures: 1 },
-        newest: VersionCounts { requests: 2, failures: 1 },
+        earlier: VersionCounts { requests: 3, failures: 1, sole_failures: 0 },
+        newest: VersionCounts { requests: 2, failures: 1, sole_failures: 1 },
         paths: [("GET shop.test/cart got 502".to_owned(), 1)].into(),
     };
     assert_eq!(site.report().await, expected);
@@ -194,7 +196,7 @@ async fn probe_recognizes_a_grpc_server_that_resets_a_get() {
     let task = UpstreamTask { h2c: true, ..program.task.clone() };
     let serve = async {
         loop {
-            let mut connection = h2::server::handshake(program.listener.accept().await.unwrap().0).await.unwrap();
+            let mut connection = h2::server::handshake(program.connection().await).await.unwrap();
             tokio::spawn(async move {
                 while let Some(Ok((request, mut reply))) = connection.accept().await {
                     if request.method() == http::Method::POST {
@@ -209,4 +211,18 @@ async fn probe_recognizes_a_grpc_server_that_resets_a_get() {
         result = probe.send(&task) => assert_eq!(result, Ok(200)),
         () = serve => {}
     }
+}
+
+#[tokio::test]
+async fn probe_recognizes_a_port_for_tls_that_answers_plain_http_with_400() {
+    let program = TestProgram::manual("a");
+    let serve = async {
+        let _plain = program.reply("HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n").await;
+        let mut stream = own_tls().accept(program.connection().await).await.unwrap();
+        read_until(&mut stream, "\r\n\r\n").await;
+        stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n").await.unwrap();
+        stream.flush().await.unwrap();
+    };
+    let probe = probe(PATIENCE);
+    assert_eq!(tokio::join!(probe.send(&program.task), serve).0, Err(ProbeFailure::Broken));
 }

@@ -26,6 +26,11 @@ pub(super) struct ProbedRoute<'a> {
 }
 
 impl ProbedRoute<'_> {
+    /// Returns whether the same spec has another route with this host and path.
+    pub(super) fn is_added_to(&self, other: &pb::HttpRoute) -> bool {
+        self.route.key() != other.key() && self.spec.routes.iter().any(|route| route.key() == other.key())
+    }
+
     /// Returns a probe and its node. Each turn takes the next task.
     pub(super) fn probe(&self, turn: usize) -> (NodeId, pb::TaskProbe) {
         let (node, task) = self.tasks[turn % self.tasks.len()];
@@ -166,6 +171,9 @@ pub(super) fn explain(route: &pb::HttpRoute, last: pb::ProbeResult, probes: usiz
     match last.failure() {
         ProbeFailure::None => format!("{request} got {} ({probes} probes)", last.status),
         ProbeFailure::Silent => format!("{request} got no response in time ({probes} probes)"),
+        ProbeFailure::Unreachable if route.https => {
+            format!("{request} got no TLS connection on {port} ({probes} probes); check the port and the protocol")
+        }
         ProbeFailure::Unreachable => {
             format!("{request} got no connection on {port} ({probes} probes); write the right port as HOST:PORT")
         }

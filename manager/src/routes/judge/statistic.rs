@@ -50,27 +50,37 @@ pub(super) struct VersionComparison {
     /// The earlier version since both serve.
     pub(super) earlier: RequestCounts,
     pub(super) newest: RequestCounts,
+    /// The same requests, but a failure counts only if the other version has answered its repeat. So a URL that
+    /// is broken in both versions hides nothing.
+    pub(super) only_earlier: RequestCounts,
+    pub(super) only_newest: RequestCounts,
 }
 
 impl VersionComparison {
     /// Returns the counts of the earlier version with its history.
-    pub(super) fn usual(&self) -> RequestCounts {
+    fn usual(&self) -> RequestCounts {
         self.history + self.earlier
     }
 
-    /// An outage of a database lets both versions fail, so the earlier one must be much better right now.
-    fn is_suspect(&self) -> bool {
-        self.newest.share() > self.usual().share() + MARGIN && self.earlier.share() < self.newest.share() / 2.0
+    /// Returns the counts in which the newest version looks worse, each with those of the earlier one.
+    fn suspicions(&self) -> impl Iterator<Item = (RequestCounts, RequestCounts)> {
+        // An outage of a database lets both versions fail, so the earlier one must be much better right now.
+        let all = (self.earlier.share() < self.newest.share() / 2.0).then_some((self.newest, self.usual()));
+        let pairs = all.into_iter().chain([(self.only_newest, self.only_earlier)]);
+        pairs.filter(|(newest, earlier)| newest.share() > earlier.share() + MARGIN)
     }
 
-    /// Returns whether the release has failed.
-    pub(super) fn is_worse(&self) -> bool {
-        self.newest.failures >= FAILURES_MIN && self.is_suspect() && fisher(self.newest, self.usual()) < SIGNIFICANCE
+    /// Returns the counts of the newest and of the earlier version that fail the release, if there are any.
+    pub(super) fn proof(&self) -> Option<(RequestCounts, RequestCounts)> {
+        self.suspicions()
+            .find(|(newest, earlier)| newest.failures >= FAILURES_MIN && fisher(*newest, *earlier) < SIGNIFICANCE)
     }
 
     /// Returns whether the release should wait for more requests. It never does so without a failure.
     pub(super) fn is_in_doubt(&self) -> bool {
-        self.is_suspect() && self.newest.requests < REQUESTS_WANTED && self.usual().requests >= REQUESTS_WANTED
+        let has_visitors = self.usual().requests >= REQUESTS_WANTED;
+        let lacks_requests = has_visitors && self.newest.requests < REQUESTS_WANTED;
+        self.suspicions().any(|(newest, _)| lacks_requests || newest.failures >= FAILURES_MIN)
     }
 }
 
@@ -113,7 +123,7 @@ mod tests {
     #[test]
     fn one_stray_failure_rolls_nothing_back() {
         let (history, newest) = (RequestCounts::new(1_000_000, 0), RequestCounts::new(1, 1));
-        assert!(!VersionComparison { history, newest, ..VersionComparison::default() }.is_worse());
+        assert_eq!(VersionComparison { history, newest, ..VersionComparison::default() }.proof(), None);
     }
 
     /// The shares of the requests that fail.
@@ -149,15 +159,19 @@ mod tests {
                     let newest_fails = is_common || chance(self.noise) || chance(self.bug);
                     if !is_newest {
                         counts.earlier = counts.earlier + RequestCounts::new(1, earlier_fails.into());
+                        let is_sole = is_get && earlier_fails && !newest_fails;
+                        counts.only_earlier = counts.only_earlier + RequestCounts::new(1, is_sole.into());
                     } else if !(is_get && newest_fails && earlier_fails) {
                         counts.newest = counts.newest + RequestCounts::new(1, newest_fails.into());
+                        counts.only_newest =
+                            counts.only_newest + RequestCounts::new(1, (is_get && newest_fails).into());
                     }
                 }
-                if step % 20 == 0 && (counts.is_worse() || (step >= 200 && !counts.is_in_doubt())) {
+                if step % 20 == 0 && (counts.proof().is_some() || (step >= 200 && !counts.is_in_doubt())) {
                     break;
                 }
             }
-            counts.is_worse()
+            counts.proof().is_some()
         }
 
         fn rollbacks_in(self, releases: usize, per_second: f64) -> usize {
@@ -176,6 +190,11 @@ mod tests {
             ("database away", SimulatedSite { has_outage: true, ..good }, [0..=0, 0..=1, 0..=2]),
             ("everything fails", SimulatedSite { bug: 1.0, ..good }, [30..=200, 170..=200, 200..=200]),
             ("a fifth fails", SimulatedSite { bug: 0.2, ..good }, [0..=20, 30..=200, 198..=200]),
+            (
+                "the same beside a crawler",
+                SimulatedSite { bug: 0.2, crawler: 0.2, ..good },
+                [0..=20, 0..=200, 190..=200],
+            ),
         ];
         for (name, site, expected) in table {
             let found = [0.2, 1.0, 20.0].map(|per_second| site.rollbacks_in(200, per_second));

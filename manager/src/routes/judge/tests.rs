@@ -8,7 +8,8 @@ use skep_proto::pb::{self, ProbeFailure};
 
 use super::probes::ReleaseScope;
 use super::statistic::RequestCounts;
-use super::trial::{DOUBT_TIME_MAX, PATIENCE, ReleaseTrial, TrialOrders};
+use super::trial::{CheckOutcome, DOUBT_TIME_MAX, PATIENCE, ReleaseTrial, TrialOrders};
+use super::visits::VisitLog;
 use crate::fixture::{World, node_id, replicated};
 use crate::store::TrialStage::{After, Before, Beside};
 use crate::store::{Finding, Release, TrialStage};
@@ -120,10 +121,10 @@ impl Shop {
         let report = pb::VersionReport {
             number,
             earlier_requests: requests,
-            earlier_failures: 0,
             newest_requests: requests,
             newest_failures: failures,
             paths: [("GET a.test/a got 502".to_owned(), 1), ("GET a.test/b got 500".to_owned(), failures - 1)].into(),
+            ..Default::default()
         };
         let reply = pb::EdgeReply { versions: [("a.test".to_owned(), report)].into(), ..Default::default() };
         self.trial.receive_counts(self.world.service(self.web), 2, &[reply]);
@@ -193,7 +194,8 @@ fn route_fails_only_if_it_has_answered_before() {
         (SilentNode, garbled, "check the protocol"),
         (SilentNode, Status(500), ""),
         (Status(200), Status(401), ""),
-        (Status(200), Status(404), ""),
+        (Status(200), Status(404), "GET a.test/ got 404"),
+        (Status(401), Status(404), ""),
         (Status(500), Status(500), ""),
         (garbled, garbled, ""),
         (Status(200), OldAgent, ""),
@@ -208,6 +210,14 @@ fn route_fails_only_if_it_has_answered_before() {
 fn new_host_is_compared_with_the_old_one() {
     let mut shop = Shop::beside(Status(200), |spec| spec.routes[0].host = "b.test".into());
     assert!(failure(shop.play(Beside, Status(400))).contains("GET b.test/ got 400"));
+}
+
+#[test]
+fn further_host_needs_no_first_page() {
+    let further = pb::HttpRoute { host: "api.test".into(), port: 80, ..Default::default() };
+    let mut shop = Shop::beside(Status(200), |spec| spec.routes.push(further));
+    let why = failure(shop.play(Beside, Status(404)));
+    assert!(why.contains("GET a.test/ got 404") && !why.contains("api.test"), "{why}");
 }
 
 #[test]
@@ -332,4 +342,17 @@ fn loss_of_the_old_task_promotes_no_failing_version() {
     shop.world.report(old, TaskState::Failed);
     shop.cart = Some(500);
     assert!(failure(shop.play(After, Status(200))).contains("POST a.test/cart got 500"));
+}
+
+#[test]
+fn path_that_a_crawler_shares_with_few_visitors_is_no_evidence() {
+    for (answers, is_evidence) in [(1, false), (20, true)] {
+        let record = |status| pb::RequestRecord { task: "t".into(), status, ..Default::default() };
+        let mut log = VisitLog::default();
+        log.receive(vec![(node_id(1), [vec![record(500)], vec![record(200); answers]].concat())], Moment(0));
+        for _ in 0..10 {
+            log.receive(vec![(node_id(1), vec![record(500)])], Moment(0));
+        }
+        assert_eq!(matches!(log.outcome(Moment(0) + PATIENCE), CheckOutcome::Regressed(_)), is_evidence, "{answers}");
+    }
 }

@@ -100,7 +100,8 @@ fn conclude(stage: TrialStage, outcomes: Vec<CheckOutcome>) -> Finding {
         return Finding::Passed(if is_open { TrialStage::Before } else { stage });
     }
     paths.truncate(PATHS_SHOWN);
-    Finding::Failed(format!("requests that had an answer before the release only fail: {}", paths.join(", ")))
+    let advice = "if this is intended, write `judge: false` in the route";
+    Finding::Failed(format!("requests that had an answer before the release only fail: {}; {advice}", paths.join(", ")))
 }
 
 /// One release on trial. All times come from a clock that is never set.
@@ -148,8 +149,8 @@ impl ReleaseTrial {
         if stage == TrialStage::Before {
             return Some(Finding::Passed(stage));
         }
-        if stage == TrialStage::Beside && self.counts.is_worse() {
-            return Some(Finding::Failed(self.explain_counts()));
+        if let Some((newest, earlier)) = self.counts.proof().filter(|_| stage == TrialStage::Beside) {
+            return Some(Finding::Failed(self.explain_counts(newest, earlier)));
         }
         let mut outcomes = Vec::new();
         if stage == TrialStage::After {
@@ -208,21 +209,36 @@ impl ReleaseTrial {
         (key.clone(), self.checks.entry(key).or_insert_with(new))
     }
 
-    /// Returns whether a route has answered before the change. A new host is compared with the same path of
-    /// its service.
-    fn has_answered(&self, route: &ProbedRoute<'_>) -> Option<bool> {
+    /// Returns the test for the results that fail a route, or `None` if the route is not judged.
+    fn failure_test(&self, route: &ProbedRoute<'_>, is_own: bool) -> Option<fn(pb::ProbeResult) -> bool> {
+        let has_user = |route: &pb::HttpRoute| !route.forward_auth.is_empty() || !route.basic_auth.is_empty();
+        let Some((earlier, result)) = self.baseline_of(route) else {
+            return if is_own { Some(is_misdirected) } else { None };
+        };
+        if !is_answer(result) || (!is_own && self.stage != TrialStage::After) {
+            return None;
+        }
+        // A program behind a new rule for access may rely on headers that a probe does not have.
+        if has_user(route.route) && !has_user(earlier) {
+            return if is_own { Some(is_misdirected) } else { None };
+        }
+        // A further host may have no first page.
+        if result.status < 400 && !route.is_added_to(earlier) && !route.route.host.starts_with('*') {
+            return Some(|result| !is_answer(result) || result.status == 404);
+        }
+        Some(|result| !is_answer(result))
+    }
+
+    /// Returns a route as it was before the change, with its result. A new host is compared with the same path
+    /// of its service.
+    fn baseline_of(&self, route: &ProbedRoute<'_>) -> Option<(&pb::HttpRoute, pb::ProbeResult)> {
         let key = route.route.key();
         let baseline =
             || self.checks.iter().filter(|((stage, ..), it)| *stage == TrialStage::Before && it.last.is_some());
         let similar =
             || baseline().find(|((_, service, _), it)| *service == route.service && it.route.path == route.route.path);
         let (_, check) = baseline().find(|((.., known), _)| *known == key).or_else(similar)?;
-        // A program behind a new rule for access may rely on headers that a probe does not have.
-        let has_user = |route: &pb::HttpRoute| !route.forward_auth.is_empty() || !route.basic_auth.is_empty();
-        check
-            .last
-            .map(is_answer)
-            .filter(|has_answered| !has_answered || has_user(&check.route) || !has_user(route.route))
+        Some((&check.route, check.last?))
     }
 
     fn check(
@@ -233,11 +249,7 @@ impl ReleaseTrial {
         orders: &mut TrialOrders,
     ) -> CheckOutcome {
         let is_own = scope.own.is_some_and(|own| own.id == route.service);
-        let fails: fn(pb::ProbeResult) -> bool = match self.has_answered(route) {
-            Some(true) if is_own || self.stage == TrialStage::After => |result| !is_answer(result),
-            None if is_own => is_misdirected,
-            _ => return CheckOutcome::Passed,
-        };
+        let Some(fails) = self.failure_test(route, is_own) else { return CheckOutcome::Passed };
         let may_reach_old_task = !is_own && self.may_reach_old_task(scope, now);
         let has_excuse = self.has_excuse(scope, now);
         let (key, check) = self.check_of(self.stage, route, now);
@@ -282,7 +294,10 @@ impl ReleaseTrial {
         self.failing_paths.clear();
         for key in service.spec.routes.iter().filter(|route| !route.is_unjudged).map(pb::HttpRoute::key) {
             for report in replies.iter().filter_map(|it| it.versions.get(&key)).filter(|it| it.number == number) {
-                let VersionComparison { earlier, newest, .. } = &mut self.counts;
+                let VersionComparison { earlier, newest, only_earlier, only_newest, .. } = &mut self.counts;
+                *only_earlier =
+                    *only_earlier + RequestCounts::new(report.earlier_requests, report.only_earlier_failures);
+                *only_newest = *only_newest + RequestCounts::new(report.newest_requests, report.only_newest_failures);
                 *earlier = *earlier + RequestCounts::new(report.earlier_requests, report.earlier_failures);
                 *newest = *newest + RequestCounts::new(report.newest_requests, report.newest_failures);
                 for (path, count) in &report.paths {
@@ -293,12 +308,11 @@ impl ReleaseTrial {
         }
     }
 
-    fn explain_counts(&self) -> String {
+    fn explain_counts(&self, newest: RequestCounts, usual: RequestCounts) -> String {
         let mut paths = Vec::from_iter(&self.failing_paths);
         paths.sort_by_key(|(_, count)| Reverse(**count));
         let times = |count: u64| if count == 1 { "once".to_owned() } else { format!("{count} times") };
         let paths = paths.into_iter().take(PATHS_SHOWN).map(|(path, count)| format!("{path} ({})", times(*count)));
-        let (newest, usual) = (self.counts.newest, self.counts.usual());
         format!(
             "the new version failed {} of {} requests, and the earlier one {} of {}: {}",
             newest.failures,

@@ -15,6 +15,10 @@ use super::trial::{CheckOutcome, PATIENCE, plain_path};
 /// A path fails only after so many failures in a row.
 const FAILURES_MIN: u64 = 5;
 
+/// A path that has failed before the change counts only after so many answers in a row. The log has no queries,
+/// so a crawler and a visitor can share a path.
+const ANSWERS_MIN: u64 = 20;
+
 /// The time from one reading to the next.
 const READ_PAUSE: Duration = Duration::from_millis(500);
 
@@ -29,6 +33,7 @@ pub(super) struct LogOrder {
 #[derive(Default)]
 struct FailureRun {
     since: Option<Moment>,
+    /// In the first reading, this is the number of answers that the path still needs.
     count: u64,
     status: u32,
 }
@@ -41,7 +46,7 @@ pub(super) struct VisitLog {
     is_reading: bool,
     next_at: Moment,
     positions: BTreeMap<NodeId, u64>,
-    /// The paths whose last request before the change had an answer.
+    /// The paths that had answers before the change.
     paths: BTreeMap<String, FailureRun>,
 }
 
@@ -76,6 +81,9 @@ impl VisitLog {
         for record in records {
             self.add(plain_path(&format!("{} {}{}", record.method, record.host, record.path)), record.status, now);
         }
+        if !self.has_baseline() {
+            self.paths.retain(|_, run| run.count == 0);
+        }
         self.next_at = if self.has_baseline() { now + READ_PAUSE } else { now };
         self.is_reading = false;
         self.readings += 1;
@@ -84,7 +92,8 @@ impl VisitLog {
     fn add(&mut self, path: String, status: u32, now: Moment) {
         let has_failed = status >= 500;
         if !self.has_baseline() {
-            drop(if has_failed { self.paths.remove(&path) } else { self.paths.insert(path, FailureRun::default()) });
+            let run = self.paths.entry(path).or_default();
+            run.count = if has_failed { ANSWERS_MIN } else { run.count.saturating_sub(1) };
         } else if let Some(run) = self.paths.get_mut(&path) {
             // During the change, an answer may be from an old task, and a failure may be passing.
             let is_after = self.readings > 1;

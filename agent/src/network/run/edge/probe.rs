@@ -40,6 +40,8 @@ pub(super) fn version_report(report: VersionReport) -> pb::VersionReport {
         earlier_failures: report.earlier.failures,
         newest_requests: report.newest.requests,
         newest_failures: report.newest.failures,
+        only_earlier_failures: report.earlier.sole_failures,
+        only_newest_failures: report.newest.sole_failures,
         paths: report.paths,
     }
 }
