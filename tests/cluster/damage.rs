@@ -223,7 +223,7 @@ fn scheduled_check_finds_damage_and_still_frees_space() {
     site.sh(&format!("head -c 900000 /dev/urandom >{}", site.file("pics", "large").display()));
     let pack = site.sh("find a/*/volumes/*/data -type f -size +500k");
     site.snapshot();
-    site.sh(&format!("truncate -s -1 {pack}"));
+    site.sh(&format!("truncate -s 1000 {pack}"));
     wait_for_value("the finding of a check", "check a", || site.problems());
 
     // No snapshot needs this file, as if a writer had crashed.

@@ -47,11 +47,12 @@ impl BackupWorker {
         for path in lost.paths.iter().take(LOGGED_MAX) {
             tracing::warn!(volume = ?volume.volume, ?path, "a restore lacks a damaged file");
         }
-        Ok(describe(&lost, &cause.unwrap_or_default()))
+        let id = volume.repositories.first().map_or("", |place| &place.snapshot);
+        Ok(describe(&lost, id, &cause.unwrap_or_default()))
     }
 }
 
-fn describe(lost: &LostFiles, cause: &str) -> Option<String> {
+fn describe(lost: &LostFiles, id: &str, cause: &str) -> Option<String> {
     if lost.paths.is_empty() {
         return None;
     }
@@ -66,7 +67,9 @@ fn describe(lost: &LostFiles, cause: &str) -> Option<String> {
         names.push(name);
     }
     let advice = match &lost.outage {
-        Some(error) => format!("repeat the restore when the other target works ({error})"),
+        Some(error) => {
+            format!("when the other target works ({error}), give `skep volume snapshot restore` the id {id:.8}")
+        }
         None => "`skep volume snapshot export --path` can fetch them from another snapshot".to_owned(),
     };
     Some(format!("these are lost: {} ({cause}); {advice}", names.join(", ")))
@@ -82,14 +85,17 @@ mod tests {
     fn message_names_or_counts_each_lost_file() {
         let lost = |paths: &[&str]| LostFiles { paths: paths.iter().map(ToString::to_string).collect(), outage: None };
         let outage = Some(RepoError::new(RepoErrorKind::Refused, "not mounted"));
-        assert_eq!(describe(&lost(&[]), "rot"), None);
+        assert_eq!(describe(&lost(&[]), "", "rot"), None);
         for (lost, expected) in [
             (lost(&["a", "dir/"]), r#"lost: "a", "dir/" (rot); `skep"#),
             (lost(&["a\n\x1b"]), r#""a\n\u{1b}""#),
             (lost(&["123456"; 150]), r#""123456", and 50 more in the log"#),
-            (LostFiles { outage, ..lost(&["a"]) }, "when the other target works (not mounted)"),
+            (
+                LostFiles { outage, ..lost(&["a"]) },
+                "(not mounted), give `skep volume snapshot restore` the id 01234567",
+            ),
         ] {
-            let text = describe(&lost, "rot").unwrap();
+            let text = describe(&lost, "0123456789", "rot").unwrap();
             assert!(text.contains(expected), "{text}");
         }
     }

@@ -2,15 +2,16 @@
 //!
 //! Jobs store neither. So a node always starts from the newest status.
 
+use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
-use skep_proto::model::{Moment, NodeId};
+use skep_proto::model::{Moment, NodeId, NodeState};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
 use super::jobs;
-use super::rebind::rebound;
+use crate::data::mark_on;
 use crate::feature;
-use crate::store::{Change, DataClaim, State};
+use crate::store::{Change, State};
 
 /// Returns a job as its node gets it.
 pub(super) fn for_node(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
@@ -26,10 +27,11 @@ pub(super) fn for_node(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
 }
 
 /// Returns whether a restore replaces files that a node still has. An incomplete copy must not do that.
-fn replaces_files(state: &State, node: NodeId, volume: &pb::BackupJobVolume) -> bool {
-    let has_contact = |id: &NodeId| state.node(*id).is_some_and(|node| node.has_contact());
-    let is_present = |it: &DataClaim| it.is_filled() && state.nodes_with_data(it).iter().any(has_contact);
-    rebound(state, node, volume).into_iter().any(is_present)
+fn replaces_files(state: &State, own: NodeId, volume: &pb::BackupJobVolume) -> bool {
+    state.nodes().filter(|node| node.status.state != NodeState::Down).any(|node| {
+        let mark = mark_on(node, &volume.source).filter(|it| it.content != DataContent::Empty);
+        mark.and_then(|it| it.id).is_some_and(|id| node.id == own || volume.replaced_ids.contains(&id.get()))
+    })
 }
 
 /// Like [`jobs::after_report`]. Also stores the findings of the node, and tells the user of the job.
