@@ -271,9 +271,11 @@ impl SwarmRestore {
     }
 }
 
+/// Stores the credentials of a request. Its recovery key may be only a spelling of the stored one.
 fn with_secrets(state: &State, name: &str, request: &pb::RestoreSwarmRequest) -> Vec<Change> {
-    let outdated = state.backup_target(name).filter(|it| it.secrets != request.secrets);
-    let renewed = outdated.map(|it| pb::BackupTarget { secrets: request.secrets.clone(), ..it.clone() });
+    let Some(stored) = state.backup_target(name) else { return Vec::new() };
+    let renewed = pb::BackupTarget { secrets: request.secrets.clone(), ..stored.clone() };
+    let renewed = Some(renewed.with_recovery_key(stored.recovery_key().to_owned())).filter(|it| it != stored);
     renewed.map(pb::backup_record::Record::Target).map(Change::put_backup).into_iter().collect()
 }
 

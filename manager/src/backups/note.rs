@@ -2,6 +2,7 @@
 
 use skep_proto::model::backup_policy::policy_text;
 
+use super::coverage::covered;
 use crate::data::explain::bound_data;
 use crate::store::{DataClaim, State};
 
@@ -18,7 +19,9 @@ pub(super) fn of_missing_target(state: &State, stacks: &[String]) -> String {
         let is_visible = stacks.is_empty() || stacks.iter().any(|stack| stack.eq_ignore_ascii_case(&claim.stack));
         has_no_settings && is_visible && claim.is_filled() && !claim.is_shared
     };
-    let names = bound_data(state.claims().iter().map(|it| &**it).filter(lacks)).join(", ");
+    let copies = covered(state);
+    let only_read = copies.values().filter(|it| it.claims.is_empty()).map(|it| &*it.claim);
+    let names = bound_data(state.claims().iter().map(|it| &**it).chain(only_read).filter(lacks)).join(", ");
     if names.is_empty() {
         return names;
     }
