@@ -5,8 +5,9 @@ use skep_proto::pb::{self, SnapshotCause as Cause};
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// A snapshot that no schedule has ordered stays at least this long.
-const PROTECTED_MS: u64 = 7 * DAY_MS;
+/// A snapshot that no schedule has ordered stays at least this long: seven days after the day in which it
+/// can stand in for a safety snapshot.
+const PROTECTED_MS: u64 = 8 * DAY_MS;
 
 /// Returns the policy of a volume in a job. An unreadable one lets nothing expire.
 pub(super) fn policy(text: &str) -> BackupPolicy {
@@ -79,9 +80,9 @@ mod tests {
         let cases: [Case; 8] = [
             ("keep=daily:7,weekly:4", &[(Schedule, 30), (Schedule, 30)], ""),
             ("keep=last:1", &[(Schedule, 30), (Schedule, 30)], "1"),
-            ("keep=last:1", &[(User, 24), (User, 30)], ""),
-            ("keep=last:1", &[(User, 23), (User, 30)], "1"),
-            ("keep=last:1", &[(Job, 23), (Job, 24), (Removal, 30)], "1"),
+            ("keep=last:1", &[(User, 23), (User, 30)], ""),
+            ("keep=last:1", &[(User, 22), (User, 30)], "1"),
+            ("keep=last:1", &[(Job, 22), (Job, 23), (Removal, 30)], "1"),
             ("keep=last:1", &[(Schedule, 1), (User, 2), (Job, 3), (Unspecified, 4), (Unspecified, 5)], ""),
             ("keep=last:1", &[(User, 900), (User, 30)], ""),
             ("keep=last:1; later=key", &[(Schedule, 1), (Schedule, 2)], ""),

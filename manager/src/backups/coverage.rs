@@ -390,10 +390,10 @@ pub(super) fn uncovered_warning(state: &State) -> Option<String> {
 /// Returns a record without a name for each source on the disk of a node that cannot get snapshots.
 /// Without a target, these are the volumes that ask for them.
 pub(super) fn uncovered_records(state: &State) -> Vec<pb::VolumeBackup> {
-    let claims = if state.backup_targets().next().is_some() {
-        uncovered(state)
+    let claims: Vec<Cow<'_, DataClaim>> = if state.backup_targets().next().is_some() {
+        uncovered(state).into_iter().map(Cow::Borrowed).collect()
     } else {
-        covered(state).values().filter(|it| !it.policy_text().is_empty()).flat_map(|it| it.claims.clone()).collect()
+        covered(state).into_values().filter(|it| !it.policy_text().is_empty()).map(|it| it.claim).collect()
     };
     let sources: BTreeSet<_> =
         claims.iter().filter(|it| !it.is_shared).map(|it| (it.source.clone(), it.stack.clone())).collect();

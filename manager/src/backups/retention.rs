@@ -84,10 +84,13 @@ pub(super) fn with_keep(text: &str, keep: Retention) -> String {
     }
 }
 
-/// Returns the policy for a snapshot of a copy. Nothing expires while one of its labels cannot be read.
+/// Returns the policy for a snapshot of a copy. Nothing expires while one of its labels cannot be read. The
+/// same holds on a node of version 0.2.0, where a safety snapshot would displace that of a user.
 pub(super) fn job_policy(state: &State, copy: &CoveredCopy<'_>, record: &pb::VolumeBackup) -> String {
     let is_readable = copy.users.iter().all(|(_, text)| text.parse::<BackupPolicy>().is_ok());
-    with_keep(copy.policy_text(), if is_readable { keep_of(state, copy, record).0 } else { Retention::ALL })
+    let is_upgraded = state.node(copy.claim.node).is_some_and(|it| !it.description.engine_version.starts_with("0.2."));
+    let may_expire = is_readable && (is_upgraded || state.feature_level() < feature::UNDO);
+    with_keep(copy.policy_text(), if may_expire { keep_of(state, copy, record).0 } else { Retention::ALL })
 }
 
 /// A change of services, whose effect on the retention the user must learn.

@@ -27,7 +27,7 @@ fn next_keep(world: &mut World) -> Retention {
 
 fn keeps_long(world: &mut World) -> bool {
     let keep = next_keep(world);
-    keep.union(LONG.parse().unwrap()) == keep
+    keep != Retention::ALL && keep.union(LONG.parse().unwrap()) == keep
 }
 
 /// Ends the active jobs with new snapshots, and returns them.
@@ -67,6 +67,15 @@ fn unreadable_label_lets_nothing_expire() {
     let mut world = database("");
     work(&mut world, "");
     set_label(&mut world, "later=key");
+    assert_eq!(next_keep(&mut world), Retention::ALL);
+}
+
+#[test]
+fn node_of_an_earlier_version_lets_nothing_expire() {
+    let mut world = database("keep=last:1");
+    let Node { id: node, status, mut description, .. } = Node::clone(world.state.node(node_id(1)).unwrap());
+    "0.2.0".clone_into(&mut description.engine_version);
+    world.apply(vec![Change::SetNodeStatus { node, status, description: Some(Box::new(description)) }]);
     assert_eq!(next_keep(&mut world), Retention::ALL);
 }
 
