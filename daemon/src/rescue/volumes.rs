@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_manager::backups::{RestoredSwarm, snapshots_of_job, utc_time};
+use skep_manager::backups::{RestoredSwarm, is_time_notice, snapshots_of_job, utc_time};
 use skep_manager::store::Store;
 use skep_proto::model::{Availability, NodeId, NodeRole};
 use skep_proto::pb;
@@ -199,9 +199,8 @@ impl VolumeRescue<'_> {
             )));
         }
         self.events.step(&subject, format!("restored on {}{time}", job.node_name)).await;
-        let snapshots = || job.volumes.iter().flat_map(|it| &it.repositories).filter_map(|it| it.snapshot.get(..8));
-        // The step has told the age of the snapshots.
-        job.notices.retain(|notice| !snapshots().any(|id| notice.contains(id)));
+        // The step has told the time of the snapshots.
+        job.notices.retain(|notice| !chosen.iter().any(|it| is_time_notice(notice, it)));
         for notice in job.notices {
             self.events.send(Event::Notice(notice)).await;
         }

@@ -45,7 +45,7 @@ pub use holders::{former_holders, state_holder, state_lacks_holder};
 pub(crate) use jobs::may_use;
 pub use losses::{Losses, RestoredSwarm};
 #[doc(hidden)]
-pub use restored::{snapshots_of_job, utc_time};
+pub use restored::{is_time_notice, snapshots_of_job, utc_time};
 pub(crate) use retention::{KeepPlan, shortening_notices};
 pub use run::check_period;
 pub(crate) use run::run;

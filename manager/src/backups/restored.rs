@@ -35,6 +35,12 @@ pub(super) fn time_notice(volume: &str, snapshot: &pb::VolumeSnapshot, now: Mome
     format!("volume {volume} gets snapshot {} of {time}, which is {age} old", short_id(&snapshot.id))
 }
 
+/// Returns whether a notice only names this snapshot and its time.
+#[must_use]
+pub fn is_time_notice(notice: &str, snapshot: &pb::VolumeSnapshot) -> bool {
+    notice.contains(&format!(" gets snapshot {} of ", short_id(&snapshot.id)))
+}
+
 /// Names the last snapshot with files before an empty one.
 fn empty_notice(chosen: &pb::VolumeSnapshot, listed: &[pb::VolumeSnapshot]) -> Option<String> {
     let earlier = listed.iter().filter(|it| it.backup == chosen.backup && it.order() < chosen.order() && it.files > 0);
