@@ -26,6 +26,7 @@
 //! [`SlotFailures`]: skep_proto::model::SlotFailures
 
 use skep_proto::model::{FailureAction, TaskFailure, TaskState, UpdateState, UpdateStatus};
+use skep_proto::verdict::service::ROUTES_FAILED;
 
 use super::plan::PlanDraft;
 use super::update::{set_status, under_way};
@@ -75,6 +76,15 @@ fn judge_requests(view: &PlannerView<'_>, slots: &[SlotTasks<'_>]) -> Option<(Ch
         }
     };
     Some((change, failure))
+}
+
+/// Returns whether failed requests have paused an update that replaces tasks. All its slots then return to
+/// their previous spec, because every new task would fail its visitors.
+pub(super) fn has_paused_for_requests(view: &PlannerView<'_>) -> bool {
+    let failure = view.service.update_status.as_ref().and_then(|status| status.failure.as_ref());
+    view.is_paused()
+        && failure.is_some_and(|failure| failure.reason.starts_with(ROUTES_FAILED))
+        && fallback_spec(view.service).is_some_and(|(_, spec)| spec.task != view.service.spec.task)
 }
 
 /// Stores the update status at the first failure of a new task, because the retry time counts from

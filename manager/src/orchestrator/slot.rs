@@ -28,7 +28,7 @@ use super::plan::{PlanDraft, SuccessorOptions, stop_task};
 use super::restart::{self, RestartDecision};
 use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{drain, monitor, room};
+use super::{drain, failure, monitor, room};
 use crate::store::Change;
 
 /// Extra time to wait for an old task after its stop grace period. The margin allows for a lost
@@ -116,6 +116,9 @@ fn phase_without_wanted(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPh
 /// Returns whether the slot needs a step now.
 pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     let Some(head) = tasks.head() else { return replace_preempted(view, tasks, draft) };
+    if failure::has_paused_for_requests(view) && !view.is_outdated(head) && roll_back(view, tasks, head, draft) {
+        return true;
+    }
     if let Some(keeper) = tasks.wanted().find(|task| serves(view, task)) {
         if let Some(until) = monitor::old_task_stop_time(view, tasks, keeper) {
             draft.wake_at(until);

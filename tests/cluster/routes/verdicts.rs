@@ -37,7 +37,7 @@ fn wrong_route_is_rolled_back_while_the_old_one_serves() {
     for (route, environment) in [
         ("a.test:8080", "VERSION: one"),
         ("{host: a.test, port: 80, protocol: h2c}", "VERSION: one"),
-        ("b.test:80", "VERSION: two, DELAY: 2000, PORT: crash"),
+        ("b.test:80", "VERSION: two, DELAY: 2000, CRASH_IF: /app"),
     ] {
         let result = thread::scope(|scope| {
             let release = scope.spawn(|| deploy(manager, "shop", &site(route, environment)));

@@ -226,6 +226,25 @@ fn failure_action_decides_about_a_wrong_route_of_one_service() {
 }
 
 #[test]
+fn update_that_failed_requests_have_paused_serves_only_its_old_program() {
+    for (start_first, stage) in [(true, TrialStage::Beside), (false, TrialStage::After)] {
+        let mut world = world();
+        world.deploy(&request(vec![site("1", "a:80")]));
+        world.update(world.named("web").id, |spec| {
+            spec.task.container.image = "2".to_owned();
+            spec.routes[0].port = 81;
+            spec.update.start_first = start_first;
+            spec.update.failure_action = FailureAction::Pause;
+        });
+        world.run_judged(20, fails_from(stage));
+        // A new leader knows nothing of the failure.
+        world.run_judged(20, passes);
+        let state = world.named("web").update_status.as_ref().unwrap().state;
+        assert_eq!((state, world.ways().join(" ").as_str()), (UpdateState::Paused, "a>1:80-"), "{start_first}");
+    }
+}
+
+#[test]
 fn scaling_neither_begins_nor_restarts_a_trial() {
     let scale =
         |world: &mut World| world.update(world.named("web").id, |it| it.mode = Mode::Replicated { replicas: 2 });
