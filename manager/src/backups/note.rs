@@ -14,14 +14,16 @@ pub(super) fn of_missing_target(state: &State, stacks: &[String]) -> String {
     }
     // Data with settings is either excluded on purpose, or a problem of its own.
     let lacks = |claim: &&DataClaim| {
-        let has_no_settings =
-            state.claimant(claim).is_some_and(|it| policy_text(&it.spec.labels, &claim.target).is_empty());
+        let has_no_settings = state
+            .service_by_name(&claim.service)
+            .is_some_and(|it| policy_text(&it.spec.labels, &claim.target).is_empty());
         let is_visible = stacks.is_empty() || stacks.iter().any(|stack| stack.eq_ignore_ascii_case(&claim.stack));
         has_no_settings && is_visible && claim.is_filled() && !claim.is_shared
     };
     let copies = covered(state);
     let only_read = copies.values().filter(|it| it.claims.is_empty()).map(|it| &*it.claim);
-    let names = bound_data(state.claims().iter().map(|it| &**it).chain(only_read).filter(lacks)).join(", ");
+    let written = state.claims().iter().map(|it| &**it).filter(|it| state.claimant(it).is_some());
+    let names = bound_data(written.chain(only_read).filter(lacks)).join(", ");
     if names.is_empty() {
         return names;
     }
