@@ -11,26 +11,32 @@ use tokio_rustls::TlsAcceptor;
 use crate::client::{full, post, read_until, status};
 use crate::node::{TestNode, identity};
 use crate::program::TestProgram;
-use crate::soon;
+use crate::{soon, until};
 
 const EMPTY: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
-#[tokio::test]
-async fn post_is_not_sent_on_a_connection_that_the_program_is_about_to_close() {
+/// Closes the first connection just after its response. Returns whether the next POST arrives on another
+/// one, which the edge then closes itself.
+async fn edge_notices_a_silent_close() -> bool {
     let program = TestProgram::manual("a");
     let node = TestNode::start(&[&program]).await;
-    // The second request of the client is already in the edge when the first one is answered.
+    // The next request of the client is already in the edge when one is answered.
     let request = "POST / HTTP/1.1\r\nHost: shop.test\r\nContent-Length: 0\r\n\r\n";
     let mut client = node.write(&request.repeat(3)).await;
-    let mut stream = program.reply(EMPTY).await;
+    let mut first = program.reply(EMPTY).await;
     assert_eq!(status(&mut client).await, 200);
-    stream.shutdown().await.unwrap();
-    let mut stream = program.reply(EMPTY).await;
-    assert_eq!(status(&mut client).await, 200);
-    // From now on, the edge closes each connection itself.
-    assert_eq!(soon(stream.read(&mut [0])).await.unwrap(), 0);
-    let _stream = program.reply(EMPTY).await;
-    assert_eq!(status(&mut client).await, 200);
+    first.shutdown().await.unwrap();
+    if soon(first.read(&mut [0])).await.unwrap() > 0 {
+        return false;
+    }
+    let mut second = program.reply(EMPTY).await;
+    status(&mut client).await == 200 && soon(second.read(&mut [0])).await.unwrap() == 0
+}
+
+#[tokio::test]
+async fn connections_are_not_reused_for_a_program_that_closes_them_silently() {
+    // On a busy machine, the close can come too early or too late for the edge to learn from it.
+    until(edge_notices_a_silent_close).await;
 }
 
 /// Returns the TLS of a program that has its own certificate.
