@@ -46,6 +46,13 @@ pub(super) fn has_finished<T>(checked: &RepoResult<T>) -> bool {
     checked.as_ref().err().is_none_or(|it| matches!(it.kind(), RepoErrorKind::Damaged | RepoErrorKind::WrongKey))
 }
 
+/// Returns whether a volume that gets no more snapshots has none left. A user may have freed their space,
+/// and nothing could end that problem.
+fn is_given_up(status: Option<&pb::RepositoryStatus>, checked: &RepoResult<CheckSummary>) -> bool {
+    let is_gone = checked.as_ref().map_or_else(|it| it.kind() == RepoErrorKind::NotFound, |it| it.snapshots == 0);
+    is_gone && status.is_some_and(|it| it.wanted_since == 0)
+}
+
 /// Returns whether a list lacks a snapshot that must exist. A prune must not trust such a list.
 fn lacks_last(listed: &[ContentId], last: &str, is_active: bool) -> bool {
     // The last snapshot that restored managers know may have expired since.
@@ -77,6 +84,9 @@ async fn check_one(
     let is_active = is_active(place);
     let depth = if place.check_part == 0 { CheckDepth::All } else { CheckDepth::Part(place.check_part) };
     let checked = check(repository, place, depth, meter).await;
+    if is_given_up(place.status.as_ref(), &checked) {
+        place.findings.get_or_insert_default().damage = Some(String::new());
+    }
     if !has_finished(&checked) {
         return checked.map(drop);
     }
@@ -117,6 +127,20 @@ mod tests {
             (vec![], String::new(), false, true),
         ] {
             assert_eq!(lacks_last(&listed, &known, is_active), expected, "{listed:?} {known} {is_active}");
+        }
+    }
+
+    #[test]
+    fn deleted_folder_is_a_problem_only_while_the_volume_gets_snapshots() {
+        let failed = |kind| Err(RepoError::new(kind, ""));
+        for (wanted_since, checked, expected) in [
+            (0, failed(RepoErrorKind::NotFound), true),
+            (0, Ok(CheckSummary::default()), true),
+            (0, failed(RepoErrorKind::Damaged), false),
+            (1, failed(RepoErrorKind::NotFound), false),
+        ] {
+            let status = pb::RepositoryStatus { wanted_since, ..Default::default() };
+            assert_eq!(is_given_up(Some(&status), &checked), expected, "{wanted_since} {checked:?}");
         }
     }
 

@@ -178,7 +178,9 @@ impl BackupWorker {
                     place.size_bytes = info.bytes;
                     place.added_bytes = info.added_bytes;
                     let expired = expire(&repository, keep, info.id, job.started_at).await;
-                    place.findings.get_or_insert_default().expiry_error = Some(error_text(&expired));
+                    // A run that keeps everything says nothing about deletions.
+                    let has_tried = keep.union(Retention::ALL) != keep;
+                    place.findings.get_or_insert_default().expiry_error = has_tried.then(|| error_text(&expired));
                 }
                 Err(error) => place.error = error.to_string(),
             }
