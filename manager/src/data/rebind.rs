@@ -120,6 +120,10 @@ impl<'a> DataStory<'a> {
             match ties.iter().find(|tie| tie.target == open.target).map(|tie| tie.cause) {
                 Some(TieCause::Claim(old)) => {
                     claim.replaces = old.mark.id.or(old.replaces);
+                    // The slot keeps its rank, so a scale-down does not prefer the copy of another replica.
+                    if claim.is_filled() && self.state.claims().of_service(&old.service).any(|it| it.slot != slot) {
+                        claim.since = old.since + 1;
+                    }
                     claims.extend(self.partners_of(old, &claim));
                 }
                 Some(TieCause::Rival(hold)) if hold.slot != slot => {

@@ -130,6 +130,20 @@ fn service_that_shrinks_to_one_replica_keeps_its_original_data() {
 }
 
 #[test]
+fn slot_keeps_its_rank_for_a_scale_down_after_use_copy() {
+    let (mut swarm, service, (home, _)) = Swarm::with(spread(db("data")));
+    swarm.scale(service, 2);
+    let used = swarm.copies(service);
+    let free = (1..=3).find(|node| used.iter().all(|copy| copy.0 != *node)).unwrap();
+    swarm.lose(home);
+    let restored = (free, swarm.put(free, "data", DataContent::Filled));
+    swarm.settle();
+    swarm.choose("db", DataChoice::UseCopy, &format!("n{free}")).unwrap();
+    swarm.scale(service, 1);
+    assert_eq!(swarm.copies(service), [restored]);
+}
+
+#[test]
 fn drain_needs_only_the_data_of_the_remaining_slots() {
     let (mut swarm, service, (home, _)) = Swarm::with(spread(db("data")));
     swarm.scale(service, 3);
