@@ -187,7 +187,10 @@ impl VolumeRescue<'_> {
         };
         let time = chosen.iter().find(|it| it.created_at > 0).map(saved).unwrap_or_default();
         while !job.has_ended() {
-            self.events.download(&subject, job.done_bytes, job.total_bytes).await;
+            match job.obstacle.as_str() {
+                "" => self.events.download(&subject, job.done_bytes, job.total_bytes).await,
+                obstacle => self.events.step(&subject, format!("waiting: {obstacle}")).await,
+            }
             sleep(POLL_EVERY).await;
             job = self.client().get_backup_job(pb::GetBackupJobRequest { id: job.id }).await?.into_inner();
         }

@@ -129,8 +129,9 @@ pub(super) fn snapshot<'s>(
     let mut all = listed.clone();
     all.retain(|it| selector.allows_time(it.created_at) && (is_default || it.id.starts_with(id)));
     let is_current = |name: &str| state.volume_backup(name).is_some_and(|it| !it.is_replaced);
-    if is_default && all.iter().any(|it| is_current(&it.backup)) {
-        all.retain(|it| is_current(&it.backup));
+    // At an earlier time, a replaced copy may have been the one in use.
+    if let Some(last) = all.iter().filter(|it| is_default && is_current(&it.backup)).map(|it| it.order()).max() {
+        all.retain(|it| is_current(&it.backup) || (selector.before > 0 && it.order() > last));
     }
     // The snapshot before a restore has the data that a user has given up.
     if is_default && selector.before == 0 && all.iter().any(|it| it.cause() != pb::SnapshotCause::Restore) {

@@ -113,6 +113,19 @@ fn snapshot_that_the_target_has_lost_counts_only_within_the_time() {
 }
 
 #[test]
+fn earlier_time_does_not_skip_the_copy_that_was_then_in_use() {
+    let mut world = database();
+    let replaced = pb::VolumeBackup { is_replaced: true, ..world.state.volume_backup(NAMES[1]).unwrap().clone() };
+    world.apply(vec![Change::put_backup(Record::Volume(replaced))]);
+    let found = listing("a1! b2! a3!");
+    for (before, expected) in [(0, Some("a3")), (3_000, Some("a3")), (2_000, None), (1_000, Some("a1"))] {
+        let selector = pb::SnapshotSelector { before, ..Default::default() };
+        let chosen = snapshot(&world.state, &selector, &NAMES.map(str::to_owned), &found, true);
+        assert_eq!(chosen.ok().map(|it| it.id.as_str()), expected, "{before}");
+    }
+}
+
+#[test]
 fn restore_names_each_time_and_the_last_files_of_an_empty_volume() {
     let notices = |listed| plan(&mut database(), listed, &request("", 0)).unwrap().notices;
     let emptied = notices("a1 b1 a2 b2 a30 b3");
