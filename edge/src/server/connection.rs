@@ -196,8 +196,11 @@ impl ServedConnection {
         tokio::select! {
             biased;
             ended = &mut http => {
-                if let Some(error) = ended.as_ref().err().and_then(|error| error.downcast_ref::<hyper::Error>()).filter(|it| it.is_parse()) {
-                    self.log_unreadable(if error.is_parse_too_large() { EdgeRefusal::LargeHead } else { EdgeRefusal::Unreadable });
+                let error = ended.as_ref().err().and_then(|error| error.downcast_ref::<hyper::Error>());
+                match error {
+                    Some(error) if error.is_parse_too_large() => self.log_unreadable(EdgeRefusal::LargeHead),
+                    Some(error) if error.is_parse() => self.log_unreadable(EdgeRefusal::Unreadable),
+                    _ => {}
                 }
                 return;
             }

@@ -37,7 +37,7 @@ impl FrameScanner {
             self.header[self.filled] = *first;
             self.filled = (self.filled + 1) % HEADER_BYTES;
             if self.filled == 0 {
-                self.left = self.header[..3].iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
+                self.left = self.header[..3].iter().fold(0, |length, byte| (length << 8) | usize::from(*byte));
             }
             bytes = rest;
         }

@@ -12,6 +12,8 @@ use skep_proto::pb::{self, RouteState};
 use crate::limits::{PAUSE_PAGE_BYTES_MAX, STACK_PAUSES_BYTES_MAX};
 use crate::store::{Change, EdgeReports, State};
 
+const PAGE_KIB_MAX: usize = PAUSE_PAGE_BYTES_MAX >> 10;
+
 /// The ways in which a pause cannot begin or end.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PauseError {
@@ -19,7 +21,7 @@ pub(crate) enum PauseError {
     Unknown(String),
     #[error("pause {0}: give either a message or a page")]
     TwoTexts(String),
-    #[error("pause {0}: its page has more than {kib} KiB; load large images from another host", kib = PAUSE_PAGE_BYTES_MAX >> 10)]
+    #[error("pause {0}: its page has more than {PAGE_KIB_MAX} KiB; load large images from another host")]
     LargePage(String),
     #[error("pause {0}: the pauses of its stack have too many pages; pause the whole stack with one page")]
     ManyPages(String),

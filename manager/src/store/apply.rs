@@ -145,6 +145,7 @@ impl<'a> ApplyContext<'a> {
         results.enumerate().filter_map(|(position, result)| Some((position, result.err()?))).collect()
     }
 
+    #[expect(clippy::too_many_lines, reason = "one table, with an arm for each kind of change")]
     fn apply_change(&mut self, change: Change) -> Result<(), Refusal> {
         let (needed, level) = (change.first_level(), self.state.feature_level());
         if needed > level {

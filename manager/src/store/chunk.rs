@@ -86,42 +86,9 @@ impl HeadChunks {
     }
 }
 
-impl Iterator for HeadChunks {
-    type Item = SnapshotChunk;
-
-    fn next(&mut self) -> Option<SnapshotChunk> {
-        let cluster = self.cluster.take().map(|it| Box::new((&*it).into()));
-        let mut chunk = SnapshotChunk { cluster, ..SnapshotChunk::default() };
-        let mut bytes = 0;
-        while bytes < CHUNK_BYTES
-            && let Some(node) = self.nodes.next()
-        {
-            let node = pb::Node::from(&*node);
-            bytes += node.encoded_len();
-            chunk.nodes.push(node);
-        }
-        while bytes < CHUNK_BYTES
-            && let Some(service) = self.services.next()
-        {
-            for login in service.logins.0.iter().map(|login| login.stored(service.id.to_bytes())) {
-                bytes += login.encoded_len();
-                chunk.logins.push(login);
-            }
-            let service = pb::Service::from(&*service);
-            bytes += service.encoded_len();
-            chunk.services.push(service);
-        }
-        while bytes < CHUNK_BYTES
-            && let Some(object) = self.objects.next()
-        {
-            for version in object.stored_versions() {
-                bytes += version.encoded_len();
-                chunk.versions.push(version);
-            }
-            let object = pb::Object::from(&*object);
-            bytes += object.encoded_len();
-            chunk.objects.push(object);
-        }
+impl HeadChunks {
+    /// Fills a chunk that has so many `bytes` with the parts that follow the nodes, services and objects.
+    fn add_records(&mut self, chunk: &mut SnapshotChunk, mut bytes: usize) {
         chunk.certificate_issuers = self.issuers.take();
         while bytes < CHUNK_BYTES
             && let Some(record) = self.hosts.next()
@@ -162,6 +129,46 @@ impl Iterator for HeadChunks {
             bytes += claim.encoded_len();
             chunk.data_claims.push(claim);
         }
+    }
+}
+
+impl Iterator for HeadChunks {
+    type Item = SnapshotChunk;
+
+    fn next(&mut self) -> Option<SnapshotChunk> {
+        let cluster = self.cluster.take().map(|it| Box::new((&*it).into()));
+        let mut chunk = SnapshotChunk { cluster, ..SnapshotChunk::default() };
+        let mut bytes = 0;
+        while bytes < CHUNK_BYTES
+            && let Some(node) = self.nodes.next()
+        {
+            let node = pb::Node::from(&*node);
+            bytes += node.encoded_len();
+            chunk.nodes.push(node);
+        }
+        while bytes < CHUNK_BYTES
+            && let Some(service) = self.services.next()
+        {
+            for login in service.logins.0.iter().map(|login| login.stored(service.id.to_bytes())) {
+                bytes += login.encoded_len();
+                chunk.logins.push(login);
+            }
+            let service = pb::Service::from(&*service);
+            bytes += service.encoded_len();
+            chunk.services.push(service);
+        }
+        while bytes < CHUNK_BYTES
+            && let Some(object) = self.objects.next()
+        {
+            for version in object.stored_versions() {
+                bytes += version.encoded_len();
+                chunk.versions.push(version);
+            }
+            let object = pb::Object::from(&*object);
+            bytes += object.encoded_len();
+            chunk.objects.push(object);
+        }
+        self.add_records(&mut chunk, bytes);
         (chunk != SnapshotChunk::default()).then_some(chunk)
     }
 }
