@@ -51,7 +51,10 @@ fn wrong_route_is_rolled_back_while_the_old_one_serves() {
         assert_has(&result.refused(3), status.message());
     }
     assert_has(&skep(manager, "stack history shop").ok(), "its routes do not work");
-    let update = skep(manager, "service update --http-rm a.test --http-add a.test:8080 shop_web");
+    let update = skep(
+        manager,
+        "service update --update-failure-action rollback --http-rm a.test --http-add a.test:8080 shop_web",
+    );
     assert_has(&update.refused(3), "because its routes do not work");
     assert_eq!((get(&swarm, 0, "https://a.test").as_str(), tasks()), ("one /", first_tasks));
 
