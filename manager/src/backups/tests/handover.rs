@@ -151,7 +151,8 @@ fn database_runs_on_one_whole_moment_after_its_node_was_down_at_any_step() {
 #[test]
 fn restore_outwaits_an_obstacle_and_the_silence_of_its_node() {
     let mut bed = RestoreBed::blocked();
-    bed.lead(&[bed.job.clone()]);
+    let silent = [bed.job.clone()];
+    bed.lead(&silent);
     bed.obstacle = "";
     bed.settle();
     assert_eq!((bed.job().phase(), bed.disk, bed.claimed()), (Phase::Done, NEW, NEW.to_vec()));
