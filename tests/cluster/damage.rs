@@ -233,7 +233,7 @@ fn scheduled_check_finds_damage_and_still_frees_space() {
     wait_for_value("the failure of a prune", "check a, prune a", || site.problems());
     site.sh(&format!("chattr -i {unused}"));
     wait_for_value("the end of the prune", "check a", || site.problems());
-    assert!(!Path::new(&unused).exists() && Path::new(&pack).exists());
+    assert_eq!([unused, pack].map(|file| dir.join(file).exists()), [false, true]);
 }
 
 #[test]

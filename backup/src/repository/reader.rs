@@ -56,6 +56,9 @@ pub(super) struct PackFacts {
     pub(super) is_indexed: bool,
 }
 
+/// A verified piece, or the reason for its loss.
+type ReadPiece<'a> = Result<(ContentId, &'a [u8])>;
+
 /// A decrypted tree, and its length after decompression.
 pub(crate) type PackedTree = (Bytes, Option<NonZeroU32>);
 
@@ -180,12 +183,7 @@ impl BlobReader {
         loss.map_or(Ok(()), Err)
     }
 
-    /// Returns each piece, or the reason for its loss.
-    fn neighbours<'b>(
-        &self,
-        wanted: &[(ContentId, BlobPlace)],
-        mut room: &'b mut [u8],
-    ) -> Result<Vec<Result<(ContentId, &'b [u8])>>> {
+    fn neighbours<'b>(&self, wanted: &[(ContentId, BlobPlace)], mut room: &'b mut [u8]) -> Result<Vec<ReadPiece<'b>>> {
         let first = &wanted[0].1;
         let range = first.range().start..wanted[wanted.len() - 1].1.range().end;
         let bytes = unless_lost(self.read(first, range))?.unwrap_or_default();
