@@ -39,7 +39,11 @@ impl WebClient for PlainClient {
             let mut answer = Vec::new();
             stream.read_to_end(&mut answer).await?;
             let end = answer.windows(4).position(|bytes| bytes == b"\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
-            Ok(Response::builder().status(&answer[9..12]).body(Bytes::from(answer).slice(end + 4..)).unwrap())
+            let mut response = Response::builder().status(&answer[9..12]);
+            for (name, value) in String::from_utf8_lossy(&answer[..end]).lines().filter_map(|it| it.split_once(": ")) {
+                response = response.header(name, value);
+            }
+            Ok(response.body(Bytes::from(answer).slice(end + 4..)).unwrap())
         })
     }
 
