@@ -93,3 +93,18 @@ impl State {
         records
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn job_reaches_its_dependencies_or_else_the_whole_stack() {
+        let graph = [("web", "migrate"), ("migrate", "pool"), ("pool", "db"), ("web", "cache")].map(|(own, other)| {
+            let dependencies = vec![pb::Dependency { service: other.to_owned(), ..Default::default() }];
+            pb::ServiceDependencies { service: own.to_owned(), dependencies }
+        });
+        assert_eq!(reached(&graph, "migrate"), Some(["db", "migrate", "pool"].into()));
+        assert_eq!(reached(&graph, "seed"), None);
+    }
+}

@@ -1,6 +1,7 @@
 //! Tests the stored retention, the safety snapshots, and the volumes that are only read.
 
 use skep_proto::model::backup_policy::{BackupPolicy, Retention};
+use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Mode, ServiceId, ServiceName, ServiceSpec};
 use skep_proto::pb::{BackupJobPhase as Phase, SnapshotCause as Cause};
 
@@ -187,19 +188,22 @@ fn restore_without_an_id_skips_the_data_that_an_earlier_one_has_replaced() {
     assert_eq!(job.volumes[0].repositories[0].snapshot, "01");
 }
 
-/// Deploys the database in a stack, with a job that depends on it. `web` awaits the job with this condition.
+/// Deploys the database in a stack with a job. Another service awaits the job with this condition.
 fn deploy_migration(world: &mut World, condition: pb::DependencyCondition) -> ServiceId {
-    let mut db = world.service(only_service(world)).spec.clone();
-    db.labels.insert(skep_proto::model::stack::NAMESPACE_LABEL.to_owned(), "shop".to_owned());
-    world.update(only_service(world), |spec| *spec = db.clone());
-    let named = |name, mode| ServiceSpec { name: ServiceName::new(name).unwrap(), mode, ..replicated(1) };
+    let id = only_service(world);
+    world.update(id, |spec| {
+        spec.labels.insert(NAMESPACE_LABEL.to_owned(), "shop".to_owned());
+        "postgres".clone_into(&mut spec.task.container.image);
+    });
+    let named = |name, mode| {
+        let mut spec = ServiceSpec { name: ServiceName::new(name).unwrap(), mode, ..replicated(1) };
+        "shop".clone_into(&mut spec.task.container.image);
+        spec
+    };
     let job = named("migrate", Mode::ReplicatedJob { max_concurrent: 1, total_completions: 1 });
     let front = named("front", Mode::Replicated { replicas: 1 });
-    let needs = |other: &ServiceSpec, condition: pb::DependencyCondition| {
-        vec![pb::Dependency { service: other.name.to_string(), condition: condition.into(), optional: false }]
-    };
-    let graph =
-        [(&db, Vec::new()), (&job, needs(&db, pb::DependencyCondition::Started)), (&front, needs(&job, condition))];
+    let awaited = pb::Dependency { service: "migrate".to_owned(), condition: condition.into(), optional: false };
+    let graph = [(&world.service(id).spec, Vec::new()), (&job, Vec::new()), (&front, vec![awaited])];
     let services =
         graph.map(|(spec, dependencies)| pb::StackService { spec: Some(spec.into()), dependencies }).to_vec();
     let spec = Some(pb::StackSpec { name: "shop".to_owned(), services, objects: Vec::new() });
