@@ -162,6 +162,7 @@ mod tests {
     #[test]
     fn problem_ends_with_a_change_of_the_service() {
         let mut world = World::new(1);
+        world.create_cluster(5);
         let id = world.create(replicated(1));
         let name = world.service(id).spec.name.to_string();
         let history = history(&name, world.now + Duration::from_secs(20), &[(0, 0), (5, 5), (9, 9)].map(Some));

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use skep_proto::model::stack::NAMESPACE_LABEL;
-use skep_proto::model::{DesiredState, Moment, ServiceId, ServiceName, ServiceSpec, Slot, TaskId, TaskState};
+use skep_proto::model::{
+    DesiredState, Moment, ServiceId, ServiceName, ServiceSpec, Slot, TaskId, TaskState, UpdateState, UpdateStatus,
+};
 use skep_proto::pb::{self, ProbeFailure};
 
 use super::probes::ReleaseScope;
@@ -12,7 +14,7 @@ use super::trial::{CheckOutcome, DOUBT_TIME_MAX, PATIENCE, ReleaseTrial, TrialOr
 use super::visits::VisitLog;
 use crate::fixture::{World, node_id, replicated};
 use crate::store::TrialStage::{After, Before, Beside};
-use crate::store::{Finding, Release, TrialStage};
+use crate::store::{Change, Finding, Release, TrialStage};
 
 const TICK: Duration = Duration::from_millis(250);
 
@@ -63,7 +65,7 @@ impl Shop {
             let id =
                 world.create(ServiceSpec { name: ServiceName::new(name).unwrap(), labels, routes, ..replicated(1) });
             start_task(&mut world, id);
-            world.complete_update(id);
+            complete_update(&mut world, id);
             id
         });
         world.wait(Duration::from_secs(60));
@@ -156,6 +158,14 @@ fn start_task(world: &mut World, service: ServiceId) -> TaskId {
     world.place();
     world.report(task, TaskState::Running);
     task
+}
+
+/// Completes the update of a service, with the time of its end.
+fn complete_update(world: &mut World, service: ServiceId) {
+    let begun = UpdateStatus::begun(false, 0, world.now);
+    let status = Some(UpdateStatus { state: UpdateState::Completed, completed_at: Some(world.now), ..begun });
+    let if_version = world.service(service).meta.version;
+    world.apply(vec![Change::SetUpdateStatus { service, if_version, status }]);
 }
 
 fn failure(result: (Finding, Duration)) -> String {
@@ -298,7 +308,7 @@ fn backend_is_not_blamed_after_a_change_of_its_proxy() {
     shop.world.wait(TICK);
     shop.world.update(shop.web, |spec| spec.task.container.image = "new".into());
     start_task(&mut shop.world, shop.web);
-    shop.world.complete_update(shop.web);
+    complete_update(&mut shop.world, shop.web);
     assert_eq!(shop.play(After, Status(502)).0, Finding::Passed(After));
 }
 
@@ -314,7 +324,7 @@ fn path_that_recovers_or_gets_few_visits_fails_no_release() {
     for later in [Some(200), None] {
         let mut shop = Shop::with_new_backend();
         shop.cart = Some(500);
-        while shop.now < Moment(1_200) {
+        for _ in 0..8 {
             shop.step(After, Status(200));
         }
         shop.cart = later;
