@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use skep_proto::model::data::{image_volume_path, is_path, source_text};
+use skep_common::project_volume::PATH_LABEL;
+use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::model::{DataKind, Mount, MountKind, Slot};
 use skep_proto::pb::DataChoice;
@@ -45,6 +46,12 @@ pub(super) fn is_provided_path(state: &State, claim: &DataClaim) -> bool {
     is_path(&claim.source) && kind == Some(DataKind::Local)
 }
 
+/// Returns whether a mount is a volume with the options of a file server.
+fn is_on_server(mount: &Mount) -> bool {
+    let MountKind::Volume(options) = &mount.kind else { return false };
+    options.driver_options.get("type").is_some_and(|it| is_shared_filesystem(it))
+}
+
 impl<'a> DataStory<'a> {
     /// Returns what the service would lose. `has_image_volume` says that its image has an unmounted `VOLUME`.
     /// `is_shared` says whether another service mounts a source, and so could fill it first.
@@ -80,6 +87,39 @@ impl<'a> DataStory<'a> {
         all
     }
 
+    /// Returns whether a claim is on a path with files of the user, at a place that is not meant for a program's state.
+    fn may_be_settings(&self, old: &DataClaim, target: &str) -> bool {
+        let path = Path::new(target);
+        let is_state = path.parent() == Some(Path::new("/var/lib")) || path == Path::new("/data/db");
+        is_provided_path(self.state, old) && !is_state && !is_database(self.spec, target)
+    }
+
+    /// Returns the mounts of the service before the change.
+    fn live_mounts(&self) -> impl Iterator<Item = &'a Mount> + use<'a> {
+        self.live().into_iter().flat_map(|live| &live.spec.task.container.mounts)
+    }
+
+    /// Returns whether the service mounts a source as a volume that does not stand for a relative path.
+    fn has_named(&self, source: &str) -> bool {
+        let is_named = |it: &Mount| matches!(&it.kind, MountKind::Volume(own) if !own.labels.contains_key(PATH_LABEL));
+        self.live_mounts().any(|it| it.source == source && is_named(it))
+    }
+
+    /// Returns the volumes on file servers that the service writes, and would lose. They have no claims.
+    pub(super) fn left_servers(&self) -> Vec<DataLoss> {
+        let has_files =
+            |source: &str| self.state.data_holders(source).any(|(node, _)| self.view.has_files(node, source));
+        let is_storage = |it: &Mount| is_on_server(it) || is_path(&it.source) || has_files(&it.source);
+        let mounts = &self.task.container.mounts;
+        let is_kept = |old: &Mount| mounts.iter().any(|it| is_same_path(&it.target, &old.target) && is_storage(it));
+        let loss = |old: &Mount| {
+            let at = old.target.escape_debug();
+            let message = format!("no data at {at}, while it is in {} on a file server", source_text(&old.source));
+            DataLoss::new(message, Some(format!("mount it at {at} again")))
+        };
+        self.live_mounts().filter(|old| is_on_server(old) && !old.read_only && !is_kept(old)).map(loss).collect()
+    }
+
     /// Returns the data that the service has written last, also before its removal, with its paths.
     fn last_written(&self) -> Vec<(&'a DataClaim, &'a str)> {
         let claims = self.state.claims().of_service(&self.spec.name.folded());
@@ -109,6 +149,10 @@ impl<'a> DataStory<'a> {
         // The user may have renamed the directory. If not, the task waits.
         if is_unknown && stack_of(&self.spec.labels).is_some() && state.nodes_with_data(old).is_empty() {
             return None;
+        }
+        if is_unknown && self.may_be_settings(old, target) {
+            let message = format!("{text} at {}, in place of {}", target.escape_debug(), whereabouts(state, old));
+            return Some(DataLoss::new(message, None));
         }
         let message = format!(
             "a new, {}empty {text} at {}, while the data is in {}",
@@ -153,8 +197,8 @@ impl<'a> DataStory<'a> {
         let other = self.task.container.mounts.iter().find(|it| is_same_path(&it.target, target));
         let is_anonymous = image_volume_path(&old.source).is_some();
         let is_cache = matches!(other, Some(Mount { kind: MountKind::Tmpfs(_), .. }));
-        // The client says so itself if files that travel with the stack take the place of a volume.
-        let travels = matches!(other, Some(Mount { kind: MountKind::Image, .. }));
+        // The client says so itself if files that travel with the stack take the place of a relative path.
+        let travels = matches!(other, Some(Mount { kind: MountKind::Image, .. })) && !self.has_named(&old.source);
         if travels
             || places.iter().any(|at| is_same_path(at, target))
             || (is_anonymous && (is_cache || !state.has_image_volume(old)))
@@ -162,7 +206,8 @@ impl<'a> DataStory<'a> {
             return None;
         }
         let (at, place) = (target.escape_debug(), whereabouts(state, old));
-        let is_data = !is_provided_path(state, old) || has_image_volume || is_database(self.spec, target);
+        // A `VOLUME` of the image that the service writes already lies at another path.
+        let is_data = !self.may_be_settings(old, target) || (has_image_volume && view.image_volumes().is_empty());
         let again = |cure: &str| is_data.then(|| cure.to_owned());
         if let Some(moved) = places.first() {
             let message = format!("{place} at {}, and not at {at}, where it has written it", moved.escape_debug());
@@ -171,13 +216,13 @@ impl<'a> DataStory<'a> {
         let next = mounts.iter().find(|(it, at)| is_same_path(at, target) && !it.source.starts_with(':'));
         let Some(source) = next.map(|(mount, _)| view.source_on(mount, old.slot, old.node, &old.hostname)) else {
             // The managers cannot look into a volume on a file server.
-            let is_on_server = other.is_some_and(|it| matches!(it.kind, MountKind::Volume(_)) && !it.source.is_empty());
+            let is_remote = other.is_some_and(|it| matches!(it.kind, MountKind::Volume(_)) && !it.source.is_empty());
             let message = format!(
                 "{} at {at}, while the data is in {place}",
-                if is_on_server { "other storage" } else { "no volume" }
+                if is_remote { "other storage" } else { "no volume" }
             );
             let cure = if is_anonymous { self.cure(old, "") } else { format!("mount it at {at} again") };
-            return Some(DataLoss::new(message, again(&cure).filter(|_| !is_on_server)));
+            return Some(DataLoss::new(message, again(&cure).filter(|_| !is_remote)));
         };
         let text = source_text(&source);
         let is_earlier = |it: &DataClaim| {
@@ -185,14 +230,16 @@ impl<'a> DataStory<'a> {
                 && (it.service == old.service || (it.stack == old.stack && it.left > 0 && it.since < old.since))
         };
         let has_files = state.data_holders(&source).any(|(node, _)| view.has_files(node, &source));
+        let is_used = state.claims().on_source(&source).any(is_earlier);
         // A deploy that was rolled back can leave a copy on which no task has run.
         let mut earlier_specs = self.live().into_iter().flat_map(|live| &live.history.past);
         let is_stale_copy = is_anonymous
             && has_files
+            && !is_used
             && earlier_specs.any(|it| it.spec.task.data_mounts().any(|it| it.source == source));
-        if is_stale_copy || state.claims().on_source(&source).any(is_earlier) {
+        if is_stale_copy || is_used {
             // After a rollback, each of the two copies has writes that the other one lacks.
-            let is_return = !is_stale_copy && state.claims().on_source(&source).any(|it| it.since > old.since);
+            let is_return = is_used && state.claims().on_source(&source).any(|it| it.since > old.since);
             let message = match is_return {
                 true => {
                     format!("the data that it has left in {text} at {at}, without its writes since then in {place}")
@@ -200,7 +247,8 @@ impl<'a> DataStory<'a> {
                 false => format!("the older data of {text} at {at}, while the newer data is in {place}"),
             };
             let cure = match is_anonymous {
-                true => format!("remove {text} to get a new copy"),
+                true if is_stale_copy => format!("remove {text} to get a new copy"),
+                true => "first save the writes that you need".to_owned(),
                 false => format!("mount {} again", source_text(&old.source)),
             };
             return Some(DataLoss::new(message, again(&cure)));

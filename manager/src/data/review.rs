@@ -81,6 +81,7 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
             others.any(|other| other.task.data_mounts().any(|mount| mount.source == source))
         };
         let mut losses = story.losses(change.image_volumes.contains(&spec.name.folded()), &is_shared);
+        losses.extend(story.left_servers());
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {
             losses.extend(story.lost_data());

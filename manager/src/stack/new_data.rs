@@ -12,6 +12,7 @@ use skep_proto::pb;
 use super::draft::StackDraft;
 use super::progress::stored_progress;
 use super::steps::step_names;
+use crate::data::overlap::is_database;
 use crate::store::{DataClaim, State};
 
 /// The steps that run again, each with the services whose data is new.
@@ -56,6 +57,10 @@ fn has_other_data(state: &State, service: &Service, step: &Service, is_awaited: 
         Some(_) => has_failed || claim.since > step.meta.version,
         None => is_awaited && claim.since > step.meta.version && displaces(claim),
     };
+    let is_of_image = |it: &&DataClaim| image_volume_path(&it.source).is_some() && state.claimant(it).is_some();
+    if state.claims().of_service(&name).filter(is_of_image).any(|it| it.replaces.is_some() && is_new(it)) {
+        return true;
+    }
     written(&service.spec).into_iter().any(|(target, source)| {
         let claims = state.claims().of_service(&name).filter(|it| it.target == target && state.claimant(it).is_some());
         let claims: Vec<&DataClaim> = claims.collect();
@@ -106,7 +111,8 @@ impl StackDraft<'_> {
         let Some(live) = self.live.get(&spec.name.folded()) else { return is_awaited && !next.is_empty() };
         let leaves_data = written(&live.spec).into_iter().any(|(target, source)| {
             let is_dropped = spec.task.data_mounts().all(|mount| mount.source != source);
-            is_dropped && (next.is_empty() || next.contains_key(target))
+            let is_data = !is_path(&source) || is_database(&live.spec, target);
+            is_dropped && (is_data || next.is_empty() || next.contains_key(target))
         });
         leaves_data || has_other_data(self.state, live, step, is_awaited)
     }

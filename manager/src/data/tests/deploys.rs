@@ -159,7 +159,7 @@ fn deploy_accepts_a_volume_into_which_the_user_has_copied_the_data() {
 
 #[test]
 fn path_with_files_of_the_user_may_be_unmounted_unless_it_holds_a_database() {
-    for (target, is_refused) in [("/etc/app", false), ("/var/lib/postgresql/data", true)] {
+    for (target, is_refused) in [("/etc/app", false), ("/var/lib/postgresql/data", true), ("/var/lib/mysql", true)] {
         let mut swarm = Swarm::new();
         swarm.put(1, "/srv/db", DataContent::Filled);
         swarm.disk(1).get_mut("/srv/db").unwrap().0 = DataKind::Local;
@@ -169,6 +169,43 @@ fn path_with_files_of_the_user_may_be_unmounted_unless_it_holds_a_database() {
         let (Ok(text) | Err(text)) = &result;
         assert!(result.is_err() == is_refused && text.contains("the data is in path /srv/db"), "{result:?}");
     }
+}
+
+#[test]
+fn path_with_settings_may_be_swapped_for_another_one() {
+    let mut swarm = Swarm::new();
+    swarm.put(1, "/srv/db", DataContent::Filled);
+    swarm.disk(1).get_mut("/srv/db").unwrap().0 = DataKind::Local;
+    swarm.deploy(&[in_stack("a", "db", "/srv/db")], pruning()).unwrap();
+    let notice = swarm.deploy(&[in_stack("a", "db", "/srv/other")], pruning()).unwrap();
+    assert!(notice.contains("in place of path /srv/db"), "{notice}");
+}
+
+#[test]
+fn deploy_refuses_to_drop_a_volume_on_a_file_server() {
+    let on_server = |source| {
+        edited(in_stack("a", "db", source), |spec| {
+            let MountKind::Volume(options) = &mut spec.task.container.mounts[0].kind else { return };
+            options.driver_options = [("type", "nfs"), ("device", ":/x")].map(|(k, v)| (k.into(), v.into())).into();
+        })
+    };
+    let table = [(stateless("a", "db"), true), (in_stack("a", "db", "local"), true), (on_server("renamed"), false)];
+    for (next, is_refused) in table {
+        let (mut swarm, _) = Swarm::with_stack(&[on_server("data")]);
+        let result = swarm.deploy(&[next], pruning());
+        assert_eq!(result.as_ref().is_err_and(|it| it.contains("on a file server")), is_refused, "{result:?}");
+    }
+}
+
+#[test]
+fn deploy_refuses_sent_files_in_place_of_a_named_volume() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data")]);
+    let next = edited(in_stack("a", "db", "a/files"), |spec| {
+        spec.task.container.mounts[0].kind = MountKind::Image;
+        spec.task.container.mounts[0].read_only = true;
+    });
+    let problem = swarm.deploy(&[next], pruning()).unwrap_err();
+    assert!(problem.contains("while the data is in volume data"), "{problem}");
 }
 
 #[test]

@@ -114,3 +114,12 @@ fn task_that_fails_before_its_copy_leaves_the_volume_of_the_image_to_the_next_on
     swarm.world.report(next, TaskState::Failed);
     assert!(swarm.world.state.bound_copies(node_id(home)).copies.iter().any(|it| it.source.ends_with(":/d")));
 }
+
+#[test]
+fn refusal_after_a_rollback_does_not_advise_to_remove_the_written_volume() {
+    let (mut swarm, _) = Swarm::with_stack(&[unmounted(replicas(1))]);
+    swarm.deploy(&[in_stack("a", "db", "data")], pruning()).unwrap();
+    swarm.roll_back("a").unwrap();
+    let problem = swarm.deploy(&[in_stack("a", "db", "data")], pruning()).unwrap_err();
+    assert!(problem.contains("first save the writes"), "{problem}");
+}
