@@ -25,15 +25,19 @@ pub(crate) struct SnapshotWait<'a> {
 }
 
 /// Returns the services whose data a job reaches: itself, and all on which it depends. Returns `None` if
-/// it declares no dependency, and so may use any service of its stack.
-fn reached<'g>(graph: &'g [pb::ServiceDependencies], job: &'g str) -> Option<BTreeSet<&'g str>> {
+/// it declares no database, and so may use any service of its stack.
+fn reached<'g>(
+    graph: &'g [pb::ServiceDependencies],
+    job: &'g str,
+    has_data: impl Fn(&str) -> bool,
+) -> Option<BTreeSet<&'g str>> {
     let mut found = BTreeSet::from([job]);
     let mut open = vec![job];
     while let Some(next) = open.pop() {
         let direct = graph.iter().filter(|own| own.service == next).flat_map(|own| &own.dependencies);
         open.extend(direct.map(|other| other.service.as_str()).filter(|other| found.insert(*other)));
     }
-    Some(found).filter(|found| found.len() > 1)
+    Some(found).filter(|found| found.len() > 1 && found.iter().any(|name| has_data(name)))
 }
 
 impl State {
@@ -59,7 +63,8 @@ impl State {
                     && record.saved_at().is_none_or(|saved_at| saved_at >= at)
             })
         };
-        let names = reached(&revision.dependencies, name);
+        let has_data = |name: &str| self.service_by_name(name).is_some_and(|it| self.has_local_data(it));
+        let names = reached(&revision.dependencies, name, has_data);
         let is_reached = |it: &Service| names.as_ref().is_none_or(|names| names.contains(it.spec.name.as_str()));
         let users = self.services_of_stack(stack).filter(|it| !it.removing && is_reached(it));
         let mut wait = SnapshotWait { until, unordered: Vec::new() };
@@ -104,7 +109,8 @@ mod tests {
             let dependencies = vec![pb::Dependency { service: other.to_owned(), ..Default::default() }];
             pb::ServiceDependencies { service: own.to_owned(), dependencies }
         });
-        assert_eq!(reached(&graph, "migrate"), Some(["db", "migrate", "pool"].into()));
-        assert_eq!(reached(&graph, "seed"), None);
+        assert_eq!(reached(&graph, "migrate", |name| name == "db"), Some(["db", "migrate", "pool"].into()));
+        assert_eq!(reached(&graph, "migrate", |name| name == "cache"), None);
+        assert_eq!(reached(&graph, "seed", |_| true), None);
     }
 }
