@@ -113,6 +113,18 @@ fn snapshot_that_the_target_has_lost_counts_only_within_the_time() {
 }
 
 #[test]
+fn earlier_time_names_the_target_that_may_have_a_closer_snapshot() {
+    for (saved_at, expected) in [(9_000, true), (1_000, false)] {
+        let mut world = database();
+        let mut record = world.state.volume_backup(NAMES[0]).unwrap().clone();
+        record.repositories.push(pb::RepositoryStatus { target: "far".to_owned(), saved_at, ..Default::default() });
+        world.apply(vec![Change::put_backup(Record::Volume(record))]);
+        let notices = plan(&mut world, "a1 b1", &request("", 5_000)).unwrap().notices;
+        assert_eq!(notices.iter().any(|it| it.contains("target far cannot be read")), expected, "{notices:?}");
+    }
+}
+
+#[test]
 fn earlier_time_does_not_skip_the_copy_that_was_then_in_use() {
     let mut world = database();
     let replaced = pb::VolumeBackup { is_replaced: true, ..world.state.volume_backup(NAMES[1]).unwrap().clone() };
