@@ -42,6 +42,18 @@ pub(super) fn is_enough(
         && names.iter().filter_map(|name| state.volume_backup(name)).all(|record| has_newest(record, listed))
 }
 
+/// Returns the target of the snapshot with the selector's id, if it has listed none of its partners. A safety
+/// snapshot may be in this target alone.
+pub(super) fn awaited_target(
+    selector: &pb::SnapshotSelector,
+    own: &[pb::VolumeSnapshot],
+    relatives: &[pb::VolumeSnapshot],
+) -> Option<String> {
+    let asked = own.iter().find(|it| !selector.means_newest() && it.id.starts_with(&selector.snapshot))?;
+    let has_answered = relatives.iter().any(|it| it.target == asked.target);
+    (!asked.partners.is_empty() && !has_answered).then(|| asked.target.clone())
+}
+
 fn has_newest(record: &pb::VolumeBackup, listed: &[pb::VolumeSnapshot]) -> bool {
     let Some(newest) = record.saved_at() else { return listed.iter().any(|it| it.backup == record.name) };
     let mut statuses = record.repositories.iter().filter(|it| it.saved_at == newest);
@@ -51,6 +63,21 @@ fn has_newest(record: &pb::VolumeBackup, listed: &[pb::VolumeSnapshot]) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restore_of_an_id_waits_for_the_partners_in_its_target() {
+        let snapshot = |target: &str| pb::VolumeSnapshot {
+            id: "ab".into(),
+            target: target.into(),
+            partners: vec!["wal".into()],
+            ..Default::default()
+        };
+        for (id, answered, expected) in [("a", "near", Some("far")), ("a", "far", None), ("", "near", None)] {
+            let selector = pb::SnapshotSelector { snapshot: id.into(), ..Default::default() };
+            let awaited = awaited_target(&selector, &[snapshot("far")], &[snapshot(answered)]);
+            assert_eq!(awaited.as_deref(), expected, "{id} {answered}");
+        }
+    }
 
     #[test]
     fn silent_target_counts_only_if_it_alone_has_the_newest_snapshot() {

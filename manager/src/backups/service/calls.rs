@@ -305,9 +305,13 @@ impl Backups for BackupService {
         let mut found = self.read_enough(&names, &selector).await?;
         if request.name.is_empty() {
             let relatives = choice::relatives(&self.store.read(), &names, &found);
-            let more = self
+            let mut more = self
                 .read_enough(&relatives, &pb::SnapshotSelector { snapshot: String::new(), ..selector.clone() })
                 .await?;
+            if let Some(target) = sources::awaited_target(&selector, &found.snapshots, &more.snapshots) {
+                let late = self.read(&relatives, &target).await?;
+                more.snapshots.extend(late.snapshots);
+            }
             found.snapshots.extend(more.snapshots);
             found.errors.extend(more.errors.into_iter().filter(|_| !found.snapshots.is_empty()));
         }
