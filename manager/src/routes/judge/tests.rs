@@ -231,6 +231,16 @@ fn further_host_needs_no_first_page() {
 }
 
 #[test]
+fn further_host_is_compared_only_with_a_route_to_the_same_port() {
+    for (port, is_compared) in [(80, true), (81, false)] {
+        let further = pb::HttpRoute { host: "ws.test".into(), port, ..Default::default() };
+        let mut shop = Shop::beside(Status(200), |spec| spec.routes.push(further));
+        let why = failure(shop.play(Beside, Status(400)));
+        assert_eq!(why.contains("GET ws.test/ got 400"), is_compared, "{why}");
+    }
+}
+
+#[test]
 fn program_may_need_the_headers_of_a_new_rule_for_access() {
     let mut shop = Shop::beside(Status(200), |spec| spec.routes[0].forward_auth = "api:80".into());
     assert_eq!(shop.play(Beside, Status(500)).0, Finding::Passed(Beside));

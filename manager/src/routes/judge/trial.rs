@@ -219,7 +219,9 @@ impl ReleaseTrial {
             return None;
         }
         // A program behind a new rule for access may rely on headers that a probe does not have.
-        if has_user(route.route) && !has_user(earlier) {
+        let has_new_user = has_user(route.route) && !has_user(earlier);
+        // A further port may have another server, such as one for WebSocket that answers a GET with 400.
+        if has_new_user || (route.is_added_to(earlier) && route.route.port != earlier.port) {
             return if is_own { Some(is_misdirected) } else { None };
         }
         // A further host may have no first page.
