@@ -256,6 +256,15 @@ fn program_may_fail_while_it_warms_up() {
 }
 
 #[test]
+fn program_that_says_it_is_unavailable_gets_longer_to_start() {
+    let mut shop = Shop::beside(Status(200), |_| {});
+    while shop.now < Moment(0) + 4 * PATIENCE {
+        assert_eq!(shop.step(Beside, Status(503)), Some(Finding::Passed(Before)));
+    }
+    assert_eq!(shop.play(Beside, Status(200)).0, Finding::Passed(Beside));
+}
+
+#[test]
 fn route_may_fail_while_another_service_starts() {
     let mut shop = Shop::beside(Status(200), |_| {});
     shop.world.update(shop.api, |spec| spec.task.container.image = "slow".into());

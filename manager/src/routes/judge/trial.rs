@@ -18,6 +18,9 @@ use crate::store::{Finding, TrialStage};
 /// route whose node has been silent for this time passes.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
+/// Until this time, the status 503 means that the program still starts.
+const START_TIME_MAX: Duration = Duration::from_secs(60);
+
 /// A route fails only after so many probes.
 const PROBES_MIN: usize = 3;
 
@@ -167,9 +170,12 @@ impl ReleaseTrial {
         now < self.stage_since + STOP_TIME_MAX && scope.has_stopping_backend()
     }
 
-    /// Returns whether a route may fail only because another service is not ready.
+    /// Returns whether a route may fail only because its program or another service is not ready.
     fn has_excuse(&self, scope: &ReleaseScope<'_>, now: Moment) -> bool {
-        now < self.stage_since + DEADLINE_DEFAULT && scope.has_starting_neighbor()
+        let mut current = self.checks.iter().filter(|((stage, ..), _)| *stage != TrialStage::Before);
+        let is_starting = current.any(|(_, check)| check.last.is_some_and(|result| result.status == 503));
+        (is_starting && now < self.stage_since + START_TIME_MAX)
+            || (now < self.stage_since + DEADLINE_DEFAULT && scope.has_starting_neighbor())
     }
 
     fn check_visits(&mut self, scope: &ReleaseScope<'_>, now: Moment, orders: &mut TrialOrders) -> CheckOutcome {
