@@ -3,6 +3,7 @@
 //! A page and its hashed script can reach different versions. So a GET or HEAD that gets 404 or 5xx from
 //! one version is repeated once on the other. Both belong to one route, whose rules the request has passed.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use super::deliver::Delivery;
 use super::directory::UpstreamDirectory;
 use super::group::{TaskGroup, tag};
 use super::message::{RequestHead, TaskReply};
+use crate::clock::uptime;
 use crate::refusal::EdgeRefusal;
 use crate::{RouteVersion, VersionReport};
 
@@ -24,6 +26,9 @@ const NEWEST: usize = 1;
 
 /// If the other version is silent for this time, the client gets the first response.
 const REPEAT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A new task may answer only with 502 or 503 for this time, because it still starts. Probes judge it meanwhile.
+const START_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Failures on further paths are counted without their path.
 const PATHS_MAX: usize = 32;
@@ -47,6 +52,22 @@ struct ServedVersion {
 struct VersionTally {
     turn: AtomicU64,
     report: Mutex<VersionReport>,
+    /// The time at which the start of each new task ends.
+    starts: Mutex<HashMap<Arc<str>, Duration>>,
+}
+
+impl VersionTally {
+    /// Notes the response of a new task. Returns whether the task still starts.
+    fn note_start(&self, result: &DeliveryResult) -> bool {
+        let Ok(reply) = result else { return false };
+        let now = uptime();
+        let mut starts = self.starts.lock();
+        let end = starts.entry(Arc::clone(&reply.task)).or_insert(now + START_TIME_MAX);
+        if !matches!(reply.response.status().as_u16(), 502 | 503) {
+            *end = Duration::ZERO;
+        }
+        now < *end
+    }
 }
 
 /// The response of one of the versions.
@@ -129,15 +150,18 @@ impl RouteVersions {
     ) -> Result<VersionReply, EdgeRefusal> {
         let first = status(&result);
         let is_read = matches!(request.head.method, Method::GET | Method::HEAD) && request.upload.is_empty();
+        let is_starting = place == NEWEST && self.tally.note_start(&result);
         if !is_read || !is_miss(first) {
-            self.count(place, request.head, first, false);
+            if !is_starting {
+                self.count(place, request.head, first, false);
+            }
             return result.map(|reply| VersionReply { reply, is_repeat: false });
         }
         let limit = request.timeout.map_or(REPEAT_TIME_MAX, |limit| limit.min(REPEAT_TIME_MAX));
         let repeat = self.send(1 - place, request, Some(limit)).await;
         // A failure says something about the newest version only if the earlier one does not have it.
         let other_works = repeat.as_ref().is_some_and(|it| !status(it).is_server_error());
-        if place == EARLIER || other_works {
+        if place == EARLIER || (other_works && !is_starting) {
             self.count(place, request.head, first, other_works);
         }
         match repeat {

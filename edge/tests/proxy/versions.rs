@@ -109,6 +109,15 @@ async fn failure_of_both_versions_does_not_count_against_the_newest() {
 }
 
 #[tokio::test]
+async fn unavailable_task_counts_only_after_its_first_other_response() {
+    let site = TwoVersions::start().await;
+    for (status, failures) in [("502", 0), ("503", 0), ("200", 0), ("503", 1)] {
+        site.get_twice("/", &[("new-status", status)]).await;
+        assert_eq!(site.report().await.newest.failures, failures, "{status}");
+    }
+}
+
+#[tokio::test]
 async fn counts_outlast_more_tasks_but_not_another_release() {
     let mut site = TwoVersions::start().await;
     site.get_twice("/", &[("new-status", "500")]).await;
