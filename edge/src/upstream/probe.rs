@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Request;
-use http::header::{ACCEPT, CONTENT_TYPE, HOST, TE, USER_AGENT};
+use http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST, TE, UPGRADE, USER_AGENT};
 use http::request::Builder;
 
 use super::link::AttemptFailure;
@@ -15,6 +15,9 @@ use super::message::RequestHead;
 use super::task::ServedTask;
 use super::upload::UploadReader;
 use crate::UpstreamTask;
+
+/// The longest wait for a WebSocket handshake after a broken response.
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A GET for one task.
 #[doc(hidden)]
@@ -56,8 +59,18 @@ impl TaskProbe {
             let with_tls = Self { task_has_tls: true, ..self.clone() }.ask(task, Request::get(&self.path)).await;
             return if with_tls.is_ok_and(|status| status != 400) { Err(ProbeFailure::Broken) } else { result };
         }
-        if !task.h2c || result != Err(ProbeFailure::Broken) {
+        if result != Err(ProbeFailure::Broken) {
             return result;
+        }
+        if !task.h2c {
+            // Some servers for WebSocket close the connection of any other request.
+            let handshake = Request::get(&self.path)
+                .header(CONNECTION, "upgrade")
+                .header(UPGRADE, "websocket")
+                .header("sec-websocket-version", "13")
+                .header("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==");
+            let short = Self { limit: self.limit.min(HANDSHAKE_TIME_MAX), ..self.clone() };
+            return short.ask(task, handshake).await.map_err(|_| ProbeFailure::Broken);
         }
         // Some gRPC servers reset the stream of a GET.
         let call = Request::post("/grpc.health.v1.Health/Check").header(CONTENT_TYPE, "application/grpc");

@@ -200,6 +200,17 @@ async fn probe_tells_a_wrong_port_from_a_wrong_protocol_and_from_silence() {
 }
 
 #[tokio::test]
+async fn probe_recognizes_a_server_that_speaks_only_websocket() {
+    let program = TestProgram::manual("a");
+    let serve = async {
+        drop(program.reply("").await);
+        program.reply("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n").await
+    };
+    let probe = probe(PATIENCE);
+    assert_eq!(tokio::join!(probe.send(&program.task), serve).0, Ok(101));
+}
+
+#[tokio::test]
 async fn probe_recognizes_a_grpc_server_that_resets_a_get() {
     let program = TestProgram::manual("a");
     let task = UpstreamTask { h2c: true, ..program.task.clone() };
