@@ -69,9 +69,15 @@ impl State {
         let users = self.services_of_stack(stack).filter(|it| !it.removing && is_reached(it));
         let mut wait = SnapshotWait { until, unordered: Vec::new() };
         let mut is_under_way = false;
-        for record in users.flat_map(|it| self.protected_data(it)).filter(|it| !is_of_deploy(it)) {
-            let mut jobs = self.backup_jobs().filter(|it| it.cause() == SnapshotCause::Job && it.started_at >= since);
-            match jobs.find(|job| job.volumes.iter().any(|it| it.backup == record.name)) {
+        for record in users.flat_map(|it| self.protected_data(it)) {
+            let is_own = |job: &&pb::BackupJob| job.volumes.iter().any(|it| it.backup == record.name);
+            let mut jobs = self.backup_jobs().filter(is_own).filter(|it| it.started_at >= since);
+            // The deploy may have adopted these files, so their first snapshot must not see the job's work.
+            if is_of_deploy(record) {
+                is_under_way |= jobs.any(|job| !job.has_ended());
+                continue;
+            }
+            match jobs.find(|it| it.cause() == SnapshotCause::Job) {
                 Some(job) => is_under_way |= !job.has_ended(),
                 None => wait.unordered.push(record),
             }

@@ -7,7 +7,8 @@ use crate::backups::damage::{after_report, for_node};
 fn restoring() -> (World, pb::BackupJob) {
     let mut world = database("");
     work(&mut world, "");
-    let job = restore(&mut world, &[(0, 1), (1, 1)]).unwrap();
+    let are_newest = |all: &mut [pb::VolumeSnapshot]| all.iter_mut().for_each(|it| it.created_at = 4_000_000_000_000);
+    let job = restore_with(&mut world, &[(0, 1), (1, 1)], are_newest).unwrap();
     world.apply(jobs::put(job));
     let job = lead(&mut world).remove(0);
     (world, job)

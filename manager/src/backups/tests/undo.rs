@@ -274,6 +274,14 @@ fn other_jobs_and_new_data_get_no_snapshot() {
 }
 
 #[test]
+fn awaited_job_waits_for_the_first_snapshot_of_adopted_data() {
+    let mut world = database("");
+    let job = deploy_migration(&mut world, pb::DependencyCondition::Completed);
+    lead(&mut world);
+    assert!(!can_start(&mut world, job));
+}
+
+#[test]
 fn volume_that_is_only_read_gets_snapshots_on_the_node_of_its_reader() {
     let mut world = saved_database();
     let mount = Mount { source: "site".into(), target: "/site".into(), read_only: true, ..Mount::default() };
