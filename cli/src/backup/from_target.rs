@@ -12,7 +12,7 @@ use skep_proto::pb::restore_swarm_event::Event;
 use crate::backup_target::CredentialFlags;
 use crate::connect::Daemon;
 use crate::exit::Exit;
-use crate::flags::since::since;
+use crate::flags::since;
 use crate::format::progress::{Screen, bar};
 use crate::format::units::{decimal_size, parse_duration};
 use crate::key_file::read_key;
@@ -57,7 +57,7 @@ impl FromTargetFlags {
         options: pb::RestoreOptions,
     ) -> anyhow::Result<pb::RestoreSwarmRequest> {
         let (location, mut secrets) = self.access.resolve(self.from.as_deref().unwrap_or_default())?;
-        let before = self.before.as_deref().map(|text| since(text, now(), &zone())).transpose()?;
+        let before = self.before.as_deref().map(|text| since::before(text, now(), &zone())).transpose()?;
         secrets.recovery_key = match key_file {
             Some(path) => read_key(path)?,
             None => secret::ask("Recovery key: ", "recovery key").await?.trim().to_owned(),

@@ -42,6 +42,18 @@ pub(crate) fn since(text: &str, now: Moment, zone: &TimeZone) -> anyhow::Result<
     })
 }
 
+/// Parses the value of `--before`, like [`since`]. A time as the lists of snapshots print it includes its whole
+/// second, so that it selects the listed snapshot.
+///
+/// # Errors
+/// If the text is not a valid time.
+pub(crate) fn before(text: &str, now: Moment, zone: &TimeZone) -> anyhow::Result<Moment> {
+    match text.trim().strip_suffix(" UTC") {
+        Some(listed) => Ok(Moment(since(listed, now, &TimeZone::UTC)?.0.saturating_add(999))),
+        None => since(text, now, zone),
+    }
+}
+
 fn unix(text: &str) -> Option<Moment> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let seconds: u64 = whole.parse().ok()?;
@@ -93,6 +105,12 @@ mod tests {
 
     /// The time 2026-01-02T13:23:37Z.
     const NOW: Moment = Moment(1_767_360_217_000);
+
+    #[test]
+    fn listed_time_includes_its_whole_second() {
+        let zone = TimeZone::fixed(offset(1));
+        assert_eq!(before("2026-01-02 13:23:37 UTC", NOW, &zone).unwrap(), Moment(NOW.0 + 999));
+    }
 
     #[test]
     fn since_flag_accepts_several_time_formats() {

@@ -15,7 +15,7 @@ use crate::backup::AtomicFile;
 use crate::connect::{Daemon, resolve_self};
 use crate::error::{silent, usage};
 use crate::exit::Exit;
-use crate::flags::since::since;
+use crate::flags::since;
 use crate::format::progress::{ProgressOutput, Screen};
 use crate::format::units::{ago, decimal_size};
 use crate::list::ListFlags;
@@ -192,7 +192,7 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
 /// Adds the value of `--before` to a selector.
 fn limited(selector: pb::SnapshotSelector, before: Option<&str>) -> anyhow::Result<pb::SnapshotSelector> {
     let Some(text) = before else { return Ok(selector) };
-    let before = since(text, now(), &zone())?.0.max(1);
+    let before = since::before(text, now(), &zone())?.0.max(1);
     Ok(pb::SnapshotSelector { before, snapshot: pb::SnapshotSelector::BEFORE.to_owned(), ..selector })
 }
 
