@@ -4,7 +4,7 @@
 //!   external volume, shared storage, or a path that a user has filled.
 //! - **A path that has vanished is not invented either.** Its disk or file server may be unmounted.
 //! - **A single replica goes to the data that services write.** Services that share a source with it
-//!   run on its node. Services with several replicas alone have a copy on each node.
+//!   run on its node. Several replicas alone share the only filled copy, or else have one on each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -160,6 +160,9 @@ impl<'a> DataView<'a> {
             if is_followed && !is_at_home {
                 add(self.copies(&source), false);
                 joins |= home.is_none();
+            }
+            if !is_followed && !is_shared {
+                add(self.common_node(&mount, &source).into_iter().collect(), false);
             }
             if is_shared && !self.spec.mode.is_global() {
                 add(self.nodes_that_share(&source), false);

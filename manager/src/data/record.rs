@@ -86,7 +86,12 @@ impl ClaimBatch<'_> {
         let mut shapes = BTreeMap::new();
         for claim in state.claims().iter() {
             if state.is_deleted(claim) {
-                self.add(vec![(claim.key(), None)]);
+                // The data that the slot had left for the deleted copy does not become its data again.
+                let is_older = |it: &&DataClaim| {
+                    it.is_abandoned && !claim.is_abandoned && it.target == claim.target && it.since < claim.since
+                };
+                let older = state.claims().of_slot(&claim.service, claim.slot).filter(is_older);
+                self.add(older.chain([&**claim]).map(|it| (it.key(), None)).collect());
                 continue;
             }
             let mut next = DataClaim::clone(claim);

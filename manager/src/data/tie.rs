@@ -108,10 +108,10 @@ impl<'a> DataView<'a> {
         waits.then_some(TieCause::Replaces(old))
     }
 
-    /// Returns the only copy with files of a volume that all replicas mount, if they may all run beside it.
-    pub(super) fn common_copy(&self, mount: &DataMount, source: &str) -> Option<&'a DataClaim> {
+    /// Returns whether the replicas may all run beside one copy of a volume.
+    fn stays_together(&self, mount: &DataMount, source: &str) -> bool {
         let placement = &self.task.placement;
-        let stay_together = matches!(self.spec.mode, Mode::Replicated { replicas: 2.. })
+        matches!(self.spec.mode, Mode::Replicated { replicas: 2.. })
             && !is_path(source)
             && image_volume_path(source).is_none()
             && !mount.source.contains(".Node.")
@@ -119,8 +119,23 @@ impl<'a> DataView<'a> {
             && placement.volume_move_after.is_none()
             && !self.avoids(self.spec)
             && self.fits_on_one_node()
-            && !self.task.data_targets().any(|(_, target)| is_database(self.spec, target));
-        let claims = stay_together.then(|| self.state.claims().of_service(&self.spec.name.folded()))?;
+            && !self.task.data_targets().any(|(_, target)| is_database(self.spec, target))
+    }
+
+    /// Returns the node with the only files under the name of a volume, if all replicas may run there. Unlike
+    /// [`Self::common_copy`], this also finds a copy that no slot has used, such as a restored one.
+    pub(super) fn common_node(&self, mount: &DataMount, source: &str) -> Option<NodeId> {
+        let mark = |node: NodeId| mark_on(self.state.node(node)?, source);
+        let is_filled = |node: &NodeId| mark(*node).is_some_and(|it| it.content == DataContent::Filled);
+        let mut filled = self.local_holders(source).filter(is_filled);
+        let first = filled.next().filter(|node| self.allows(*node) && filled.next().is_none())?;
+        (mount.is_written && self.stays_together(mount, source)).then_some(first)
+    }
+
+    /// Returns the only copy with files of a volume that all replicas mount, if they may all run beside it.
+    pub(super) fn common_copy(&self, mount: &DataMount, source: &str) -> Option<&'a DataClaim> {
+        let claims =
+            self.stays_together(mount, source).then(|| self.state.claims().of_service(&self.spec.name.folded()))?;
         let mut filled = claims.filter(|it| it.source == source && it.is_filled());
         let first = filled.next().filter(|it| !it.is_shared && matches!(it.slot, Slot::Replica(_)))?;
         filled.all(|other| other.mark.id == first.mark.id).then_some(first)

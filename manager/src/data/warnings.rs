@@ -6,7 +6,7 @@ use skep_proto::model::data::{is_path, source_text};
 use skep_proto::model::{DataKind, DataMount, Mode, NodeId, Service, ServiceId, ServiceSpec, Task};
 
 use super::DataView;
-use super::explain::{DataStory, name_of, place_of};
+use super::explain::{DataStory, name_of};
 use crate::store::State;
 
 /// Maximum number of nodes, and of slots, that a message names.
@@ -163,8 +163,14 @@ impl DataCheck<'_> {
         if let Some(other) = partners.iter().find(|other| other.mode.is_single()) {
             return format!("all tasks of service {name} run beside {}, because they share {text}", other.name);
         }
-        if let Some(copy) = self.view.common_copy(mount, source).filter(|_| mount.is_written) {
-            return format!("all replicas of service {name} share {}, so they run there", place_of(self.state, copy));
+        let runs_only_on = |node: &NodeId| {
+            let mut placed = self.state.tasks_of(self.id).filter(|task| task.is_live() && task.holds_resources());
+            placed.all(|task| task.node == Some(*node))
+        };
+        let claimed = self.view.common_copy(mount, source).filter(|_| mount.is_written).map(|copy| copy.node);
+        if let Some(node) = self.view.common_node(mount, source).or(claimed).filter(runs_only_on) {
+            let node = name_of(self.state, node);
+            return format!("all replicas of service {name} share {text} on node {node}, so they run there");
         }
         let effect = match self.spec.routes.is_empty() {
             true => format!(

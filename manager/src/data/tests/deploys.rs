@@ -90,6 +90,28 @@ fn old_file_does_not_return_a_stack_to_the_data_that_it_has_left() {
 }
 
 #[test]
+fn stack_whose_volume_was_deleted_is_not_sent_back_to_an_abandoned_one() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    let (node, id) = swarm.copies(swarm.named("a_db"))[0];
+    swarm.remove_stack("a");
+    swarm.disk(node).remove("pg16");
+    swarm.deleted.extend(DataId::new(id));
+    swarm.settle();
+    swarm.deploy(&[in_stack("a", "db", "pg16")], pruning()).unwrap();
+    assert_eq!(swarm.copies(swarm.named("a_db")).len(), 1);
+}
+
+#[test]
+fn replicas_of_a_new_service_share_the_only_filled_copy() {
+    let mut swarm = Swarm::new();
+    let copy = (2, swarm.put(2, "media", DataContent::Filled));
+    swarm.settle();
+    let notice = swarm.deploy(&[ServiceSpec { mode: replicas(3), ..in_stack("a", "web", "media") }], pruning());
+    assert_eq!(swarm.copies(swarm.named("a_web")), [copy; 3], "{notice:?}");
+}
+
+#[test]
 fn rollback_says_which_volume_is_newer() {
     let (mut swarm, copy) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
     swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
