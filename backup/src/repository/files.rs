@@ -78,7 +78,8 @@ impl RepoFiles {
         let files = Self { repository, job };
         let config = files.config()?;
         // A user who has replaced the key file on purpose must not find the old password working again.
-        if !files.has_key_file()? && !(config != ConfigState::NoRepository && files.has_other_key_file()?) {
+        let has_key = files.has_key_file()? || (config != ConfigState::NoRepository && files.has_other_key_file()?);
+        if !has_key {
             files.job.wait(files.put(Section::Keys, files.key().file.clone()))?;
         }
         if config != ConfigState::Intact {

@@ -46,6 +46,7 @@ pub struct NodeSession {
 
 /// An action that the caller must take after a message.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "most effects are messages, and none is kept")]
 pub enum SessionEffect {
     /// Send this message.
     Send(pb::ManagerMessage),

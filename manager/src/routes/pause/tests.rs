@@ -10,7 +10,7 @@ use crate::store::{StateBuilder, Store};
 
 fn site(world: &mut World, stack: &str, routes: &str) -> ServiceId {
     world.create(ServiceSpec {
-        name: ServiceName::new(&format!("{stack}_web")).unwrap(),
+        name: ServiceName::new(format!("{stack}_web")).unwrap(),
         labels: [(NAMESPACE_LABEL.to_owned(), stack.to_owned())].into(),
         routes: routes.split(' ').map(|text| text.parse().unwrap()).collect(),
         ..replicated(1)
