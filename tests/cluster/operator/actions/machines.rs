@@ -28,7 +28,8 @@ impl Operator {
         }
     }
 
-    /// A refusal counts if a volume shares its node with a path, which cannot move.
+    /// A refusal counts if a volume shares its node with a path, which cannot move. The manager has the path
+    /// of the migrations.
     pub(super) fn drain_with_volumes(&mut self) -> Outcome {
         let fits = |host: &Host| host.id.is_some() && !host.is_drained;
         let database = self.database(|database| database.storage == Storage::Volume)?;
@@ -45,7 +46,7 @@ impl Operator {
                 self.databases[index].home = Some(*target);
             }
         }
-        Some(node == home && (is_drained || self.is_home(node, |it| it != Storage::Volume)))
+        Some(node == home && (is_drained || node == MANAGER || self.is_home(node, |it| it != Storage::Volume)))
     }
 
     /// Returns the databases on the volumes of a machine, each with all machines that have a current copy.
