@@ -246,10 +246,16 @@ fn failed_expiry_is_a_problem() {
     // This folder is in memory, so a failed test leaves no immutable file.
     let dir = machine.scratch("");
     let site = Site::new(machine, &dir, &["a"]);
-    site.sh("chattr +i a/*/volumes/*/snapshots/*");
-    site.machine
-        .skep(&["service", "update", "--label-add", "skep.backup=schedule=@every 1s; keep=last:1", "pics"])
-        .ok();
+    let keep = |count: u32| {
+        let label = format!("skep.backup=schedule=@every 1s; keep=last:{count}");
+        site.machine.skep(&["service", "update", "--label-add", &label, "pics"]).ok();
+    };
+    // Only scheduled snapshots can expire so soon.
+    keep(1_000);
+    let find = "find a/*/volumes/*/snapshots -regextype egrep -regex '.*/[0-9a-f]{64}'";
+    wait_for("scheduled snapshots", SOON, || (site.sh(find).lines().count() >= 4).then_some(()));
+    site.sh(&format!("{find} -exec chattr +i {{}} +"));
+    keep(1);
     wait_for_value("the problem", "expiry a", || site.problems());
     site.sh("chattr -i a/*/volumes/*/snapshots/* || true");
     wait_for_value("its end", "", || site.problems());
