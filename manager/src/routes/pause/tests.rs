@@ -9,11 +9,13 @@ use crate::routes::table::items;
 use crate::store::{StateBuilder, Store};
 
 fn site(world: &mut World, stack: &str, routes: &str) -> ServiceId {
+    let mut spec = replicated(1);
+    "web".clone_into(&mut spec.task.container.image);
     world.create(ServiceSpec {
         name: ServiceName::new(format!("{stack}_web")).unwrap(),
         labels: [(NAMESPACE_LABEL.to_owned(), stack.to_owned())].into(),
         routes: routes.split(' ').map(|text| text.parse().unwrap()).collect(),
-        ..replicated(1)
+        ..spec
     })
 }
 
