@@ -102,8 +102,10 @@ impl Operator {
         database.has_left = has_left;
         self.check();
         let project = self.project_of(index);
-        // The service may have written the other data in the meantime.
-        if !self.harmless_if(!has_left, Skep, &self.deploy(&project, "-d --prune")) {
+        // The service may have written the other data in the meantime, and may still be replacing its task.
+        let line = self.deploy(&project, "-d --prune");
+        let first = if has_left { self.run(Skep, &line) } else { self.harmless(Skep, &line) };
+        if first.code != 0 {
             self.harmless(Skep, &self.deploy(&project, "-d --prune --allow-new-data"));
         }
         wait_for("the server on the other data to end", SOON, || {
