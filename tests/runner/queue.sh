@@ -13,7 +13,9 @@ trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$SCRATCH"' EXIT
 PROGRAMS=$SCRATCH/programs
 # A line for each job: the numbers of its passed, failed and skipped tests.
 RESULTS=$SCRATCH/results
-touch "$RESULTS"
+# The name and the first panic of each failed job. The end of the output repeats them.
+FAILURES=$SCRATCH/failures
+touch "$RESULTS" "$FAILURES"
 
 # Most tests wait, so more of them can run than the machine has processors. A test with daemons
 # needs up to 1 GB of memory.
@@ -87,6 +89,7 @@ run_job() {
     if [ "$failed" -gt 0 ]; then
       printf 'FAILED %4d s  %s (the whole output is in %s)\n' $((SECONDS - begun)) "$*" "$log"
       if grep -qx failures: "$log"; then sed -n '/^failures:$/,$p' "$log"; else tail -n 60 "$log"; fi
+      { echo "FAILED $*"; grep -m1 -B8 -A4 ' panicked at ' "$log" | cut -c1-900; } >>"$FAILURES"
     else
       printf 'ok     %4d s  %s%s\n' $((SECONDS - begun)) "$*" "$([ -n "$exact" ] || echo " ($passed tests)")"
     fi
@@ -104,7 +107,7 @@ sort_jobs() {
 # Reads jobs, and runs them.
 run_jobs() {
   mkdir -p "$LOGS" "$BUILT/tmp"
-  export BUILT LOGS PROGRAMS RESULTS SCRATCH RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 1))}
+  export BUILT FAILURES LOGS PROGRAMS RESULTS SCRATCH RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 1))}
   export -f start_program count_results run_job
   echo "tests/run: the programs were ready after $SECONDS s"
   sort_jobs | tr '\n' '\0' | xargs -0 -r -n 1 -P "$WORKERS" bash -c 'set -f; run_job $0'
@@ -120,6 +123,7 @@ run_cargo_test() {
 
 # Prints the numbers of all tests. Fails if a test has failed, or if none has run.
 summarize() {
+  cat "$FAILURES"
   awk -v seconds=$SECONDS '{ passed += $1; failed += $2; skipped += $3 } END {
     if (passed + failed + skipped == 0) print "tests/run: no test has such a name; see tests/run --help"
     printf "tests/run has taken %d min %d s.\n", seconds / 60, seconds % 60
