@@ -59,6 +59,10 @@ pub(crate) struct ApiUser {
     pub(crate) peer: String,
 }
 
+/// The stacks to which the guard limits a call. Empty: the caller has all stacks.
+#[derive(Clone, Debug)]
+pub(crate) struct CallerStacks(pub(crate) Vec<String>);
+
 /// Returns whether a call has only the rights of a token or of a task.
 pub(crate) fn has_limited_rights(headers: &HeaderMap) -> bool {
     headers.contains_key(AUTHORIZATION) || headers.contains_key(TASK_HEADER)

@@ -27,8 +27,9 @@
 //! # Dependencies
 //! Each component makes its decisions in files without I/O. The I/O is in `run.rs` or `service.rs`.
 //! A component may import [`store`] and the model, but no other component. Only [`run`] and
-//! [`leader`] import all components. The components that answer users ([`api`], `backups`, [`guard`],
-//! [`images`], [`stack`] and [`volumes`]) share their checks, so they may import each other.
+//! [`leader`] import all components. The components that answer users are layers, and each may import
+//! those before it: [`images`], `requests`, `routes`, [`guard`], `backups`, [`volumes`], [`stack`],
+//! [`api`].
 //! Every component may use these modules:
 //! - [`caller`]: the caller of a request, and its permissions.
 //! - [`net`]: the listener on the manager's TCP port. It identifies callers by their certificates.
@@ -78,6 +79,7 @@ pub mod orchestrator;
 pub mod proof;
 pub mod raft;
 pub mod rate_limit;
+mod requests;
 mod routes;
 pub mod run;
 pub mod scheduler;

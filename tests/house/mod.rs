@@ -182,6 +182,7 @@ fn manager_components_do_not_depend_on_each_other() {
         "backups",
         "guard",
         "images",
+        "requests",
         "stack",
         "volumes",
         "logs",
@@ -189,10 +190,10 @@ fn manager_components_do_not_depend_on_each_other() {
         "membership",
         "raft",
     ];
-    // These components answer users, and share the checks of their requests.
-    let answers_users =
-        |name: &str| ["api", "backups", "guard", "images", "routes", "stack", "volumes"].contains(&name);
-    let may_use = |user: &str, used: &str| user == used || answers_users(user) && answers_users(used);
+    // These components answer users. Each may use those before it.
+    let layers = ["images", "requests", "routes", "guard", "backups", "volumes", "stack", "api"];
+    let layer = |name: &str| layers.iter().position(|layer| *layer == name);
+    let may_use = |user: &str, used: &str| user == used || layer(used).is_some() && layer(used) < layer(user);
     let mut problems = Vec::new();
     for component in components {
         let folder = root().join("manager/src").join(component);

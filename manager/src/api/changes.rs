@@ -3,36 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use skep_image_reference::ImageReference;
-use skep_proto::model::{FileContent, Object, ObjectContent, ObjectKind, ObjectSpec, OnChange, ServiceId, ServiceSpec};
+use skep_proto::model::{FileContent, Object, ObjectContent, ObjectKind, ObjectSpec, OnChange};
 use skep_proto::pb;
 
 use super::ApiError;
-use super::validate::Invalid;
-use crate::limits::LOGIN_BYTES_MAX;
+pub use crate::requests::login::login_change;
 use crate::stack::objects::successor;
 use crate::store::{Change, State};
-
-/// Returns the change that stores the registry login for the service's image. Returns `None` if the
-/// login is missing or empty. The caller must add the returned change to the transaction after the
-/// change that writes the service spec.
-///
-/// # Errors
-/// If the registry credentials exceed the size limit.
-pub fn login_change(
-    service: ServiceId,
-    spec: &ServiceSpec,
-    login: Option<pb::RegistryLogin>,
-) -> Result<Option<Change>, ApiError> {
-    let Some(login) = login.filter(|login| *login != pb::RegistryLogin::default()) else { return Ok(None) };
-    let count = login.username.len() + login.password.len() + login.identity_token.len();
-    if count > LOGIN_BYTES_MAX {
-        return Err(Invalid::TooMany { what: "bytes in a registry login", count, max: LOGIN_BYTES_MAX }.into());
-    }
-    let Ok(image) = ImageReference::parse(&spec.task.container.image) else { return Ok(None) };
-    let stored = pb::StoredLogin { service: Vec::new(), registry: image.registry().to_owned(), login: Some(login) };
-    Ok(Some(Change::SetRegistryLogin { service, login: Box::new(stored.into()) }))
-}
 
 /// Returns the changes that add a new version of a secret or config, and the reply for the user.
 /// The changes also start a rolling update of each service that uses the object with

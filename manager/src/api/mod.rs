@@ -20,22 +20,17 @@
 //! `data` passes specs and choices to the rules for data.
 
 pub mod changes;
-#[doc(hidden)]
-pub mod data;
 mod defaults;
-pub mod error;
-pub mod lookup;
-pub mod network;
 pub mod node_progress;
-pub mod rollout;
-#[doc(hidden)]
-pub mod routes;
 pub mod service;
 pub mod service_progress;
-pub mod single_writer;
 pub mod tokens;
 pub mod validate;
 
+#[doc(hidden)]
+pub use crate::requests::{data, routes};
+#[doc(inline)]
+pub use crate::requests::{error, lookup, network, rollout, single_writer};
 // Releases have these components below `api`.
 #[doc(inline)]
 pub use crate::{guard, images, stack, volumes};

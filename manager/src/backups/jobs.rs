@@ -10,8 +10,8 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
 use super::rebind;
+use crate::requests::Handover;
 use crate::store::{Change, State};
-use crate::volumes::Handover;
 
 /// The job of a user is kept for this long after its end, so that the client learns the result.
 const ENDED_KEPT: Duration = Duration::from_secs(10 * 60);

@@ -14,8 +14,8 @@ use super::jobs::{ended, epoch, put};
 use super::safety;
 use crate::data::mark_on;
 use crate::feature;
+use crate::requests::{Handover, check_room};
 use crate::store::{Change, DataClaim, State};
-use crate::volumes::{Handover, check_room};
 
 pub(super) fn data_id(claim: &DataClaim) -> u64 {
     claim.mark.id.map_or(0, DataId::get)

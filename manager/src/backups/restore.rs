@@ -13,9 +13,9 @@ use super::jobs::{job_repository, new_job};
 use super::rebind::{check_arrivals, data_id, is_dispensable, left_behind, moving_volume, other_data, rebound};
 use super::restored::time_notice;
 use super::{SnapshotError, sources};
-use crate::api::lookup;
+use crate::requests::Handover;
+use crate::requests::lookup;
 use crate::store::{DataClaim, State};
-use crate::volumes::Handover;
 
 /// A request to restore, with the snapshots that the targets have.
 pub(super) struct RestoreDraft<'a> {

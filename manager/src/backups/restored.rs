@@ -1,18 +1,17 @@
 //! Tells the user what a restore brings back, and finds the migrations that the restored data lacks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use skep_common::duration::human_duration;
-use skep_proto::model::{Moment, Seed, Service};
+use skep_proto::model::Moment;
 use skep_proto::pb;
 
 use super::RestoredSwarm;
 use super::choice::short_id;
 use super::restore::RestoreDraft;
-use crate::stack::restored_data::{StepRepetition, later_steps, repeat, withdraw_held_tasks};
-use crate::store::{Change, State};
+use crate::requests::steps::missed_steps;
 
 /// Returns a time in Unix milliseconds as users read it.
 #[must_use]
@@ -51,18 +50,6 @@ fn empty_notice(chosen: &pb::VolumeSnapshot, listed: &[pb::VolumeSnapshot]) -> O
         short_id(&last.id),
         utc_time(last.created_at)
     ))
-}
-
-/// Returns the steps that have changed the data of these snapshots afterwards, by their names.
-fn missed_steps<'a>(state: &'a State, snapshots: &[&pb::VolumeSnapshot]) -> BTreeMap<&'a str, &'a Service> {
-    let mut steps = BTreeMap::new();
-    for snapshot in snapshots {
-        let Some(record) = state.volume_backup(&snapshot.backup) else { continue };
-        for writer in state.claims().on_source(&record.source).filter_map(|claim| state.claimant(claim)) {
-            steps.extend(later_steps(state, writer, snapshot).into_iter().map(|it| (it.spec.name.as_str(), it)));
-        }
-    }
-    steps
 }
 
 impl RestoreDraft<'_> {
@@ -112,18 +99,5 @@ impl RestoredSwarm<'_> {
         let claims = self.0.claims().iter().filter(|it| it.epoch == epoch && it.replaces.is_some());
         let ids: BTreeSet<_> = claims.filter_map(|claim| claim.mark.id).collect();
         ids.into_iter().filter_map(|id| self.0.backup_of_data(id)).cloned().collect()
-    }
-
-    /// Plans to run the steps again that the data of these snapshots lacks. Their services wait for them.
-    #[must_use]
-    pub fn repeat_steps(self, snapshots: &[pb::VolumeSnapshot], now: Moment, seed: Seed) -> StepRepetition {
-        let steps = missed_steps(self.0, &Vec::from_iter(snapshots));
-        repeat(self.0, &Vec::from_iter(steps.into_values()), now, seed)
-    }
-
-    /// Returns the changes that keep the services which wait for a step from starting.
-    #[must_use]
-    pub fn withdraw_held_tasks(self) -> Vec<Change> {
-        withdraw_held_tasks(self.0)
     }
 }

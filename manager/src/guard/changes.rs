@@ -9,7 +9,7 @@ use skep_proto::pb;
 
 use super::GuardError;
 use super::scope::Scope;
-use crate::stack::objects::{OWNER_LABEL, owner_of};
+use crate::requests::owner::{OWNER_LABEL, owner_of};
 use crate::store::{Change, State};
 
 /// Checks all changes. `restores` says that the call can only return to stored specs.

@@ -10,7 +10,7 @@ use skep_proto::pb;
 use skep_proto::pb::edge_item::Item;
 
 use super::versions::{ServiceVersions, VersionedRoute, has_ready_newest, route_for};
-use crate::api::routes::access_rules;
+use crate::requests::routes::access_rules;
 use crate::store::{RouteTable, State, fallback_spec, is_ready, runs_earlier_program};
 
 /// A route of a service. `spec` is its current spec, or the previous one.

@@ -10,7 +10,7 @@ use skep_proto::model::{NodeState, Service, ServiceSpec, Task};
 use skep_proto::pb::{self, HttpRoute};
 
 use super::table::{earlier_version, port_in, target};
-use crate::api::routes::access_rules;
+use crate::requests::routes::access_rules;
 use crate::store::{State, fallback_spec, is_ready, release_version, runs_earlier_program, spec_in_force};
 
 /// Returns the route of a spec that gets the requests for the host and the path of `place`.

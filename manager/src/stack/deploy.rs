@@ -14,14 +14,15 @@ use skep_proto::pb;
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
 use super::objects::{KINDS, ObjectNames};
 use super::progress::stored_progress;
-use super::steps::current_run;
-use crate::api::changes::login_change;
-use crate::api::network::{check_attachment, renew_tasks_for_routes};
-use crate::api::service_progress::check_external_volumes;
-use crate::api::{ApiError, validate};
+use crate::api::validate;
 use crate::feature;
 use crate::images::records;
 use crate::limits::STACK_PARTS_MAX;
+use crate::requests::ApiError;
+use crate::requests::login::login_change;
+use crate::requests::network::{check_attachment, renew_tasks_for_routes};
+use crate::requests::service_progress::check_external_volumes;
+use crate::requests::steps::current_run;
 use crate::store::{Change, State};
 
 /// Number of digits of the hash with which the command names travelling files.

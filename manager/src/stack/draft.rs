@@ -14,8 +14,8 @@ use super::order::changed_service;
 use super::progress::pause_notice;
 use super::revision::with_specs;
 use super::volumes::changed_volumes;
-use crate::api::network::refused_port;
-use crate::api::service_progress::spec_warnings;
+use crate::requests::network::refused_port;
+use crate::requests::service_progress::spec_warnings;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
 
 /// Maximum number of changes that are listed in the summary of a revision.

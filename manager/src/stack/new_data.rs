@@ -11,22 +11,12 @@ use skep_proto::pb;
 
 use super::draft::StackDraft;
 use super::progress::stored_progress;
-use super::steps::step_names;
 use crate::data::overlap::is_database;
+use crate::requests::steps::{all_dependencies, step_names};
 use crate::store::{DataClaim, State};
 
 /// The steps that run again, each with the services whose data is new.
 pub(super) type RepeatedSteps = BTreeMap<String, BTreeSet<String>>;
-
-/// Returns the services on which a service depends, also through others.
-pub(super) fn all_dependencies<'g>(graph: &'g [pb::ServiceDependencies], name: &'g str) -> BTreeSet<&'g str> {
-    let (mut found, mut open) = (BTreeSet::new(), vec![name]);
-    while let Some(next) = open.pop() {
-        let direct = graph.iter().filter(|own| own.service == next).flat_map(|own| &own.dependencies);
-        open.extend(direct.map(|other| other.service.as_str()).filter(|other| found.insert(*other)));
-    }
-    found
-}
 
 /// Returns the volumes and paths that a spec writes, by their paths in the container.
 fn written(spec: &ServiceSpec) -> BTreeMap<&str, String> {

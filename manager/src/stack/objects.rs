@@ -9,20 +9,12 @@ use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackAction};
 
 use super::draft::{StackDraft, Stage, belongs_to, services_of};
-use crate::api::{ApiError, network};
+use crate::requests::{ApiError, network};
 use crate::store::{Change, State};
 
 /// Label that stores the name that an object has in the Compose file. When a secret's content
 /// changes, the secret gets a new name in the cluster, but this label stays the same.
 pub(super) const NAME_LABEL: &str = "skep.stack.name";
-
-/// The label of an object that the tokens of a stack may use and change, but that outlives the stack.
-pub(crate) const OWNER_LABEL: &str = "skep.owner";
-
-/// Returns the stack whose tokens have the rights to an object.
-pub(crate) fn owner_of(labels: &BTreeMap<String, String>) -> Option<&str> {
-    stack_of(labels).or_else(|| labels.get(OWNER_LABEL).map(String::as_str))
-}
 
 /// The kinds of objects that a stack can have.
 pub(super) const KINDS: [ObjectKind; 3] = [ObjectKind::Network, ObjectKind::Secret, ObjectKind::Config];

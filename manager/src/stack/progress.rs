@@ -9,7 +9,7 @@ use skep_proto::model::{self, Service, ServiceSpec};
 use skep_proto::pb::{self, DependencyCondition, UpdateState};
 
 use super::draft::{keep_scaled_replicas, services_of};
-use crate::api::service_progress::service_progress;
+use crate::requests::service_progress::service_progress;
 use crate::store::{LeaderState, State};
 
 /// After a stack check, the manager pauses for the check's duration multiplied by this factor. The

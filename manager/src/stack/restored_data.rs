@@ -10,8 +10,9 @@ use skep_proto::model::{DesiredState, Moment, RunState, Seed, Service, TaskState
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction};
-use super::new_data::all_dependencies;
-use super::steps::{FIRST_RETRIES, current_run, step_names};
+use super::steps::FIRST_RETRIES;
+use crate::backups::RestoredSwarm;
+use crate::requests::steps::{all_dependencies, current_run, graph_of, missed_steps};
 use crate::store::{Change, State};
 
 /// The plan to run some steps again.
@@ -25,32 +26,20 @@ pub struct StepRepetition {
     pub gaps: Vec<String>,
 }
 
-fn graph_of<'a>(state: &'a State, stack: &str) -> &'a [pb::ServiceDependencies] {
-    state.stack(stack).and_then(|(_, it)| it.revisions.last()).map_or(&[], |newest| &newest.dependencies)
-}
+#[doc(hidden)]
+impl RestoredSwarm<'_> {
+    /// Plans to run the steps again that the data of these snapshots lacks. Their services wait for them.
+    #[must_use]
+    pub fn repeat_steps(self, snapshots: &[pb::VolumeSnapshot], now: Moment, seed: Seed) -> StepRepetition {
+        let steps = missed_steps(self.0, &Vec::from_iter(snapshots));
+        repeat(self.0, &Vec::from_iter(steps.into_values()), now, seed)
+    }
 
-/// Returns the steps that can change the data of a service, and have succeeded after a snapshot of it.
-pub(crate) fn later_steps<'a>(state: &'a State, writer: &Service, snapshot: &pb::VolumeSnapshot) -> Vec<&'a Service> {
-    let graph = stack_of(&writer.spec.labels).map(|stack| graph_of(state, stack)).unwrap_or_default();
-    let has_data = |name: &str| state.service_by_name(name).is_some_and(|it| state.has_local_data(it));
-    let name = writer.spec.name.as_str();
-    let reaches = |step: &&str| {
-        let mut declared = all_dependencies(graph, step);
-        declared.insert(step);
-        // Without a declared database, a step can use each service that does not wait for it.
-        let is_undeclared = !declared.iter().any(|it| has_data(it)) && !all_dependencies(graph, name).contains(step);
-        declared.contains(name) || is_undeclared
-    };
-    let steps = step_names(graph).into_iter().filter(reaches).filter_map(|step| state.service_by_name(step));
-    steps.map(AsRef::as_ref).filter(|step| has_succeeded_after(step, snapshot)).collect()
-}
-
-/// The version of a completed job is the Raft index of its end, which no clock falsifies. After a failure or a
-/// rollback, only the time of the last success is known.
-fn has_succeeded_after(step: &Service, snapshot: &pb::VolumeSnapshot) -> bool {
-    let is_complete = current_run(step).is_some_and(|run| run.state == RunState::Complete);
-    let succeeded_at = step.job_status.as_ref().and_then(|status| status.succeeded_at);
-    (is_complete && step.meta.version > snapshot.counter) || succeeded_at > Some(Moment(snapshot.created_at))
+    /// Returns the changes that keep the services which wait for a step from starting.
+    #[must_use]
+    pub fn withdraw_held_tasks(self) -> Vec<Change> {
+        withdraw_held_tasks(self.0)
+    }
 }
 
 /// Plans to run these steps again. A step that is still running needs nothing.

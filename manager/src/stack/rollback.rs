@@ -7,12 +7,12 @@ use skep_proto::pb;
 use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
 use super::revision::without_counters;
-use super::steps::{current_run, step_names};
-use crate::api::ApiError;
-use crate::api::rollout::RolloutError;
 use crate::data::review::{SpecChange, SpecOrigin};
 use crate::feature;
 use crate::images::records::lost_image;
+use crate::requests::ApiError;
+use crate::requests::rollout::RolloutError;
+use crate::requests::steps::{current_run, step_names};
 use crate::store::{Change, State};
 
 /// Plans a rollback that a user has requested.

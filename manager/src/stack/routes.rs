@@ -6,7 +6,7 @@ use skep_proto::model::{ObjectId, ObjectKind, Service};
 use skep_proto::pb::{self, StackAction};
 
 use super::draft::StackDraft;
-use crate::api::routes::lost_rules;
+use crate::requests::routes::lost_rules;
 use crate::store::{Change, check_route_overlap};
 
 impl StackDraft<'_> {

@@ -3,18 +3,19 @@
 //! A step is a job. It runs when a deploy creates or changes it or finds other data below it, and never
 //! in a rollback.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use prost::Message;
 use ring::digest::{SHA256, digest};
 use skep_proto::model::stack::{PRE_START_LABEL, StackContent};
 use skep_proto::model::{
-    FailureAction, HealthCheck, HealthTest, JobRun, Mode, Moment, RestartCondition, Service, ServiceSpec, UpdateConfig,
+    FailureAction, HealthCheck, HealthTest, Mode, Moment, RestartCondition, ServiceSpec, UpdateConfig,
 };
 use skep_proto::pb;
 
 use super::draft::StackDraft;
 use super::progress::stored_progress;
+use crate::requests::steps::{current_run, step_names};
 use crate::store::State;
 
 /// Label on a pre-start job that holds a hash of its service's task spec. When that spec changes,
@@ -24,17 +25,6 @@ const HASH_LABEL: &str = "skep.stack.pre-start-hash";
 /// Number of failures that a step may have while a new database sets itself up. With the default
 /// delays, the last try starts after 75 seconds, as for any new service.
 pub(super) const FIRST_RETRIES: u32 = 4;
-
-/// Returns the names of the steps in a graph of dependencies.
-pub(super) fn step_names(graph: &[pb::ServiceDependencies]) -> BTreeSet<&str> {
-    let all = graph.iter().flat_map(|own| &own.dependencies);
-    all.filter(|it| it.condition() == pb::DependencyCondition::Completed).map(|it| it.service.as_str()).collect()
-}
-
-/// Returns the newest run of a job, if it belongs to the current spec.
-pub(super) fn current_run(service: &Service) -> Option<&JobRun> {
-    service.job_status.as_ref()?.runs.last().filter(|run| run.spec_version == service.spec_version)
-}
 
 /// Returns whether a rollback would interrupt a step, and so leave a migration half done. A step
 /// has this protection for its update deadline.

@@ -7,7 +7,7 @@ use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
 use skep_proto::model::{Moment, MovePhase, NodeId, NodeState, VolumeMove};
 use skep_proto::pb;
 
-use super::handover::Handover;
+use super::Handover;
 use super::start::VolumeGroup;
 use crate::store::{Change, State};
 

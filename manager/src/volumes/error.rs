@@ -1,6 +1,6 @@
 //! Errors of the calls that move, list and remove volumes.
 
-use crate::api::lookup::LookupError;
+use crate::requests::lookup::LookupError;
 use crate::store::ProposeError;
 
 /// A call about volumes that failed.

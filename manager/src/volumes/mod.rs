@@ -9,7 +9,7 @@
 //!   commit is one change, which also rebinds the slots and corrects the inventories of both nodes
 //!   (`store/rule/volume_move.rs`). A move never fails after its commit. All volumes of a user move
 //!   together.
-//! - **Restores** take the same steps, so they share `handover.rs`, `room.rs` and `verdict.rs`.
+//! - **Restores** take the same steps, so they share the handover in `requests`.
 //! - **Crash and leader change.** Every step follows from the stored state, and the nodes repeat their
 //!   reports to the next leader.
 //! - **Removals** are requests to a node, and are not stored. The node must answer while the user
@@ -23,25 +23,21 @@
 
 mod advance;
 mod error;
-mod handover;
 mod listing;
 mod removal;
-mod room;
 mod run;
 mod service;
 mod start;
 #[cfg(test)]
 mod tests;
-mod verdict;
 
 #[doc(hidden)]
 pub use advance::{advance, after_report, orders};
 pub use error::MoveError;
 pub(crate) use error::VolumeRequestError;
-pub(crate) use handover::{Handover, wait_reason};
-pub(crate) use room::check_room;
 pub use run::run;
 pub use service::VolumeService;
 #[doc(hidden)]
 pub use start::start;
-pub(crate) use verdict::HandoverJudge;
+
+pub(crate) use crate::requests::{Handover, HandoverJudge, check_room};

@@ -7,7 +7,7 @@ use skep_proto::model::{DataKind, Node, NodeId, Service, VolumeMove};
 use skep_proto::pb::{self, VolumeAction};
 
 use super::VolumeRequestError;
-use crate::api::lookup;
+use crate::requests::lookup;
 use crate::store::State;
 
 /// A request to remove a volume on a node, or to restore it.

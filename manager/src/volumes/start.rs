@@ -7,9 +7,9 @@ use skep_proto::model::{Availability, DataKind, Node, NodeId, NodeState, Seed, S
 use skep_proto::pb;
 
 use super::{Handover, MoveError, check_room};
-use crate::api::lookup;
 use crate::data::explain::bound_data;
 use crate::feature;
+use crate::requests::lookup;
 use crate::store::{DataView, State, VolumeUser, is_tied_to_data};
 
 /// The nodes whose agents accept orders for volumes.

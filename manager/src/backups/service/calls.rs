@@ -22,9 +22,9 @@ use crate::backups::restore::RestoreDraft;
 use crate::backups::{SnapshotError, holders, note, schedule, sources, targets};
 use crate::caller::Caller;
 use crate::guard::UserCall;
+use crate::requests::{Handover, HandoverJudge};
 use crate::store::run::review::unreviewed;
 use crate::sys;
-use crate::volumes::{Handover, HandoverJudge};
 
 /// Interval at which a waiting call reads the state.
 const POLL_EVERY: Duration = Duration::from_millis(200);

@@ -6,10 +6,10 @@ use skep_proto::model::{FeatureLevel, Mode, NodeState, ServiceId};
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase, HandoverState};
 
 use super::{HOUR, NAMES, database, finish, lead, report_volume, restore};
-use crate::api::service_progress::placement_reason;
 use crate::backups::jobs;
 use crate::backups::removal::cancellation;
 use crate::fixture::{World, node_id};
+use crate::requests::service_progress::placement_reason;
 use crate::scheduler::SchedulePlan;
 use crate::store::{Change, LeaderState};
 use crate::volumes::{Handover, HandoverJudge};

@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use super::body::{BodySide, GuardedBody};
 use super::named_object;
-use crate::caller::{ApiUser, Caller, ForwardedBy, PeerAddress, has_limited_rights};
+use crate::caller::{ApiUser, Caller, CallerStacks, ForwardedBy, PeerAddress, has_limited_rights};
 use crate::guard::backlog::{AuditBacklog, bounded};
 use crate::guard::describe::{describe, hostname, records};
 use crate::guard::identity::{ANONYMOUS, Actor};
@@ -86,6 +86,7 @@ impl Guard {
         let is_admin = call.actor.rights().role == ApiRole::Admin;
         let extensions = request.extensions_mut();
         extensions.insert(Arc::clone(&call));
+        extensions.insert(CallerStacks(call.stacks().to_vec()));
         if call.right == Some(Right::Exec) {
             extensions.insert(ApiUser { name: call.actor.name(), is_admin, peer: call.peer.clone() });
         }

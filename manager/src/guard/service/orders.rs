@@ -8,8 +8,8 @@ use skep_proto::pb::{AuditBatch, AuditKind, AuditRecord};
 use tonic::{Request, Status};
 
 use super::UserCall;
-use crate::api::ApiError;
 use crate::guard::backlog::bounded;
+use crate::requests::ApiError;
 use crate::store::run::review::unreviewed;
 use crate::store::{Change, State, Transaction};
 use crate::{feature, sys};

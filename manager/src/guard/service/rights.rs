@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures_util::stream;
+use futures_util::stream::{self, BoxStream};
 use prost::Message;
 use skep_proto::convert::ConvertError;
 use skep_proto::model::rights::RightsError;
@@ -14,17 +14,17 @@ use skep_proto::pb::{self, AuditKind, AuditRecord};
 use tonic::{Request, Response, Status};
 
 use super::calls::{Guard, UserCall};
-use crate::api::{ApiError, ReplyStream, lookup};
 use crate::caller::Caller;
 use crate::guard::backlog::is_selected;
 use crate::guard::describe::hostname;
 use crate::guard::identity::Actor;
+use crate::requests::{ApiError, lookup};
 use crate::store::{Change, ProposeError, Refusal, Transaction};
 use crate::{feature, sys};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-fn streamed<T: Send + 'static>(items: Vec<T>) -> RpcResult<ReplyStream<T>> {
+fn streamed<T: Send + 'static>(items: Vec<T>) -> RpcResult<BoxStream<'static, Result<T, Status>>> {
     Ok(Response::new(Box::pin(stream::iter(items.into_iter().map(Ok)))))
 }
 
@@ -60,8 +60,8 @@ impl Guard {
 
 #[tonic::async_trait]
 impl Rights for Guard {
-    type ListApiTokensStream = ReplyStream<pb::ApiToken>;
-    type ListAuditStream = ReplyStream<AuditRecord>;
+    type ListApiTokensStream = BoxStream<'static, Result<pb::ApiToken, Status>>;
+    type ListAuditStream = BoxStream<'static, Result<AuditRecord, Status>>;
 
     async fn get_caller(&self, request: Request<pb::GetCallerRequest>) -> RpcResult<pb::CallerReply> {
         let actor = request.extensions().get::<Arc<UserCall>>().expect("the guard has seen the call").actor.clone();

@@ -1,6 +1,5 @@
 //! Answers the calls of daemons and users.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -16,8 +15,7 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
-use crate::caller::Caller;
-use crate::guard::UserCall;
+use crate::caller::{Caller, CallerStacks};
 use crate::images::meaning::{NameLookup, NamedImage};
 use crate::images::owners::ImageUser;
 use crate::images::{ClusterImageError, records, removal};
@@ -31,7 +29,7 @@ const SWEEP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the stacks to which the caller is limited. Empty: the caller has all stacks.
 fn stacks_of<T>(request: &Request<T>) -> Vec<String> {
-    request.extensions().get::<Arc<UserCall>>().map(|call| call.stacks().to_vec()).unwrap_or_default()
+    request.extensions().get::<CallerStacks>().map(|stacks| stacks.0.clone()).unwrap_or_default()
 }
 
 impl ImageService {

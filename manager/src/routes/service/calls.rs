@@ -13,8 +13,9 @@ use tonic::{Request, Response, Status};
 
 use super::RouteService;
 use super::logs::AccessLogReader;
-use crate::api::{ApiError, validate};
+use crate::api::validate;
 use crate::caller::Caller;
+use crate::requests::ApiError;
 use crate::routes::listing::RouteListing;
 use crate::routes::{pause, proxies};
 use crate::store::{Change, Transaction};

@@ -15,9 +15,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::RouteService;
-use crate::api::ApiError;
 use crate::caller::Caller;
 use crate::limits::{EDGE_FAULT_BYTES_MAX, EDGE_FAULTS_MAX};
+use crate::requests::ApiError;
 use crate::store::{OpenQuestion, ProposeError, RouteTable, UpdateTurn};
 
 /// Once a page has this size, further items go into the next one.

@@ -9,7 +9,7 @@ use skep_proto::pb;
 use tonic::Status;
 
 use super::RouteService;
-use crate::api::ApiError;
+use crate::requests::ApiError;
 use crate::routes::listing::{UnknownRoute, names_service, selected};
 use crate::store::ProposeError;
 

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::RouteService;
-use crate::api::ApiError;
+use crate::requests::ApiError;
 use crate::routes::pause::{PausePlan, check_edges};
 use crate::store::{ProposeError, Transaction};
 use crate::sys;

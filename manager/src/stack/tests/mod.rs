@@ -32,9 +32,9 @@ use super::draft::{change_of, outcome, removal};
 use super::objects::NAME_LABEL;
 use super::rollback::rollback;
 use crate::api::changes::plan_version;
-use crate::api::service_progress::service_progress;
 use crate::fixture::network::create_network;
 use crate::fixture::{World, port, replicated};
+use crate::requests::service_progress::service_progress;
 use crate::store::{Change, LeaderState, Refusal, Transaction};
 use crate::{orchestrator, scheduler};
 

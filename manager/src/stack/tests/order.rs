@@ -3,7 +3,7 @@
 use skep_proto::pb::DependencyCondition::{self, Completed, Healthy, Started};
 
 use super::*;
-use crate::api::rollout::checked_rollback;
+use crate::requests::rollout::checked_rollback;
 
 pub(super) fn after(mut service: pb::StackService, other: &str, condition: DependencyCondition) -> pb::StackService {
     service.dependencies.push(pb::Dependency { service: other.into(), condition: condition.into(), optional: false });

@@ -260,7 +260,7 @@ fn scaling_neither_begins_nor_restarts_a_trial() {
 
 #[test]
 fn unchanged_service_converges_only_when_its_restarted_task_has_lasted() {
-    use crate::api::service_progress::watch_restarts;
+    use crate::requests::service_progress::watch_restarts;
     let mut world = world();
     world.deploy(&request(vec![site("1", "a:80")]));
     let id = world.named("web").id;

@@ -1,8 +1,8 @@
 //! Tests of automatic and requested rollbacks.
 
 use super::*;
-use crate::api::rollout::checked_rollback;
 use crate::images::records;
+use crate::requests::rollout::checked_rollback;
 
 #[test]
 fn rollback_restores_the_number_of_replicas_that_the_autoscaler_had_chosen() {

@@ -2,25 +2,7 @@
 
 use skep_proto::model::{Node, Service, ServiceSpec};
 
-use crate::data::warnings::data_warnings;
 use crate::store::State;
-
-/// Returns all warnings for an existing service.
-#[must_use]
-pub fn warnings(state: &State, service: &Service) -> Vec<String> {
-    let spec = &service.spec;
-    let unknown = spec.task.placement.affinities.iter().filter(|rule| state.service_by_name(&rule.service).is_none());
-    let unknown = unknown.map(|rule| {
-        let kind = if rule.is_anti { "anti-affinity" } else { "affinity" };
-        format!(
-            "service {} has an {kind} to {}, but no service has this name; see `skep service ls`",
-            spec.name, rule.service
-        )
-    });
-    let data = data_warnings(state, (service.id, spec), &[]);
-    let data = data.into_iter().chain(crate::backups::shortening_notices(state, service));
-    spec_warnings(state, spec).chain(data).chain(unknown).chain(affinity_warning(state, service)).collect()
-}
 
 /// Returns the warnings that do not depend on other services. A deploy shows only these, because it
 /// may create the other services at the same time.
@@ -35,7 +17,7 @@ pub(crate) fn can_have_warnings(spec: &ServiceSpec) -> bool {
 
 /// Returns a warning if affinities leave a global service without tasks, or some of its tasks without
 /// a successor.
-fn affinity_warning(state: &State, service: &Service) -> Option<String> {
+pub(crate) fn affinity_warning(state: &State, service: &Service) -> Option<String> {
     let (name, placement) = (&service.spec.name, &service.spec.task.placement);
     let mut rules = state.neighbors(service, placement);
     rules.retain(|rule| !rule.is_soft);

@@ -26,7 +26,7 @@ pub(crate) enum Handover<'a> {
 
 /// How far a handover has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HandoverStage<'a> {
+pub(crate) enum HandoverStage<'a> {
     /// It can still be undone.
     Preparing,
     /// It only goes forward. The text is the obstacle that the node has reported, or empty.
@@ -37,7 +37,7 @@ pub(super) enum HandoverStage<'a> {
 }
 
 /// Returns the name under which a handover stores a slot.
-pub(super) fn slot_name(service: &Service, slot: Slot) -> String {
+pub(crate) fn slot_name(service: &Service, slot: Slot) -> String {
     match slot {
         Slot::Replica(number) => format!("{}.{number}", service.spec.name),
         Slot::Node(node) => format!("{}.{node}", service.spec.name),
@@ -58,21 +58,21 @@ pub(crate) fn wait_reason(state: &State, task: &Task) -> Option<String> {
 
 impl<'a> Handover<'a> {
     /// Returns the node that gets the data.
-    pub(super) fn node(self) -> NodeId {
+    pub(crate) fn node(self) -> NodeId {
         match self {
             Self::Move(it) => it.target,
             Self::Restore(job) => job.node_id(),
         }
     }
 
-    pub(super) fn event(self) -> &'static str {
+    pub(crate) fn event(self) -> &'static str {
         match self {
             Self::Move(_) => "move",
             Self::Restore(_) => "restore",
         }
     }
 
-    pub(super) fn subject(self) -> String {
+    pub(crate) fn subject(self) -> String {
         let names: Vec<&str> = match self {
             Self::Move(it) => it.volumes.iter().map(String::as_str).collect(),
             Self::Restore(job) => job.volumes.iter().map(|it| it.volume.as_str()).collect(),
@@ -80,14 +80,14 @@ impl<'a> Handover<'a> {
         format!("{} {}", if names.len() == 1 { "volume" } else { "volumes" }, names.join(", "))
     }
 
-    pub(super) fn stopped_slots(self) -> &'a [String] {
+    pub(crate) fn stopped_slots(self) -> &'a [String] {
         match self {
             Self::Move(it) => &it.stopped_slots,
             Self::Restore(job) => &job.stopped_slots,
         }
     }
 
-    pub(super) fn stage(self) -> HandoverStage<'a> {
+    pub(crate) fn stage(self) -> HandoverStage<'a> {
         match self {
             Self::Move(it) => match it.phase {
                 MovePhase::Committed if !it.is_target_done => HandoverStage::Committed(&it.error),
@@ -112,7 +112,7 @@ impl<'a> Handover<'a> {
     }
 
     /// Returns whether a task mounts the data on the node that gets it, or would mount it there.
-    pub(super) fn is_used_by(self, state: &State, task: &Task) -> bool {
+    pub(crate) fn is_used_by(self, state: &State, task: &Task) -> bool {
         task.node.is_none_or(|node| node == self.node())
             && match self {
                 Self::Move(it) => state

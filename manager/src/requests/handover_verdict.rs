@@ -9,7 +9,7 @@ use skep_proto::model::{DesiredState, Moment, MovePhase, NodeId, Service, Slot, 
 use skep_proto::pb::{self, HandoverState};
 
 use super::handover::{Handover, HandoverStage, slot_name};
-use crate::api::service_progress::slot_reason;
+use crate::requests::service_progress::slot_reason;
 use crate::store::{LeaderState, State};
 
 /// Time for which a service may restart, as a new one may. Its database may have moved with it.

@@ -4,7 +4,7 @@ use skep_proto::convert::ConvertError;
 use skep_proto::model::{KeyId, KeyIdError, NodeId, NodeState, ObjectError, TokenError};
 
 use super::lookup::LookupError;
-use super::validate::Invalid;
+use crate::api::validate::Invalid;
 use crate::caller::CallerError;
 use crate::group::QuorumLoss;
 use crate::store::ProposeError;

@@ -1,0 +1,28 @@
+//! The checks and reports that the components which answer users share.
+//!
+//! All files are pure. They read the state, and return changes, errors or reports.
+//!
+//! Files: [`lookup`] finds objects by name, and [`error`] has the errors of requests. [`data`],
+//! [`network`], [`routes`], [`rollout`] and [`single_writer`] check changes of services.
+//! [`service_progress`] and `handover_verdict` report how far a change has come. `handover` and
+//! `room` serve moves and restores. `login`, `owner` and `steps` serve stacks.
+
+pub mod data;
+pub mod error;
+pub(crate) mod handover;
+mod handover_verdict;
+pub(crate) mod login;
+pub mod lookup;
+pub mod network;
+pub(crate) mod owner;
+pub mod rollout;
+mod room;
+pub mod routes;
+pub(crate) mod service_progress;
+pub mod single_writer;
+pub(crate) mod steps;
+
+pub use error::ApiError;
+pub(crate) use handover::Handover;
+pub(crate) use handover_verdict::HandoverJudge;
+pub(crate) use room::check_room;
