@@ -3,7 +3,7 @@
 //! An edge of an older version reads the JSON form while it drains. So fields keep their names, and
 //! unknown fields are ignored.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -24,15 +24,6 @@ pub struct EdgeConfig {
     pub trusted_proxies: Vec<String>,
     /// Whether connections from trusted proxies may begin with a PROXY header of version 1 or 2.
     pub proxy_protocol: bool,
-    /// Networks or addresses whose connections must begin with a PROXY header.
-    #[doc(hidden)]
-    pub proxy_senders: Vec<String>,
-    /// Whether trusted proxies are believed only in `X-Forwarded-For` and `X-Forwarded-Proto`.
-    #[doc(hidden)]
-    pub only_client_headers: bool,
-    /// The hosts whose visitors get a maintenance page.
-    #[doc(hidden)]
-    pub pauses: Vec<EdgePause>,
     /// The routes, in any order.
     pub routes: Vec<EdgeRoute>,
     /// The groups of tasks. A group has the same key on all nodes.
@@ -70,9 +61,6 @@ pub struct EdgeRoute {
     pub service: String,
     /// A key of [`EdgeConfig::upstreams`].
     pub upstream: String,
-    /// The earlier and the newest version during a release. `upstream` gets the requests that neither takes.
-    #[doc(hidden)]
-    pub versions: Option<[RouteVersion; 2]>,
     /// Whether the task gets the path without the prefix.
     pub strip_path: bool,
     /// Whether requests without TLS are served. Otherwise, they are redirected to HTTPS.
@@ -83,15 +71,6 @@ pub struct EdgeRoute {
     pub allow: Vec<String>,
     /// Lines of the form `USER:BCRYPT_HASH`. A text without a valid line lets nobody in.
     pub basic_auth: Option<SecretText>,
-    /// Whether the header `Authorization` is removed after basic auth.
-    #[doc(hidden)]
-    pub hide_password: bool,
-    /// Whether a CORS preflight passes basic auth.
-    #[doc(hidden)]
-    pub allow_preflight: bool,
-    /// The responses that are compressed.
-    #[doc(hidden)]
-    pub compress: CompressionScope,
     /// The service that must approve each request.
     pub forward_auth: Option<AuthService>,
     /// Headers that are set in each response. An empty value removes the header.
@@ -103,47 +82,6 @@ pub struct EdgeRoute {
     pub timeout: Option<Duration>,
     /// The largest body of a request, in bytes.
     pub max_body: Option<u64>,
-}
-
-/// The types of responses that a route compresses.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum CompressionScope {
-    /// None.
-    Off,
-    /// CSS, JavaScript, SVG and WebAssembly.
-    #[default]
-    Static,
-    /// Also HTML, JSON, XML and text. Their compressed size can reveal a secret in them.
-    All,
-}
-
-/// A maintenance page.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EdgePause {
-    /// The hosts of the paused routes, as in [`EdgeRoute::host`].
-    pub hosts: Vec<String>,
-    /// Plain text for the standard page. An empty one selects a standard text.
-    pub message: String,
-    /// HTML instead of the standard page, unless it is empty.
-    pub page: String,
-}
-
-/// One version of the service behind a route.
-#[doc(hidden)]
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RouteVersion {
-    /// A key of [`EdgeConfig::upstreams`].
-    pub upstream: String,
-    /// The counts begin again when the newest version gets another number.
-    pub number: u64,
-    /// The path of the route, if this version must not get it. It replaces [`EdgeRoute::strip_path`].
-    pub stripped_prefix: String,
-    /// Its part of the visitors. With 0, it gets only repeats.
-    pub share: u32,
-    /// For the earlier version: the ids of its tasks on all nodes. Their sticky sessions stay with it.
-    pub tasks: Vec<String>,
 }
 
 /// The place to which forward auth sends its question.
@@ -163,9 +101,6 @@ pub struct AuthService {
 pub struct Upstream {
     /// The tasks on this node that take new requests.
     pub tasks: Vec<UpstreamTask>,
-    /// The ids of those of `tasks` that are called with TLS.
-    #[doc(hidden)]
-    pub https: BTreeSet<String>,
     /// The edges of other nodes that have such tasks, each with their number.
     pub nodes: Vec<(SocketAddr, u32)>,
     /// How long a request waits if no task takes it. It then gets the status 503.

@@ -11,6 +11,7 @@
 mod clock;
 mod config;
 mod error;
+mod options;
 mod process;
 mod refusal;
 mod report;
@@ -20,15 +21,16 @@ mod tls;
 mod upstream;
 
 pub use config::{
-    AuthService, ChallengeAnswer, EdgeConfig, EdgeRoute, PEER_NAME, PeerTls, PemIdentity, PortRole, RouteVersion,
-    SecretText, Upstream, UpstreamTask,
+    AuthService, ChallengeAnswer, EdgeConfig, EdgeRoute, PEER_NAME, PeerTls, PemIdentity, PortRole, SecretText,
+    Upstream, UpstreamTask,
 };
-#[doc(hidden)]
-pub use config::{CompressionScope, EdgePause};
 pub use error::EdgeError;
+#[doc(hidden)]
+pub use options::{AccessRules, CompressionScope, EdgeOptions, EdgePause, RouteOptions, RouteVersion};
 pub use process::{EDGE_WORD, Edge, check_port, halt, kill, main};
 pub use report::{
-    AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, ServiceCounters, VersionCounts, VersionReport,
+    AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, OpenRequests, RouteCounts, ServiceCounters, VersionCounts,
+    VersionReport,
 };
 #[doc(hidden)]
 pub use server::serve_in_process;

@@ -37,6 +37,37 @@ pub struct ServiceCounters {
     pub latency_sum: Duration,
 }
 
+/// The responses of one route to this node's clients.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouteCounts {
+    /// Number of all responses.
+    pub requests: u64,
+    /// Number of responses with the status 5xx.
+    pub server_errors: u64,
+}
+
+/// The open requests of a task, without those whose response has begun and may never end.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OpenRequests {
+    /// Number of requests whose response has not begun.
+    pub unanswered: usize,
+    /// Number of responses with a known length that have begun.
+    pub downloads: usize,
+}
+
+impl std::iter::Sum for OpenRequests {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |sum, part| Self {
+            unanswered: sum.unanswered + part.unanswered,
+            downloads: sum.downloads + part.downloads,
+        })
+    }
+}
+
 /// The requests of this node's clients for a route with two versions.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

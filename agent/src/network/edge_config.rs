@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_edge::{
-    AuthService, ChallengeAnswer, CompressionScope, EdgeConfig, EdgePause, EdgeRoute, PeerTls, PemIdentity, PortRole,
-    RouteVersion, SecretText, Upstream, UpstreamTask,
+    AccessRules, AuthService, ChallengeAnswer, CompressionScope, EdgeConfig, EdgeOptions, EdgePause, EdgeRoute,
+    PeerTls, PemIdentity, PortRole, RouteOptions, RouteVersion, SecretText, Upstream, UpstreamTask,
 };
 use skep_proto::model::route::PEER_PORT;
 use skep_proto::model::route::passwords::PasswordFile;
@@ -112,11 +112,15 @@ impl ReceivedRoutes {
     }
 
     /// Returns the configuration, and the reasons why local tasks cannot serve their routes.
-    pub(super) fn config(&self, tasks: &RoutedTasks, peers: &EdgePeers) -> (EdgeConfig, Vec<pb::EdgeFault>) {
-        let mut config = EdgeConfig::default();
+    pub(super) fn config(
+        &self,
+        tasks: &RoutedTasks,
+        peers: &EdgePeers,
+    ) -> (EdgeConfig, EdgeOptions, Vec<pb::EdgeFault>) {
+        let (mut config, mut options) = (EdgeConfig::default(), EdgeOptions::default());
         config.listen.extend(peers.own.map(|own| (PortRole::Peer, own)));
         config.peers.extend(peers.others.values().filter(|(_, is_up)| *is_up).map(|(address, _)| *address));
-        self.items.values().for_each(|item| add_item(&mut config, item));
+        self.items.values().for_each(|item| add_item(&mut config, &mut options, item));
         let mut faults = Vec::new();
         for (service, target) in self.targets() {
             let is_listed =
@@ -124,8 +128,8 @@ impl ReceivedRoutes {
             let local = tasks.get(&service).into_iter().flatten().filter(|(id, _)| is_listed(id) == target.only_listed);
             let nodes = target.nodes.iter().filter_map(|(number, count)| Some((peers.others.get(number)?.0, *count)));
             let tasks: Vec<_> = local.filter_map(|(id, task)| upstream_task(target, *id, task, &mut faults)).collect();
+            options.https.insert(target.key.clone(), https_tasks(target, &tasks));
             let upstream = Upstream {
-                https: https_tasks(target, &tasks),
                 tasks,
                 nodes: nodes.collect(),
                 hold: if target.is_stopped { Duration::ZERO } else { HOLD_TIME },
@@ -133,7 +137,7 @@ impl ReceivedRoutes {
             config.upstreams.insert(target.key.clone(), upstream);
         }
         faults.dedup();
-        (config, faults)
+        (config, options, faults)
     }
 }
 
@@ -164,7 +168,7 @@ fn upstream_task(
     Some(UpstreamTask { id, address: (address, port).into(), h2c: wanted.h2c })
 }
 
-fn add_item(config: &mut EdgeConfig, item: &Item) {
+fn add_item(config: &mut EdgeConfig, options: &mut EdgeOptions, item: &Item) {
     let pem = |it: &pb::CertificateWithKey| PemIdentity { chain: it.chain.clone(), key: SecretText(it.key.clone()) };
     match item {
         Item::Target(_) => {}
@@ -176,14 +180,19 @@ fn add_item(config: &mut EdgeConfig, item: &Item) {
             config.listen.extend([PortRole::Http, PortRole::Https].into_iter().zip(addresses));
             config.trusted_proxies.clone_from(&settings.trusted_proxies);
             config.proxy_protocol = settings.proxy_protocol;
-            config.proxy_senders = settings.senders().to_vec();
-            config.only_client_headers = settings.only_client_headers();
+            options.proxy_senders = settings.senders().to_vec();
+            options.only_client_headers = settings.only_client_headers();
         }
         Item::Pause(pause) => {
             let pb::ServedPause { hosts, message, page } = pause.clone();
-            config.pauses.push(EdgePause { hosts, message, page });
+            options.pauses.push(EdgePause { hosts, message, page });
         }
-        Item::Route(served) => config.routes.extend(served.route.as_ref().map(|route| edge_route(route, served))),
+        Item::Route(served) => {
+            if let Some(route) = &served.route {
+                config.routes.push(edge_route(route, served));
+                options.routes.insert(route.key(), route_options(route, served));
+            }
+        }
         Item::Certificate(served) => {
             config.certificates.extend(served.pem.as_ref().map(|it| (served.host.clone(), pem(it))))
         }
@@ -203,25 +212,26 @@ fn route_version(version: &pb::RouteVersion) -> RouteVersion {
     RouteVersion { upstream: target, number: spec_version, stripped_prefix, share, tasks }
 }
 
-fn edge_route(route: &pb::HttpRoute, served: &pb::ServedRoute) -> EdgeRoute {
+fn access_rules(route: &pb::HttpRoute, users: &str) -> AccessRules {
     let auth = route.auth_service().map(|auth| AuthService {
         upstream: auth.address.to_owned(),
         // Many servers refuse a host with the underscore of a stack's service.
         host: auth.address.replace('_', "-"),
         path: auth.path.to_owned(),
     });
-    EdgeRoute {
-        host: route.host.clone(),
-        path: route.path.clone(),
-        service: served.service.clone(),
-        upstream: route.key(),
-        versions: Vec::from_iter(served.versions.iter().map(route_version)).try_into().ok(),
-        strip_path: route.strip_path,
-        plain_http: route.tls() == pb::RouteTls::Off,
-        redirect_from: route.redirect_from.clone(),
+    AccessRules {
         allow: route.allow.clone(),
-        basic_auth: (!route.basic_auth.is_empty())
-            .then(|| SecretText(PasswordFile::read(served.users.as_bytes()).lines())),
+        basic_auth: (!route.basic_auth.is_empty()).then(|| SecretText(PasswordFile::read(users.as_bytes()).lines())),
+        // A form that this version cannot read must let no request pass.
+        forward_auth: (!route.forward_auth.is_empty()).then(|| auth.unwrap_or_default()),
+    }
+}
+
+fn route_options(route: &pb::HttpRoute, served: &pb::ServedRoute) -> RouteOptions {
+    let earlier = served.earlier_rules.iter().filter_map(|it| Some(access_rules(it.route.as_ref()?, &it.users)));
+    RouteOptions {
+        versions: Vec::from_iter(served.versions.iter().map(route_version)).try_into().ok(),
+        earlier_rules: earlier.collect(),
         hide_password: route.hide_password,
         allow_preflight: route.allow_preflight,
         compress: match route.compress() {
@@ -229,8 +239,22 @@ fn edge_route(route: &pb::HttpRoute, served: &pb::ServedRoute) -> EdgeRoute {
             pb::RouteCompression::All => CompressionScope::All,
             pb::RouteCompression::Off => CompressionScope::Off,
         },
-        // A form that this version cannot read must let no request pass.
-        forward_auth: (!route.forward_auth.is_empty()).then(|| auth.unwrap_or_default()),
+    }
+}
+
+fn edge_route(route: &pb::HttpRoute, served: &pb::ServedRoute) -> EdgeRoute {
+    let AccessRules { allow, basic_auth, forward_auth } = access_rules(route, &served.users);
+    EdgeRoute {
+        host: route.host.clone(),
+        path: route.path.clone(),
+        service: served.service.clone(),
+        upstream: route.key(),
+        strip_path: route.strip_path,
+        plain_http: route.tls() == pb::RouteTls::Off,
+        redirect_from: route.redirect_from.clone(),
+        allow,
+        basic_auth,
+        forward_auth,
         headers: route.headers.clone(),
         sticky: route.sticky,
         timeout: (route.timeout_ms != 0).then_some(Duration::from_millis(route.timeout_ms)),
@@ -258,7 +282,7 @@ mod tests {
             listening: Some([80, 81].into()),
         };
         let tasks = RoutedTasks::from([(WEB, [1, 2].map(|id| (TaskId::new(id), task.clone())).into())]);
-        let (config, faults) = routes.config(&tasks, &EdgePeers::default());
+        let (config, _, faults) = routes.config(&tasks, &EdgePeers::default());
         let ports = config.upstreams[""].tasks.iter().map(|task| task.address.port());
         (ports.collect(), faults.into_iter().map(|fault| fault.message).collect())
     }
@@ -282,7 +306,7 @@ mod tests {
                 ..Default::default()
             };
             let items = [(String::new(), Arc::new(Item::Target(target)))].into();
-            let (config, _) = ReceivedRoutes { generation: 1, items }.config(&tasks, &EdgePeers::default());
+            let (config, ..) = ReceivedRoutes { generation: 1, items }.config(&tasks, &EdgePeers::default());
             let ids: Vec<_> = config.upstreams[""].tasks.iter().map(|task| task.id.clone()).collect();
             assert_eq!(ids, [TaskId::new(expected).to_string()]);
         }

@@ -13,11 +13,15 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 
 use super::generation::EdgeGeneration;
 use super::ports;
 use super::wire::{EdgeCommand, StoppedTasks, WireMessage, WorkerSetup, WorkerStatus};
-use crate::{AccessQuery, AccessRecord, EdgeConfig, EdgeCounters, EdgeError, VersionReport};
+use crate::{
+    AccessQuery, AccessRecord, EdgeConfig, EdgeCounters, EdgeError, EdgeOptions, OpenRequests, RouteCounts,
+    VersionReport,
+};
 
 /// The folder of the sockets in the run directory.
 const FOLDER: &str = "edge";
@@ -44,8 +48,10 @@ struct EdgeLink {
     stopped: Mutex<StoppedTasks>,
 }
 
+type WholeConfig = (Arc<EdgeConfig>, Arc<EdgeOptions>);
+
 /// A configuration that all generations have, with its unusable parts.
-type AppliedConfig = (Arc<EdgeConfig>, Vec<EdgeError>);
+type AppliedConfig = (WholeConfig, Vec<EdgeError>);
 
 /// The generations that run, the newest first, and their listening sockets.
 #[derive(Default)]
@@ -70,8 +76,21 @@ impl Edge {
     /// # Errors
     /// If the process does not start or does not answer.
     pub async fn apply(&self, config: Arc<EdgeConfig>) -> Result<Vec<EdgeError>, EdgeError> {
+        self.apply_with(config, Arc::default()).await
+    }
+
+    /// Does the same as [`Self::apply`], with further settings.
+    ///
+    /// # Errors
+    /// If the process does not start or does not answer.
+    #[doc(hidden)]
+    pub async fn apply_with(
+        &self,
+        config: Arc<EdgeConfig>,
+        options: Arc<EdgeOptions>,
+    ) -> Result<Vec<EdgeError>, EdgeError> {
         let mut applied = Arc::clone(&self.applied).lock_owned().await;
-        self.blocking(move |link| link.apply(config, &mut applied)).await
+        self.blocking(move |link| link.apply((config, options), &mut applied)).await
     }
 
     /// Gives a task no further requests, and waits for the end of its open ones. WebSockets do not
@@ -89,11 +108,11 @@ impl Edge {
         }
     }
 
-    /// Returns whether all open requests of a task have a response that has begun and may never end.
+    /// Returns the open requests of a task, or `None` if the process does not answer.
     #[doc(hidden)]
-    pub async fn has_only_streams(&self, task: &str) -> bool {
+    pub async fn open_requests(&self, task: &str) -> Option<OpenRequests> {
         let task = task.to_owned();
-        self.blocking(move |link| link.finite_requests(&task)).await == Ok(0)
+        self.blocking(move |link| link.open_requests(&task)).await.ok()
     }
 
     /// Returns the counters of the newest process, or `None` if no edge runs.
@@ -101,7 +120,7 @@ impl Edge {
     /// # Errors
     /// If the process does not answer.
     pub async fn counters(&self) -> Result<Option<EdgeCounters>, EdgeError> {
-        self.blocking(EdgeLink::counters).await
+        self.blocking(|link| link.ask_newest(&EdgeCommand::Counters)).await
     }
 
     /// Returns the counts of the newest process for the routes with two versions, by their upstreams.
@@ -110,11 +129,16 @@ impl Edge {
     /// If the process does not answer.
     #[doc(hidden)]
     pub async fn version_reports(&self) -> Result<BTreeMap<String, VersionReport>, EdgeError> {
-        let ask = |link: &EdgeLink| {
-            let generations = EdgeGeneration::list(&link.dir)?;
-            generations.iter().find_map(|it| it.ask(&EdgeCommand::Versions).transpose()).transpose()
-        };
-        Ok(self.blocking(ask).await?.unwrap_or_default())
+        Ok(self.blocking(|link| link.ask_newest(&EdgeCommand::Versions)).await?.unwrap_or_default())
+    }
+
+    /// Returns the counts of the newest process for all routes, by their upstreams.
+    ///
+    /// # Errors
+    /// If the process does not answer.
+    #[doc(hidden)]
+    pub async fn route_counts(&self) -> Result<BTreeMap<String, RouteCounts>, EdgeError> {
+        Ok(self.blocking(|link| link.ask_newest(&EdgeCommand::RouteCounts)).await?.unwrap_or_default())
     }
 
     /// Returns recent requests, the oldest first.
@@ -176,7 +200,8 @@ fn retire_all(dir: &Path, grace: Duration) {
 }
 
 impl EdgeLink {
-    fn apply(&self, config: Arc<EdgeConfig>, applied: &mut Option<AppliedConfig>) -> io::Result<Vec<EdgeError>> {
+    fn apply(&self, whole: WholeConfig, applied: &mut Option<AppliedConfig>) -> io::Result<Vec<EdgeError>> {
+        let (config, options) = whole.clone();
         let RunningEdges { generations, sockets: mut held } = self.survey()?;
         let binary = self.binary()?;
         let mut problems = Vec::new();
@@ -194,7 +219,7 @@ impl EdgeLink {
         let current = generations.first().filter(|(_, it)| it.binary == binary && !it.is_retired && !it.is_orphan);
         if let Some((known, unusable)) = applied
             && current.is_some_and(|(_, status)| status.listen == listen)
-            && *known == config
+            && *known == whole
         {
             return Ok([problems, unusable.clone()].concat());
         }
@@ -203,7 +228,7 @@ impl EdgeLink {
         let newest = current.map_or_else(|| EdgeGeneration::start(&self.dir, &self.command), |it| Ok(it.0.clone()));
         // The new socket exists before this list is read, so `drain_task` cannot miss the new proxy.
         let stopped = self.stopped.lock().clone();
-        let setup = WorkerSetup { config: Arc::clone(&config), binary, listen, stopped };
+        let setup = WorkerSetup { config, options, binary, listen, stopped };
         let command = WireMessage::new(&EdgeCommand::Apply(setup), sockets)?;
         let reply =
             newest.and_then(|it| it.call(&command)?.ok_or_else(|| io::Error::other("its process ended at the start")));
@@ -214,7 +239,7 @@ impl EdgeLink {
                 generation.ask::<()>(&EdgeCommand::Retire(UPGRADE_GRACE))?;
             }
         }
-        let (_, unusable) = applied.insert((config, reply?.value()?));
+        let (_, unusable) = applied.insert((whole, reply?.value()?));
         Ok([problems, unusable.clone()].concat())
     }
 
@@ -238,11 +263,14 @@ impl EdgeLink {
         Ok(format!("{}:{}", file.dev(), file.ino()))
     }
 
-    fn finite_requests(&self, task: &str) -> io::Result<usize> {
+    fn open_requests(&self, task: &str) -> io::Result<OpenRequests> {
         let ask = |edge: &EdgeGeneration| {
             // An edge of version 0.2.0 knows only the second command.
-            let count = edge.ask::<usize>(&EdgeCommand::FiniteRequests(task.to_owned()));
-            Ok(count.or_else(|_| edge.ask(&EdgeCommand::StopTask(task.to_owned())))?.unwrap_or(0))
+            let open = edge.ask::<OpenRequests>(&EdgeCommand::OpenRequests(task.to_owned())).or_else(|_| {
+                let count = edge.ask::<usize>(&EdgeCommand::StopTask(task.to_owned()));
+                count.map(|count| count.map(|unanswered| OpenRequests { unanswered, downloads: 0 }))
+            });
+            open.map(Option::unwrap_or_default)
         };
         EdgeGeneration::list(&self.dir)?.iter().map(ask).sum()
     }
@@ -252,8 +280,8 @@ impl EdgeLink {
         EdgeGeneration::list(&self.dir)?.iter().map(|it| Ok(it.ask::<usize>(&command)?.unwrap_or(0))).sum()
     }
 
-    fn counters(&self) -> io::Result<Option<EdgeCounters>> {
-        EdgeGeneration::list(&self.dir)?.iter().find_map(|it| it.ask(&EdgeCommand::Counters).transpose()).transpose()
+    fn ask_newest<T: DeserializeOwned>(&self, command: &EdgeCommand) -> io::Result<Option<T>> {
+        EdgeGeneration::list(&self.dir)?.iter().find_map(|it| it.ask(command).transpose()).transpose()
     }
 
     fn access_log(&self, query: AccessQuery) -> io::Result<Vec<AccessRecord>> {

@@ -24,7 +24,7 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::{AccessQuery, EdgeConfig, PortRole};
+use crate::{AccessQuery, EdgeConfig, EdgeOptions, PortRole};
 
 const DESCRIPTORS_MAX: usize = 8;
 
@@ -42,9 +42,11 @@ pub(super) enum EdgeCommand {
     Apply(WorkerSetup),
     /// The reply is the number of open requests of this task.
     StopTask(String),
-    /// The reply is the same number, without the responses of unknown length.
-    FiniteRequests(String),
+    /// The reply is the `OpenRequests` of this task.
+    OpenRequests(String),
     Counters,
+    /// The reply has the `RouteCounts` of each route.
+    RouteCounts,
     /// The reply has a `VersionReport` for each route with two versions.
     Versions,
     /// Asks for the records before a time.
@@ -56,6 +58,8 @@ pub(super) enum EdgeCommand {
 #[derive(Serialize, Deserialize)]
 pub(super) struct WorkerSetup {
     pub(super) config: Arc<EdgeConfig>,
+    #[serde(default)]
+    pub(super) options: Arc<EdgeOptions>,
     /// Identifies the file from which the process was started.
     pub(super) binary: String,
     /// Describes the sockets of the message, in their order.

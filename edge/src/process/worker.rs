@@ -136,8 +136,8 @@ impl EdgeWorker {
                 WireMessage::new(&self.status, sockets.collect::<io::Result<_>>()?)
             }
             EdgeCommand::Apply(setup) => WireMessage::new(&self.apply(setup, message)?, Vec::new()),
-            EdgeCommand::FiniteRequests(task) => {
-                WireMessage::new(&self.server.sites.upstreams.finite_requests(&task), Vec::new())
+            EdgeCommand::OpenRequests(task) => {
+                WireMessage::new(&self.server.sites.upstreams.open_requests(&task), Vec::new())
             }
             EdgeCommand::StopTask(task) => {
                 if self.stopped.add(&task) {
@@ -150,6 +150,7 @@ impl EdgeWorker {
                 let services = self.server.sites.counters();
                 WireMessage::new(&EdgeCounters { services, connections, restarts: self.start.restarts }, Vec::new())
             }
+            EdgeCommand::RouteCounts => WireMessage::new(&self.server.sites.route_counts(), Vec::new()),
             EdgeCommand::Versions => WireMessage::new(&self.server.sites.upstreams.version_reports(), Vec::new()),
             EdgeCommand::AccessLog(query, end) => {
                 WireMessage::new(&self.server.sites.access_log(&query, end), Vec::new())
@@ -166,7 +167,7 @@ impl EdgeWorker {
             self.status.binary = setup.binary;
             setup.stopped.0.iter().for_each(|task| _ = self.stopped.add(task));
         }
-        let problems = self.server.configure(&setup.config, &self.stopped.0);
+        let problems = self.server.configure(&setup.config, &setup.options, &self.stopped.0);
         if self.status.is_retired {
             return Ok(problems);
         }

@@ -30,7 +30,7 @@ use crate::tls::{ACME_PROTOCOL, SiteCertificates, canonical_host, is_peer};
 use crate::upstream::{
     ByteStream, HEAD_BYTES_MAX, HOP_RETIRED, PEER_STREAMS_MAX, ReplyBody, STREAM_WINDOW, WINDOW_MAX, websocket_spelling,
 };
-use crate::{EdgeConfig, EdgeError, PortRole};
+use crate::{EdgeConfig, EdgeError, EdgeOptions, PortRole};
 
 /// The pause after a failed `accept`, which means that descriptors or memory are used up.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
@@ -74,9 +74,9 @@ struct OpenStream {
 ///
 /// # Errors
 /// If TLS cannot be prepared, or if a part of the configuration is unusable.
-pub async fn serve_in_process(config: EdgeConfig, listener: TcpListener) -> io::Result<()> {
+pub async fn serve_in_process(config: EdgeConfig, options: EdgeOptions, listener: TcpListener) -> io::Result<()> {
     let server = Arc::new(EdgeServer::new(usize::MAX)?);
-    if let Some(problem) = server.configure(&config, &[]).pop() {
+    if let Some(problem) = server.configure(&config, &options, &[]).pop() {
         return Err(io::Error::other(problem));
     }
     server.accept(Arc::new(listener), PortRole::Http).await;
@@ -109,10 +109,10 @@ impl EdgeServer {
     }
 
     /// Puts a configuration in force, without the `stopped` tasks. Returns its unusable parts.
-    pub(crate) fn configure(&self, config: &EdgeConfig, stopped: &[String]) -> Vec<EdgeError> {
+    pub(crate) fn configure(&self, config: &EdgeConfig, options: &EdgeOptions, stopped: &[String]) -> Vec<EdgeError> {
         let mut problems = Vec::new();
         self.certificates.configure(config, &mut problems);
-        self.sites.configure(config, stopped, &mut problems);
+        self.sites.configure(config, options, stopped, &mut problems);
         problems
     }
 

@@ -20,7 +20,7 @@ use super::table::{RouteAction, RouteRules, SiteRoute, SiteTable};
 use crate::refusal::EdgeRefusal;
 use crate::tls::canonical_host;
 use crate::upstream::{Delivery, ReplyBody, RequestHead, Upload, UpstreamDirectory, VersionReply};
-use crate::{AccessQuery, AccessRecord, EdgeConfig, EdgeError, ServiceCounters};
+use crate::{AccessQuery, AccessRecord, EdgeConfig, EdgeError, EdgeOptions, RouteCounts, ServiceCounters};
 
 /// The edge answers this path itself with the status 200, for any host or none.
 pub const PING_PATH: &str = "/.well-known/skep/ping";
@@ -61,9 +61,15 @@ impl Sites {
         Self { table: RwLock::default(), upstreams: UpstreamDirectory::default(), requests_max }
     }
 
-    pub(crate) fn configure(&self, config: &EdgeConfig, stopped: &[String], problems: &mut Vec<EdgeError>) {
-        self.upstreams.configure(config, stopped, problems);
-        let mut table = self.table.read().successor(config, &self.upstreams, problems);
+    pub(crate) fn configure(
+        &self,
+        config: &EdgeConfig,
+        options: &EdgeOptions,
+        stopped: &[String],
+        problems: &mut Vec<EdgeError>,
+    ) {
+        self.upstreams.configure(config, options, stopped, problems);
+        let mut table = self.table.read().successor(config, options, &self.upstreams, problems);
         // The old table is freed outside the lock.
         std::mem::swap(&mut *self.table.write(), &mut table);
     }
@@ -85,6 +91,10 @@ impl Sites {
 
     pub(crate) fn counters(&self) -> BTreeMap<String, ServiceCounters> {
         self.table.read().journals.iter().map(|(service, journal)| (service.clone(), journal.counters())).collect()
+    }
+
+    pub(crate) fn route_counts(&self) -> BTreeMap<String, RouteCounts> {
+        self.table.read().tallies.iter().map(|(key, tally)| (key.clone(), tally.counts())).collect()
     }
 
     /// Returns the selected records before the time `end`, in any order.
@@ -109,6 +119,9 @@ impl Sites {
             RouteAction::Invalid => return finish(Err(EdgeRefusal::BadRoute), request.entry, &request.head.headers),
         };
         let mut answer = finish(self.serve(&mut request, rules).await, request.entry, &request.head.headers);
+        if rules.pause.is_none() {
+            rules.tally.count(answer.response.status());
+        }
         let headers = answer.response.headers_mut();
         for (name, value) in &rules.headers {
             drop(if value.is_empty() { headers.remove(name) } else { headers.insert(name, value.clone()) });
@@ -154,7 +167,7 @@ impl Sites {
     }
 
     async fn serve(&self, request: &mut RoutedRequest, rules: &RouteRules) -> Result<Response<ReplyBody>, EdgeRefusal> {
-        if rules.allow.as_ref().is_some_and(|allow| !allow.contains(request.origin.address)) {
+        if rules.allow.iter().any(|allow| !allow.contains(request.origin.address)) {
             return Err(EdgeRefusal::NotAllowed);
         }
         if !request.origin.is_https && request.route.https_port.is_some() {
@@ -170,21 +183,21 @@ impl Sites {
         if request.entry.open_before >= self.requests_max {
             return Err(EdgeRefusal::Overloaded);
         }
-        if let Some(passwords) = &rules.passwords {
-            if !(rules.allow_preflight && request.is_preflight()) {
+        if !(rules.allow_preflight && request.is_preflight()) {
+            for passwords in &rules.passwords {
                 passwords.check(request.head.headers.get(AUTHORIZATION), request.origin.address).await?;
             }
-            if rules.hide_password {
-                request.head.headers.remove(AUTHORIZATION);
-            }
+        }
+        if rules.hide_password && !rules.passwords.is_empty() {
+            request.head.headers.remove(AUTHORIZATION);
         }
         let RoutedRequest { head, origin, entry, upload, .. } = request;
         origin.set_headers(head);
         let directory = &self.upstreams;
         let mut cookies = Vec::new();
-        if let Some(gate) = &rules.gate {
+        for gate in &rules.gates {
             match Box::pin(gate.check(head, directory)).await? {
-                AuthVerdict::Pass(renewed) => cookies = renewed,
+                AuthVerdict::Pass(renewed) => cookies.extend(renewed),
                 AuthVerdict::Deny(response) => return Ok(*response),
             }
         }

@@ -6,8 +6,8 @@ use http::header::HOST;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
 
-use crate::EdgeConfig;
 use crate::upstream::{RequestHead, list_items};
+use crate::{EdgeConfig, EdgeOptions};
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -52,12 +52,12 @@ pub(super) struct FrontProxies {
 }
 
 impl FrontProxies {
-    pub(super) fn new(config: &EdgeConfig) -> Result<Self, String> {
+    pub(super) fn new(config: &EdgeConfig, options: &EdgeOptions) -> Result<Self, String> {
         Ok(Self {
             trusted: NetworkList::parse(&config.trusted_proxies)?,
-            senders: NetworkList::parse(&config.proxy_senders)?,
+            senders: NetworkList::parse(&options.proxy_senders)?,
             may_trusted_send: config.proxy_protocol,
-            only_client_headers: config.only_client_headers,
+            only_client_headers: options.only_client_headers,
         })
     }
 

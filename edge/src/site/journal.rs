@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use http::StatusCode;
 use parking_lot::Mutex;
 use skep_common::terminal::escape_line;
 
 use crate::refusal::EdgeRefusal;
 use crate::tls::{canonical_host, wildcard_of};
-use crate::{AccessQuery, AccessRecord, LATENCY_BOUNDS, ServiceCounters};
+use crate::{AccessQuery, AccessRecord, LATENCY_BOUNDS, RouteCounts, ServiceCounters};
 
 /// The services share this number of records, within the bounds below. Older records are dropped.
 const RECORDS_IN_ALL: usize = 20_000;
@@ -79,6 +80,22 @@ impl ServiceJournal {
         let records =
             records.filter(|it| host.as_ref().is_none_or(|host| *host == it.host) || host == wildcard_of(&it.host));
         records.take(query.tail.unwrap_or(usize::MAX)).collect()
+    }
+}
+
+/// The counters of one route. A busy route of the same service must not hide its failures.
+#[derive(Default)]
+pub(super) struct RouteTally(Mutex<RouteCounts>);
+
+impl RouteTally {
+    pub(super) fn count(&self, status: StatusCode) {
+        let mut counts = self.0.lock();
+        counts.requests += 1;
+        counts.server_errors += u64::from(status.is_server_error());
+    }
+
+    pub(super) fn counts(&self) -> RouteCounts {
+        *self.0.lock()
     }
 }
 

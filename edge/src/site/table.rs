@@ -9,7 +9,7 @@ use http::{HeaderName, HeaderValue};
 
 use super::forward_auth::AuthGate;
 use super::forwarded::{FrontProxies, NetworkList};
-use super::journal::ServiceJournal;
+use super::journal::{RouteTally, ServiceJournal};
 use super::pages::PausePage;
 use super::passwords::PasswordList;
 use super::path::{self, PathPrefix};
@@ -17,7 +17,7 @@ use super::sticky::StickyCookie;
 use crate::refusal::EdgeRefusal;
 use crate::tls::{canonical_host, find_host};
 use crate::upstream::{RouteVersions, TaskGroup, UpstreamDirectory};
-use crate::{ChallengeAnswer, CompressionScope, EdgeConfig, EdgeError, EdgeRoute, PortRole};
+use crate::{AccessRules, ChallengeAnswer, CompressionScope, EdgeConfig, EdgeError, EdgeOptions, EdgeRoute, PortRole};
 
 #[derive(Default)]
 pub(super) struct SiteTable {
@@ -28,6 +28,8 @@ pub(super) struct SiteTable {
     /// The maintenance pages, by the host of a route.
     pauses: HashMap<String, Arc<PausePage>>,
     pub(super) journals: HashMap<String, Arc<ServiceJournal>>,
+    /// The counters of the routes, by the keys of their upstreams.
+    pub(super) tallies: HashMap<String, Arc<RouteTally>>,
     /// The journal of the requests without a route.
     pub(super) unrouted: Arc<ServiceJournal>,
     /// The lists by their text. The next table takes them over with their caches.
@@ -51,13 +53,16 @@ pub(super) struct RouteRules {
     pub(super) group: Arc<TaskGroup>,
     pub(super) versions: Option<Arc<RouteVersions>>,
     pub(super) stripped_prefix: Option<HeaderValue>,
-    pub(super) allow: Option<NetworkList>,
-    pub(super) passwords: Option<Arc<PasswordList>>,
+    pub(super) tally: Arc<RouteTally>,
+    /// A request must pass all of `allow`, `passwords` and `gates`.
+    pub(super) allow: Vec<NetworkList>,
+    pub(super) passwords: Vec<Arc<PasswordList>>,
     pub(super) hide_password: bool,
     pub(super) allow_preflight: bool,
     pub(super) pause: Option<Arc<PausePage>>,
     pub(super) compress: CompressionScope,
-    pub(super) gate: Option<AuthGate>,
+    /// The last one names the user.
+    pub(super) gates: Vec<AuthGate>,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) sticky: Option<StickyCookie>,
     pub(super) timeout: Option<Duration>,
@@ -69,16 +74,17 @@ impl SiteTable {
     pub(super) fn successor(
         &self,
         config: &EdgeConfig,
+        options: &EdgeOptions,
         directory: &UpstreamDirectory,
         problems: &mut Vec<EdgeError>,
     ) -> Self {
         let mut table = Self::default();
         table.unrouted = table.journal("", self);
-        match FrontProxies::new(config) {
+        match FrontProxies::new(config, options) {
             Ok(proxies) => table.proxies = proxies,
             Err(reason) => problems.push(EdgeError::Process { reason: format!("the trusted proxy {reason}") }),
         }
-        for pause in &config.pauses {
+        for pause in &options.pauses {
             let page = Arc::new(PausePage::new(pause));
             table.pauses.extend(pause.hosts.iter().map(|host| (host.clone(), Arc::clone(&page))));
         }
@@ -89,7 +95,8 @@ impl SiteTable {
         }
         let https_port = config.listen.get(&PortRole::Https).map_or(443, |address| address.port());
         for route in &config.routes {
-            let action = table.rules(route, config, directory, self).map(RouteAction::Serve).unwrap_or_else(|reason| {
+            let rules = table.rules(route, (config, options), directory, self);
+            let action = rules.map(RouteAction::Serve).unwrap_or_else(|reason| {
                 problems.push(EdgeError::Route { host: route.host.clone(), reason });
                 RouteAction::Invalid
             });
@@ -126,7 +133,7 @@ impl SiteTable {
     fn rules(
         &mut self,
         route: &EdgeRoute,
-        config: &EdgeConfig,
+        (config, options): (&EdgeConfig, &EdgeOptions),
         directory: &UpstreamDirectory,
         previous: &Self,
     ) -> Result<Box<RouteRules>, String> {
@@ -135,17 +142,30 @@ impl SiteTable {
         let headers = route.headers.iter().map(|(name, value)| {
             added_header(name, value).ok_or_else(|| format!("the header {name:?} cannot be set to this value"))
         });
+        let own = options.routes.get(&route.upstream).cloned().unwrap_or_default();
+        let mut access = own.earlier_rules;
+        access.push(AccessRules {
+            allow: route.allow.clone(),
+            basic_auth: route.basic_auth.clone(),
+            forward_auth: route.forward_auth.clone(),
+        });
+        let allow = access.iter().filter(|it| !it.allow.is_empty()).map(|it| NetworkList::parse(&it.allow));
+        let gates = access.iter().filter_map(|it| it.forward_auth.as_ref()).map(|it| AuthGate::new(it, directory));
+        let passwords = access.iter().filter_map(|it| it.basic_auth.as_ref());
+        let inherited = || previous.tallies.get(&route.upstream).cloned().unwrap_or_default();
+        let tally = Arc::clone(self.tallies.entry(route.upstream.clone()).or_insert_with(inherited));
         Ok(Box::new(RouteRules {
             group: directory.group(&route.upstream),
             versions: directory.versions(&route.upstream),
             stripped_prefix: stripped_prefix.map_err(|_| "its path contains a control code")?,
-            allow: (!route.allow.is_empty()).then(|| NetworkList::parse(&route.allow)).transpose()?,
-            passwords: route.basic_auth.as_ref().map(|text| self.password_list(&text.0, previous)).transpose()?,
-            hide_password: route.hide_password,
-            allow_preflight: route.allow_preflight,
+            tally,
+            allow: allow.collect::<Result<_, _>>()?,
+            passwords: passwords.map(|text| self.password_list(&text.0, previous)).collect::<Result<_, _>>()?,
+            hide_password: own.hide_password,
+            allow_preflight: own.allow_preflight,
             pause: self.pauses.get(&route.host).cloned(),
-            compress: route.compress,
-            gate: route.forward_auth.as_ref().map(|service| AuthGate::new(service, directory)).transpose()?,
+            compress: own.compress,
+            gates: gates.collect::<Result<_, _>>()?,
             headers: headers.collect::<Result<_, _>>()?,
             sticky: route.sticky.then(|| StickyCookie::new(&route.upstream, config)),
             timeout: route.timeout,

@@ -14,7 +14,7 @@ use super::task::ServedTask;
 use super::versions::RouteVersions;
 use crate::clock::uptime;
 use crate::tls::PeerKeys;
-use crate::{EdgeConfig, EdgeError, PeerTls, UpstreamTask, VersionReport};
+use crate::{EdgeConfig, EdgeError, EdgeOptions, OpenRequests, PeerTls, UpstreamTask, VersionReport};
 
 #[derive(Default)]
 pub(crate) struct UpstreamDirectory {
@@ -55,24 +55,29 @@ impl KnownPeers {
 
 impl UpstreamDirectory {
     /// Replaces all groups, and leaves out the `stopped` tasks.
-    pub(crate) fn configure(&self, config: &EdgeConfig, stopped: &[String], problems: &mut Vec<EdgeError>) {
+    pub(crate) fn configure(
+        &self,
+        config: &EdgeConfig,
+        options: &EdgeOptions,
+        stopped: &[String],
+        problems: &mut Vec<EdgeError>,
+    ) {
         problems.extend(self.peers.lock().configure(config).err());
         let mut groups = HashMap::with_capacity(config.upstreams.len());
         for (key, upstream) in &config.upstreams {
             let tasks = upstream.tasks.iter().filter(|task| !stopped.contains(&task.id));
             let nodes = upstream.nodes.iter().filter(|(_, tasks)| *tasks > 0);
             let nodes = nodes.filter_map(|(address, tasks)| Some((self.node(*address)?, *tasks)));
+            let has_tls = |task: &UpstreamTask| options.https.get(key).is_some_and(|ids| ids.contains(&task.id));
             let group = self.group(key);
-            group.configure(
-                tasks.map(|task| (self.task(task, upstream.https.contains(&task.id)), 1)).chain(nodes).collect(),
-                upstream.hold,
-            );
+            group
+                .configure(tasks.map(|task| (self.task(task, has_tls(task)), 1)).chain(nodes).collect(), upstream.hold);
             groups.insert(key.clone(), group);
         }
         *self.groups.write() = groups;
         let mut versions = self.versions.lock();
         let previous = std::mem::take(&mut *versions);
-        for (key, pair) in config.routes.iter().filter_map(|route| Some((&route.upstream, route.versions.as_ref()?))) {
+        for (key, pair) in options.routes.iter().filter_map(|(key, route)| Some((key, route.versions.as_ref()?))) {
             versions.insert(key.clone(), Arc::new(RouteVersions::new(pair, self, previous.get(key).map(Arc::as_ref))));
         }
     }
@@ -119,9 +124,8 @@ impl UpstreamDirectory {
         self.tasks.lock().values().filter(|task| &*task.id == id).map(|task| task.stop()).sum()
     }
 
-    /// Returns the number of a task's open requests whose response has not begun, or has a known length.
-    pub(crate) fn finite_requests(&self, id: &str) -> usize {
-        self.tasks.lock().values().filter(|task| &*task.id == id).map(|task| task.finite_requests()).sum()
+    pub(crate) fn open_requests(&self, id: &str) -> OpenRequests {
+        self.tasks.lock().values().filter(|task| &*task.id == id).map(|task| task.open_requests()).sum()
     }
 
     /// Closes idle connections, and forgets unused tasks, edges and reservations.

@@ -9,14 +9,15 @@ use hyper::body::Body;
 use super::link::{AttemptFailure, LinkSender, UpstreamLink};
 use super::message::{RequestHead, TaskReply, pass_on};
 use super::upload::UploadReader;
-use crate::UpstreamTask;
+use crate::{OpenRequests, UpstreamTask};
 
 pub(super) struct ServedTask {
     pub(super) id: Arc<str>,
     pub(super) link: UpstreamLink,
     open_requests: AtomicUsize,
-    /// The open requests whose response has begun, and has no known length.
-    open_streams: AtomicUsize,
+    /// The open requests whose response has begun, and those of them with a known length.
+    open_responses: AtomicUsize,
+    open_downloads: AtomicUsize,
     is_stopped: AtomicBool,
 }
 
@@ -24,7 +25,8 @@ pub(super) struct ServedTask {
 pub(crate) struct TaskLease {
     task: Arc<ServedTask>,
     sender: Option<LinkSender>,
-    is_stream: bool,
+    /// Whether the response has a known length. `None` until it begins.
+    has_length: Option<bool>,
 }
 
 impl ServedTask {
@@ -33,7 +35,8 @@ impl ServedTask {
             id: task.id.as_str().into(),
             link: UpstreamLink::to_task(task, is_https),
             open_requests: AtomicUsize::new(0),
-            open_streams: AtomicUsize::new(0),
+            open_responses: AtomicUsize::new(0),
+            open_downloads: AtomicUsize::new(0),
             is_stopped: AtomicBool::new(false),
         }
     }
@@ -46,9 +49,9 @@ impl ServedTask {
         open
     }
 
-    /// Returns the number of open requests, without those whose response may have no end.
-    pub(super) fn finite_requests(&self) -> usize {
-        self.open_requests.load(SeqCst).saturating_sub(self.open_streams.load(SeqCst))
+    pub(super) fn open_requests(&self) -> OpenRequests {
+        let unanswered = self.open_requests.load(SeqCst).saturating_sub(self.open_responses.load(SeqCst));
+        OpenRequests { unanswered, downloads: self.open_downloads.load(SeqCst) }
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -58,7 +61,7 @@ impl ServedTask {
     pub(super) async fn lease(self: &Arc<Self>, is_upgrade: bool) -> Result<TaskLease, AttemptFailure> {
         // Count first, so that `stop` either sees this request or prevents it.
         self.open_requests.fetch_add(1, SeqCst);
-        let mut lease = TaskLease { task: Arc::clone(self), sender: None, is_stream: false };
+        let mut lease = TaskLease { task: Arc::clone(self), sender: None, has_length: None };
         if self.is_stopped() {
             return Err(AttemptFailure::NoTask(Vec::new()));
         }
@@ -74,10 +77,10 @@ impl TaskLease {
         // If the program has closed one connection, it has probably closed the others too.
         let response = sender.send(head, body, None).await.inspect_err(|_| self.task.link.close_all())?;
         self.sender = Some(sender);
-        self.is_stream = response.body().size_hint().exact().is_none();
-        if self.is_stream {
-            self.task.open_streams.fetch_add(1, SeqCst);
-        }
+        let has_length = response.body().size_hint().exact().is_some();
+        self.has_length = Some(has_length);
+        self.task.open_downloads.fetch_add(has_length.into(), SeqCst);
+        self.task.open_responses.fetch_add(1, SeqCst);
         let task = Arc::clone(&self.task.id);
         Ok(TaskReply { response: pass_on(response, Some(self)), task, node: None })
     }
@@ -88,8 +91,9 @@ impl Drop for TaskLease {
         if let Some(sender) = self.sender.take() {
             self.task.link.put_back(sender);
         }
-        if self.is_stream {
-            self.task.open_streams.fetch_sub(1, SeqCst);
+        if let Some(has_length) = self.has_length {
+            self.task.open_responses.fetch_sub(1, SeqCst);
+            self.task.open_downloads.fetch_sub(has_length.into(), SeqCst);
         }
         self.task.open_requests.fetch_sub(1, SeqCst);
     }

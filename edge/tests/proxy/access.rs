@@ -2,7 +2,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::join_all;
-use skep_edge::{AuthService, EdgeError, SecretText};
+use skep_edge::{AccessRules, AuthService, EdgeError, SecretText};
 
 use crate::client::status;
 use crate::node::{TestNode, route};
@@ -86,7 +86,7 @@ async fn basic_auth_admits_only_current_passwords() {
 async fn password_reaches_the_program_unless_the_route_hides_it() {
     let (mut node, program) = with_password(4).await;
     for hide_password in [false, true] {
-        node.config.routes[0].hide_password = hide_password;
+        node.web_options().hide_password = hide_password;
         node.apply().await;
         assert_eq!(log_in(&node, "ada:se:same").await, 200);
         assert_eq!(program.header("authorization").is_empty(), hide_password);
@@ -98,7 +98,7 @@ async fn only_a_preflight_passes_without_a_password_and_only_if_the_route_allows
     let (mut node, _program) = with_password(4).await;
     let cors = "Origin: https://app.test\r\nAccess-Control-Request-Method: PUT\r\n";
     assert_eq!(status(&mut node.begin("OPTIONS /", cors).await).await, 401);
-    node.config.routes[0].allow_preflight = true;
+    node.web_options().allow_preflight = true;
     node.apply().await;
     for (line, headers, expected) in [
         ("OPTIONS /", cors, 200),
@@ -149,4 +149,31 @@ async fn forward_auth_decides_and_names_the_user() {
     node.edge.drain_task("gate").await;
     assert_eq!(node.get("/", &headers).await.status(), 503);
     assert_eq!(program.count(), 1);
+}
+
+#[tokio::test]
+async fn request_must_pass_the_earlier_rules_too() {
+    let gate = TestProgram::start("gate");
+    let (mut node, program) = with_password(4).await;
+    node.config.routes[0].allow = vec!["127.0.0.0/8".into()];
+    node.config.upstreams.entry("auth".into()).or_default().tasks.push(gate.task.clone());
+    let allow = |network: &str| AccessRules { allow: vec![network.into()], ..AccessRules::default() };
+    let user = |name: &str| AccessRules {
+        basic_auth: Some(SecretText(format!("{name}:{}", bcrypt::hash("se:same", 4).unwrap()))),
+        ..AccessRules::default()
+    };
+    let service = AuthService { upstream: "auth".into(), host: "auth".into(), path: "/check".into() };
+    for (earlier, credentials, expected) in [
+        (allow("127.0.0.1"), "ada:se:same", 200),
+        (allow("192.0.2.1"), "ada:se:same", 403),
+        (user("ada"), "ada:se:same", 200),
+        (user("eve"), "ada:se:same", 401),
+        (user("eve"), "eve:se:same", 401),
+        (AccessRules { forward_auth: Some(service), ..AccessRules::default() }, "ada:se:same", 302),
+    ] {
+        node.web_options().earlier_rules = vec![earlier];
+        node.apply().await;
+        assert_eq!(log_in(&node, credentials).await, expected);
+    }
+    assert_eq!(program.count(), 2);
 }

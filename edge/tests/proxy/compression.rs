@@ -92,7 +92,7 @@ async fn revalidation_gives_304_with_the_tag_that_the_client_has() {
 async fn events_arrive_at_once_although_the_route_compresses_all() {
     let program = TestProgram::manual("a");
     let mut node = TestNode::new(&[&program]);
-    node.config.routes[0].compress = CompressionScope::All;
+    node.web_options().compress = CompressionScope::All;
     node.apply().await;
     let mut client = node.begin("GET /", "Accept-Encoding: gzip\r\n").await;
     let _stream = program.reply("HTTP/1.1 200 A\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n").await;

@@ -8,8 +8,8 @@ use std::sync::{Arc, LazyLock};
 
 use rustix::process::Pid;
 use skep_edge::{
-    AccessQuery, AccessRecord, EDGE_WORD, Edge, EdgeConfig, EdgeError, EdgeRoute, PEER_NAME, PeerTls, PemIdentity,
-    PortRole, SecretText, Upstream,
+    AccessQuery, AccessRecord, EDGE_WORD, Edge, EdgeConfig, EdgeError, EdgeOptions, EdgeRoute, PEER_NAME, PeerTls,
+    PemIdentity, PortRole, RouteOptions, SecretText, Upstream,
 };
 use tempfile::TempDir;
 
@@ -54,6 +54,7 @@ pub(crate) struct TestNode {
     pub(crate) dir: TempDir,
     pub(crate) edge: Edge,
     pub(crate) config: EdgeConfig,
+    pub(crate) options: EdgeOptions,
 }
 
 impl TestNode {
@@ -69,7 +70,7 @@ impl TestNode {
             certificates: [(HOST.to_owned(), SITE.clone())].into(),
             ..EdgeConfig::default()
         };
-        let mut node = Self { edge: Edge::new(dir.path(), command()), dir, config };
+        let mut node = Self { edge: Edge::new(dir.path(), command()), dir, config, options: EdgeOptions::default() };
         node.web().tasks = programs.iter().map(|program| program.task.clone()).collect();
         node
     }
@@ -82,9 +83,13 @@ impl TestNode {
 
     /// Starts a node with one program, after a change of the configuration.
     pub(crate) async fn with(edit: impl FnOnce(&mut EdgeConfig)) -> (Self, TestProgram) {
+        Self::with_options(|config, _| edit(config)).await
+    }
+
+    pub(crate) async fn with_options(edit: impl FnOnce(&mut EdgeConfig, &mut EdgeOptions)) -> (Self, TestProgram) {
         let program = TestProgram::start("a");
         let mut node = Self::new(&[&program]);
-        edit(&mut node.config);
+        edit(&mut node.config, &mut node.options);
         node.apply().await;
         (node, program)
     }
@@ -102,6 +107,10 @@ impl TestNode {
         self.config.upstreams.entry("web".to_owned()).or_default()
     }
 
+    pub(crate) fn web_options(&mut self) -> &mut RouteOptions {
+        self.options.routes.entry("web".to_owned()).or_default()
+    }
+
     pub(crate) fn peer(&self) -> SocketAddr {
         self.config.listen[&PortRole::Peer]
     }
@@ -111,7 +120,7 @@ impl TestNode {
     }
 
     pub(crate) async fn problems(&self) -> Vec<EdgeError> {
-        self.edge.apply(Arc::new(self.config.clone())).await.unwrap()
+        self.edge.apply_with(Arc::new(self.config.clone()), Arc::new(self.options.clone())).await.unwrap()
     }
 
     pub(crate) async fn apply(&self) {

@@ -11,10 +11,10 @@ use crate::program::TestProgram;
 const BROWSER: [(&str, &str); 1] = [("accept", "text/html,application/xhtml+xml,*/*;q=0.8")];
 
 async fn paused(message: &str, page: &str) -> (TestNode, TestProgram) {
-    TestNode::with(|config| {
+    TestNode::with_options(|config, options| {
         config.routes[0].headers.insert("Cache-Control".into(), "max-age=3600".into());
         config.routes.push(route("open.test", ""));
-        config.pauses.push(EdgePause { hosts: vec![HOST.into()], message: message.into(), page: page.into() });
+        options.pauses.push(EdgePause { hosts: vec![HOST.into()], message: message.into(), page: page.into() });
         config.challenges.push(ChallengeAnswer::Http { token: "a".into(), key_authorization: "proof".into() });
     })
     .await

@@ -8,7 +8,7 @@ const REQUEST: &str = "GET / HTTP/1.1\r\nHost: shop.test\r\nX-Forwarded-For: ::2
 
 #[tokio::test]
 async fn sender_that_omits_the_proxy_header_gets_no_answer() {
-    let (node, program) = TestNode::with(|it| it.proxy_senders = vec!["127.0.0.1".into()]).await;
+    let (node, program) = TestNode::with_options(|_, it| it.proxy_senders = vec!["127.0.0.1".into()]).await;
     assert_eq!(read_until(&mut node.write(REQUEST).await, "\r\n").await, "");
     assert_eq!(status(&mut node.write(&[HEADER, REQUEST].concat()).await).await, 200);
     assert_eq!(["x-forwarded-for", "x-forwarded-proto"].map(|name| program.header(name)), ["192.0.2.1", "http"]);
@@ -16,8 +16,8 @@ async fn sender_that_omits_the_proxy_header_gets_no_answer() {
 
 #[tokio::test]
 async fn trusted_sender_also_names_the_scheme() {
-    let (node, program) = TestNode::with(|config| {
-        config.proxy_senders = vec!["127.0.0.1".into()];
+    let (node, program) = TestNode::with_options(|config, options| {
+        options.proxy_senders = vec!["127.0.0.1".into()];
         config.trusted_proxies = vec!["127.0.0.1".into()];
         config.routes[0].plain_http = false;
     })
@@ -30,7 +30,7 @@ async fn trusted_sender_also_names_the_scheme() {
 async fn other_edges_send_no_proxy_header() {
     let program = crate::program::TestProgram::start("a");
     let [front, mut back] = TestNode::two_hops(&[&program]).await;
-    back.config.proxy_senders = vec!["0.0.0.0/0".into()];
+    back.options.proxy_senders = vec!["0.0.0.0/0".into()];
     back.apply().await;
     assert_eq!(front.get("/", &[]).await.status(), 200);
 }
@@ -46,7 +46,7 @@ async fn visitor_cannot_choose_the_host_behind_a_proxy_that_is_believed_only_for
         ("forwarded", "host=other.test"),
     ];
     for (is_strict, expected) in [(false, ["other.test", "/a", "host=other.test"]), (true, ["shop.test", "", ""])] {
-        node.config.only_client_headers = is_strict;
+        node.options.only_client_headers = is_strict;
         node.apply().await;
         node.get("/", &sent).await;
         let seen = sent.map(|(name, _)| program.header(name));

@@ -52,7 +52,7 @@ async fn program_with_its_own_certificate_is_called_with_https() {
     let tls = own_tls();
     let program = TestProgram::manual("a");
     let mut nodes = TestNode::two_hops(&[&program]).await;
-    nodes[1].web().https.insert("a".into());
+    nodes[1].options.https.insert("web".into(), ["a".into()].into());
     nodes[1].apply().await;
     for node in &nodes {
         let serve = async {

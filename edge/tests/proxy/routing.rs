@@ -96,3 +96,16 @@ async fn text_of_a_client_stays_text() {
     assert_eq!(response.body(), "503 Service Unavailable: the service has no ready task\n");
     assert_eq!(node.log(1).await[0].path, format!("/\\u009b2J\\u202e{}", "ä".repeat(124)));
 }
+
+#[tokio::test]
+async fn routes_of_one_service_are_counted_apart_and_across_configurations() {
+    let (mut node, _program) =
+        TestNode::with(|it| it.routes.push(EdgeRoute { upstream: "none".into(), ..route(HOST, "/api") })).await;
+    for path in ["/", "/api", "/"] {
+        node.get(path, &[]).await;
+        node.config.routes[0].sticky ^= true;
+        node.apply().await;
+    }
+    let counts = node.edge.route_counts().await.unwrap();
+    assert_eq!(["web", "none"].map(|key| (counts[key].requests, counts[key].server_errors)), [(2, 0), (1, 1)]);
+}

@@ -30,7 +30,7 @@ impl TwoVersions {
         let earlier = front.web().clone();
         let newest = Upstream { nodes: vec![(back.peer(), 1)], hold: PATIENCE, ..Upstream::default() };
         front.config.upstreams.extend([("old".to_owned(), earlier), ("new".to_owned(), newest)]);
-        front.config.routes[0].versions = Some([("old", 1), ("new", 2)].map(|(name, number)| RouteVersion {
+        front.web_options().versions = Some([("old", 1), ("new", 2)].map(|(name, number)| RouteVersion {
             upstream: name.to_owned(),
             number,
             share: 1,
@@ -42,7 +42,7 @@ impl TwoVersions {
     }
 
     async fn edit(&mut self, edit: impl FnOnce(&mut [RouteVersion; 2])) {
-        edit(self.front.config.routes[0].versions.as_mut().unwrap());
+        edit(self.front.web_options().versions.as_mut().unwrap());
         self.front.apply().await;
     }
 

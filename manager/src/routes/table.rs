@@ -215,17 +215,24 @@ pub(crate) fn items(state: &State, identity: impl FnOnce() -> pb::EdgeIdentity) 
     if state.routed_services().next().is_none() {
         return items;
     }
-    for (service, VersionedRoute { rules: route, versions, targets }) in served_routes(state) {
+    let users_of = |route: &pb::HttpRoute| {
         let secret = state.object_by_name(ObjectKind::Secret, &route.basic_auth).and_then(|it| it.data_of(None));
-        let users = String::from_utf8_lossy(secret.unwrap_or_default()).into_owned();
-        let served =
-            pb::ServedRoute { route: Some(route.clone()), service: service.spec.name.to_string(), users, versions };
+        String::from_utf8_lossy(secret.unwrap_or_default()).into_owned()
+    };
+    for (service, VersionedRoute { rules: route, earlier_rules, versions, targets }) in served_routes(state) {
+        let earlier = earlier_rules.iter().map(|it| pb::EarlierRules { route: Some(it.clone()), users: users_of(it) });
+        let served = pb::ServedRoute {
+            route: Some(route.clone()),
+            service: service.spec.name.to_string(),
+            users: users_of(&route),
+            versions,
+            earlier_rules: earlier.collect(),
+        };
         let [route_key, _] = item_keys(&route.key());
         items.insert(route_key, Item::Route(Box::new(served)));
         items.extend(targets.into_iter().map(|target| (format!("target {}", target.key), Item::Target(target))));
-        if let Some(auth) = route.auth_service()
-            && let Some(service) = state.service_by_name(auth.service)
-        {
+        for auth in earlier_rules.iter().chain([&route]).filter_map(pb::HttpRoute::auth_service) {
+            let Some(service) = state.service_by_name(auth.service) else { continue };
             let port = pb::TaskPort { number: auth.port.into(), ..Default::default() };
             let entry = items.entry(format!("target {}", auth.address));
             entry.or_insert_with(|| {

@@ -10,7 +10,6 @@ use skep_proto::model::{NodeState, Service, ServiceSpec, Task};
 use skep_proto::pb::{self, HttpRoute};
 
 use super::table::{earlier_version, port_in, target};
-use crate::requests::routes::access_rules;
 use crate::store::{State, fallback_spec, is_ready, release_version, runs_earlier_program, spec_in_force};
 
 /// Returns the route of a spec that gets the requests for the host and the path of `place`.
@@ -46,6 +45,8 @@ pub(super) struct ServiceVersions<'a> {
 /// The rules and the tasks for one host and path.
 pub(super) struct VersionedRoute {
     pub(super) rules: HttpRoute,
+    /// Further rules for access, which a request must pass too.
+    pub(super) earlier_rules: Vec<HttpRoute>,
     pub(super) versions: Vec<pb::RouteVersion>,
     pub(super) targets: Vec<pb::RouteTarget>,
 }
@@ -97,7 +98,13 @@ impl<'a> ServiceVersions<'a> {
             return None;
         }
         let target = self.earlier_target(route.key(), port_in(spec, route), &earlier);
-        Some(VersionedRoute { rules: route.clone(), versions: Vec::new(), targets: vec![target] })
+        let (rules, earlier_rules) = self.rules(route, &earlier);
+        Some(VersionedRoute {
+            rules: moved_to(route, &rules),
+            earlier_rules,
+            versions: Vec::new(),
+            targets: vec![target],
+        })
     }
 
     /// Returns whether an earlier task has a route for `place`.
@@ -131,9 +138,10 @@ impl<'a> ServiceVersions<'a> {
             earlier_ports: self.earlier_target(String::new(), port, &earlier).earlier_ports,
             ..target(self.state, self.service, (key.clone(), port), (without_route, false))
         };
-        let rules = moved_to(place, self.rules(route, &earlier));
+        let (rules, earlier_rules) = self.rules(route, &earlier);
+        let rules = moved_to(place, &rules);
         let Some((last, old_route)) = earlier.last() else {
-            return VersionedRoute { rules, versions: Vec::new(), targets: vec![all] };
+            return VersionedRoute { rules, earlier_rules, versions: Vec::new(), targets: vec![all] };
         };
         let old = self.earlier_target(format!("{key} earlier"), port_in(last.spec, old_route), &earlier);
         let new = target(self.state, self.service, (format!("{key} newest"), port), (self.outdated_ids(), false));
@@ -143,20 +151,51 @@ impl<'a> ServiceVersions<'a> {
         if self.is_withheld {
             new_version.share = 0;
         }
-        VersionedRoute { rules, versions: vec![old_version, new_version], targets: vec![all, old, new] }
+        VersionedRoute { rules, earlier_rules, versions: vec![old_version, new_version], targets: vec![all, old, new] }
     }
 
-    /// Returns the route whose rules apply to visitors. A new rule for access applies at once. A dropped one
-    /// stays while requests could reach a program that was deployed with it.
-    fn rules<'r>(&self, new: &'r HttpRoute, earlier: &[(EarlierTask<'_>, &'r HttpRoute)]) -> &'r HttpRoute {
-        let kept = access_rules(new);
-        let stricter = earlier.iter().rfind(|(_, old)| access_rules(old).iter().any(|rule| !kept.contains(rule)));
-        let unchanged = earlier.last().filter(|(it, old)| {
-            !self.has_newest
-                && is_ready(it.task)
-                && (&old.allow, &old.basic_auth, &old.forward_auth) == (&new.allow, &new.basic_auth, &new.forward_auth)
-        });
-        stricter.or(unchanged).map_or(new, |(_, old)| old)
+    /// Returns the route that applies to visitors, and further rules for access. A new rule applies at once. An
+    /// earlier one stays while requests could reach a program that was deployed with it.
+    fn rules(&self, new: &HttpRoute, earlier: &[(EarlierTask<'_>, &HttpRoute)]) -> (HttpRoute, Vec<HttpRoute>) {
+        let mut rules = new.clone();
+        let mut further = Vec::new();
+        for (it, old) in earlier.iter().rev() {
+            // An agent of 0.2.0 knows no further rules, so the route has as many as fit.
+            let rest = add_access(&mut rules, old);
+            if runs_earlier_program(self.service, it.task) {
+                rules.allow_preflight &= old.allow_preflight || old.basic_auth.is_empty();
+                if rest != HttpRoute::default() && !further.contains(&rest) {
+                    further.push(rest);
+                }
+            }
+        }
+        let access = |it: &HttpRoute| (it.allow.clone(), it.basic_auth.clone(), it.forward_auth.clone());
+        match earlier.last() {
+            Some((it, old)) if !self.has_newest && is_ready(it.task) && access(old) == access(&rules) => {
+                (HttpRoute { allow_preflight: old.allow_preflight && rules.allow_preflight, ..(*old).clone() }, further)
+            }
+            _ => (rules, further),
+        }
+    }
+}
+
+/// Gives `route` each kind of rule for access that only `other` has. Returns the rules of `other` for which
+/// `route` has another value.
+fn add_access(route: &mut HttpRoute, other: &HttpRoute) -> HttpRoute {
+    fn add<T: Clone + Default + PartialEq>(own: &mut T, other: &T) -> T {
+        if *own == T::default() {
+            own.clone_from(other);
+        }
+        if own == other { T::default() } else { other.clone() }
+    }
+    if route.basic_auth.is_empty() {
+        (route.hide_password, route.allow_preflight) = (other.hide_password, other.allow_preflight);
+    }
+    HttpRoute {
+        allow: add(&mut route.allow, &other.allow),
+        basic_auth: add(&mut route.basic_auth, &other.basic_auth),
+        forward_auth: add(&mut route.forward_auth, &other.forward_auth),
+        ..HttpRoute::default()
     }
 }
 

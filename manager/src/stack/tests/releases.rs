@@ -118,6 +118,32 @@ fn each_task_serves_only_the_routes_of_its_own_spec() {
 }
 
 #[test]
+fn visitors_pass_the_rules_of_both_programs_until_the_old_one_has_stopped() {
+    let rules = |world: &World| {
+        let table = items(&world.state, pb::EdgeIdentity::default);
+        let Item::Route(served) = &table["route a"] else { panic!("no route") };
+        let all = served.route.iter().chain(served.earlier_rules.iter().flat_map(|it| &it.route));
+        Vec::from_iter(all.map(|it| format!("{}{}", it.allow.concat(), it.forward_auth))).join(" and ")
+    };
+    for (before, image, after, during, end) in [
+        ("a:80,allow=::1", "2", "a:80,forward-auth=web:9", "::1shop_web:9", "shop_web:9"),
+        ("a:80,forward-auth=web:9", "2", "a:80,allow=::1", "::1shop_web:9", "::1"),
+        ("a:80,allow=::1", "2", "a:80,allow=::2", "::2 and ::1", "::2"),
+        ("a:80,forward-auth=web:8", "2", "a:80,forward-auth=web:9", "shop_web:9 and shop_web:8", "shop_web:9"),
+        ("a:80,allow=::1", "1", "a:80,allow=::2", "::2", "::2"),
+        ("a:80,allow=::1", "2", "a:80", "::1", ""),
+        ("a:80", "2", "a:80,allow=::1", "::1", "::1"),
+    ] {
+        let mut world = release(before, image, after);
+        let first = rules(&world);
+        world.run_judged(20, is_silent_from(TrialStage::Beside));
+        let both = rules(&world);
+        world.run_judged(20, passes);
+        assert_eq!([first, both, rules(&world)], [during, during, end], "{before} to {after}");
+    }
+}
+
+#[test]
 fn path_stays_with_the_site_until_its_new_service_runs() {
     for (image, route, has_route) in
         [("slow", "a:80/x", false), ("slow", "a:80/x,allow=::1", true), ("2", "a:80/x", true)]

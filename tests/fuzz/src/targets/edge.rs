@@ -17,7 +17,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use skep_edge::{EdgeConfig, EdgeRoute, Upstream, UpstreamTask};
+use skep_edge::{EdgeConfig, EdgeOptions, EdgeRoute, Upstream, UpstreamTask};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -52,11 +52,15 @@ async fn start(needs_header: bool) -> SocketAddr {
     let config = EdgeConfig {
         routes: vec![route(""), EdgeRoute { allow: vec!["::ffff:0:0/128".into()], ..route("/admin") }],
         upstreams: [(String::new(), Upstream { tasks, ..Upstream::default() })].into(),
-        proxy_senders: Vec::from_iter(needs_header.then(|| "127.0.0.1".to_owned())),
         ..EdgeConfig::default()
     };
+    let proxy_senders = Vec::from_iter(needs_header.then(|| "127.0.0.1".to_owned()));
     let (address, listener) = listen().await;
-    tokio::spawn(skep_edge::serve_in_process(config, listener));
+    tokio::spawn(skep_edge::serve_in_process(
+        config,
+        EdgeOptions { proxy_senders, ..EdgeOptions::default() },
+        listener,
+    ));
     address
 }
 

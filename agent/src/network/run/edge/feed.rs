@@ -113,6 +113,11 @@ impl NodeEdge {
         } else if question.tail == 0 {
             let services = self.process.counters().await?.unwrap_or_default().services;
             reply.traffic = services.into_iter().map(|(name, counters)| (name, traffic(&counters))).collect();
+            // The edge may still be that of version 0.2.0.
+            for (key, counts) in self.process.route_counts().await.unwrap_or_default() {
+                let (requests, server_errors) = (counts.requests, counts.server_errors);
+                reply.route_traffic.insert(key, pb::ServiceTraffic { requests, server_errors, ..Default::default() });
+            }
         } else {
             let query = AccessQuery {
                 services: Some(question.services).filter(|names| !names.is_empty()),

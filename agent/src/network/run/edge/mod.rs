@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use skep_edge::{Edge, EdgeConfig};
+use skep_edge::{Edge, EdgeConfig, EdgeOptions};
 use skep_proto::model::{ServiceId, TaskId};
 use skep_proto::pb;
 use tokio::sync::{Notify, watch};
@@ -46,6 +46,7 @@ struct EdgeState {
     /// The tasks that an earlier daemon has started.
     adopted: BTreeSet<TaskId>,
     config: Option<Arc<EdgeConfig>>,
+    options: Arc<EdgeOptions>,
     supervisor: Option<JoinHandle<()>>,
 }
 

@@ -100,7 +100,8 @@ impl NodeNetworks {
         loop {
             sleep(CHECK_PERIOD).await;
             let Some(config) = self.edge_config().filter(|_| self.edge_faults().is_empty()) else { return };
-            if !self.0.edge.process.apply(config).await.is_ok_and(|errors| errors.is_empty()) {
+            let options = Arc::clone(&self.0.edge.state.lock().options);
+            if !self.0.edge.process.apply_with(config, options).await.is_ok_and(|errors| errors.is_empty()) {
                 return;
             }
         }
@@ -112,17 +113,19 @@ impl NodeNetworks {
         self.apply().await;
         self.update_routed_tasks(routes, tasks).await;
         let peers = self.0.wanted.lock().view.edge_peers();
-        let (config, mut faults) = routes.config(tasks, &peers);
+        let (config, options, mut faults) = routes.config(tasks, &peers);
         // The next round looks at the sockets of the faulty services again.
         let faulty: BTreeSet<&String> = faults.iter().map(|fault| &fault.subject).collect();
         for (service, _) in routes.targets().filter(|(_, target)| faulty.contains(&target.key)) {
             tasks.remove(&service);
         }
-        let config = Arc::new(config);
-        let errors = edge.process.apply(Arc::clone(&config)).await.unwrap_or_else(|error| vec![error]);
+        let (config, options) = (Arc::new(config), Arc::new(options));
+        let applied = edge.process.apply_with(Arc::clone(&config), Arc::clone(&options)).await;
+        let errors = applied.unwrap_or_else(|error| vec![error]);
         faults.extend(errors.iter().flat_map(|error| faults_of(error, &config)));
         faults.extend(check.faults(&config));
         edge.state.lock().config = Some(config);
+        edge.state.lock().options = options;
         let report = pb::EdgeReport { generation: routes.generation, faults, has_site_options: true };
         let earlier = edge.report.borrow().clone();
         if let Some(fault) = report.faults.iter().find(|it| !it.is_temporary).filter(|it| !earlier.faults.contains(it))

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use skep_common::delay::DoublingDelay;
+use skep_edge::OpenRequests;
 use skep_proto::model::{ServiceId, TaskId};
 use skep_runtime::ContainerInfo;
 use skep_runtime::container::NetworkMode;
@@ -25,8 +26,17 @@ const WRONG_PORT_TIME_MAX: Duration = Duration::from_secs(30);
 /// While no other task can serve, responses of unknown length delay the stop signal for this time.
 const STREAM_WAIT: Duration = Duration::from_secs(1);
 
+/// The same for responses of known length. It equals the default grace period, and visitors wait longer.
+const DOWNLOAD_WAIT: Duration = Duration::from_secs(10);
+
 /// Intervals for polling the sockets of a new task.
 const PAUSE: DoublingDelay = DoublingDelay { first: Duration::from_millis(2), max: Duration::from_millis(200) };
+
+/// Returns whether open requests delay the stop signal of a task that has left the traffic for the time `waited`,
+/// although the site is away meanwhile. The program may still be writing the data of an unanswered request.
+fn delays_signal(open: OpenRequests, waited: Duration) -> bool {
+    open.unanswered > 0 || (open.downloads > 0 && waited < DOWNLOAD_WAIT)
+}
 
 fn is_on_host(info: &ContainerInfo) -> bool {
     info.spec.namespaces.network == NetworkMode::Host
@@ -154,18 +164,34 @@ impl NodeNetworks {
         }
     }
 
-    /// Waits until a stopping task has only responses that may never end, and no other task serves its routes.
+    /// Waits until a stopping task has only responses that may last long, and no other task serves its routes.
     /// The signal lets the program end them, so that its successor can start.
     async fn until_streams_block(&self, service: Option<ServiceId>, task: &str) {
+        let began = Instant::now();
         sleep(STREAM_WAIT).await;
         loop {
             let routes = self.0.edge.state.lock().routes.clone();
             let is_served = routes
                 .is_some_and(|it| it.targets().any(|(id, target)| Some(id) == service && !target.nodes.is_empty()));
-            if !is_served && self.0.edge.process.has_only_streams(task).await {
+            if !is_served
+                && self.0.edge.process.open_requests(task).await.is_some_and(|it| !delays_signal(it, began.elapsed()))
+            {
                 return;
             }
             sleep(PAUSE.max).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unanswered_request_keeps_a_site_away_for_the_whole_grace_period() {
+        for (unanswered, downloads, expected) in [(0, 0, [false, false]), (0, 1, [true, false]), (1, 1, [true, true])] {
+            let open = OpenRequests { unanswered, downloads };
+            assert_eq!([STREAM_WAIT, DOWNLOAD_WAIT].map(|waited| delays_signal(open, waited)), expected, "{open:?}");
         }
     }
 }
