@@ -3,12 +3,13 @@
 //! The rules compare states, so they must reach a state in which nothing is due: no rule may undo another.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    DataKind, DataMount, DesiredState, Node, NodeState, Service, ServiceSpec, Slot, Task, TaskState,
+    DataKind, DataMount, DesiredState, Node, NodeState, Service, ServiceId, ServiceSpec, Slot, Task, TaskState,
 };
 
 use super::tie::short_name;
@@ -19,20 +20,59 @@ use crate::store::{Change, ClaimKey, ClaimUpdate, State};
 /// Number of updates at which a proposal is full. The next one follows at once.
 const UPDATES_MAX: usize = 2_048;
 
-/// Returns the next changes that the claims need. No task with data may be placed until there are none.
-pub(crate) fn due_changes(state: &State) -> Vec<Change> {
-    if state.feature_level() < feature::LEADER_CLAIMS {
-        return Vec::new();
+/// Finds the changes that the claims need. It reads the claims of removed services, which can be many
+/// thousands, only after a change that may concern them.
+#[derive(Debug, Default)]
+pub(crate) struct ClaimRecorder {
+    /// The inputs at which these claims have last needed no change.
+    settled: Option<LeftClaimInputs>,
+}
+
+/// All on which the claims of removed services depend.
+#[derive(Debug)]
+struct LeftClaimInputs {
+    writes: u64,
+    services: Vec<ServiceId>,
+    /// A report does not change the version of its node, so only the pointer shows it.
+    nodes: Vec<Arc<Node>>,
+}
+
+impl LeftClaimInputs {
+    fn of(state: &State) -> Self {
+        let services = state.services().filter(|it| !it.removing).map(|it| it.id).collect();
+        Self { writes: state.claims().writes(), services, nodes: state.nodes().cloned().collect() }
     }
-    let mut batch = ClaimBatch { state, claims: BTreeMap::new() };
-    // Each step builds on the stored result of the steps before it.
-    for step in [ClaimBatch::follow_reports, ClaimBatch::follow_tasks, ClaimBatch::prepare_placements] {
-        step(&mut batch);
-        if !batch.claims.is_empty() {
-            return vec![batch.into_change()];
+
+    fn is_same(&self, other: &Self) -> bool {
+        (self.writes, &self.services) == (other.writes, &other.services)
+            && self.nodes.iter().map(Arc::as_ptr).eq(other.nodes.iter().map(Arc::as_ptr))
+    }
+}
+
+impl ClaimRecorder {
+    /// Returns the next changes that the claims need. No task with data may be placed until there are none.
+    pub(crate) fn due_changes(&mut self, state: &State) -> Vec<Change> {
+        if state.feature_level() < feature::LEADER_CLAIMS {
+            return Vec::new();
         }
+        let mut batch = ClaimBatch { state, claims: BTreeMap::new() };
+        let inputs = LeftClaimInputs::of(state);
+        let has_many = state.claims().iter().len() > inputs.services.len();
+        if has_many && self.settled.as_ref().is_some_and(|it| it.is_same(&inputs)) {
+            let names = state.services().filter(|it| !it.removing).map(|it| it.spec.name.folded());
+            batch.follow_reports(names.flat_map(|name| state.claims().of_service(&name)));
+        } else {
+            batch.follow_reports(state.claims().iter().map(Arc::as_ref));
+        }
+        self.settled = batch.claims.is_empty().then_some(inputs);
+        // Each step builds on the stored result of the steps before it.
+        for step in [ClaimBatch::follow_tasks, ClaimBatch::prepare_placements] {
+            if batch.claims.is_empty() {
+                step(&mut batch);
+            }
+        }
+        if batch.claims.is_empty() { stop_tasks_on_given_up_data(state) } else { vec![batch.into_change()] }
     }
-    stop_tasks_on_given_up_data(state)
 }
 
 /// Returns a hash of the names that the services have in the files of their stack. *Source:* FNV-1a.
@@ -81,20 +121,20 @@ impl ClaimBatch<'_> {
     }
 
     /// Lets each claim follow the last report of its node, and the spec of its service.
-    fn follow_reports(&mut self) {
+    fn follow_reports<'c>(&mut self, claims: impl Iterator<Item = &'c DataClaim>) {
         let state = self.state;
         let mut shapes = BTreeMap::new();
-        for claim in state.claims().iter() {
+        for claim in claims {
             if state.is_deleted(claim) {
                 // The data that the slot had left for the deleted copy does not become its data again.
                 let is_older = |it: &&DataClaim| {
                     it.is_abandoned && !claim.is_abandoned && it.target == claim.target && it.since < claim.since
                 };
                 let older = state.claims().of_slot(&claim.service, claim.slot).filter(is_older);
-                self.add(older.chain([&**claim]).map(|it| (it.key(), None)).collect());
+                self.add(older.map(DataClaim::key).chain([claim.key()]).map(|key| (key, None)).collect());
                 continue;
             }
-            let mut next = DataClaim::clone(claim);
+            let mut next = claim.clone();
             next.mark.content =
                 state.reported_mark(claim).map_or(next.mark.content, |it| it.content.max(next.mark.content));
             match state.service_by_name(&claim.service) {
@@ -117,7 +157,7 @@ impl ClaimBatch<'_> {
                     }
                 }
             }
-            if next != **claim {
+            if next != *claim {
                 self.add(vec![(claim.key(), Some(next))]);
             }
         }

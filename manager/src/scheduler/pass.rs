@@ -5,7 +5,7 @@ use std::time::Duration;
 use skep_proto::model::{Moment, Seed};
 
 use super::plan::{SchedulePlan, plan_with};
-use crate::data::record::due_changes;
+use crate::data::record::ClaimRecorder;
 use crate::store::{Change, ChangedObjects, State, Transaction, WaitingGroup};
 
 /// Maximum time between two passes, even if nothing changes. If the notification about a change is
@@ -20,6 +20,7 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 pub struct Scheduler {
     /// The reasons why tasks wait, from the last complete pass.
     reasons: Vec<(WaitingGroup, String)>,
+    recorder: ClaimRecorder,
 }
 
 /// The results of a pass, which the scheduler's loop must process.
@@ -42,7 +43,7 @@ impl Scheduler {
 
     /// Runs one pass. It also records the claims on data, so no task is placed before they are stored.
     pub fn run_pass(&mut self, state: &State, now: Moment, seed: Seed) -> SchedulePass {
-        let claims = due_changes(state);
+        let claims = self.recorder.due_changes(state);
         let SchedulePlan { placed, waiting, complete, preempted, wake_at } =
             plan_with(state, now, seed, !claims.is_empty());
         let complete = complete && claims.is_empty();

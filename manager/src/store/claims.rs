@@ -109,11 +109,14 @@ pub(crate) struct ClaimTable {
     by_node: BTreeMap<NodeId, BTreeMap<ClaimKey, Arc<DataClaim>>>,
     /// The nodes that claims have named with each hostname. Some may have no claim any more.
     by_hostname: BTreeMap<String, BTreeSet<NodeId>>,
+    /// The number of writes in this process. It is not stored.
+    writes: u64,
 }
 
 impl ClaimTable {
     /// Stores a claim, or removes it if `claim` is `None`. Returns the previous one.
     pub(super) fn set(&mut self, key: ClaimKey, claim: Option<Arc<DataClaim>>) -> Option<Arc<DataClaim>> {
+        self.writes += 1;
         let reversed = (key.2.clone(), key.1, key.0.clone());
         let before = self.claims.remove(&key);
         self.by_service.remove(&reversed);
@@ -129,6 +132,11 @@ impl ClaimTable {
             self.claims.insert(key, claim);
         }
         before
+    }
+
+    /// Returns a number that changes with each write.
+    pub(crate) fn writes(&self) -> u64 {
+        self.writes
     }
 
     /// Returns all claims.

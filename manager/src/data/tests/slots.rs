@@ -471,3 +471,17 @@ fn outdated_decision_of_the_leader_does_not_undo_the_choice_of_a_user() {
     swarm.world.apply(vec![Change::UpdateClaims(vec![crate::store::ClaimUpdate { after: before.clone(), before }])]);
     assert_ne!(swarm.world.state.claims().get("data", Slot::Replica(1), "db").unwrap().node, node_id(home));
 }
+
+#[test]
+fn settled_recorder_still_follows_a_report_on_the_data_of_a_removed_service() {
+    let (mut swarm, service, (home, id)) = Swarm::with(db("data"));
+    swarm.remove(service);
+    let mut recorder = crate::data::record::ClaimRecorder::default();
+    assert!((0..2).all(|_| recorder.due_changes(&swarm.world.state).is_empty()));
+    let Node { id: node, status, mut description, .. } = Node::clone(swarm.world.state.node(node_id(home)).unwrap());
+    description.data.marks.sources.remove("data");
+    description.data.marks.deleted.extend(DataId::new(id));
+    let changes = vec![Change::SetNodeStatus { node, status, description: Some(Box::new(description)) }];
+    swarm.world.commit_only(&[crate::store::Transaction { changes, at: swarm.world.now }]);
+    assert_eq!(recorder.due_changes(&swarm.world.state).len(), 1);
+}
