@@ -321,8 +321,15 @@ pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
     labels.into_iter().map(|(key, value)| (format!("skep.kept.{key}"), value)).collect()
 }
 
-/// Says for each mount with data whether it gets snapshots. Without a target, names only the mounts that
-/// ask for them.
+/// Returns whether a service has a mount with these settings already.
+fn is_unchanged(state: &State, id: ServiceId, spec: &ServiceSpec, path: &str) -> bool {
+    let mount = |spec: &ServiceSpec| spec.task.container.mounts.iter().find(|it| it.target == path).cloned();
+    let live = state.service(id).map(|it| &it.spec);
+    live.is_some_and(|live| mount(live) == mount(spec) && policy_text(&live.labels, path) == policy_text(&spec.labels, path))
+}
+
+/// Says for each new or changed mount with data whether it gets snapshots, and repeats it for one that asks
+/// for them in vain. Without a target, names only the mounts that ask for them.
 pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec, plan: KeepPlan<'_>) -> Vec<String> {
     let mut notices = Vec::new();
     let written = DataView::of_spec(state, id, spec).written_targets().map(|(mount, path)| (mount.source, path));
@@ -351,12 +358,13 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec, pla
             (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
             (active.is_empty(), "its targets are read-only (see `skep backup-target resume --help`)"),
         ];
+        let is_news = !is_unchanged(state, id, spec, path);
         if let Some((_, reason)) = obstacles.iter().find(|(applies, _)| *applies) {
-            notices.push(format!("{subject} gets NO snapshots, because {reason}"));
+            notices.extend((is_news || is_asked).then(|| format!("{subject} gets NO snapshots, because {reason}")));
         } else {
             let (keep, shortening) = plan.outcome(state, (&source, path), spec);
             let places = active.join(" and ");
-            notices.push(format!("{subject} gets snapshots in {places} ({}, keep {keep})", policy.schedule));
+            notices.extend(is_news.then(|| format!("{subject} gets snapshots in {places} ({}, keep {keep})", policy.schedule)));
             notices.extend(shortening);
         }
         let is_new = state.data_holders(&source).next().is_none() && state.claims().on_source(&source).next().is_none();

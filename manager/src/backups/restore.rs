@@ -11,7 +11,7 @@ use super::choice::{self, moment};
 use super::coverage::anonymous_labels;
 use super::jobs::{job_repository, new_job};
 use super::rebind::{check_arrivals, data_id, is_dispensable, left_behind, moving_volume, other_data, rebound};
-use super::restored::time_notice;
+use super::restored::{time_notice, utc_time};
 use super::{SnapshotError, sources};
 use crate::requests::Handover;
 use crate::requests::lookup;
@@ -35,6 +35,15 @@ impl RestoreDraft<'_> {
         let mut jobs = nodes.iter().map(|node| self.job_on(node, first, &mut seed));
         let nearest = jobs.next().unwrap_or_else(|| Err("no node is ready; see `skep node ls`".to_owned()));
         let mut job = nearest.or_else(|reason| jobs.find_map(Result::ok).ok_or(reason)).map_err(refused)?;
+        // The restore of a whole swarm has asked about such a target itself.
+        if let Some(name) = self.unread_targets(&job).first().filter(|_| !self.request.ignores_placement) {
+            return Err(refused(format!(
+                "target {name} does not list its snapshots, and one of them may be closer to the given time; try \
+                 again, or add `--target {}` for the one of {}",
+                first.target,
+                utc_time(first.created_at)
+            )));
+        }
         job.notices.extend(self.consequences(&job));
         let overlaps = |a: &pb::BackupJobVolume, other: &pb::BackupJob| {
             other.volumes.iter().any(|b| a.source == b.source && (a.backup == b.backup || other.node == job.node))

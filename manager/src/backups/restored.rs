@@ -57,9 +57,6 @@ impl RestoreDraft<'_> {
     pub(super) fn consequences(&self, job: &pb::BackupJob) -> Vec<String> {
         let chosen = snapshots_of_job(job, &self.found.snapshots);
         let mut notices: Vec<_> = chosen.iter().filter_map(|it| empty_notice(it, &self.found.snapshots)).collect();
-        notices.extend(self.unread_targets(job).into_iter().map(|name| {
-            format!("the snapshots in target {name} cannot be read, and one of them may be closer to the given time")
-        }));
         // The restore of a whole swarm runs the steps itself.
         if self.request.name.is_empty() && !self.request.ignores_placement {
             notices.extend(missed_steps(self.state, &chosen).into_keys().map(|name| {
@@ -74,14 +71,14 @@ impl RestoreDraft<'_> {
 
     /// Returns the targets that have listed nothing, and whose last snapshot is later than the time of the
     /// request. The managers do not know their earlier ones.
-    fn unread_targets(&self, job: &pb::BackupJob) -> BTreeSet<String> {
+    pub(super) fn unread_targets(&self, job: &pb::BackupJob) -> BTreeSet<String> {
         let selector = self.request.snapshot.clone().unwrap_or_default();
         let mut names = BTreeSet::new();
         for record in job.volumes.iter().filter_map(|it| self.state.volume_backup(&it.backup)) {
             for status in record.repositories.iter().filter(|it| !selector.allows_time(it.saved_at)) {
                 let is_listed =
                     self.found.snapshots.iter().any(|it| it.backup == record.name && it.target == status.target);
-                if !is_listed && selector.allows_target(&status.target) {
+                if !is_listed && selector.allows_target(&status.target) && self.state.backup_target(&status.target).is_some() {
                     names.insert(status.target.clone());
                 }
             }

@@ -15,7 +15,7 @@ use skep_proto::model::{Service, ServiceSpec};
 use skep_proto::pb;
 
 use super::coverage::CoveredCopy;
-use super::safety::present_on;
+use super::safety::{is_off, present_on};
 use crate::feature;
 use crate::store::{DataView, State};
 
@@ -72,7 +72,7 @@ pub(super) fn store(state: &State, copy: &CoveredCopy<'_>, record: &mut pb::Volu
 
 /// Returns whether a record has no snapshots, and only says that its volume gets none.
 pub(super) fn only_excludes(record: &pb::VolumeBackup) -> bool {
-    record.repositories.is_empty() && record.settings.ends_with("; false")
+    record.repositories.is_empty() && is_off(record)
 }
 
 /// Returns the text of a policy with another `keep`. Nodes of all versions read it.

@@ -1,4 +1,5 @@
 //! Orders the snapshots before steps that may destroy data: a removal, a restore in place, and an awaited job.
+//! Also orders those of volumes that no service uses any more.
 //!
 //! A safety snapshot is an ordinary job with a cause. Its failure never stops the step.
 
@@ -20,7 +21,7 @@ use super::schedule::destination;
 use crate::data::mark_on;
 use crate::data::step_data::SNAPSHOT_WAIT_MAX;
 use crate::feature;
-use crate::store::{Change, State};
+use crate::store::{Change, DataView, State};
 
 /// The labels by which a node knows the anonymous volume of a slot.
 const KEPT_LABELS: [&str; 3] = ["skep.kept.service-id", "skep.kept.path", "skep.kept.slot"];
@@ -34,6 +35,16 @@ pub(super) fn present_on<'a>(state: &'a State, record: &pb::VolumeBackup) -> Opt
 /// Returns the identity of the current copy that a node has under a name.
 fn data_on(node: &Node, source: &str) -> Option<DataId> {
     mark_on(node, source)?.id.filter(|_| node.description.data.kind(source) != Some(DataKind::Old))
+}
+
+/// Returns whether the last service of a volume has turned its snapshots off.
+pub(super) fn is_off(record: &pb::VolumeBackup) -> bool {
+    record.settings.ends_with("; false")
+}
+
+/// Returns whether a job has a target that its node may try.
+fn can_store(job: &pb::BackupJob) -> bool {
+    job.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.error.is_empty())
 }
 
 /// Keeps the items that fit, if there are any.
@@ -98,7 +109,9 @@ impl SafetyDraft<'_, '_> {
     fn partners(&self, record: &pb::VolumeBackup, node: &Node) -> Vec<&pb::VolumeBackup> {
         let state = self.state;
         let own = state.claims().on_source(&record.source).filter(|it| it.mark.id == DataId::new(record.data_id));
-        let claims = own.flat_map(|it| state.claims().of_slot(&it.service, it.slot)).filter(|it| !it.is_abandoned);
+        // The restore of a volume that a service has left must not take its successor back in time.
+        let slots = own.filter(|it| !it.is_abandoned).flat_map(|it| state.claims().of_slot(&it.service, it.slot));
+        let claims = slots.filter(|it| !it.is_abandoned);
         let ids: BTreeSet<DataId> = claims.filter_map(|it| it.mark.id).collect();
         let pauses = |it: &pb::VolumeBackup| self.copy(it).is_none_or(|copy| copy.policy.mode == CaptureMode::Pause);
         let is_here = |it: &pb::VolumeBackup| present_on(state, it).is_some_and(|other| other.id == node.id);
@@ -138,6 +151,67 @@ pub(super) fn plan<'a>(
     transactions
 }
 
+/// Returns the node of a named volume that gets no scheduled snapshots only because no service uses it.
+fn unused_on<'a>(state: &'a State, record: &pb::VolumeBackup) -> Option<&'a Node> {
+    let is_unused = record.protected_since == 0 && state.data_users(&record.source).all(|it| it.removing);
+    present_on(state, record).filter(|_| is_unused && !is_off(record) && !record.source.starts_with(':'))
+}
+
+/// Returns one last snapshot for the volumes that a service has left, once their tasks have ended.
+pub(super) fn after_leaving(state: &State, now: Moment, seed: &mut Seed) -> Vec<pb::BackupJob> {
+    let mut due = BTreeMap::<_, Vec<&pb::VolumeBackup>>::new();
+    for claim in state.claims().iter().filter(|it| it.is_abandoned) {
+        let Some(record) = claim.mark.id.and_then(|id| state.backup_of_data(id)) else { continue };
+        let Some(node) = unused_on(state, record).filter(|it| it.has_contact()) else { continue };
+        let Some(service) = state.service_by_name(&claim.service) else { continue };
+        let view = DataView::of_spec(state, service.id, &service.spec);
+        let tasks = || state.tasks_on(node.id).filter(|it| view.is_mounted_by(it, &record.source));
+        let tried_at = Moment(record.repositories.iter().map(|it| it.tried_at).max().unwrap_or(0));
+        let mut open = state.backup_jobs().filter(|it| !it.has_ended()).flat_map(|it| &it.volumes);
+        if tasks().any(|it| it.status.applied_at > tried_at && it.status.applied_at <= now)
+            && !tasks().any(|it| it.holds_resources())
+            && !open.any(|it| it.backup == record.name)
+        {
+            due.entry((node.id, &claim.service)).or_default().push(record);
+        }
+    }
+    let copies = BTreeMap::new();
+    let draft = SafetyDraft { state, copies: &copies, cause: Cause::Unspecified, now };
+    let mut seen = BTreeSet::new();
+    let mut jobs = Vec::new();
+    for ((node, _), mut records) in due {
+        records.retain(|it| seen.insert(it.data_id));
+        jobs.extend(draft.job(&records, node, seed).filter(can_store).map(|job| pb::BackupJob { is_scheduled: true, ..job }));
+    }
+    jobs
+}
+
+/// Returns the jobs for those of the records that no service uses. An empty `target` means all.
+pub(super) fn of_unused(
+    state: &State,
+    records: &[&pb::VolumeBackup],
+    target: &str,
+    now: Moment,
+    seed: &mut Seed,
+) -> Vec<pb::BackupJob> {
+    let copies = covered(state);
+    let draft = SafetyDraft { state, copies: &copies, cause: Cause::Unspecified, now };
+    let mut jobs = Vec::new();
+    for (record, node) in records.iter().filter_map(|it| Some((*it, unused_on(state, it)?))) {
+        let mut together = vec![record];
+        together.extend(draft.partners(record, node));
+        let Some(mut job) = draft.job(&together, node.id, seed) else { continue };
+        for volume in &mut job.volumes {
+            volume.repositories.retain(|it| target.is_empty() || it.target_name() == target);
+        }
+        job.volumes.retain(|it| !it.repositories.is_empty());
+        if job.volumes.iter().any(|it| it.backup == record.name) {
+            jobs.push(job);
+        }
+    }
+    jobs
+}
+
 /// Returns the results of the snapshots before the jobs of a stack's newest deploy.
 pub(crate) fn before_jobs_of(state: &State, stack: &str) -> Vec<pb::SafetySnapshot> {
     let mut revisions = state.stack(stack).into_iter().flat_map(|(_, it)| &it.revisions);
@@ -159,12 +233,24 @@ pub(super) fn before_restore(
     if ordered.iter().any(|it| !it.has_ended()) {
         return ControlFlow::Break(Vec::new());
     }
-    if !ordered.is_empty() || state.feature_level() < feature::UNDO {
-        return ControlFlow::Continue(ordered.into_iter().map(|it| outcome(it).message).collect());
+    if state.feature_level() < feature::UNDO {
+        return ControlFlow::Continue(Vec::new());
+    }
+    let uses = |job: &pb::BackupJob, name: &str| job.volumes.iter().any(|it| it.backup == name);
+    let notices = || {
+        let mut skipped: Vec<_> = replaced(state, restore).into_values().flatten().collect();
+        skipped.retain(|record| !is_off(record) && !ordered.iter().any(|job| uses(job, &record.name)));
+        let texts = skipped.into_iter().map(|record| {
+            let volume = record.volume.escape_debug();
+            format!("volume {volume} gets no snapshot before the restore, because none of its targets can be written")
+        });
+        ordered.iter().map(|it| outcome(it).message).chain(texts).collect::<Vec<_>>()
+    };
+    if !ordered.is_empty() {
+        return ControlFlow::Continue(notices());
     }
     let copies = covered(state);
     let draft = SafetyDraft { state, copies: &copies, cause: Cause::Restore, now };
-    let uses = |job: &pb::BackupJob, name: &str| job.volumes.iter().any(|it| it.backup == name);
     let is_free = |name: &str| uses(restore, name) || state.backup_jobs().all(|it| it.has_ended() || !uses(it, name));
     let mut changes = Vec::new();
     for (node, records) in replaced(state, restore) {
@@ -182,11 +268,11 @@ pub(super) fn before_restore(
             job.counter = state.index();
             job.set_phase(Phase::Running);
         }
-        if job.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.error.is_empty()) {
+        if can_store(&job) {
             changes.extend(put(job));
         }
     }
-    if changes.is_empty() { ControlFlow::Continue(Vec::new()) } else { ControlFlow::Break(changes) }
+    if changes.is_empty() { ControlFlow::Continue(notices()) } else { ControlFlow::Break(changes) }
 }
 
 /// Returns the records of the data that a restore replaces, for each node that can still read it.

@@ -9,7 +9,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind};
 
 use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_records};
-use super::jobs::{ended, job_repository, new_job};
+use super::jobs::{ended, job_repository, new_job, put};
 use super::{SnapshotError, holders, retention, safety};
 use crate::store::{Change, State};
 
@@ -60,7 +60,7 @@ pub(super) fn plan(state: &State, now: Moment, check_period: Duration, mut seed:
     let mut all: Vec<_> = groups(state, &copies, true).iter().map(|group| members(state, group)).collect();
     all.retain(|group| !group.iter().any(|it| busy.contains(&it.1.name) || must_wait(state, *it, now)));
     all.sort_by_key(|group| group.iter().flat_map(|(_, record)| wanted(record)).map(|it| it.tried_at).min());
-    let mut transactions = Vec::new();
+    let mut transactions: Vec<_> = safety::after_leaving(state, now, &mut seed).into_iter().map(put).collect();
     for group in all {
         let Some(job) = due_job(state, &group, now, check_period, &mut seed) else { continue };
         let job = pb::BackupJob { is_scheduled: true, ..job };
@@ -235,7 +235,17 @@ pub(super) fn requested_snapshots(
         }
     }
     if jobs.is_empty() {
-        let reason = "no service has files in the volume, or its backup is turned off, or uses other targets";
+        let reason = match records {
+            [] => "no service has files in a volume; try again after its first write",
+            _ if records.iter().all(|it| safety::is_off(it)) => "the backup is turned off; see x-skep.backup",
+            _ if records.iter().any(|it| it.protected_since > 0) => {
+                "the volume uses other targets; see \"to\" in x-skep.backup"
+            }
+            _ if records.iter().all(|it| safety::present_on(state, it).is_none()) => {
+                "no service has files in the volume, and its earlier files are on no node; see `skep volume ls --cluster`"
+            }
+            _ => "no service has files in the volume; mount it in a service first",
+        };
         return Err(SnapshotError::Missing(format!("create a snapshot: {reason}")));
     }
     Ok(jobs)

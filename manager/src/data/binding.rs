@@ -212,7 +212,7 @@ impl DataView<'_> {
     }
 
     /// Returns whether a task of any service mounts a source.
-    pub(super) fn is_mounted_by(&self, task: &Task, source: &str) -> bool {
+    pub(crate) fn is_mounted_by(&self, task: &Task, source: &str) -> bool {
         let Some(service) = self.state.service(task.service) else { return false };
         let slot = if let Slot::Replica(number) = task.slot { number } else { 0 };
         let mut mounts = service.revision_of(task).into_iter().flat_map(|revision| revision.task.data_mounts());

@@ -113,14 +113,18 @@ fn snapshot_that_the_target_has_lost_counts_only_within_the_time() {
 }
 
 #[test]
-fn earlier_time_names_the_target_that_may_have_a_closer_snapshot() {
-    for (saved_at, expected) in [(9_000, true), (1_000, false)] {
+fn earlier_time_is_refused_while_an_unread_target_may_have_a_closer_snapshot() {
+    for (saved_at, target, expected) in
+        [(9_000, "", Err("add `--target safe`")), (9_000, "safe", Ok("a1 b1")), (1_000, "", Ok("a1 b1"))]
+    {
         let mut world = database();
+        let far = pb::BackupTarget { name: "far".into(), location: "/far".into(), ..Default::default() };
         let mut record = world.state.volume_backup(NAMES[0]).unwrap().clone();
         record.repositories.push(pb::RepositoryStatus { target: "far".to_owned(), saved_at, ..Default::default() });
-        world.apply(vec![Change::put_backup(Record::Volume(record))]);
-        let notices = plan(&mut world, "a1 b1", &request("", 5_000)).unwrap().notices;
-        assert_eq!(notices.iter().any(|it| it.contains("target far cannot be read")), expected, "{notices:?}");
+        world.apply(vec![Change::put_backup(Record::Target(far)), Change::put_backup(Record::Volume(record))]);
+        let mut request = request("", 5_000);
+        target.clone_into(&mut request.snapshot.as_mut().unwrap().target);
+        assert_choice(plan(&mut world, "a1 b1", &request), expected, &format!("{saved_at} {target}"));
     }
 }
 

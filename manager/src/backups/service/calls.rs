@@ -19,7 +19,7 @@ use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncover
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::{cancellation, removal_jobs};
 use crate::backups::restore::RestoreDraft;
-use crate::backups::{SnapshotError, holders, note, schedule, sources, targets};
+use crate::backups::{SnapshotError, holders, note, safety, schedule, sources, targets};
 use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::requests::{Handover, HandoverJudge};
@@ -167,6 +167,10 @@ impl BackupService {
         let records = choice::records(&state, selector, call.stacks())?;
         if !update_records(&state, &covered(&state), sys::now()).is_empty() {
             return Err(SnapshotError::Missing("create a snapshot: the volumes are changing; try again".to_owned()));
+        }
+        let unused = safety::of_unused(&state, &records, &selector.target, sys::now(), &mut sys::seed());
+        if !selector.volume.is_empty() && !unused.is_empty() {
+            return Ok(unused);
         }
         schedule::requested_snapshots(&state, &records, &selector.target, sys::now(), &mut sys::seed())
     }

@@ -2,11 +2,11 @@
 
 use skep_proto::model::backup_policy::{BackupPolicy, Retention};
 use skep_proto::model::stack::NAMESPACE_LABEL;
-use skep_proto::model::{Mode, ServiceId, ServiceName, ServiceSpec};
+use skep_proto::model::{Mode, ServiceId, ServiceName, ServiceSpec, TaskId, TaskState};
 use skep_proto::pb::{BackupJobPhase as Phase, SnapshotCause as Cause};
 
 use super::*;
-use crate::backups::{before_jobs_of, safety, shortening_notices};
+use crate::backups::{KeepPlan, before_jobs_of, plan_notices, safety, shortening_notices};
 use crate::{orchestrator, scheduler};
 
 const LONG: &str = "last:10,daily:90,yearly:5";
@@ -298,4 +298,60 @@ fn volume_that_is_only_read_gets_snapshots_on_the_node_of_its_reader() {
     assert_eq!(Vec::from_iter(jobs.iter().map(|it| (it.node_id(), &*it.volumes[0].volume))), [(node, "site")]);
     (1..=2).for_each(|number| world.set_node_state(number, NodeState::Down));
     assert!(crate::backups::RestoredSwarm(&world.state).lost_volumes().iter().any(|it| it.volume == "site"));
+}
+
+#[test]
+fn restore_says_that_no_target_takes_its_snapshot() {
+    let mut world = restoring();
+    let mut target = world.state.backup_target("safe").unwrap().clone();
+    target.set_mode(pb::BackupTargetMode::Trial);
+    world.apply(vec![Change::put_backup(Record::Target(target))]);
+    let job = restore_job(&mut world);
+    assert_eq!(job.phase(), Phase::Installing);
+    assert!(job.notices.iter().any(|it| it.starts_with("volume db gets no snapshot before the restore")), "{job:?}");
+}
+
+#[test]
+fn deploy_names_the_snapshots_only_of_a_changed_mount() {
+    let world = saved_database();
+    let id = only_service(&world);
+    let notices = |spec: &ServiceSpec| plan_notices(&world.state, id, spec, KeepPlan { specs: &[], is_rollback: false });
+    let mut spec = world.service(id).spec.clone();
+    assert_eq!(notices(&spec), Vec::<String>::new());
+    spec.labels.insert(format!("{POLICY_LABEL}./db2"), "false".to_owned());
+    assert_eq!(notices(&spec), ["volume db2 gets NO snapshots, because its backup is turned off"]);
+}
+
+/// Returns a database whose spec no longer has the volume `db`, and the task that still writes it.
+fn leaving_db() -> (World, TaskId) {
+    let mut world = saved_database();
+    let service = only_service(&world);
+    let task = world.task(service, Slot::Replica(1));
+    world.place();
+    world.run_agents();
+    world.update(service, |spec| drop(spec.task.container.mounts.remove(0)));
+    (world, task)
+}
+
+fn saved_volumes(jobs: &[pb::BackupJob]) -> Vec<&str> {
+    jobs.iter().flat_map(|job| &job.volumes).map(|it| it.volume.as_str()).collect()
+}
+
+#[test]
+fn volume_that_a_service_leaves_gets_one_snapshot_after_its_last_task() {
+    let (mut world, task) = leaving_db();
+    assert!(lead(&mut world).is_empty());
+    world.report(task, TaskState::Shutdown);
+    assert_eq!(saved_volumes(&save(&mut world)), ["db"]);
+    world.wait(HOUR);
+    assert_eq!(saved_volumes(&save(&mut world)), ["db2"]);
+}
+
+#[test]
+fn volume_that_a_service_has_left_gets_a_manual_snapshot_without_the_present_ones() {
+    let (mut world, _) = leaving_db();
+    lead(&mut world);
+    let mut seed = world.seed();
+    let record = world.state.volume_backup(NAMES[0]).unwrap();
+    assert_eq!(saved_volumes(&safety::of_unused(&world.state, &[record], "", world.now, &mut seed)), ["db"]);
 }
