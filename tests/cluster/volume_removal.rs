@@ -104,3 +104,17 @@ fn stack_removal_names_the_volumes_that_it_must_leave() {
     skep(manager, "stack rm --volumes shop").ok();
     assert_eq!(copies(manager), ["shop_outside m2 current"]);
 }
+
+#[test]
+fn stack_removal_does_not_advise_to_remove_a_volume_that_another_service_uses() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(1);
+    let [manager, worker] = &swarm.machines[..] else { unreachable!() };
+    create_external(manager, worker);
+    deploy(manager, "shop");
+    skep(manager, "service create -d --name heir --replicas 0 --mount src=shop_data,dst=/d box sleep 999").ok();
+    let removal = skep(manager, "stack rm shop");
+    assert!(removal.code == 0 && !removal.err.contains("--volumes"), "{removal:?}");
+}

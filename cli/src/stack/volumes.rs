@@ -77,7 +77,10 @@ pub(super) async fn name_staying(daemon: &Daemon, stack: &str) -> anyhow::Result
     let pb::StackVolumes { volumes, unasked } = list(daemon, stack).await.unwrap_or_default();
     let reported = unasked.iter().flat_map(|node| node.volumes.iter().map(|name| (name, &node.node_name)));
     let mut places: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (name, node) in volumes.iter().map(|it| (&it.name, &it.node_name)).chain(reported) {
+    // The removal would refuse a volume that other services use.
+    for (name, node) in
+        volumes.iter().filter(|it| it.users.is_empty()).map(|it| (&it.name, &it.node_name)).chain(reported)
+    {
         places.entry(name).or_default().push(node);
     }
     if places.is_empty() {

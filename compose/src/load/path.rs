@@ -21,7 +21,22 @@ pub(super) fn parent(path: &str) -> String {
     absolute(path, "..")
 }
 
-/// Formats a path for messages. A path inside `folder` becomes relative to `folder`.
+/// Formats a path for messages. A path inside `folder` becomes relative to `folder`, unless that is the root.
 pub(super) fn shown<'a>(folder: &str, path: &'a str) -> &'a str {
-    path.strip_prefix(folder.trim_end_matches('/')).and_then(|rest| rest.strip_prefix('/')).unwrap_or(path)
+    let folder = Some(folder.trim_end_matches('/')).filter(|it| !it.is_empty());
+    folder.and_then(|it| path.strip_prefix(it)?.strip_prefix('/')).unwrap_or(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_is_shown_relative_to_any_folder_but_the_root() {
+        for (folder, expected) in
+            [("/app", "a.yaml"), ("/app/", "a.yaml"), ("/ap", "/app/a.yaml"), ("/", "/app/a.yaml")]
+        {
+            assert_eq!(shown(folder, "/app/a.yaml"), expected);
+        }
+    }
 }

@@ -325,7 +325,9 @@ pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
 fn is_unchanged(state: &State, id: ServiceId, spec: &ServiceSpec, path: &str) -> bool {
     let mount = |spec: &ServiceSpec| spec.task.container.mounts.iter().find(|it| it.target == path).cloned();
     let live = state.service(id).map(|it| &it.spec);
-    live.is_some_and(|live| mount(live) == mount(spec) && policy_text(&live.labels, path) == policy_text(&spec.labels, path))
+    live.is_some_and(|live| {
+        mount(live) == mount(spec) && policy_text(&live.labels, path) == policy_text(&spec.labels, path)
+    })
 }
 
 /// Says for each new or changed mount with data whether it gets snapshots, and repeats it for one that asks
@@ -364,7 +366,9 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec, pla
         } else {
             let (keep, shortening) = plan.outcome(state, (&source, path), spec);
             let places = active.join(" and ");
-            notices.extend(is_news.then(|| format!("{subject} gets snapshots in {places} ({}, keep {keep})", policy.schedule)));
+            notices.extend(
+                is_news.then(|| format!("{subject} gets snapshots in {places} ({}, keep {keep})", policy.schedule)),
+            );
             notices.extend(shortening);
         }
         let is_new = state.data_holders(&source).next().is_none() && state.claims().on_source(&source).next().is_none();

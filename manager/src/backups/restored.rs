@@ -78,7 +78,10 @@ impl RestoreDraft<'_> {
             for status in record.repositories.iter().filter(|it| !selector.allows_time(it.saved_at)) {
                 let is_listed =
                     self.found.snapshots.iter().any(|it| it.backup == record.name && it.target == status.target);
-                if !is_listed && selector.allows_target(&status.target) && self.state.backup_target(&status.target).is_some() {
+                if !is_listed
+                    && selector.allows_target(&status.target)
+                    && self.state.backup_target(&status.target).is_some()
+                {
                     names.insert(status.target.clone());
                 }
             }

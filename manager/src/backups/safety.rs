@@ -181,7 +181,9 @@ pub(super) fn after_leaving(state: &State, now: Moment, seed: &mut Seed) -> Vec<
     let mut jobs = Vec::new();
     for ((node, _), mut records) in due {
         records.retain(|it| seen.insert(it.data_id));
-        jobs.extend(draft.job(&records, node, seed).filter(can_store).map(|job| pb::BackupJob { is_scheduled: true, ..job }));
+        jobs.extend(
+            draft.job(&records, node, seed).filter(can_store).map(|job| pb::BackupJob { is_scheduled: true, ..job }),
+        );
     }
     jobs
 }

@@ -238,11 +238,11 @@ impl<'a> DataStory<'a> {
             && !is_used
             && earlier_specs.any(|it| it.spec.task.data_mounts().any(|it| it.source == source));
         if is_stale_copy || is_used {
-            // After a rollback, each of the two copies has writes that the other one lacks.
+            // After a rollback, each copy may have writes that the other one lacks. No report shows writes.
             let is_return = is_used && state.claims().on_source(&source).any(|it| it.since > old.since);
             let message = match is_return {
                 true => {
-                    format!("the data that it has left in {text} at {at}, without its writes since then in {place}")
+                    format!("the data that it has left in {text} at {at}, without any later changes in {place}")
                 }
                 false => format!("the older data of {text} at {at}, while the newer data is in {place}"),
             };

@@ -233,18 +233,25 @@ impl<'a> DataReviewer<'a> {
         let losses = dropped.iter().filter(counts).filter_map(|old| Some((old.claim, self.new_data_for(story, old)?)));
         let (old, (what, source)) = losses.max_by_key(|(old, _)| story.view.is_twin(&old.target, old))?;
         let place = whereabouts(self.state, old);
-        let message = format!("{what}, while the data is in {place}, which service {} leaves", old.service);
-        // Docker sends one service at a time, so the former one may still follow. Its users cannot rely on the
-        // volume of an image, and have no flag against a refusal.
-        let cure = story.cure(old, &source);
-        let cure = match self.change.origin {
-            SpecOrigin::PartOfFiles if source.is_empty() => None,
-            SpecOrigin::PartOfFiles => {
-                Some(format!("deploy with `skep stack deploy` if the files still have that service, or {cure}"))
+        let mut cure = story.cure(old, &source);
+        if self.change.origin == SpecOrigin::PartOfFiles {
+            // Docker sends one service at a time, so after `stack rm` the former one may still follow. Its users
+            // cannot rely on the volume of an image, and have no flag against a refusal.
+            let is_older = self.state.claims().on_source(&source).any(DataClaim::is_filled);
+            if source.is_empty() || !(is_older || self.was_running(&old.stack)) {
+                let message = format!("{what}; the data of the removed service {} stays in {place}", old.service);
+                return Some(DataLoss::new(message, None));
             }
-            _ => Some(cure),
-        };
-        Some(DataLoss::new(message, cure))
+            cure = format!("deploy with `skep stack deploy` if the files still have that service, or {cure}");
+        }
+        let message = format!("{what}, while the data is in {place}, which service {} leaves", old.service);
+        Some(DataLoss::new(message, Some(cure)))
+    }
+
+    /// Returns whether a stack has a service that this deploy has not created.
+    fn was_running(&self, stack: &str) -> bool {
+        let is_created = |it: &Service| it.spec_version == 1 && self.change.declared.contains(&it.spec.name.folded());
+        self.state.services_of_stack(stack).any(|it| !it.removing && !is_created(it))
     }
 
     /// Describes the data that a new service gets in place of dropped data, and returns its source. Unless

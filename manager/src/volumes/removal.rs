@@ -122,3 +122,12 @@ pub(super) fn reported_of_stack(node: &Node, stack: &str) -> Vec<String> {
     };
     data.volumes.keys().filter(|name| owner(name) == Some(stack)).cloned().collect()
 }
+
+/// Returns the services that keep the removal of a stack from deleting one of its volumes.
+pub(super) fn outside_users(state: &State, stack: &str, volume: &str) -> Vec<String> {
+    let claims = state.claims().on_source(volume).filter(|it| it.is_external || it.stack != stack);
+    let live = state.data_users(volume).filter(|it| !it.removing && stack_of(&it.spec.labels) != Some(stack));
+    let names: BTreeSet<String> =
+        claims.map(|it| it.service.clone()).chain(live.map(|it| it.spec.name.folded())).collect();
+    names.into_iter().collect()
+}

@@ -315,7 +315,8 @@ fn restore_says_that_no_target_takes_its_snapshot() {
 fn deploy_names_the_snapshots_only_of_a_changed_mount() {
     let world = saved_database();
     let id = only_service(&world);
-    let notices = |spec: &ServiceSpec| plan_notices(&world.state, id, spec, KeepPlan { specs: &[], is_rollback: false });
+    let notices =
+        |spec: &ServiceSpec| plan_notices(&world.state, id, spec, KeepPlan { specs: &[], is_rollback: false });
     let mut spec = world.service(id).spec.clone();
     assert_eq!(notices(&spec), Vec::<String>::new());
     spec.labels.insert(format!("{POLICY_LABEL}./db2"), "false".to_owned());

@@ -126,7 +126,7 @@ fn deploy_after_a_rollback_does_not_call_the_later_volume_older() {
     swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
     swarm.roll_back("a").unwrap();
     let problem = swarm.deploy(&[in_stack("a", "db", "pg16")], pruning()).unwrap_err();
-    assert!(problem.contains("left in volume pg16 at /d, without its writes since then in volume pg15"), "{problem}");
+    assert!(problem.contains("left in volume pg16 at /d, without any later changes in volume pg15"), "{problem}");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn docker_may_send_a_service_whose_volume_has_stayed_empty_before_its_twin() {
     let sent = |swarm: &Swarm| {
         admit(&swarm.world.state, (ServiceId::new(99), &spare), Some(&pb::DeployedServices::default())).map(|it| it.1)
     };
-    assert!(sent(&swarm).is_err(), "a new volume may be a renamed one");
+    assert!(sent(&swarm).unwrap()[0].contains("removed service a_db stays in volume a_data"), "it may be renamed");
     swarm.put(home, "a_spare", DataContent::Empty);
     swarm.settle();
     assert_eq!(sent(&swarm).unwrap(), Vec::<String>::new());
@@ -291,4 +291,47 @@ fn update_that_needs_volumes_of_two_nodes_is_refused() {
     next.task.container.mounts.push(Mount { source: "uploads".into(), target: "/u".into(), ..Mount::default() });
     let refusal = admit(&swarm.world.state, (service, &next), None).unwrap_err().to_string();
     assert!(refusal.contains(&format!("volume uploads is on node n{}", home % 3 + 1)), "{refusal}");
+}
+
+#[test]
+fn docker_may_send_a_further_database_first_after_the_removal_of_its_stack() {
+    let (mut swarm, copy) = Swarm::with_stack(&[in_stack("a", "db", "a_data"), stateless("a", "web")]);
+    swarm.remove_stack("a");
+    swarm.send(stateless("a", "web"), &[]);
+    let second = swarm.send(in_stack("a", "db2", "a_data2"), &["a_web"]);
+    let first = swarm.send(in_stack("a", "db", "a_data"), &["a_web", "a_db2"]);
+    assert_eq!((swarm.copies(first), swarm.copies(second).len()), (vec![copy], 1));
+}
+
+#[test]
+fn docker_may_not_replace_the_pruned_database_of_a_running_stack_with_an_empty_one() {
+    for before in [&[][..], &["a_web"]] {
+        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "a_data"), stateless("a", "web")]);
+        swarm.remove(swarm.named("a_db"));
+        if !before.is_empty() {
+            swarm.send(stateless("a", "web"), &[]);
+        }
+        let deployed = pb::DeployedServices { names: before.iter().map(|name| (*name).to_owned()).collect() };
+        let next = (ServiceId::new(99), &in_stack("a", "pg", "a_pg"));
+        let refusal = admit(&swarm.world.state, next, Some(&deployed)).unwrap_err().to_string();
+        assert!(refusal.contains("which service a_db leaves"), "{refusal}");
+    }
+}
+
+#[test]
+fn plan_does_not_say_that_replicas_on_several_nodes_share_the_only_filled_copy() {
+    let web = |count| ServiceSpec { mode: replicas(count), ..in_stack("a", "web", "media") };
+    let mut swarm = Swarm::new();
+    let service = swarm.world.create(web(2));
+    for _ in 0..3 {
+        swarm.plan();
+        swarm.world.run_agents();
+    }
+    let [(first, _), (second, _)] = swarm.uses(service)[..] else { panic!("two tasks must run") };
+    assert_ne!(first, second);
+    swarm.put(first, "media", DataContent::Filled);
+    swarm.put(second, "media", DataContent::Empty);
+    swarm.report();
+    let warnings = crate::data::warnings::data_warnings(&swarm.world.state, (service, &web(3)), &[]).concat();
+    assert!(warnings.contains("volume media") && !warnings.contains("so they run there"), "{warnings}");
 }

@@ -88,7 +88,7 @@ fn docker_gets_a_notice_for_a_successor_without_the_volume_of_the_image() {
     let renamed = ServiceSpec { name: ServiceName::new("a_pg").unwrap(), ..unmounted(replicas(1)) };
     let deployed = pb::DeployedServices::default();
     let (_, warnings) = admit(&swarm.world.state, (ServiceId::new(0), &renamed), Some(&deployed)).unwrap();
-    assert!(warnings.concat().contains("which service a_db leaves"), "{warnings:?}");
+    assert!(warnings.concat().contains("the removed service a_db stays in"), "{warnings:?}");
 }
 
 #[test]

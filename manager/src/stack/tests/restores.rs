@@ -1,5 +1,6 @@
 //! Tests of the migrations that restored data lacks.
 
+use skep_proto::model::data::image_volume_source;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{Availability, Slot};
 use skep_proto::pb::DependencyCondition::Started;
@@ -34,13 +35,17 @@ impl World {
 
     /// Binds a service to a copy of the volume `data` that has replaced another one.
     fn replace_data(&mut self, name: &str) {
+        self.replace_source(name, "data");
+    }
+
+    fn replace_source(&mut self, name: &str, source: &str) {
         let service = self.named(name);
         let view = DataView::of_spec(&self.state, service.id, &service.spec);
         let claim = DataClaim {
             mark: DataMark { id: DataId::new(2), generation: 0, content: DataContent::Filled },
             replaces: DataId::new(1),
             since: self.state.index() + 1,
-            ..view.new_claim("data", "/data", Slot::Replica(1), node_id(1))
+            ..view.new_claim(source, "/data", Slot::Replica(1), node_id(1))
         };
         self.apply(vec![Change::SetDataClaims(vec![claim])]);
     }
@@ -130,4 +135,36 @@ fn deploy_repeats_a_migration_whose_own_volume_was_restored() {
     world.replace_data("migrate");
     world.begin_deploy(&request(services));
     assert_eq!(world.migration_runs(), 2);
+}
+
+fn repeats_migration(world: &mut World, services: Vec<pb::StackService>) -> bool {
+    let plan = world.stack_plan(&pb::DeployStackRequest { allow_new_data: true, ..request(services) }).plan;
+    plan.steps.iter().any(|step| step.notice.contains("job migrate runs again"))
+}
+
+#[test]
+fn deploy_repeats_a_migration_for_a_new_volume_at_another_path_but_not_for_a_further_one() {
+    let files = |mounts: &[(&str, &str)]| {
+        let mount = |&(source, target): &(&str, &str)| {
+            pb::Mount::from(Mount { source: source.to_owned(), target: target.to_owned(), ..Mount::default() })
+        };
+        let mut services = application(["v1"; 3]);
+        services[0] = edited(services[0].clone(), |spec| {
+            spec.task.as_mut().unwrap().container.as_mut().unwrap().mounts = mounts.iter().map(mount).collect();
+        });
+        services
+    };
+    let mut world = running(files(&[("pg17", "/pg/data")]));
+    assert!(repeats_migration(&mut world, files(&[("pg18", "/pg")])));
+    assert!(!repeats_migration(&mut world, files(&[("pg17", "/pg/data"), ("dumps", "/dumps")])));
+}
+
+#[test]
+fn deploy_repeats_a_migration_after_an_empty_start_on_the_volume_of_an_image() {
+    let mut world = running(application(["v1"; 3]));
+    (1..=2).for_each(|node| world.set_availability(node, Availability::Drain));
+    world.run_stack(20);
+    assert!(!repeats_migration(&mut world, application(["v1"; 3])));
+    world.replace_source("db", &image_volume_source(world.named("db").id, "/data"));
+    assert!(repeats_migration(&mut world, application(["v1"; 3])));
 }

@@ -17,7 +17,7 @@ use crate::guard::UserCall;
 use crate::store::State;
 use crate::sys;
 use crate::volumes::VolumeRequestError;
-use crate::volumes::removal::{VolumeChange, reported_of_stack};
+use crate::volumes::removal::{VolumeChange, outside_users, reported_of_stack};
 
 /// A call fails if a node has not opened its stream after this time, or has not listed its volumes.
 const FIND_TIME_MAX: Duration = Duration::from_secs(5);
@@ -126,7 +126,10 @@ impl VolumeService {
         for (node, answer) in nodes.into_iter().zip(answers).filter_map(|(id, it)| Some((state.node(id)?, it))) {
             let node_name = node.description.hostname.clone();
             match answer {
-                Ok(found) => reply.volumes.extend(found.iter().map(|it| entry(node.id, &node_name, it))),
+                Ok(found) => reply.volumes.extend(found.iter().map(|it| pb::ClusterVolume {
+                    users: outside_users(&state, stack, &it.name),
+                    ..entry(node.id, &node_name, it)
+                })),
                 Err(reason) => {
                     reply.unasked.push(pb::UnaskedNode { node_name, reason, volumes: reported_of_stack(node, stack) });
                 }
