@@ -75,6 +75,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".skep.v1.Change.change.put_node")
         .boxed(".skep.v1.Change.change.set_notify")
         .boxed(".skep.v1.Change.change.set_route_pause")
+        .boxed(".skep.v1.Change.change.set_release_record")
         .boxed(".skep.v1.Change.change.set_certificates")
         .boxed(".skep.v1.SnapshotChunk.certificate_issuers")
         .boxed(".skep.v1.Change.change.create_service")

@@ -2,10 +2,10 @@
 //! This file does no I/O.
 
 use anyhow::anyhow;
-use skep_proto::model::ServiceSpec;
+use skep_proto::model::{FailureEvidence, ServiceSpec};
 use skep_proto::pb;
 use skep_proto::verdict::Verdict;
-use skep_proto::verdict::service::{ROUTES_FAILED, verdict};
+use skep_proto::verdict::service::verdict;
 pub(crate) use skep_proto::verdict::service::{failed_task, is_undone, rollback_reason};
 
 use super::error::CommandError;
@@ -24,7 +24,7 @@ pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &
     }
     let Some(reason) = reason else { return };
     for failure in progress.failure.iter_mut().chain(&mut progress.rollback_cause) {
-        if failure.node.is_empty() && !failure.error.starts_with(ROUTES_FAILED) {
+        if failure.node.is_empty() && failure.evidence() == FailureEvidence::Task {
             failure.error = format!("{}: {reason}", failure.error);
         }
     }

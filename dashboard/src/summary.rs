@@ -135,7 +135,7 @@ pub(crate) fn run_state(run: &pb::JobRun) -> Badge {
 }
 
 pub(crate) fn revision_state(revision: &pb::StackRevision) -> Badge {
-    match revision.state() {
+    match revision.shown_state() {
         StackState::Deploying => Badge(Tone::Busy, "Deploying"),
         StackState::Completed => Badge(Tone::Good, "Completed"),
         StackState::Failed => Badge(Tone::Bad, "Failed"),

@@ -80,6 +80,9 @@ pub(crate) const VOLUME_OWNERS: FeatureLevel = FeatureLevel(6);
 /// The level that adds the pause of routes, more options of routes, and more settings for proxies.
 pub(crate) const SITE_OPTIONS: FeatureLevel = FeatureLevel(6);
 
+/// The level that stores the baselines of releases, and the failures that waits find after an update.
+pub(crate) const RELEASE_RECORDS: FeatureLevel = FeatureLevel(6);
+
 /// The first level at which the leader decides the claims on data, and `apply` only stores them.
 pub(crate) const LEADER_CLAIMS: FeatureLevel = FeatureLevel(6);
 

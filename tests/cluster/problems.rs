@@ -12,6 +12,7 @@ use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
 
 use crate::metrics::{expect, expect_between};
+use crate::routes::site;
 use crate::support::disk::Disk;
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
@@ -104,6 +105,26 @@ fn problem_is_posted_once_despite_a_lost_receiver_and_a_lost_leader() {
     wait_for("the end", SOON * 2, || hook.changes("service/").pop().filter(|it| it == "ended"));
     assert_eq!(hook.changes("service/"), ["began", "ended"]);
     assert!(swarm.machines.iter().all(|machine| !machine.log().contains("sesame")));
+}
+
+#[test]
+fn failing_route_is_posted_although_its_service_has_a_busy_one() {
+    if !can_run() {
+        return;
+    }
+    let swarm = site::swarm_with_app(1, 0);
+    let hook = Webhook::start(&swarm, 200);
+    skep(&swarm.machines[0], &format!("swarm update --notify {HOOK}")).ok();
+    let file = "services: {web: {<<: *app, environment: [FAIL=/api], x-skep: {http: [a.test, a.test/api]}}}";
+    site::deploy(&swarm.machines[0], "shop", file).ok();
+    let busy = ["https://a.test"; 9].join(" ");
+    wait_for("the message", SOON * 3, || {
+        site::get(&swarm, 0, &busy);
+        assert_eq!(site::get(&swarm, 0, "https://a.test/api"), "500");
+        thread::sleep(std::time::Duration::from_millis(500));
+        hook.changes("route/a.test%2Fapi").pop()
+    });
+    assert_eq!(hook.changes("route/"), ["began"]);
 }
 
 #[test]

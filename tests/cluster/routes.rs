@@ -4,7 +4,7 @@ mod clients;
 pub(crate) mod judged;
 mod load;
 mod pause;
-mod site;
+pub(crate) mod site;
 mod verdicts;
 pub(crate) mod visitors;
 
@@ -136,9 +136,13 @@ fn taken_port_is_refused_with_a_way_out() {
     skep(&swarm.machines[1], "run -d --network host --stop-signal KILL app").ok();
     wait_for_value("the other program", "/", || get(&swarm, 1, "http://other.test"));
     assert_has(&add().refused(1), "on node m2, port 80 is in use");
+    let newest_state =
+        || skep(manager, "service history --format {{.State}} web").ok().lines().next().map(str::to_owned);
+    assert_eq!(newest_state().unwrap(), "failed");
     assert_has(&skep(manager, &format!("{CREATE} -p 443:80 app")).refused(1), "the routes of the swarm need it");
     skep(manager, "swarm update --edge-ports 8080,8443").ok();
     assert_has(&add().ok(), "https://a.test:8443");
+    assert_eq!(newest_state().unwrap(), "completed");
     assert_has(&skep(manager, "swarm update --edge-ports 80,443").refused(1), "the earlier ones stay");
     wait_for_value("the route", "/", || get(&swarm, 1, "-L http://a.test:8080"));
 }

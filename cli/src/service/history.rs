@@ -83,7 +83,11 @@ pub(super) async fn run_diff(daemon: &Daemon, flags: &ServiceDiffFlags) -> anyho
 
 async fn records(daemon: &Daemon, word: &str) -> anyhow::Result<Vec<SpecRecord>> {
     let reply = daemon.control().get_service_history(pb::RefRequest { r#ref: word.to_owned() }).await?;
-    Ok(reply.into_inner().specs.into_iter().map(SpecRecord::try_from).collect::<Result<_, _>>()?)
+    let mut specs = reply.into_inner().specs;
+    for record in specs.iter_mut().filter(|record| !record.failure.is_empty()) {
+        record.set_outcome(pb::SpecOutcome::Failed);
+    }
+    Ok(specs.into_iter().map(SpecRecord::try_from).collect::<Result<_, _>>()?)
 }
 
 /// Returns the names of the swarm's networks by their ids.

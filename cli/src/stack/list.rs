@@ -142,7 +142,7 @@ pub(super) async fn history(daemon: &Daemon, flags: &StackHistoryFlags) -> anyho
 }
 
 fn revision_row(revision: &pb::StackRevision, now: Moment) -> Row {
-    let state = match revision.state() {
+    let state = match revision.shown_state() {
         StackState::Deploying => "deploying",
         StackState::Completed => "completed",
         StackState::Failed => "failed",

@@ -183,6 +183,7 @@ async fn history(view: &ClusterView<'_>, service: &ServiceSummary) -> Result<Mar
                 .row {
                     h3 { "Version " (record.spec_version) }
                     @match record.outcome() {
+                        SpecOutcome::Completed if !record.failure.is_empty() => (Badge(Tone::Bad, "Failed")),
                         SpecOutcome::Completed => (Badge(Tone::Good, "Completed")),
                         SpecOutcome::Failed => (Badge(Tone::Bad, "Failed")),
                         SpecOutcome::Paused => (Badge(Tone::Warning, "Paused")),

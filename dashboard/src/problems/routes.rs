@@ -13,9 +13,7 @@ pub(crate) fn of_routes(list: &pb::RouteList, now: u64) -> Vec<Finding> {
     let has_own_cause =
         |entry: &&pb::RouteEntry| !list.failed_edges.iter().any(|edge| entry.message.ends_with(&edge.message));
     found.extend(list.routes.iter().filter(has_own_cause).filter_map(of_route));
-    let failing = list.routes.iter().filter(|entry| !entry.failures.is_empty());
-    let by_service: BTreeMap<_, _> = failing.rev().map(|entry| (&entry.service, entry)).collect();
-    found.extend(by_service.into_values().filter_map(of_requests));
+    found.extend(list.routes.iter().filter(|entry| !entry.failures.is_empty()).filter_map(of_requests));
     let certificates = list.routes.iter().flat_map(|entry| &entry.certificates);
     let by_host: BTreeMap<_, _> = certificates.map(|status| (&status.host, status)).collect();
     found.extend(by_host.into_values().filter_map(|status| of_certificate(status, now)));
@@ -41,7 +39,6 @@ fn of_route(entry: &pb::RouteEntry) -> Option<Finding> {
     Some(problem.because(&entry.message, "").passing(tone == Tone::Warning))
 }
 
-/// The edges count by service, so the first route stands for all of them.
 fn of_requests(entry: &pb::RouteEntry) -> Option<Finding> {
     let (route, service) = (entry.route.as_ref()?, quote(&entry.service));
     let title = format!("Requests to {} ({}) keep failing", entry.service, route.key());

@@ -21,6 +21,7 @@
 
 pub mod changes;
 mod defaults;
+mod late_verdict;
 pub mod node_progress;
 pub mod service;
 pub mod service_progress;

@@ -255,6 +255,7 @@ pub(super) fn listed_service(scope: &Scope<'_>, entry: &mut pb::ServiceEntry) ->
 
 pub(super) fn history(scope: &Scope<'_>, reply: &mut pb::ServiceHistoryReply) -> Decision {
     reply.specs.iter_mut().filter_map(|record| record.spec.as_mut()).for_each(|spec| scope.show_spec(spec));
+    scope.censor(reply.specs.iter_mut().map(|record| &mut record.failure));
     Ok(Passage::Edited)
 }
 

@@ -25,14 +25,13 @@
 //!
 //! [`SlotFailures`]: skep_proto::model::SlotFailures
 
-use skep_proto::model::{FailureAction, TaskFailure, TaskState, UpdateState, UpdateStatus};
-use skep_proto::verdict::service::ROUTES_FAILED;
+use skep_proto::model::{FailureAction, FailureEvidence, TaskFailure, TaskState, UpdateState, UpdateStatus};
 
 use super::plan::PlanDraft;
 use super::update::{set_status, under_way};
 use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
-use crate::store::{Change, ReleaseGate, fallback_spec, is_ready};
+use crate::store::{Change, ReleaseGate, fallback_spec};
 
 /// Records the failure of a new task, or pauses or rolls back the update. Returns `true` if a
 /// change was added to the plan. The caller must then add no other change.
@@ -49,7 +48,10 @@ pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut
     };
     let decision = judge_requests(view, slots).or(decision);
     let Some((change, failure)) = decision else { return status.is_none() && begin_retries(view, slots, draft) };
-    draft.add_atomic(vec![change], || format!("task {} has failed: {}", failure.task, failure.reason));
+    draft.add_atomic(vec![change], || match failure.evidence() {
+        FailureEvidence::Task => format!("task {} has failed: {}", failure.task, failure.reason),
+        FailureEvidence::Requests => failure.reason.clone(),
+    });
     true
 }
 
@@ -60,8 +62,7 @@ fn judge_requests(view: &PlannerView<'_>, slots: &[SlotTasks<'_>]) -> Option<(Ch
     if status.is_some_and(|it| it.failure.is_some() && (it.state == UpdateState::Paused || !it.replaces)) {
         return None;
     }
-    let task = slots.iter().filter_map(SlotTasks::newest).max_by_key(|task| (is_ready(task), task.spec_version))?;
-    let failure = TaskFailure { task: task.id, slot: task.slot, node: None, reason: reason.clone() };
+    let failure = TaskFailure::of_requests(slots.first()?.slot, reason.clone());
     let begun = status.cloned().unwrap_or_else(|| UpdateStatus::begun(false, 0, view.now));
     let failed = UpdateStatus { message: reason.clone(), failure: Some(failure.clone()), ..begun };
     let change = match fallback_spec(service) {
@@ -83,7 +84,7 @@ fn judge_requests(view: &PlannerView<'_>, slots: &[SlotTasks<'_>]) -> Option<(Ch
 pub(super) fn has_paused_for_requests(view: &PlannerView<'_>) -> bool {
     let failure = view.service.update_status.as_ref().and_then(|status| status.failure.as_ref());
     view.is_paused()
-        && failure.is_some_and(|failure| failure.reason.starts_with(ROUTES_FAILED))
+        && failure.is_some_and(|failure| failure.evidence() == FailureEvidence::Requests)
         && fallback_spec(view.service).is_some_and(|(_, spec)| spec.task != view.service.spec.task)
 }
 

@@ -255,11 +255,13 @@ pub(super) fn fallback<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> Opt
 }
 
 /// Returns whether this task is the slot's rollback target if the update fails. Such a task is kept
-/// until the new task has passed its monitoring period.
+/// until the new task has passed its monitoring period and its requests.
 pub(super) fn is_fallback(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let is_open = view.service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
-    let on_trial =
-        |head: &Task| !view.is_outdated(head) && (head.status.state != TaskState::Running || end(view, head).is_some());
+    let is_doubted = view.gate.doubts_new_version() || super::failure::has_paused_for_requests(view);
+    let on_trial = |head: &Task| {
+        !view.is_outdated(head) && (head.status.state != TaskState::Running || end(view, head).is_some() || is_doubted)
+    };
     is_open
         && task.desired != DesiredState::Remove
         && tasks.head().is_some_and(on_trial)

@@ -35,6 +35,7 @@ enum UndoEntry {
     Node(NodeId, Option<Arc<Node>>),
     Notify(NotifyRecord),
     Pause(Box<skep_proto::pb::RoutePause>),
+    Release(Box<skep_proto::pb::ReleaseRecord>),
     Service(ServiceId, Option<Arc<Service>>),
     Task(TaskId, Option<Box<Task>>),
     Object((ObjectKind, ObjectId), Option<Arc<Object>>),
@@ -181,6 +182,10 @@ impl<'a> ApplyContext<'a> {
             Change::SetNodeSpec { node, if_version, spec } => self.set_node_spec(node, if_version, spec),
             Change::SetNotify(record) => self.set_notify(record),
             Change::SetRoutePause(pause) => self.set_route_pause(*pause),
+            Change::SetReleaseRecord(record) => {
+                self.write_release_record(*record);
+                Ok(())
+            }
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),
             Change::RemoveNode { node, if_version } => self.remove_node(node, if_version),
             Change::CreateService { service, spec } => self.create_service(service, *spec),
@@ -234,6 +239,7 @@ impl<'a> ApplyContext<'a> {
                 UndoEntry::Node(id, node) => drop(self.state.set_node(id, node)),
                 UndoEntry::Notify(record) => self.state.notify = record,
                 UndoEntry::Pause(pause) => drop(self.state.set_pause(*pause)),
+                UndoEntry::Release(record) => drop(self.state.set_release_record(*record)),
                 UndoEntry::Service(id, service) => drop(self.state.set_service(id, service)),
                 UndoEntry::Task(id, task) => self.undo_task(id, task),
                 UndoEntry::Object(key, object) => drop(self.state.objects.set(key, object)),
@@ -280,6 +286,11 @@ impl<'a> ApplyContext<'a> {
         let before = self.state.set_pause(pause);
         self.push_undo(UndoEntry::Pause(Box::new(before)));
         self.effects.changed.cluster = true;
+    }
+
+    fn write_release_record(&mut self, record: skep_proto::pb::ReleaseRecord) {
+        let before = self.state.set_release_record(record);
+        self.push_undo(UndoEntry::Release(Box::new(before)));
     }
 
     pub(super) fn write_backup_record(&mut self, record: skep_proto::pb::BackupRecord) {

@@ -71,6 +71,8 @@ impl Change {
             Self::SetNotify(_) => true,
             // The operator may need a maintenance page while the disk is full.
             Self::SetRoutePause(_) => true,
+            // A release waits for its baseline, and may be the cure of the full disk.
+            Self::SetReleaseRecord(_) => true,
             Self::SetBackupRecord(_) => true,
             // A move can free the disk, and stops tasks until it ends.
             Self::SetVolumeMove(_) | Self::SetDataClaims(_) | Self::UpdateClaims(_) => true,
@@ -132,6 +134,9 @@ pub enum Change {
     /// Stores, replaces or ends the pause of a host or a stack.
     #[doc(hidden)]
     SetRoutePause(Box<skep_proto::pb::RoutePause>),
+    /// Stores or removes a fact about a release.
+    #[doc(hidden)]
+    SetReleaseRecord(Box<skep_proto::pb::ReleaseRecord>),
     /// Adds records to the audit log. It must be the last change of its transaction.
     Audit(Box<skep_proto::pb::AuditBatch>),
     /// Creates a node if `meta.version` is 0. Replaces it otherwise.
@@ -366,6 +371,7 @@ impl Change {
             Self::SetAttachment(..) => feature::WORKLOADS,
             Self::SetNotify(_) => feature::NOTIFICATIONS,
             Self::SetRoutePause(_) => feature::SITE_OPTIONS,
+            Self::SetReleaseRecord(_) => feature::RELEASE_RECORDS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.image().is_some() => feature::LOCAL_DATA,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,

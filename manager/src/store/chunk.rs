@@ -61,6 +61,7 @@ pub(super) struct HeadChunks {
     audit: IntoIter<Bytes>,
     notify: Option<pb::NotifyState>,
     pauses: IntoIter<Arc<pb::RoutePause>>,
+    releases: IntoIter<Arc<pb::ReleaseRecord>>,
     claims: IntoIter<Arc<DataClaim>>,
 }
 
@@ -81,6 +82,7 @@ impl HeadChunks {
             audit: audit.into_iter(),
             notify: Some(Arc::unwrap_or_clone(frozen.notify.0)).filter(|it| it.version > 0),
             pauses: frozen.pauses.into_iter(),
+            releases: frozen.releases.into_iter(),
             claims: claims.into_iter(),
         }
     }
@@ -109,6 +111,12 @@ impl HeadChunks {
         {
             bytes += pause.encoded_len();
             chunk.route_pauses.push(Arc::unwrap_or_clone(pause));
+        }
+        while bytes < CHUNK_BYTES
+            && let Some(record) = self.releases.next()
+        {
+            bytes += record.encoded_len();
+            chunk.release_records.push(Arc::unwrap_or_clone(record));
         }
         while bytes < CHUNK_BYTES
             && let Some(record) = self.audit.next()
@@ -223,6 +231,9 @@ impl StateBuilder {
         }
         for pause in chunk.route_pauses {
             self.state.set_pause(pause);
+        }
+        for record in chunk.release_records {
+            self.state.set_release_record(record);
         }
         for record in chunk.backups {
             self.state.backups.set(record);

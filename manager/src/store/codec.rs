@@ -93,6 +93,7 @@ impl From<&Change> for Wire {
             Change::Audit(batch) => Self::Audit(pb::AuditBatch::clone(batch)),
             Change::SetNotify(record) => Self::SetNotify(Box::new(pb::NotifyState::clone(&record.0))),
             Change::SetRoutePause(pause) => Self::SetRoutePause(pause.clone()),
+            Change::SetReleaseRecord(record) => Self::SetReleaseRecord(record.clone()),
             Change::PutNode(node) => Self::PutNode(Box::new((&**node).into())),
             Change::SetNodeSpec { node, if_version, spec } => Self::SetNodeSpec(pb::NodeSpecChange {
                 r#ref: some_ref(node.to_bytes(), *if_version),
@@ -210,6 +211,7 @@ impl TryFrom<Wire> for Change {
             Wire::Audit(batch) => Self::Audit(Box::new(batch)),
             Wire::SetNotify(state) => Self::notify(*state),
             Wire::SetRoutePause(pause) => Self::SetRoutePause(pause),
+            Wire::SetReleaseRecord(record) => Self::SetReleaseRecord(record),
             Wire::PutNode(node) => Self::PutNode(Box::new((*node).try_into()?)),
             Wire::SetNodeSpec(change) => set_node_spec(change)?,
             Wire::SetNodeStatus(change) => set_node_status(change)?,

@@ -89,6 +89,7 @@ mod object_table;
 mod pauses;
 mod port;
 mod read_guard;
+mod releases;
 mod restored;
 mod retired;
 mod rule;
@@ -125,6 +126,7 @@ pub use leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGr
 pub use load::{ClusterLoad, MeasuredLoad};
 pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
 pub use read_guard::ReadGuard;
+pub(crate) use releases::ReleaseFact;
 pub use retired::RetiredReason;
 pub(crate) use rule::route::check_route_overlap;
 pub(crate) use run::edges::{EdgeReports, OpenQuestion, RouteTable};

@@ -16,12 +16,16 @@ const STEP_MS: u64 = 10_000;
 /// Older points are dropped.
 const KEPT_FOR: Duration = Duration::from_secs(3600);
 
-/// A service keeps failing if one in so many requests of this period has failed, and at least so many.
+/// A route keeps failing if one in so many requests of this period has failed, and at least so many.
 const FAILING_PERIOD: Duration = Duration::from_secs(300);
 const FAILING_ONE_IN: u64 = 5;
 const FAILURES_MIN: u64 = 5;
 
-/// The history of each service by its name. A step without requests has no point.
+fn route_name(key: &str) -> String {
+    format!("route {key}")
+}
+
+/// The history of each service by its name, and of each route by its [`route_name`]. A step without requests has no point.
 #[derive(Debug, Default)]
 pub(crate) struct TrafficHistory {
     /// The last counters of each node.
@@ -41,10 +45,11 @@ impl TrafficHistory {
         let mut earlier = std::mem::take(&mut self.counters);
         for (node, reply) in answers {
             let before = earlier.remove(&node);
-            let Some(mut counters) = reply.map(|reply| reply.traffic) else {
+            let Some(pb::EdgeReply { traffic: mut counters, route_traffic, .. }) = reply else {
                 self.counters.extend(before.map(|before| (node, before)));
                 continue;
             };
+            counters.extend(route_traffic.into_iter().map(|(key, counter)| (route_name(&key), counter)));
             counters.retain(|name, counter| counter.requests > 0 && !name.is_empty());
             if let Some(before) = before {
                 for (name, counter) in &counters {
@@ -92,10 +97,10 @@ impl TrafficHistory {
         })
     }
 
-    /// Says how many requests have failed, if they keep failing. The last change in the service's stack may
-    /// have been the cure, so earlier requests do not count.
-    pub(crate) fn failures(&self, state: &State, service: &Service, now: Moment) -> Option<String> {
-        let name = service.spec.name.as_str();
+    /// Says how many requests of a route have failed, if they keep failing. The last change in the service's stack
+    /// may have been the cure, so earlier requests do not count.
+    pub(crate) fn failures(&self, state: &State, service: &Service, key: &str, now: Moment) -> Option<String> {
+        let name = &route_name(key);
         self.services.get(name)?.back().filter(|last| last.server_errors > 0)?;
         let changed_at = |service: &Service| {
             let completed_at = service.update_status.as_ref().and_then(|status| status.completed_at);
@@ -107,7 +112,7 @@ impl TrafficHistory {
         }
         let (requests, failures) =
             self.failing(name, (last_change + Duration::from_millis(STEP_MS)).max(now - FAILING_PERIOD))?;
-        Some(format!("{failures} of the last {requests} requests for service {name} have failed"))
+        Some(format!("{failures} of the last {requests} requests for {key} have failed"))
     }
 
     /// Returns the totals if too many requests have failed, in more than one step and in the last one.
@@ -164,11 +169,11 @@ mod tests {
         let mut world = World::new(1);
         world.create_cluster(5);
         let id = world.create(replicated(1));
-        let name = world.service(id).spec.name.to_string();
-        let history = history(&name, world.now + Duration::from_secs(20), &[(0, 0), (5, 5), (9, 9)].map(Some));
+        let history =
+            history(&route_name("a"), world.now + Duration::from_secs(20), &[(0, 0), (5, 5), (9, 9)].map(Some));
         world.wait(Duration::from_secs(50));
-        let problem = |world: &World| history.failures(&world.state, world.service(id), world.now);
-        assert_eq!(problem(&world), Some(format!("9 of the last 9 requests for service {name} have failed")));
+        let problem = |world: &World| history.failures(&world.state, world.service(id), "a", world.now);
+        assert_eq!(problem(&world), Some("9 of the last 9 requests for a have failed".to_owned()));
         world.update(id, |spec| spec.task.force_update += 1);
         assert_eq!(problem(&world), None);
     }

@@ -1,14 +1,13 @@
 //! The releases that requests can judge, and what the findings on them mean for updates and deploys.
 //!
-//! The findings exist only in the leader's memory, and a new leader judges again. A failed release is
-//! stored as the failure of an update or of a stack's revision.
+//! The findings exist only in the leader's memory, and a new leader judges again by the stored baseline
+//! (`releases.rs`). A failed release is stored as the failure of an update or of a stack's revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{FailureAction, Service, ServiceId, ServiceSpec, SpecOutcome, Task, TaskSpec, UpdateState};
 use skep_proto::pb::{HttpRoute, RouteTls, StackState};
-use skep_proto::verdict::service::ROUTES_FAILED;
 
 use super::{State, is_ready};
 
@@ -67,7 +66,7 @@ impl ReleaseGate {
         let Some(trial) = trial.filter(|_| !ignores_failures) else { return Self::Open };
         match findings.get(&trial.release) {
             Some(Finding::Passed(stage)) if *stage >= trial.stage => Self::Open,
-            Some(Finding::Failed(why)) => Self::Failed(format!("{ROUTES_FAILED}{why}")),
+            Some(Finding::Failed(why)) => Self::Failed(format!("its routes do not work: {why}")),
             _ => Self::Held(trial.stage),
         }
     }

@@ -111,6 +111,8 @@ pub use placement::{Affinity, GenericResource, MoveStatus, Placement, PlacementS
 pub use rights::{API_SOCKET_LABEL, Allowance, ApiRights, ApiRole};
 pub use rollout::{FailureAction, FailureRatio, Rollback, SlotFailures, SpecHistory, SpecOutcome, SpecRecord};
 pub use schedule::{Cron, MissedRuns, Schedule, ScheduleError, Zone};
+#[doc(hidden)]
+pub use service::FailureEvidence;
 pub use service::{Freshness, Revision, Service, TaskFailure, UpdateState, UpdateStatus};
 pub use spec::{
     ContainerSpec, MinAvailable, Mode, PortConfig, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy,

@@ -135,6 +135,43 @@ pub struct TaskFailure {
     pub reason: String,
 }
 
+/// What has shown that an update fails.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureEvidence {
+    /// A task did not start, or did not keep running.
+    Task,
+    /// The requests for the routes have failed.
+    Requests,
+}
+
+impl FailureEvidence {
+    /// Stands for the task in a failure that no single task has caused. Managers of all versions can store it.
+    const NO_TASK: TaskId = TaskId::new(0);
+
+    /// Returns the evidence of a failure that names this task.
+    #[must_use]
+    pub fn of(task: TaskId) -> Self {
+        if task == Self::NO_TASK { Self::Requests } else { Self::Task }
+    }
+}
+
+impl TaskFailure {
+    /// Returns a failure that requests have shown. `slot` is any slot of the service.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_requests(slot: Slot, reason: String) -> Self {
+        Self { task: FailureEvidence::NO_TASK, slot, node: None, reason }
+    }
+
+    /// Returns what has shown the failure.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn evidence(&self) -> FailureEvidence {
+        FailureEvidence::of(self.task)
+    }
+}
+
 impl UpdateStatus {
     /// Returns the status of an update that begins now.
     #[must_use]

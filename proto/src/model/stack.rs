@@ -167,6 +167,16 @@ impl pb::StackRevision {
         self.outcome.as_ref().map(pb::StackOutcome::state).unwrap_or_default()
     }
 
+    /// Returns the state that a history shows. A completed revision has failed if a wait for it has failed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shown_state(&self) -> pb::StackState {
+        match self.state() {
+            pb::StackState::Completed if !self.message().is_empty() => pb::StackState::Failed,
+            state => state,
+        }
+    }
+
     /// Returns the reason why the revision has failed, or an empty string.
     #[must_use]
     pub fn message(&self) -> &str {

@@ -3,16 +3,21 @@
 use std::collections::BTreeMap;
 
 use super::{Verdict, routes};
-use crate::model::{NodeId, TaskState};
+use crate::model::{FailureEvidence, NodeId, TaskId, TaskState};
 use crate::pb;
 
 /// Maximum number of failure reasons in one message. Usually all stuck tasks have the same reason,
 /// and a long list does not help.
 const REASONS_MAX: usize = 3;
 
-/// Begins the reason of a failure that requests have shown. No single task has caused it.
-#[doc(hidden)]
-pub const ROUTES_FAILED: &str = "its routes do not work: ";
+impl pb::SlotProgress {
+    /// Returns what has shown the failure that this message describes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn evidence(&self) -> FailureEvidence {
+        TaskId::from_bytes(&self.task).map_or(FailureEvidence::Task, FailureEvidence::of)
+    }
+}
 
 /// Returns the state of the spec version of `asked`. For a job, the newest run decides.
 #[must_use]
@@ -41,9 +46,11 @@ fn failure_message(progress: &pb::ServiceProgress, name: &str, failure: &pb::Slo
     let what = failed_task(name, failure);
     let logs = format!("see `skep service logs {name}` and `skep service ps {name}`, then update the service again");
     if progress.update() == pb::UpdateState::Paused {
-        format!(
-            "update service {name}: {what}; the update is paused and replaces no more tasks: {logs}, or use --resume or --abort"
-        )
+        let effect = match failure.evidence() {
+            FailureEvidence::Task => "replaces no more tasks",
+            FailureEvidence::Requests => "visitors return to the earlier version",
+        };
+        format!("update service {name}: {what}; the update is paused and {effect}: {logs}, or use --resume or --abort")
     } else {
         format!("start service {name}: {what}; the service still exists: {logs}, or remove it")
     }
@@ -124,7 +131,7 @@ pub fn rollback_reason(progress: &pb::ServiceProgress, name: &str) -> String {
 /// Describes a task that has failed.
 #[must_use]
 pub fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
-    if failure.error.starts_with(ROUTES_FAILED) {
+    if failure.evidence() == FailureEvidence::Requests {
         return failure.error.clone();
     }
     let task = if failure.slot == 0 { name.to_owned() } else { format!("{name}.{}", failure.slot) };

@@ -6,7 +6,7 @@ use hyper_util::rt::TokioIo;
 use skep_proto::pb;
 use skep_proto::pb::automation_client::AutomationClient;
 
-use super::site::{deploy, get, skep, swarm_with_app};
+use super::site::{CREATE, deploy, get, skep, swarm_with_app};
 use super::visitors::Visitors;
 use super::{USERS, assert_has};
 use crate::support::{CommandResult, Machine, SOON, can_run, wait_for, wait_for_value};
@@ -106,6 +106,69 @@ fn broken_release_without_visitors_is_rolled_back() {
 }
 
 #[test]
+fn new_leader_rolls_back_failing_code_whose_old_task_is_gone() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = swarm_with_app(3, 0);
+    let leader = swarm.leader();
+    let other = (leader + 1) % 3;
+    let place = format!("deploy: {{placement: {{constraints: [node.hostname=={}]}}, ", swarm.machines[other].hostname);
+    let file = |variables| {
+        format!("services:\n{}", service("web", variables, "host: a.test", "stop-first").replace("deploy: {", &place))
+    };
+    let [first, manager] = swarm.machines.get_disjoint_mut([leader, other]).unwrap();
+    let manager = &*manager;
+    deploy(manager, "shop", &file("VERSION=1")).ok();
+    let old_task = manager.container_pids();
+    let result = thread::scope(|scope| {
+        let release = scope.spawn(|| deploy(manager, "shop", &file("VERSION=2, FAIL=/")));
+        wait_for("the end of the old task", SOON, || (manager.container_pids() != old_task).then_some(()));
+        first.kill_daemon();
+        first.start();
+        release.join().unwrap()
+    });
+    assert_has(&result.refused(ROLLED_BACK), "GET a.test/ got 500");
+    wait_for_value("the old code", "1 /", || get(&swarm, other, "http://a.test"));
+}
+
+#[test]
+fn no_program_is_reached_past_its_rule_while_a_release_swaps_it() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 0);
+    let manager = &swarm.machines[0];
+    let file = |variables, rule: &str| site(variables, &format!("host: a.test, {rule}")) + "  auth: *app\n";
+    let (everybody, members) = ("allow: [0.0.0.0/0]", "forward_auth: 'auth:80/check'");
+    deploy(manager, "shop", &file("VERSION=1", everybody)).ok();
+    for (variables, rule, last) in [("VERSION=2", members, "401"), ("VERSION=3", everybody, "3 /")] {
+        thread::scope(|scope| {
+            let release = scope.spawn(|| deploy(manager, "shop", &file(variables, rule)).ok());
+            while !release.is_finished() {
+                assert_ne!(get(&swarm, 0, "http://a.test"), "2 /");
+            }
+        });
+        assert_eq!(get(&swarm, 0, "http://a.test"), last);
+    }
+}
+
+#[test]
+fn paused_update_returns_visitors_to_the_earlier_code() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 0);
+    let manager = &swarm.machines[0];
+    skep(manager, "swarm update --task-history-limit 0").ok();
+    skep(manager, &format!("{CREATE} --name web --http a.test --env VERSION=1 --update-monitor 100ms app")).ok();
+    let message = skep(manager, "service update --env-add VERSION=2 --env-add FAIL=/ web").refused(1);
+    assert_has(&message, "is paused and visitors return to the earlier version");
+    wait_for_value("the old code", "1 /", || get(&swarm, 0, "https://a.test"));
+    assert_eq!(manager.column(&["service", "history", "web"], "{{.State}}"), ["failed", "completed"]);
+}
+
+#[test]
 fn visitors_roll_back_a_backend_that_fails_one_page() {
     if !can_run() {
         return;
@@ -133,7 +196,7 @@ fn unjudged_release_that_keeps_failing_is_a_problem_until_its_cure() {
         assert_eq!(get(&swarm, 0, "http://shop.test"), "500");
         Some(skep(manager, "problems").out).filter(|text| text.contains("keep failing"))
     });
-    assert_has(&problem, "requests for service shop_web have failed");
+    assert_has(&problem, "requests for shop.test have failed");
     assert_eq!(manager.column(&["route", "ls"], "{{.State}}"), ["failing"]);
     // The first attempt does not help, but the route was already broken.
     deploy(manager, "shop", &site("VERSION=3, FAIL=/", "host: shop.test")).ok();

@@ -25,7 +25,7 @@ static APP: LazyLock<Vec<u8>> = LazyLock::new(|| {
 pub(super) const CREATE: &str = "service create --no-resolve-image --stop-signal KILL";
 
 /// Returns a swarm whose nodes have the image `app`, which exposes port 80.
-pub(super) fn swarm_with_app(managers: usize, workers: usize) -> Swarm {
+pub(crate) fn swarm_with_app(managers: usize, workers: usize) -> Swarm {
     let swarm = Swarm::new(managers, workers);
     for machine in &swarm.machines {
         let file = machine.scratch("app.tar");
@@ -48,12 +48,12 @@ pub(super) fn compose_file(machine: &Machine, text: &str) -> String {
     format!("--resolve-image never -c {}", file.display())
 }
 
-pub(super) fn deploy(machine: &Machine, stack: &str, text: &str) -> CommandResult {
+pub(crate) fn deploy(machine: &Machine, stack: &str, text: &str) -> CommandResult {
     skep(machine, &format!("stack deploy --prune {} {stack}", compose_file(machine, text)))
 }
 
 /// Calls a node from outside, once. Returns the body of a success, or else the status (000: no answer).
-pub(super) fn get(swarm: &Swarm, node: usize, arguments: &str) -> String {
+pub(crate) fn get(swarm: &Swarm, node: usize, arguments: &str) -> String {
     let target = format!("::{}:", swarm.machines[node].address);
     let curl = ["curl", "-sk", "-m", "60", "--noproxy", "*", "-w", "\n%{http_code}", "--connect-to", &target];
     let output = swarm.network.command(&curl).args(arguments.split(' ')).output().unwrap();

@@ -96,6 +96,9 @@ fn deploy_fails_while_an_unchanged_service_is_in_a_crash_loop() {
     fs::write(folder.join("bad"), "").unwrap();
     wait_for("the crash", SOON, || skep(manager, "stack ps shop").ok().find("Failed"));
     assert_has(&deploy(manager, "shop", &file).refused(1), "failed again soon after its restart");
+    let history = || manager.column(&["stack", "history", "shop"], "{{.State}}");
+    assert_eq!(history(), ["failed"]);
     fs::remove_file(folder.join("bad")).unwrap();
     deploy(manager, "shop", &file).ok();
+    assert_eq!(history(), ["completed"]);
 }

@@ -20,7 +20,7 @@ use crate::api::rollout;
 use crate::api::service_progress::{JobCount, can_have_warnings, check_external_volumes, count_tasks, warnings};
 use crate::api::{ApiError, lookup, network, routes, validate};
 use crate::balance::{self, Move};
-use crate::store::{Change, LeaderState, State, Store, Transaction};
+use crate::store::{Change, LeaderState, Release, State, Store, Transaction};
 use crate::sys;
 
 /// Maximum number of services whose tasks are counted under one read lock on the state. The limit
@@ -225,7 +225,13 @@ pub(super) async fn steer_update(
 
 pub(super) fn history(store: &Store, word: &str) -> Result<pb::ServiceHistoryReply, ApiError> {
     let state = store.read();
-    Ok(pb::ServiceHistoryReply { specs: rollout::history(lookup::service(&state, word)?) })
+    let service = lookup::service(&state, word)?;
+    let mut specs = rollout::history(service);
+    for record in &mut specs {
+        let release = Release::Service { id: service.id, spec_version: record.spec_version };
+        state.release_failure(release).clone_into(&mut record.failure);
+    }
+    Ok(pb::ServiceHistoryReply { specs })
 }
 
 pub(super) fn usage(store: &Store, word: &str) -> Result<pb::ServiceUsageReply, ApiError> {
@@ -361,6 +367,8 @@ async fn send_progress(
         let Ok(place) = out.reserve().await else { return };
         let begun = sys::thread_time();
         let now = progress.of_service(id);
+        let cost = sys::thread_time().saturating_sub(begun);
+        progress.record_service(id, &now).await;
         let done = now.removed || (!until_removed && now.routes.as_ref().is_some_and(|routes| !routes.waits()));
         if sent.as_ref() != Some(&now) {
             place.send(Ok(now.clone()));
@@ -369,7 +377,7 @@ async fn send_progress(
         if done {
             return;
         }
-        pause_after(sys::thread_time().saturating_sub(begun)).await;
+        pause_after(cost).await;
     }
 }
 

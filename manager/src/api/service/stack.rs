@@ -123,13 +123,15 @@ async fn send_progress(store: Store, name: String, out: mpsc::Sender<Result<pb::
         let Ok(place) = out.reserve().await else { return };
         let begun = tokio::time::Instant::now();
         let progress = watch.of_stack(&name);
+        let cost = begun.elapsed();
+        watch.record_stack(&name, &progress).await;
         if sent.as_ref() == Some(&progress) {
             drop(place);
         } else {
             place.send(Ok(progress.clone()));
             sent = Some(progress);
         }
-        let pause = pause_after_check(&store.read(), begun.elapsed());
+        let pause = pause_after_check(&store.read(), cost);
         if !pause.is_zero() {
             // A progress check holds the state lock, so pause to let writers in.
             tokio::time::sleep(pause).await;

@@ -1,16 +1,21 @@
 //! Adds the parts of a verdict that depend on time and on the edges to the progress that a client watches.
+//!
+//! These parts can fail a change that has completed. The history gets such a verdict before the client does.
 
 use std::future::pending;
 use std::time::Duration;
 
 use skep_proto::model::{Moment, Service, ServiceId};
 use skep_proto::pb;
+use skep_proto::verdict::Verdict;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::api::late_verdict::{service_change, service_verdict, stack_change};
 use crate::api::service_progress::{follows_failure, service_progress, watch_restarts};
 use crate::routes::RouteListing;
 use crate::stack::progress::{failure, stack_progress};
-use crate::store::{State, Store};
+use crate::store::run::review::unreviewed;
+use crate::store::{Change, State, Store, Transaction};
 use crate::sys;
 
 /// After this time, the routes are listed without the slow nodes, and so are pending.
@@ -33,6 +38,8 @@ pub(super) struct ProgressWatch {
     unsent: Option<u64>,
     /// The time after which the last report may be outdated, even if the state has not changed.
     valid_for: Option<Duration>,
+    /// Whether the last report had no verdict.
+    has_waited: bool,
 }
 
 impl ProgressWatch {
@@ -44,6 +51,7 @@ impl ProgressWatch {
             needs_changed_at: Instant::now(),
             unsent: None,
             valid_for: None,
+            has_waited: false,
         }
     }
 
@@ -78,6 +86,36 @@ impl ProgressWatch {
             service.failure = service.progress.as_ref().and_then(|it| failure(it, true)).unwrap_or_default();
         }
         stack
+    }
+
+    /// Gives the verdict in the progress of a service to its history.
+    pub(super) async fn record_service(&mut self, id: ServiceId, progress: &pb::ServiceProgress) {
+        let verdict = service_verdict(progress);
+        self.record(verdict, |state, failure| service_change(state, (id, progress.spec_version), failure)).await;
+    }
+
+    /// Gives the verdict in the progress of a stack to its history.
+    pub(super) async fn record_stack(&mut self, name: &str, progress: &pb::StackProgress) {
+        let number = progress.stack.as_ref().and_then(|it| it.revisions.last()).map_or(0, |it| it.number);
+        let verdict = skep_proto::verdict::stack::verdict(progress, number);
+        self.record(verdict, |state, failure| stack_change(state, (name, number), failure)).await;
+    }
+
+    /// Stores only a failure that ends a wait. A client that just looks at a later fault changes nothing.
+    async fn record(&mut self, verdict: Verdict, change: impl FnOnce(&State, String) -> Option<Change>) {
+        let has_waited = std::mem::replace(&mut self.has_waited, verdict == Verdict::Waiting);
+        let failure = match verdict {
+            Verdict::Done => String::new(),
+            Verdict::Failed(why) if has_waited => why,
+            _ => return,
+        };
+        let change = change(&self.store.read(), failure);
+        if let Some(change) = change
+            && let Err(error) =
+                unreviewed(self.store.propose(Transaction { changes: vec![change], at: sys::now() })).await
+        {
+            tracing::debug!(%error, "the history has not got a verdict");
+        }
     }
 
     fn complete(&mut self, state: &State, mut services: Vec<(&Service, &mut pb::ServiceProgress)>) {

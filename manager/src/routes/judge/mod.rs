@@ -8,7 +8,8 @@
 //! - **Visits.** The access logs show other paths that had an answer before, and only fail ([`visits`]).
 //! - **Invariants.** A release without a failure waits only for its probes. Each wait has a bound. A route
 //!   that has failed before the change, a silent node and a node of an older version fail no release.
-//! - **Leader change.** A new leader probes the old tasks again. If none is left, any response passes.
+//! - **Leader change.** The baseline is stored before an old task may stop. A new leader judges by it, and first
+//!   gives the nodes time to connect.
 //!
 //! Read next: [`trial`], then `run.rs`.
 

@@ -92,7 +92,7 @@ impl<'a> ReleaseScope<'a> {
         self.own.into_iter().chain(self.others.iter().copied().filter(|_| self.answers_for_others))
     }
 
-    /// Returns the routes as they were before the change, if their tasks still run.
+    /// Returns the routes as they were before the change, if their tasks still run and they stay judged.
     pub(super) fn earlier_routes(&self) -> Vec<ProbedRoute<'a>> {
         let mut routes = Vec::new();
         for service in self.judged().filter(|service| is_completed(service) || !service.is_new()) {
@@ -100,7 +100,10 @@ impl<'a> ReleaseScope<'a> {
             let spec = good.and_then(|version| service.past_spec(version)).unwrap_or(&service.spec);
             let has_spec =
                 |task: &Task| service.revision_of(task).is_some_and(|it| it.task.container == spec.task.container);
-            routes.extend(self.routes_of((service, spec), &has_spec, EARLIER_LIMIT));
+            let is_judged = |old: &ProbedRoute<'_>| {
+                !service.spec.routes.iter().find(|new| new.key() == old.route.key()).unwrap_or(old.route).is_unjudged
+            };
+            routes.extend(self.routes_of((service, spec), &has_spec, EARLIER_LIMIT).into_iter().filter(is_judged));
         }
         routes
     }

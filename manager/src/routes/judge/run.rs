@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use skep_proto::model::moment::millis;
-use skep_proto::model::{Moment, NodeId};
+use skep_proto::model::{Moment, NodeId, NodeState};
 use skep_proto::pb;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,8 +15,8 @@ use super::probes::ReleaseScope;
 use super::statistic::RequestCounts;
 use super::trial::{CheckKey, ProbeOrder, ReleaseTrial, TrialOrders};
 use super::visits::LogOrder;
-use crate::store::{Findings, Release, Store, Topics, TrafficHistory, TrialStage};
-use crate::sys;
+use crate::store::{Change, Findings, Release, Store, Topics, TrafficHistory, Transaction, TrialStage};
+use crate::{feature, sys};
 
 /// The interval at which open trials are checked without any news.
 const TICK: Duration = Duration::from_millis(250);
@@ -32,6 +32,9 @@ const RECORDS_MAX: u32 = 500;
 const LOGS_MAX: usize = 8;
 const LOG_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// For this time after an election, a probe waits for its node to connect. The node's silence would pass the release.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(90);
+
 /// After each round, the loop pauses for its processor time multiplied by this factor.
 const PAUSE_FACTOR: u32 = 4;
 
@@ -40,6 +43,8 @@ enum EdgeAnswer {
     Probe(Release, CheckKey, Option<Box<pb::EdgeReply>>),
     Counts(Vec<pb::EdgeReply>),
     Logs(Release, Vec<(NodeId, Vec<pb::RequestRecord>)>),
+    /// A write of records has ended.
+    Written,
 }
 
 struct ReleaseJudge<'a> {
@@ -48,6 +53,7 @@ struct ReleaseJudge<'a> {
     trials: BTreeMap<Release, ReleaseTrial>,
     questions: FuturesUnordered<BoxFuture<'a, EdgeAnswer>>,
     is_counting: bool,
+    is_writing: bool,
 }
 
 /// Runs until the caller drops the future.
@@ -58,6 +64,7 @@ pub(in crate::routes) async fn run(store: &Store) {
         trials: BTreeMap::new(),
         questions: FuturesUnordered::new(),
         is_counting: false,
+        is_writing: false,
     };
     tokio::join!(judge.run(), record_traffic(store));
 }
@@ -103,29 +110,43 @@ impl ReleaseJudge<'_> {
         let state = store.read();
         let mut earlier = std::mem::take(&mut self.trials);
         let mut findings = Findings::new();
+        let mut changes = Vec::new();
         for open in state.trials() {
             let scope = ReleaseScope::new(&state, &open.release);
-            let mut trial = earlier.remove(&open.release).unwrap_or_else(|| {
+            let stored = state.release_baseline(&open.release);
+            let known = earlier.remove(&open.release).or_else(|| Some(ReleaseTrial::restored(stored?, now)));
+            let mut trial = known.unwrap_or_else(|| {
                 let name = scope.own.map_or("", |service| service.spec.name.as_str());
                 let (requests, failures) = store.edges().traffic.lock().totals(name, sys::now() - HISTORY_TIME);
                 ReleaseTrial::new(RequestCounts::new(requests, failures), now)
             });
             let mut orders = TrialOrders::default();
-            findings.extend(trial.step(&scope, open.stage, now, &mut orders).map(|it| (open.release.clone(), it)));
-            self.questions.extend(orders.probes.into_iter().map(|it| probe(store, open.release.clone(), it).boxed()));
+            let finding = trial.step(&scope, open.stage, now, &mut orders);
+            let can_store = stored.is_none() && state.feature_level() >= feature::RELEASE_RECORDS;
+            match can_store.then(|| trial.baseline_to_store(now)).flatten() {
+                Some(baseline) => changes.push(open.release.store_baseline(baseline)),
+                None => findings.extend(finding.map(|it| (open.release.clone(), it))),
+            }
+            let probes = orders.probes.into_iter().map(|it| probe(store, open.release.clone(), it, self.began).boxed());
+            self.questions.extend(probes);
             self.questions.extend(orders.log.map(|order| read_logs(store, open.release.clone(), order).boxed()));
             if open.stage == TrialStage::Beside && !std::mem::replace(&mut self.is_counting, true) {
                 self.questions.push(count(store).boxed());
             }
             self.trials.insert(open.release, trial);
         }
+        changes.extend(state.outdated_release_records(|release| self.trials.contains_key(release)));
         drop(state);
+        if !changes.is_empty() && !std::mem::replace(&mut self.is_writing, true) {
+            self.questions.push(write(store, changes).boxed());
+        }
         store.edges().findings.send_if_modified(|known| std::mem::replace(known, findings) != *known);
     }
 
     fn receive(&mut self, answer: EdgeAnswer) {
         let now = self.now();
         match answer {
+            EdgeAnswer::Written => self.is_writing = false,
             EdgeAnswer::Probe(release, check, reply) => {
                 if let Some(trial) = self.trials.get_mut(&release) {
                     trial.receive_probe(&check, reply.as_deref(), now);
@@ -151,7 +172,24 @@ impl ReleaseJudge<'_> {
     }
 }
 
-async fn probe(store: &Store, release: Release, order: ProbeOrder) -> EdgeAnswer {
+async fn write(store: &Store, changes: Vec<Change>) -> EdgeAnswer {
+    if let Err(error) = store.propose(Transaction { changes, at: sys::now() }).await {
+        tracing::debug!(%error, "the records of releases were not stored");
+        sleep(TICK).await;
+    }
+    EdgeAnswer::Written
+}
+
+/// Returns whether a node that is not down has no stream to this leader.
+fn is_unconnected(store: &Store, node: NodeId) -> bool {
+    let has_stream = store.edges().streams.lock().get(&node).is_some_and(|stream| !stream.is_closed());
+    !has_stream && store.read().node(node).is_some_and(|it| it.status.state != NodeState::Down)
+}
+
+async fn probe(store: &Store, release: Release, order: ProbeOrder, elected_at: Instant) -> EdgeAnswer {
+    while elected_at.elapsed() < CONNECT_TIME_MAX && is_unconnected(store, order.node) {
+        sleep(TICK).await;
+    }
     let question = pb::EdgeQuestion { probe: Some(order.probe), ..Default::default() };
     EdgeAnswer::Probe(release, order.check, store.ask_edge(order.node, question).await.map(Box::new))
 }

@@ -282,6 +282,38 @@ fn key_turns_probes_and_counts_off() {
     let mut shop = Shop::beside(Status(200), |spec| spec.routes[0].is_unjudged = true);
     shop.count(2, 50, 50);
     assert_eq!(shop.play(Beside, Status(500)), (Finding::Passed(Beside), Duration::ZERO));
+    assert_eq!(shop.probes, []);
+}
+
+#[test]
+fn new_leader_judges_by_the_stored_baseline() {
+    for (reply, cart, expected) in [(502, 200, "GET a.test/ got 502"), (200, 500, "POST a.test/cart got 500")] {
+        let mut shop = Shop::with_new_backend();
+        shop.trial = ReleaseTrial::restored(&shop.trial.baseline_to_store(shop.now).unwrap(), shop.now);
+        shop.cart = Some(cart);
+        let why = failure(shop.play(After, Status(reply)));
+        assert!(why.contains(expected), "{why}");
+    }
+}
+
+#[test]
+fn reading_that_no_node_has_answered_passes_no_release() {
+    let mut log = VisitLog::restored(&pb::ReleaseBaseline { paths: vec!["GET a/".into()], ..Default::default() });
+    log.receive(Vec::new(), Moment(0));
+    assert!(matches!(log.outcome(Moment(0)), CheckOutcome::Open));
+}
+
+#[test]
+fn baseline_stays_only_during_its_trial() {
+    let mut world = World::new(1);
+    world.create_cluster(5);
+    let release = Release::Stack { name: "shop".into(), revision: 2 };
+    let baseline = pb::ReleaseBaseline { requests: 7, ..Default::default() };
+    world.apply(vec![release.store_baseline(baseline.clone())]);
+    assert_eq!(world.state.release_baseline(&release), Some(&baseline));
+    assert_eq!(world.state.outdated_release_records(|_| true), []);
+    world.apply(world.state.outdated_release_records(|_| false));
+    assert_eq!(world.state.release_baseline(&release), None);
 }
 
 #[test]

@@ -113,7 +113,8 @@ pub(super) struct ReleaseTrial {
     stage_since: Moment,
     /// The checks of the stage `Before` are the baseline. They stay for the whole trial.
     checks: BTreeMap<CheckKey, RouteCheck>,
-    has_baseline: bool,
+    /// The time at which the baseline was complete.
+    baseline_at: Option<Moment>,
     counts: VersionComparison,
     failing_paths: BTreeMap<String, u64>,
     pub(super) visits: VisitLog,
@@ -126,11 +127,40 @@ impl ReleaseTrial {
             stage: TrialStage::Before,
             stage_since: now,
             checks: BTreeMap::new(),
-            has_baseline: false,
+            baseline_at: None,
             counts: VersionComparison { history, ..VersionComparison::default() },
             failing_paths: BTreeMap::new(),
             visits: VisitLog::default(),
         }
+    }
+
+    /// Continues the trial of an earlier leader.
+    pub(super) fn restored(baseline: &pb::ReleaseBaseline, now: Moment) -> Self {
+        let checks = baseline.probes.iter().filter_map(|probe| {
+            let route = probe.route.clone()?;
+            let key = (TrialStage::Before, ServiceId::from_bytes(&probe.service_id).ok()?, route.key());
+            Some((key, RouteCheck { route, last: probe.result, ..RouteCheck::default() }))
+        });
+        Self {
+            checks: checks.collect(),
+            baseline_at: Some(now),
+            visits: VisitLog::restored(baseline),
+            ..Self::new(RequestCounts::new(baseline.requests, baseline.failures), now)
+        }
+    }
+
+    /// Returns the baseline if it has evidence. The release waits until it is stored, at most for [`PATIENCE`].
+    pub(super) fn baseline_to_store(&self, now: Moment) -> Option<pb::ReleaseBaseline> {
+        self.baseline_at.filter(|at| now < *at + PATIENCE)?;
+        let known = self.checks.iter().filter(|((stage, ..), it)| *stage == TrialStage::Before && it.last.is_some());
+        let probes = known.map(|((_, service, _), check)| pb::BaselineProbe {
+            service_id: service.to_bytes(),
+            route: Some(check.route.clone()),
+            result: check.last,
+        });
+        let RequestCounts { requests, failures } = self.counts.history;
+        let baseline = pb::ReleaseBaseline { probes: probes.collect(), requests, failures, ..self.visits.baseline() };
+        Some(baseline).filter(|it| !it.probes.is_empty() || !it.paths.is_empty())
     }
 
     /// Adds the questions that are due to `orders`. Returns the finding, or `None` before the baseline.
@@ -141,9 +171,8 @@ impl ReleaseTrial {
         now: Moment,
         orders: &mut TrialOrders,
     ) -> Option<Finding> {
-        self.has_baseline = self.has_baseline || self.take_baseline(scope, now, orders);
-        if !self.has_baseline {
-            return None;
+        if self.baseline_at.is_none() {
+            self.baseline_at = Some(self.take_baseline(scope, now, orders).then_some(now)?);
         }
         if stage != self.stage {
             (self.stage, self.stage_since) = (stage, now);

@@ -51,6 +51,22 @@ pub(super) struct VisitLog {
 }
 
 impl VisitLog {
+    /// Continues after a first reading that an earlier leader has stored.
+    pub(super) fn restored(baseline: &pb::ReleaseBaseline) -> Self {
+        let positions = baseline.log_positions.iter().filter_map(|(node, time)| Some((node.parse().ok()?, *time)));
+        let paths = baseline.paths.iter().map(|path| (path.clone(), FailureRun::default()));
+        Self { readings: 1, positions: positions.collect(), paths: paths.collect(), ..Self::default() }
+    }
+
+    /// Returns a baseline with only the result of the first reading.
+    pub(super) fn baseline(&self) -> pb::ReleaseBaseline {
+        pb::ReleaseBaseline {
+            paths: self.paths.keys().cloned().collect(),
+            log_positions: self.positions.iter().map(|(node, time)| (node.to_string(), *time)).collect(),
+            ..Default::default()
+        }
+    }
+
     pub(super) fn has_baseline(&self) -> bool {
         self.readings > 0
     }
@@ -70,6 +86,8 @@ impl VisitLog {
 
     /// Takes the records of the nodes that have answered.
     pub(super) fn receive(&mut self, logs: Vec<(NodeId, Vec<pb::RequestRecord>)>, now: Moment) {
+        // The nodes need time to connect to a new leader.
+        let has_read = !logs.is_empty() || !self.has_baseline();
         let mut records = Vec::new();
         for (node, log) in logs {
             let position = self.positions.entry(node).or_default();
@@ -86,7 +104,7 @@ impl VisitLog {
         }
         self.next_at = if self.has_baseline() { now + READ_PAUSE } else { now };
         self.is_reading = false;
-        self.readings += 1;
+        self.readings += u32::from(has_read);
     }
 
     fn add(&mut self, path: String, status: u32, now: Moment) {

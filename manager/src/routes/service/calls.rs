@@ -66,7 +66,8 @@ impl RouteService {
             let service = state
                 .service_by_name(&entry.service)
                 .filter(|_| entry.state() == pb::RouteState::Ready && entry.pause.is_none());
-            entry.failures = service.and_then(|it| traffic.failures(&state, it, sys::now())).unwrap_or_default();
+            let key = entry.route.as_ref().map(pb::HttpRoute::key).unwrap_or_default();
+            entry.failures = service.and_then(|it| traffic.failures(&state, it, &key, sys::now())).unwrap_or_default();
             if with_series && services.insert(entry.service.clone()) {
                 entry.history = Some(traffic.series(&entry.service));
             }

@@ -126,10 +126,10 @@ fn visitors_pass_the_rules_of_both_programs_until_the_old_one_has_stopped() {
         Vec::from_iter(all.map(|it| format!("{}{}", it.allow.concat(), it.forward_auth))).join(" and ")
     };
     for (before, image, after, during, end) in [
-        ("a:80,allow=::1", "2", "a:80,forward-auth=web:9", "::1shop_web:9", "shop_web:9"),
-        ("a:80,forward-auth=web:9", "2", "a:80,allow=::1", "::1shop_web:9", "::1"),
+        ("a:80,allow=::1", "2", "a:80,forward-auth=web:9", "::1web:9", "web:9"),
+        ("a:80,forward-auth=web:9", "2", "a:80,allow=::1", "::1web:9", "::1"),
         ("a:80,allow=::1", "2", "a:80,allow=::2", "::2 and ::1", "::2"),
-        ("a:80,forward-auth=web:8", "2", "a:80,forward-auth=web:9", "shop_web:9 and shop_web:8", "shop_web:9"),
+        ("a:80,forward-auth=web:8", "2", "a:80,forward-auth=web:9", "web:9 and web:8", "web:9"),
         ("a:80,allow=::1", "1", "a:80,allow=::2", "::2", "::2"),
         ("a:80,allow=::1", "2", "a:80", "::1", ""),
         ("a:80", "2", "a:80,allow=::1", "::1", "::1"),

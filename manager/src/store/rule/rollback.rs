@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use prost::Message;
 use skep_proto::model::{
-    Mode, Rollback, ScaleEvent, Service, ServiceId, ServiceSpec, SpecHistory, SpecOutcome, SpecRecord, TaskFailure,
-    UpdateState, UpdateStatus,
+    FailureEvidence, Mode, Rollback, ScaleEvent, Service, ServiceId, ServiceSpec, SpecHistory, SpecOutcome, SpecRecord,
+    TaskFailure, UpdateState, UpdateStatus,
 };
 use skep_proto::pb;
 
@@ -74,7 +74,12 @@ impl ApplyContext<'_> {
         service.history.restores = Some(rollback.to);
         let mut message = "manually requested rollback".to_owned();
         if let Some(cause) = &rollback.cause {
-            message = format!("update rolled back due to failure or early termination of task {}", cause.task);
+            message = match cause.evidence() {
+                FailureEvidence::Requests if self.state.feature_level() >= crate::feature::RELEASE_RECORDS => {
+                    "update rolled back due to failed requests".to_owned()
+                }
+                _ => format!("update rolled back due to failure or early termination of task {}", cause.task),
+            };
             // As in Docker, clear the previous spec, so that a second rollback cannot restore the
             // failed spec.
             service.previous_spec = None;

@@ -1,0 +1,96 @@
+//! The stored facts about releases: the baselines of open trials, and the failures that waits have found.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_proto::model::ServiceId;
+use skep_proto::pb;
+
+use super::{Change, Release, State};
+
+/// The kinds of records. A release can have one of each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ReleaseFact {
+    Baseline,
+    Failure,
+}
+
+pub(crate) type ReleaseKey = (Release, ReleaseFact);
+
+pub(super) type ReleaseTable = BTreeMap<ReleaseKey, Arc<pb::ReleaseRecord>>;
+
+fn key_of(record: &pb::ReleaseRecord) -> ReleaseKey {
+    let release = match ServiceId::from_bytes(&record.service_id) {
+        Ok(id) => Release::Service { id, spec_version: record.number },
+        Err(_) => Release::Stack { name: record.stack.clone(), revision: record.number },
+    };
+    (release, if record.baseline.is_some() { ReleaseFact::Baseline } else { ReleaseFact::Failure })
+}
+
+impl Release {
+    fn record(&self) -> pb::ReleaseRecord {
+        match self {
+            Self::Service { id, spec_version } => {
+                pb::ReleaseRecord { service_id: id.to_bytes(), number: *spec_version, ..Default::default() }
+            }
+            Self::Stack { name, revision } => {
+                pb::ReleaseRecord { stack: name.clone(), number: *revision, ..Default::default() }
+            }
+        }
+    }
+
+    fn removal(&self, fact: ReleaseFact) -> pb::ReleaseRecord {
+        let baseline = (fact == ReleaseFact::Baseline).then(pb::ReleaseBaseline::default);
+        pb::ReleaseRecord { baseline, is_removed: true, ..self.record() }
+    }
+
+    /// Returns the change that stores the baseline.
+    pub(crate) fn store_baseline(&self, baseline: pb::ReleaseBaseline) -> Change {
+        Change::SetReleaseRecord(Box::new(pb::ReleaseRecord { baseline: Some(baseline), ..self.record() }))
+    }
+
+    /// Returns the change that stores the failure of a wait.
+    pub(crate) fn store_failure(&self, failure: String) -> Change {
+        Change::SetReleaseRecord(Box::new(pb::ReleaseRecord { failure, ..self.record() }))
+    }
+
+    /// Returns the change that removes a record.
+    pub(crate) fn forget(&self, fact: ReleaseFact) -> Change {
+        Change::SetReleaseRecord(Box::new(self.removal(fact)))
+    }
+}
+
+impl State {
+    /// Returns the answers that the routes gave before a release.
+    pub(crate) fn release_baseline(&self, release: &Release) -> Option<&pb::ReleaseBaseline> {
+        self.releases.get(&(release.clone(), ReleaseFact::Baseline))?.baseline.as_ref()
+    }
+
+    /// Returns why a wait for a completed update has failed, or an empty text.
+    pub(crate) fn release_failure(&self, release: Release) -> &str {
+        self.releases.get(&(release, ReleaseFact::Failure)).map_or("", |record| &record.failure)
+    }
+
+    /// Returns the changes that remove the baselines of ended trials, and the failures that no history shows.
+    pub(crate) fn outdated_release_records(&self, is_on_trial: impl Fn(&Release) -> bool) -> Vec<Change> {
+        let is_needed = |key: &ReleaseKey| match key {
+            (release, ReleaseFact::Baseline) => is_on_trial(release),
+            (Release::Service { id, spec_version }, ReleaseFact::Failure) => self
+                .service(*id)
+                .is_some_and(|it| it.spec_version == *spec_version || it.past_spec(*spec_version).is_some()),
+            (Release::Stack { .. }, ReleaseFact::Failure) => false,
+        };
+        self.releases.keys().filter(|key| !is_needed(key)).map(|(release, fact)| release.forget(*fact)).collect()
+    }
+
+    /// Stores or removes a record. Returns the value that undoes this.
+    pub(super) fn set_release_record(&mut self, record: pb::ReleaseRecord) -> pb::ReleaseRecord {
+        let key = key_of(&record);
+        let before = if record.is_removed {
+            self.releases.remove(&key)
+        } else {
+            self.releases.insert(key.clone(), record.into())
+        };
+        before.map_or_else(|| key.0.removal(key.1), Arc::unwrap_or_clone)
+    }
+}
