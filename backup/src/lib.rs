@@ -20,11 +20,12 @@ mod storage;
 
 pub use capture::{CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, NamedFile, Pause, capture};
 pub use error::{RepoError, RepoErrorKind};
-pub use format::{ContentId, RepositoryKey, new_recovery_key};
+pub use format::{ContentId, RepositoryKey};
 pub use job::Meter;
 pub use repository::{CheckOptions, CheckSummary, PruneReport, Repository, SnapshotInfo, SnapshotList};
 #[doc(hidden)]
 pub use restore::{LostFiles, Replicas};
+pub use skep_wire::backup::new_recovery_key;
 pub use storage::{
     FolderList, FolderStorage, S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage, Storage,
     StoredObject, TARGET_MARKER, decode_text, is_object_name, probe, retrying,

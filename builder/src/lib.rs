@@ -16,7 +16,6 @@ pub mod dockerfile;
 mod error;
 mod execute;
 mod files;
-pub mod pattern;
 pub mod plan;
 mod progress;
 pub mod remote;
@@ -24,12 +23,12 @@ mod request;
 
 pub use builder::Builder;
 pub use cache::{CacheKind, CacheRecord};
-pub use client::{
-    BuildClient, BuildLimits, ChangeStamp, ClientFolder, ClusterBase, ClusterSearch, FileChunk, FolderEntry,
-    FolderEntryKind, FolderQuery,
-};
-pub use context::{folder_archive, list_folder};
+pub use client::{BuildClient, BuildLimits, ClusterBase, ClusterSearch};
+pub use context::folder_archive;
 pub use error::{BuildError, BuildErrorKind, ErrorLocation};
 pub use execute::{BuiltImage, CheckReport};
 pub use progress::{BuildEvent, StepNumber, StepOutcome, WHOLE_BUILD};
 pub use request::{BuildNetwork, BuildRequest, ContextSource, DockerfileSource, NoCache, Sandbox};
+pub use skep_wire::build::{
+    ChangeStamp, ClientFolder, FileChunk, FolderEntry, FolderEntryKind, FolderQuery, list_folder, pattern,
+};

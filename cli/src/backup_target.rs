@@ -7,10 +7,10 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use rustix::fs::{FileType, OFlags};
 use serde_json::json;
-use skep_backup::{S3Credentials, S3Location, new_recovery_key};
 use skep_proto::model::backup::NODES;
 use skep_proto::model::mount::clean_path;
 use skep_proto::pb::{self, BackupTargetMode};
+use skep_wire::backup::{S3Credentials, S3Location, new_recovery_key};
 use tonic::Code;
 
 use crate::connect::Daemon;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, ValueEnum};
 use clap_complete::Shell;
-use skep_docker::model::ContainerSummary;
 use skep_proto::pb;
+use skep_wire::bodies::ContainerSummary;
 use tokio::time::timeout;
 
 use self::cursor::{LookupKind, completions};

@@ -5,8 +5,8 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use skep_backup::decode_text;
 use skep_proto::model::recovery_key::spellings;
+use skep_wire::backup::decode_text;
 
 /// Maximum number of bytes that are read from a file.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -5,8 +5,8 @@ use std::io::{self, IsTerminal};
 
 use anyhow::Context;
 use clap::Args;
-use skep_image::registry::{CredentialError, CredentialStore, Credentials, registry_name};
 use skep_proto::pb;
+use skep_wire::registry::{CredentialError, CredentialStore, Credentials, registry_name};
 use tokio::task::spawn_blocking;
 
 use super::connect::Daemon;

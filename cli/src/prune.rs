@@ -5,9 +5,7 @@ use std::io;
 
 use anyhow::Context;
 use clap::Args;
-use skep_docker::model::{
-    CachesPruned, ContainersPruned, DeletedItem, ImagesPruned, NetworksPruned, VolumePruneReport,
-};
+use skep_wire::bodies::{CachesPruned, ContainersPruned, DeletedItem, ImagesPruned, NetworksPruned, VolumePruneReport};
 use tokio::task::spawn_blocking;
 
 use super::docker::{ApiRequest, DockerClient};

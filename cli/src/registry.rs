@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use anyhow::bail;
 use clap::Subcommand;
 use serde_json::json;
-use skep_image::parse_reference;
 use skep_proto::pb;
+use skep_wire::registry::parse_reference;
 
 use crate::connect::Daemon;
 use crate::error;

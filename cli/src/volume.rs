@@ -11,7 +11,7 @@ mod verdict;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use skep_docker::model::{Volume, VolumeCreate, VolumeList, VolumeUsage};
+use skep_wire::bodies::{Volume, VolumeCreate, VolumeList, VolumeUsage};
 
 use self::moving::VolumeMoveFlags;
 use super::connect::Daemon;

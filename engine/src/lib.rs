@@ -9,6 +9,7 @@
 //! Read next: [`container`] for the life of a container, [`volume`], [`network`], [`image`],
 //! [`registry`], and [`event`].
 
+mod bodies;
 pub mod container;
 pub mod event;
 pub mod image;

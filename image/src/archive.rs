@@ -4,6 +4,8 @@
 use std::fmt;
 use std::ops::Range;
 
+pub use skep_wire::build::keeps_xattr;
+
 /// The reason why an archive or an archive member is refused. Error messages show this reason after
 /// "unpack archive member NAME: " or "read the archive: ".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -335,14 +337,6 @@ pub(crate) fn name_kind(name: &[u8]) -> Result<NameKind<'_>, ArchiveRefusal> {
         Some(b"" | b"." | b"..") => Err(ArchiveRefusal::BadPath),
         Some(hidden) => Ok(NameKind::Whiteout(hidden)),
     }
-}
-
-/// Returns whether this extended attribute is kept during unpacking. For example, `trusted.*` is
-/// dropped, because overlayfs would interpret it. `security.selinux` and `security.ima` are
-/// dropped, because they belong to the host.
-pub fn keeps_xattr(name: &[u8]) -> bool {
-    let user = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
-    user || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
 }
 
 #[cfg(test)]

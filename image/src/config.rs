@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skep_wire::bodies::ImageHealthCheck;
 
 use super::digest::Digest;
 use super::oci::Platform;
@@ -52,50 +52,6 @@ pub struct ImageConfig {
     /// All other fields of the stored configuration, unchanged.
     #[serde(default)]
     pub other: BTreeMap<String, Value>,
-}
-
-/// The health check of an image. If a field is zero, Docker's default is used.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ImageHealthCheck {
-    /// `["CMD", PROGRAM, ARGUMENT…]`, `["CMD-SHELL", COMMAND]`, or `["NONE"]` for no check.
-    #[serde(deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
-    pub test: Vec<String>,
-    /// Interval between checks.
-    #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
-    pub interval: Duration,
-    /// Time after which a check counts as failed.
-    #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
-    pub timeout: Duration,
-    /// Grace period after the container starts. Failed checks are ignored during this period.
-    #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
-    pub start_period: Duration,
-    /// Interval between checks during `start_period`.
-    #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
-    pub start_interval: Duration,
-    /// Number of failures in a row after which a container is unhealthy.
-    #[serde(deserialize_with = "null_is_default", skip_serializing_if = "is_zero")]
-    pub retries: u32,
-}
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
-}
-
-/// Reads and writes a duration as nanoseconds, as Docker does. A negative number means zero.
-mod nanoseconds {
-    use std::time::Duration;
-
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(crate) fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u64(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        let number = Option::<i64>::deserialize(deserializer)?.unwrap_or_default();
-        Ok(Duration::from_nanos(u64::try_from(number).unwrap_or_default()))
-    }
 }
 
 /// A stored image.
@@ -318,6 +274,8 @@ pub(crate) fn rfc3339(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

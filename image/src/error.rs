@@ -4,6 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use skep_image_reference::{ImageReference, InvalidReference};
+pub use skep_wire::registry::printable;
+use skep_wire::registry::{BadReference, SHOWN_CHARS};
 
 use super::archive::ArchiveRefusal;
 
@@ -209,24 +211,18 @@ fn hint(image: &str, id: &str, is_running: bool) -> &'static str {
     }
 }
 
-/// Maximum number of characters from an archive that are shown in an error message.
-const SHOWN_CHARS: usize = 200;
-
-/// Sanitizes untrusted text from an archive or a registry, so that it can be shown in an error
-/// message. Shortens the text and replaces control characters, which could affect the terminal.
-#[must_use]
-pub fn printable(words: &[u8]) -> String {
-    let text = String::from_utf8_lossy(words);
-    let plain = |letter: char| if letter.is_control() { '\u{fffd}' } else { letter };
-    text.chars().take(SHOWN_CHARS).map(plain).collect()
-}
-
 /// Parses an image reference. The error contains the invalid text.
 ///
 /// # Errors
 /// If the text is not a valid image reference.
 pub fn parse_reference(text: &str) -> Result<ImageReference, ImageError> {
     ImageReference::parse(text).map_err(|why| ImageError::reference(text, why))
+}
+
+impl From<BadReference> for ImageError {
+    fn from(BadReference { reference, why }: BadReference) -> Self {
+        Self::BadReference { reference, why }
+    }
 }
 
 impl ImageError {

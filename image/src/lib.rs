@@ -67,11 +67,12 @@ mod saved;
 mod store;
 
 pub use archive::ArchiveRefusal;
-pub use config::{Image, ImageConfig, ImageHealthCheck, unix_seconds};
+pub use config::{Image, ImageConfig, unix_seconds};
 pub use digest::{Digest, InvalidDigest};
 pub use document::HistoryEntry;
 pub use error::{ImageError, parse_reference, printable};
 pub use removal::RemovedImage;
+pub use skep_wire::bodies::ImageHealthCheck;
 pub use store::{
     DiskWatermarks, DraftImage, HeldLayer, ImageDiskUsage, ImageStore, ImageUsage, IncomingImage, IncomingLayer,
     LayerFiles, LoadedImages, NewLayer, OutgoingImage, OutgoingLayer, OwnImage, PackedLayer, Reclaimable,

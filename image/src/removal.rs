@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_image_reference::ImageReference;
+use skep_wire::bodies::DeletedItem;
 
 use super::catalogue::{Catalogue, CatalogueEntry};
 use super::digest::Digest;
@@ -17,6 +18,15 @@ pub enum RemovedImage {
     /// An image or a layer was removed. For a layer, the value is its chain id, as in Docker: a
     /// digest that covers the layer and all layers below it.
     Deleted(String),
+}
+
+impl From<RemovedImage> for DeletedItem {
+    fn from(removed: RemovedImage) -> Self {
+        match removed {
+            RemovedImage::Untagged(name) => Self::Untagged(name),
+            RemovedImage::Deleted(digest) => Self::Deleted(digest),
+        }
+    }
 }
 
 /// Writes the same text as `docker rmi`.

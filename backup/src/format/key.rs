@@ -33,12 +33,6 @@ const SCRYPT_PASSES_MAX: u32 = 64;
 /// With this many results of scrypt, their cache starts again.
 const STRETCHED_MAX: usize = 64;
 
-/// Returns a new password with 160 random bits, in groups that a person can copy.
-pub fn new_recovery_key() -> String {
-    let letters = random::<32>().map(|byte| char::from(b"0123456789abcdefghjkmnpqrstvwxyz"[usize::from(byte % 32)]));
-    letters.chunks(4).map(String::from_iter).collect::<Vec<_>>().join("-")
-}
-
 /// All that a machine needs to create, write and read one repository.
 #[derive(Clone)]
 pub struct RepositoryKey {

@@ -16,7 +16,7 @@ mod tree;
 
 pub use self::id::ContentId;
 pub(crate) use self::id::random;
-pub use self::key::{RepositoryKey, new_recovery_key};
+pub use self::key::RepositoryKey;
 pub(crate) use self::node::{TreeNode, TreeNodeKind, Xattr};
 pub(crate) use self::pack::{
     Blob, BlobKey, BlobKind, IndexFile, IndexedBlob, IndexedPack, PIECE_BYTES_MAX, PackBuilder, decompress, is_zero,

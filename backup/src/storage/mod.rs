@@ -14,6 +14,7 @@ use std::ops::Range;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+pub use skep_wire::backup::is_object_name;
 
 pub use self::folder::FolderStorage;
 pub(crate) use self::folder::TEMPORARY_INFIX;
@@ -71,12 +72,6 @@ pub trait Storage: Send + Sync {
     async fn put_confirmed(&self, name: &str, data: Bytes) -> Result<bool> {
         self.put(name, data).await.map(|()| false)
     }
-}
-
-/// Returns whether every storage accepts this name. Such a name cannot leave its folder.
-pub fn is_object_name(name: &str) -> bool {
-    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._+=@:-".contains(&byte))
-        && name.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
 fn check_name(name: &str) -> Result<()> {

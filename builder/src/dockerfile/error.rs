@@ -33,11 +33,3 @@ impl DockerfileError {
         Self { lines: None, reason: reason.into() }
     }
 }
-
-/// Returns the start of a user's text in quotes, with control characters escaped.
-pub(crate) fn quoted(text: &str) -> String {
-    match text.char_indices().nth(200) {
-        Some((end, _)) => format!("{:?}...", &text[..end]),
-        None => format!("{text:?}"),
-    }
-}

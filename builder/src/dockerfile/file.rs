@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::instruction::trigger;
 use super::lines::LogicalLines;
-use super::{DockerfileError, Heredoc, LineRange, Statement, StatementKind, quoted};
+use super::{DockerfileError, Heredoc, LineRange, Statement, StatementKind, decode, quoted};
 
 /// A larger Dockerfile is refused.
 const FILE_MIB_MAX: usize = 16;
@@ -106,18 +106,4 @@ pub(crate) fn parse_trigger(text: &str, lines: LineRange) -> Result<Statement, D
         lines.error(format!("the base has the invalid ONBUILD trigger {}: {}", quoted(text), error.reason))
     })?;
     Ok(Statement { lines, text: format!("ONBUILD {}", statement.text), ..statement })
-}
-
-/// Returns the text of a file in UTF-8, or in UTF-16 as PowerShell writes it, without a BOM.
-pub(crate) fn decode(bytes: &[u8]) -> String {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    let text = text.trim_start_matches('\u{feff}');
-    if text.contains('\n') { text.to_owned() } else { text.replace('\r', "\n") }
 }

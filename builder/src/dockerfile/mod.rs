@@ -20,12 +20,13 @@ mod words;
 
 pub use checks::CheckWarning;
 pub(crate) use checks::Checks;
-pub(crate) use error::{Checked, quoted};
+pub(crate) use error::Checked;
 pub use error::{DockerfileError, LineRange};
 pub(crate) use expand::{Expander, TextBudget, Variables};
 pub use file::Dockerfile;
-pub(crate) use file::{StageText, decode, parse_trigger};
+pub(crate) use file::{StageText, parse_trigger};
 pub(crate) use instruction::{CommandForm, Statement, StatementKind};
 pub(crate) use lines::Heredoc;
 pub use lines::check_frontend;
+pub(crate) use skep_wire::build::{decode, quoted};
 pub(crate) use words::{StatementFlags, mount_fields, parse_bool};

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ring::digest::{Context, SHA256};
-use rustix::fs::{FileType, lgetxattr, llistxattr};
-use skep_image::archive::keeps_xattr;
+use rustix::fs::FileType;
+use skep_wire::build::read_xattrs;
 use tokio_util::sync::CancellationToken;
 
 use crate::cancel::Cancellable;
@@ -149,28 +149,6 @@ impl FileNode {
         }
         Ok(hash.finish())
     }
-}
-
-/// Returns the extended attributes that belong in an image, sorted by name.
-fn read_xattrs(path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let read = |call: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| {
-        let with_size = |size| {
-            let mut bytes = vec![0; size];
-            call(&mut bytes).map(|length| bytes[..length].to_vec())
-        };
-        // The kernel limits a value and the list of names to 64 KiB.
-        with_size(256).or_else(|_| with_size(64 << 10))
-    };
-    let names = match read(&|buffer| llistxattr(path, buffer)) {
-        Err(rustix::io::Errno::OPNOTSUPP) => Vec::new(),
-        names => names?,
-    };
-    let mut xattrs = Vec::new();
-    for name in names.split(|byte| *byte == 0).filter(|name| keeps_xattr(name)) {
-        xattrs.push((name.to_vec(), read(&|buffer| lgetxattr(path, name, buffer))?));
-    }
-    xattrs.sort_unstable();
-    Ok(xattrs)
 }
 
 pub(crate) fn path_of(bytes: &[u8]) -> &Path {

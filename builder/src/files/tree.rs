@@ -4,18 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::io::{self, Read};
 use std::ops::Bound;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Component, Path, PathBuf};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use skep_wire::build::follow_links;
 
 use super::{FileKind, FileList, FileNode};
 use crate::error::{BuildError, Result};
 use crate::pattern::PathFilter;
-
-/// A path through more links than this is refused. *Source:* path_resolution(7).
-const LINKS_MAX: usize = 40;
 
 /// Larger Dockerfiles, ignore files and account files are refused.
 const TEXT_BYTES_MAX: u64 = 16 << 20;
@@ -180,25 +178,9 @@ impl FileTree {
 /// Follows the links of a path, which need not exist. As in a container, an absolute target and
 /// `..` stay within the root. `get` returns the file at a path without links.
 pub(crate) fn resolve(path: &Path, mut get: impl FnMut(&Path) -> Result<Option<Arc<FileNode>>>) -> Result<PathBuf> {
-    let (mut real, mut rest) = (PathBuf::new(), path.to_owned());
-    'links: for _ in 0..=LINKS_MAX {
-        let mut components = rest.components();
-        while let Some(component) = components.next() {
-            match component {
-                Component::RootDir => real.clear(),
-                Component::ParentDir => drop(real.pop()),
-                Component::CurDir | Component::Prefix(_) => {}
-                Component::Normal(name) => {
-                    real.push(name);
-                    if let Some(FileNode { kind: FileKind::Symlink(target), .. }) = get(&real)?.as_deref() {
-                        real.pop();
-                        rest = target.join(components.as_path());
-                        continue 'links;
-                    }
-                }
-            }
-        }
-        return Ok(real);
-    }
-    Err(BuildError::failed(format!("the path {path:?} leads through too many symbolic links; check them for a loop")))
+    let target = |path: &Path| match get(path)?.as_deref() {
+        Some(FileNode { kind: FileKind::Symlink(target), .. }) => Ok(Some(target.clone())),
+        _ => Ok(None),
+    };
+    follow_links(path, target, BuildError::failed)
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use hyper::StatusCode;
-use skep_docker::build::session::UPLOAD_URL;
-use skep_docker::build::{BuildOutput, ClientDockerfile, NativeBuild};
+use skep_wire::build::session::UPLOAD_URL;
+use skep_wire::build::{BuildOutput, ClientDockerfile, NativeBuild};
 
 use super::progress::BuildProgress;
 use super::session::BuildSession;

@@ -6,7 +6,7 @@
 //!
 //! *Invariant*: The daemon can read only the folders, secrets and SSH agents that the job names.
 //!
-//! *Where to read next*: [`skep_docker::build`] for the other side.
+//! *Where to read next*: `skep_docker::build` for the other side.
 
 mod agent;
 mod command;

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use bollard_buildkit_proto::google::protobuf::Timestamp;
 use bollard_buildkit_proto::moby::buildkit::v1::{StatusResponse, Vertex};
 use regex::Regex;
-use skep_docker::build::{CANCELLED, PUSHED};
+use skep_wire::build::{CANCELLED, PUSHED};
 
 use crate::format::units::decimal_size;
 

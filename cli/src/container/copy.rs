@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, anyhow};
 use clap::Args;
 use hyper::{Method, StatusCode};
-use skep_docker::model::PathHeader;
+use skep_wire::bodies::PathHeader;
 
 use crate::docker::error::status;
 use crate::docker::transfer::{archive_body, archive_reader, save};

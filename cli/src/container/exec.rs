@@ -1,7 +1,7 @@
 //! The `exec` command: runs a program in a running container.
 
 use clap::Args;
-use skep_docker::model::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
+use skep_wire::bodies::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
 
 use super::create::command::with_context;
 use super::create::environment;

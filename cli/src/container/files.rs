@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use skep_common::terminal::escape_line;
-use skep_docker::model::{ContainerCommitted, FileChange};
-use skep_image::parse_reference;
+use skep_wire::bodies::{ContainerCommitted, FileChange};
+use skep_wire::registry::parse_reference;
 
 use crate::docker::transfer::{check_output, save};
 use crate::docker::{ApiRequest, DockerClient};

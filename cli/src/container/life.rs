@@ -2,7 +2,7 @@
 
 use clap::Args;
 use futures_util::{StreamExt, stream};
-use skep_docker::model::{HostConfig, Updated, Waited};
+use skep_wire::bodies::{HostConfig, Updated, Waited};
 
 use super::create::{ResourceFlags, restart_policy};
 use crate::docker::error::sentence;

@@ -2,8 +2,8 @@
 
 use clap::Args;
 use serde_json::json;
-use skep_docker::model::ContainerSummary;
 use skep_proto::model::Moment;
+use skep_wire::bodies::ContainerSummary;
 
 use super::ports::port_text;
 use crate::docker::{ApiRequest, DockerClient};

@@ -1,6 +1,6 @@
 //! Formats the ports of a container for the column `PORTS` of `skep ps`. This file does no I/O.
 
-use skep_docker::model::PortSummary;
+use skep_wire::bodies::PortSummary;
 
 /// Returns the ports as `0.0.0.0:8080->80/tcp, 81/tcp`. Consecutive ports are shown as a range.
 pub(super) fn port_text(ports: &[PortSummary]) -> String {

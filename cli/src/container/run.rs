@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use clap::Args;
-use skep_docker::model::{ContainerInspect, InspectedState, Waited};
 use skep_proto::pb::OneOffRequest;
+use skep_wire::bodies::{ContainerInspect, InspectedState, Waited};
 use tokio::time::timeout;
 
 use super::create::{CreateFlags, StreamName, command as create};

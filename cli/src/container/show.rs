@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, anyhow};
 use clap::Args;
 use skep_common::terminal::escape_line;
-use skep_docker::model::{ContainerInspect, PortBinding, ProcessTable};
+use skep_wire::bodies::{ContainerInspect, PortBinding, ProcessTable};
 
 use crate::connect::Daemon;
 use crate::docker::output::print_body;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use serde_json::json;
-use skep_docker::model::{ContainerSummary, NetworkStats, Stats};
+use skep_wire::bodies::{ContainerSummary, NetworkStats, Stats};
 use tokio::sync::mpsc::{self, Sender};
 use tokio::time::{MissedTickBehavior, interval};
 

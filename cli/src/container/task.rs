@@ -2,9 +2,9 @@
 
 use anyhow::anyhow;
 use hyper::StatusCode;
-use skep_docker::model::ContainerInspect;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
+use skep_wire::bodies::ContainerInspect;
 use tonic::{Code, Status};
 
 use super::command::ContainerAction;

@@ -11,7 +11,7 @@
 //! raw stream. A command always restores the terminal settings when it ends, unless it is killed
 //! with SIGKILL.
 //!
-//! *Types*: The bodies of requests and responses are those of the daemon, [`skep_docker::model`].
+//! *Types*: The bodies of requests and responses are those of the daemon, [`skep_wire::bodies`].
 //!
 //! *Where to read next*: [`client`], then [`container`](super::container).
 

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 use skep_common::terminal::escape_line;
-use skep_docker::model::{ErrorLine, ProgressLine};
+use skep_wire::bodies::{ErrorLine, ProgressLine};
 
 use super::error::DockerError;
 use super::lines::JsonLines;

@@ -9,8 +9,8 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, HeaderValue, UPG
 use hyper::{Method, Request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
-use skep_docker::model::AuthConfig;
 use skep_proto::pb;
+use skep_wire::bodies::AuthConfig;
 
 use crate::json::base64;
 

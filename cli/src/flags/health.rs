@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use skep_image::ImageHealthCheck;
+use skep_wire::bodies::ImageHealthCheck;
 
 use crate::error::usage;
 use crate::format::units::parse_duration;

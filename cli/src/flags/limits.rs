@@ -1,7 +1,7 @@
 //! Parses the values of `--device`, `--ulimit` and `--memory-swap`. Containers and services share
 //! these flags.
 
-use skep_docker::model::{DeviceMapping, Ulimit};
+use skep_wire::bodies::{DeviceMapping, Ulimit};
 
 use crate::error::usage;
 use crate::format::error::FormatError;

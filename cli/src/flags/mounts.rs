@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use skep_docker::model::{BindOptions, MountRequest, TmpfsOptions, VolumeDriver, VolumeOptions};
+use skep_wire::bodies::{BindOptions, MountRequest, TmpfsOptions, VolumeDriver, VolumeOptions};
 
 use super::limits::signed;
 use crate::error::usage;

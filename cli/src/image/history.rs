@@ -2,8 +2,8 @@
 
 use clap::Args;
 use serde_json::json;
-use skep_docker::model::HistoryItem;
 use skep_proto::model::Moment;
+use skep_wire::bodies::HistoryItem;
 
 use crate::docker::{ApiRequest, DockerClient};
 use crate::exit::Exit;

@@ -2,10 +2,10 @@
 
 use anyhow::Context;
 use clap::Args;
-use skep_image::parse_reference;
 use skep_image_reference::ImageReference;
 use skep_proto::pb;
 use skep_proto::pb::LayerState;
+use skep_wire::registry::parse_reference;
 
 use crate::connect::Daemon;
 use crate::docker::progress::show_progress;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use skep_image::parse_reference;
+use skep_wire::registry::parse_reference;
 
 use super::pull::has_version;
 use crate::docker::progress::show_progress;

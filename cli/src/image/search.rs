@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::json;
-use skep_image::registry::{FoundRepository, split_search_term};
+use skep_wire::bodies::FoundRepository;
+use skep_wire::registry::split_search_term;
 
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
-use skep_docker::model::{ConnectBody, EndpointAddresses, EndpointConfig, NetworkCreated, NetworkResource};
+use skep_wire::bodies::{ConnectBody, EndpointAddresses, EndpointConfig, NetworkCreated, NetworkResource};
 
 use super::create::NetworkCreateFlags;
 use crate::docker::error::status;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use clap::{ArgAction, Args};
 use ipnet::IpNet;
-use skep_docker::model::{Ipam, IpamConfig, NetworkCreate};
+use skep_wire::bodies::{Ipam, IpamConfig, NetworkCreate};
 
 use crate::error::usage;
 use crate::flags::labels::labels;

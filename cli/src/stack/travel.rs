@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use anyhow::anyhow;
 use skep_common::project_volume::SEED_FOLDER;
 use skep_compose::{PathFacts, ProjectMount, Remark, Stack};
-use skep_docker::build::StoredFiles;
 use skep_proto::pb::{self, MountKind};
+use skep_wire::build::StoredFiles;
 
 use super::archive::{MountedFiles, local_files};
 use super::running::{RunningServices, container, containers_mut};

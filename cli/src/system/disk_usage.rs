@@ -2,8 +2,8 @@
 
 use clap::Args;
 use serde_json::json;
-use skep_docker::model::{BuildCacheItem, ContainerSummary, DiskUsage, ImageSummary, NodeDiskUsage, Volume};
 use skep_proto::model::Moment;
+use skep_wire::bodies::{BuildCacheItem, ContainerSummary, DiskUsage, ImageSummary, NodeDiskUsage, Volume};
 
 use crate::container::summary_row;
 use crate::docker::{ApiRequest, DockerClient};

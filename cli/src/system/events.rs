@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 use skep_common::terminal::escape_line;
-use skep_docker::model::EventMessage;
+use skep_wire::bodies::EventMessage;
 
 use crate::container::seconds;
 use crate::docker::{ApiRequest, DockerClient};

@@ -4,8 +4,8 @@ use std::io::{self, IsTerminal};
 
 use anyhow::{Context, ensure};
 use hyper::{Method, StatusCode};
-use skep_docker::model::VolumeSnapshotReport;
 use skep_proto::pb::{self, RemovalSnapshot};
+use skep_wire::bodies::VolumeSnapshotReport;
 
 use super::cluster::explained;
 use crate::connect::Daemon;

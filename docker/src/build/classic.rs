@@ -9,8 +9,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use skep_builder::{BuildError, BuildErrorKind, BuildEvent, NoCache, StepNumber, StepOutcome, WHOLE_BUILD};
 
+use super::BuildOutput;
 use super::exporter::Export;
-use super::job::{BuildFailure, BuildOutput, ClientBuild, event_queue};
+use super::job::{BuildFailure, ClientBuild, event_queue};
 use super::options::FrontendOptions;
 use super::progress::Vertexes;
 use super::session::{SessionClient, UPLOAD_URL};

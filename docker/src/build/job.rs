@@ -4,20 +4,18 @@ use std::fmt;
 use std::io::{BufWriter, Write};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use skep_builder::{
-    BuildClient, BuildError, BuildEvent, BuildRequest, Builder, BuiltImage, CheckReport, ErrorLocation,
-    FolderEntryKind, StepNumber, StepOutcome, WHOLE_BUILD,
+    BuildError, BuildEvent, BuildRequest, Builder, BuiltImage, CheckReport, ErrorLocation, FolderEntryKind, StepNumber,
+    StepOutcome, WHOLE_BUILD,
 };
 use skep_image::registry::PullProgress;
 use skep_image_reference::ImageReference;
+use skep_wire::build::{BuildOutput, PUSHED, send_files};
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
 use super::exporter::Export;
-use super::files::send_files;
 use super::options::FrontendOptions;
-use super::progress::PUSHED;
 use super::rpc::{CHUNK_BYTES, Rpc};
 use super::session::{OUTPUT_KEY, SessionClient, WRITE_OUTPUT};
 use crate::call::ApiState;
@@ -30,37 +28,13 @@ const EVENTS_MAX: usize = 256;
 /// The number of the step that delivers the first output. The builder's numbers are lower.
 const FIRST_OUTPUT_STEP: StepNumber = 1 << 31;
 
-/// A place for the result of a build.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BuildOutput {
-    /// The image store of the daemon.
-    Image {
-        /// The names of the image.
-        tags: Vec<String>,
-        /// Whether the daemon also pushes each name to its registry.
-        push: bool,
-    },
-    /// The client, which gets the files one by one.
-    Folder,
-    /// The client, which gets the files as a tar archive.
-    Archive,
-}
-
-impl BuildOutput {
-    fn check(&self) -> Result<(), HttpError> {
-        match self {
-            Self::Image { tags, push: true } if tags.is_empty() => {
-                Err(HttpError::invalid("failed to push the image: it has no name; add --tag"))
-            }
-            Self::Image { tags, .. } => tags.iter().try_for_each(|tag| parse_tag(tag).map(drop)),
-            Self::Folder | Self::Archive => Ok(()),
+fn check_output(output: &BuildOutput) -> Result<(), HttpError> {
+    match output {
+        BuildOutput::Image { tags, push: true } if tags.is_empty() => {
+            Err(HttpError::invalid("failed to push the image: it has no name; add --tag"))
         }
-    }
-
-    /// Returns the names that the image gets.
-    pub(super) fn tags(&self) -> &[String] {
-        if let Self::Image { tags, .. } = self { tags } else { &[] }
+        BuildOutput::Image { tags, .. } => tags.iter().try_for_each(|tag| parse_tag(tag).map(drop)),
+        BuildOutput::Folder | BuildOutput::Archive => Ok(()),
     }
 }
 
@@ -142,7 +116,7 @@ impl ClientBuild {
         outputs: Vec<Export>,
         events: mpsc::Sender<BuildEvent>,
     ) -> Result<Self, HttpError> {
-        outputs.iter().try_for_each(|export| export.output.check())?;
+        outputs.iter().try_for_each(|export| check_output(&export.output))?;
         let builder = api.builder.get().cloned().ok_or_else(|| HttpError::unsupported("this API has no builder"))?;
         let tags = outputs.iter().flat_map(|export| export.output.tags()).cloned().collect();
         let client = SessionClient { api: Some(Arc::clone(api)), tags, ..client };

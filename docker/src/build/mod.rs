@@ -8,8 +8,8 @@
 //!
 //! All three describe a build with the options of BuildKit's Dockerfile frontend (`options.rs`),
 //! and end in `job.rs`. A *session* is a connection on which the daemon calls the client, to get
-//! files, secrets and logins (`session.rs`, `files.rs`). `skep build` serves the same calls as
-//! Docker's client, with the public items of this module.
+//! files, secrets and logins (`session.rs`). `skep build` serves the same calls as Docker's client,
+//! with `skep_wire::build`.
 //!
 //! **Invariants**: A build ends when its client disconnects. Options and names are checked before
 //! the first step runs.
@@ -23,7 +23,6 @@ pub(crate) mod classic;
 mod cluster;
 pub(crate) mod control;
 mod exporter;
-mod files;
 mod job;
 pub(crate) mod native;
 mod options;
@@ -31,13 +30,13 @@ mod progress;
 mod remote_files;
 mod rendezvous;
 mod rights;
-pub mod rpc;
 pub mod session;
 mod solve;
 
-pub use files::{recorded_folder, send_files};
-pub use job::BuildOutput;
-pub use native::{BuildReport, ClientDockerfile, NativeBuild, StoredFiles};
-pub use progress::{CANCELLED, PUSHED};
 pub(crate) use rendezvous::Rendezvous;
 pub(crate) use rights::BuildRights;
+pub use skep_wire::build::{
+    BuildOutput, BuildReport, CANCELLED, ClientDockerfile, NativeBuild, StoredFiles, rpc, send_files,
+};
+#[doc(hidden)]
+pub use skep_wire::build::{PUSHED, recorded_folder};

@@ -6,6 +6,7 @@ use bollard_buildkit_proto::google::protobuf::Timestamp;
 use bollard_buildkit_proto::moby::buildkit::v1::{StatusResponse, Vertex, VertexLog, VertexStatus, VertexWarning};
 use skep_builder::{BuildEvent, StepNumber, StepOutcome, WHOLE_BUILD};
 use skep_image::Digest;
+use skep_wire::build::CANCELLED;
 
 use crate::call::now_ns;
 
@@ -90,13 +91,6 @@ impl Vertexes {
         status
     }
 }
-
-/// The start of the transfer by which clients learn the `NAME@DIGEST` of a pushed image.
-#[doc(hidden)]
-pub const PUSHED: &str = "pushing manifest for ";
-
-/// The error by which clients recognize a cancelled step.
-pub const CANCELLED: &str = "context canceled";
 
 pub(super) fn timestamp(at_ns: u64) -> Timestamp {
     let nanos = i32::try_from(at_ns % 1_000_000_000).unwrap_or_default();

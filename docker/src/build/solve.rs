@@ -8,7 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bollard_buildkit_proto::google::{self, protobuf::Any};
+use bollard_buildkit_proto::google;
+use bollard_buildkit_proto::google::protobuf::Any;
 use bollard_buildkit_proto::moby::buildkit::v1::frontend::{self, ReturnRequest, ReturnResponse, result};
 use bollard_buildkit_proto::moby::buildkit::v1::{Exporter, SolveRequest, SolveResponse, StatusRequest};
 use bollard_buildkit_proto::pb;
@@ -21,13 +22,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::exporter::Export;
-use super::job::{BuildFailure, BuildOutput, ClientBuild, Delivery, event_queue, full_name};
+use super::job::{BuildFailure, ClientBuild, Delivery, event_queue, full_name};
 use super::options::{FrontendOptions, NO_CACHE_TRANSFER};
 use super::progress::Vertexes;
-use super::remote_files;
 use super::rendezvous::{ARRIVAL_TIME_MAX, Offered, Rendezvous};
 use super::rpc::RpcOutput;
 use super::session::SessionClient;
+use super::{BuildOutput, remote_files};
 use crate::call::ApiState;
 use crate::error::HttpError;
 

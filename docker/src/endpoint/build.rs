@@ -5,7 +5,7 @@ use skep_proto::pb::{AuditKind, AuditRecord};
 
 use super::Answer;
 use super::swarm::stack::build_rights;
-use crate::build::{NativeBuild, cache, classic, control, session};
+use crate::build::{NativeBuild, cache, classic, control, native, session};
 use crate::call::{Call, Reply};
 use crate::error::HttpError;
 
@@ -50,7 +50,7 @@ async fn native(mut call: Call) -> Answer {
     Ok(call.hijack(false, move |connection| async move {
         let mut image_id = None;
         let refusal = tokio::select! {
-            () = build.serve(api.clone(), Box::new(connection), rights, &mut image_id) => None,
+            () = native::serve(build, api.clone(), Box::new(connection), rights, &mut image_id) => None,
             refusal = revoked => Some(refusal.message().to_owned()),
         };
         let detail = image_id.or(refusal).unwrap_or_else(|| "failed".to_owned());

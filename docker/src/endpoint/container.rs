@@ -16,7 +16,7 @@ use super::{Answer, blocking};
 use crate::call::{Call, Reply, now_ns, read_machine};
 use crate::error::HttpError;
 use crate::model::{
-    HostConfig, ProcessTable, StoredRequest, TopContext, Updated, check_name, created_sources, resources,
+    HostConfig, StoredRequest, TopContext, Updated, check_name, created_sources, process_table, resources,
     restart_policy, stop_timeout,
 };
 use crate::request::{ApiVersion, Query};
@@ -209,7 +209,7 @@ async fn top(call: Call) -> Answer {
         now_ms: now_ns() / 1_000_000,
         memory_bytes: read_machine(&data_dir).memory_bytes,
     });
-    Ok(Reply::json(&ProcessTable::new(call.query.text("ps_args"), &processes, &context.await)?))
+    Ok(Reply::json(&process_table(call.query.text("ps_args"), &processes, &context.await)?))
 }
 
 /// Parses the text of `/etc/passwd` into a map from user id to name. *Source:* passwd(5).

@@ -9,7 +9,8 @@ use super::{Answer, blocking};
 use crate::call::{ApiConfig, Call, Reply, now_ns};
 use crate::error::HttpError;
 use crate::model::{
-    CONTAINER_FILTERS, ContainerFilter, ContainerInspect, ContainerSummary, ContainersPruned, FilterContext,
+    CONTAINER_FILTERS, ContainerFilter, ContainerSummary, ContainersPruned, FilterContext, container_inspect,
+    container_summary, with_confinement, with_paths,
 };
 use crate::request::{Filters, parse_moment};
 
@@ -44,7 +45,7 @@ async fn list(call: Call) -> Answer {
 
 fn summarize(call: &Call, container: &ContainerDetails, now_ns: u64) -> ContainerSummary {
     let config = &call.api.config;
-    ContainerSummary::new(call.version, container, &config.settings, now_ns)
+    container_summary(call.version, container, &config.settings, now_ns)
         .with_current_image(|name| config.images.store().id_of(name).map(|id| id.to_string()))
 }
 
@@ -77,8 +78,8 @@ async fn inspect(call: Call) -> Answer {
     let container = config.containers.get(&call.name)?;
     let id = skep_runtime::ContainerId::new(container.id.as_str()).ok();
     let confinement = id.and_then(|id| config.containers.runtime().confinement(&id)).unwrap_or_default();
-    let mut answer = ContainerInspect::new(&container, &config.settings).with_confinement(confinement);
-    answer = answer.with_paths(&container, config.containers.runtime());
+    let mut answer = with_confinement(container_inspect(&container, &config.settings), confinement);
+    answer = with_paths(answer, &container, config.containers.runtime());
     if call.query.flag("size") {
         answer = answer.with_size(config.containers.size_bytes(&container.id).await?);
     }

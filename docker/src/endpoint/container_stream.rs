@@ -20,7 +20,7 @@ use crate::call::{
     AttachEnd, AttachOptions, Call, ClientConnection, Reply, attach, now_ns, open_websocket, websocket_head,
 };
 use crate::error::HttpError;
-use crate::model::{Stats, StatsSample, Waited, frame_header, log_details, log_text, stream_type};
+use crate::model::{StatsSample, Waited, container_stats, frame_header, log_details, log_text, stream_type};
 use crate::request::{ApiVersion, DetachKeys, Query, parse_event_time};
 
 /// Content type of streams with one JSON object per line.
@@ -236,11 +236,11 @@ async fn stats(call: Call) -> Answer {
     let first = sample(&containers, &id).await?;
     if !call.query.flag_or_missing("stream") {
         if call.query.flag("one-shot") || container.pid == 0 {
-            return Ok(Reply::json(&Stats::new(&id, &name, None, &first)));
+            return Ok(Reply::json(&container_stats(&id, &name, None, &first)));
         }
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let second = sample(&containers, &id).await?;
-        return Ok(Reply::json(&Stats::new(&id, &name, Some(&first), &second)));
+        return Ok(Reply::json(&container_stats(&id, &name, Some(&first), &second)));
     }
     Ok(call.stream(JSON, |sender| async move {
         let mut previous = first;
@@ -248,7 +248,7 @@ async fn stats(call: Call) -> Answer {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             // The stream ends when the container is removed.
             let Ok(current) = sample(&containers, &id).await else { return };
-            if sender.send_json(&Stats::new(&id, &name, Some(&previous), &current)).await.is_err() {
+            if sender.send_json(&container_stats(&id, &name, Some(&previous), &current)).await.is_err() {
                 return;
             }
             previous = current;

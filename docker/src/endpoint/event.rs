@@ -9,7 +9,7 @@ use super::Answer;
 use super::swarm::changes::LeaderEvents;
 use crate::call::{Call, now_ns};
 use crate::error::HttpError;
-use crate::model::{EventMessage, wants_event};
+use crate::model::{event_message, wants_event};
 use crate::request::{Filters, parse_event_time};
 
 /// Maximum time for which a client can follow the events. Longer times would overflow the clock.
@@ -54,7 +54,7 @@ async fn follow(call: Call) -> Answer {
                 return;
             }
             let is_wanted = wants_event(&filters, &event) && client.sees(&event, &*node);
-            if is_wanted && sender.send_json(&EventMessage::new(&event)).await.is_err() {
+            if is_wanted && sender.send_json(&event_message(&event)).await.is_err() {
                 return;
             }
         }

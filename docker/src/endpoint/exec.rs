@@ -12,7 +12,9 @@ use super::Answer;
 use super::container::terminal_size;
 use crate::call::{AttachOptions, Call, ClientConnection, Reply, attach};
 use crate::error::HttpError;
-use crate::model::{ExecCreate, ExecCreated, ExecInspect, ExecStart, OutputStream, frame_header};
+use crate::model::{
+    ExecCreate, ExecCreated, ExecInspect, ExecStart, OutputStream, exec_spec, exec_terminal_size, frame_header,
+};
 use crate::request::DetachKeys;
 
 /// Interval for polling whether a program has ended.
@@ -28,7 +30,7 @@ routes! {
 
 async fn create(mut call: Call) -> Answer {
     let body: ExecCreate = call.json().await?;
-    let (spec, streams) = body.into_spec();
+    let (spec, streams) = exec_spec(body);
     if spec.command.is_empty() {
         return Err(HttpError::invalid("No exec command specified"));
     }
@@ -47,7 +49,7 @@ async fn create(mut call: Call) -> Answer {
 /// output arrives.
 async fn start(mut call: Call) -> Answer {
     let body: ExecStart = call.json_or_default().await?;
-    let (containers, id, size) = (call.api.config.containers.clone(), call.name.clone(), body.terminal_size());
+    let (containers, id, size) = (call.api.config.containers.clone(), call.name.clone(), exec_terminal_size(&body));
     let spec = containers.startable_exec(&id)?.spec;
     // Check the privileges again at start. A different client may have created this exec, or the
     // swarm may have forbidden privileged programs since it was created.

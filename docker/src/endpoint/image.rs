@@ -16,7 +16,7 @@ use crate::call::{Call, Reply, now_ns};
 use crate::error::HttpError;
 use crate::model::{
     DeletedItem, Distribution, DistributionDescriptor, DistributionPlatform, ErrorLine, HistoryItem, ImageFilter,
-    ImageInspect, ImageSummary, ImagesPruned, LIST_FILTERS, PRUNE_FILTERS, StreamLine, unix_seconds,
+    ImageInspect, ImageSummary, ImagesPruned, LIST_FILTERS, PRUNE_FILTERS, StreamLine, image_summary, unix_seconds,
 };
 use crate::status::bad_reference;
 
@@ -89,7 +89,7 @@ async fn list(call: Call) -> Answer {
     });
     let summary = |image: Image| {
         let containers = counts.get(&image.id).copied().unwrap_or(0);
-        ImageSummary::new(call.version, image, containers)
+        image_summary(call.version, image, containers)
     };
     Ok(Reply::json(&selected.await?.into_iter().map(summary).collect::<Vec<_>>()))
 }
@@ -276,7 +276,7 @@ pub(super) async fn disk_usage(call: &Call) -> (u64, Vec<ImageSummary>) {
     let (store, version) = (call.api.config.images.store().clone(), call.version);
     let usage = blocking(move || store.usage()).await;
     let images = usage.images.into_iter().map(|usage| {
-        ImageSummary::new(version, usage.image, usage.containers).with_usage(usage.containers, usage.shared_bytes)
+        image_summary(version, usage.image, usage.containers).with_usage(usage.containers, usage.shared_bytes)
     });
     (usage.layers_bytes, images.collect())
 }

@@ -12,6 +12,7 @@
 
 use futures_util::future::BoxFuture;
 use http::Method;
+pub(crate) use skep_wire::blocking;
 pub(crate) use swarm::image::DescribedImage;
 
 pub(crate) use self::rights::RouteRule;
@@ -96,19 +97,6 @@ const TABLES: &[&[Route]] = &[
 pub(crate) fn find(method: &Method, path: &str) -> Option<(&'static Route, String)> {
     let mut routes = TABLES.iter().copied().flatten().filter(|route| route.method == *method);
     routes.find_map(|route| Some((route, match_path(route.pattern, path)?)))
-}
-
-/// Runs a blocking function, such as disk I/O, on a separate thread. A panic in the function
-/// propagates to the caller.
-pub(crate) async fn blocking<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(function).await {
-        Ok(value) => value,
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // Tokio is shutting down and will drop this future.
-            Err(_) => std::future::pending().await,
-        },
-    }
 }
 
 #[cfg(test)]

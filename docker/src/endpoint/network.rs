@@ -15,7 +15,7 @@ use crate::error::HttpError;
 use crate::model::swarm::body::OverlayBody;
 use crate::model::{
     ConnectBody, NETWORK_FILTERS, NetworkCreate, NetworkCreated, NetworkResource, NetworksPruned, PRIVATE_NETWORK,
-    Predefined,
+    Predefined, created_network, local_network, network_containers, network_request, predefined_network, wants_network,
 };
 use crate::request::{Filters, parse_moment};
 
@@ -75,9 +75,9 @@ impl FoundNetwork {
         match self {
             Self::Predefined(network) => {
                 let mtu = call.api.config.containers.runtime().network().settings().mtu;
-                NetworkResource::new(*network, &call.api.config.settings, call.api.started_ns).with_mtu(mtu)
+                predefined_network(*network, &call.api.config.settings, call.api.started_ns).with_mtu(mtu)
             }
-            Self::Created(network) => NetworkResource::created(network),
+            Self::Created(network) => created_network(network),
         }
     }
 }
@@ -93,8 +93,9 @@ async fn list(call: Call) -> Answer {
     let dangling = filters.flag("dangling")?;
     let predefined = Predefined::ALL.map(|network| FoundNetwork::Predefined(network).body(&call));
     let created = call.api.config.containers.networks().list();
-    let all = predefined.into_iter().chain(created.iter().map(NetworkResource::created));
-    let local = all.filter(|network| network.is_wanted(&filters, dangling)).map(|network| serde_json::json!(network));
+    let all = predefined.into_iter().chain(created.iter().map(created_network));
+    let local =
+        all.filter(|network| wants_network(network, &filters, dangling)).map(|network| serde_json::json!(network));
     let local: Vec<_> = local.collect();
     Ok(Reply::json(&[local, swarm::network::list(&call, &filters).await?].concat()))
 }
@@ -112,7 +113,8 @@ async fn inspect(call: Call) -> Answer {
         Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
         _ => return swarm::network::inspect(&call).await,
     };
-    Ok(Reply::json(&network.with_containers(&call.api.config.containers.list())))
+    let containers = network_containers(&network.name, &call.api.config.containers.list());
+    Ok(Reply::json(&NetworkResource { containers, ..network }))
 }
 
 async fn create(mut call: Call) -> Answer {
@@ -145,7 +147,7 @@ async fn create(mut call: Call) -> Answer {
             Err(HttpError::forbidden(format!("only one instance of {:?} network is allowed", body.driver)))
         }
         _ => {
-            let (networks, request) = (call.api.config.containers.networks().clone(), body.local()?);
+            let (networks, request) = (call.api.config.containers.networks().clone(), local_network(body)?);
             let spec = blocking(move || networks.create(request)).await?.spec;
             audit(&call, AuditKind::Local, "create", &spec.name);
             Ok(Reply::json_with(StatusCode::CREATED, &NetworkCreated { id: spec.id, warning: String::new() }))
@@ -198,7 +200,7 @@ async fn connect(mut call: Call) -> Answer {
         // The network is not local. The engine will look it up in the swarm.
         Err(_) => call.name.clone(),
     };
-    containers.connect(&container.id, member.endpoint_config.request(&name)?).await?;
+    containers.connect(&container.id, network_request(&member.endpoint_config, &name)?).await?;
     Ok(Reply::status(StatusCode::OK))
 }
 

@@ -6,9 +6,11 @@ use skep_image::registry::registry_name;
 use super::{Answer, blocking, container_list, image, volume};
 use crate::call::{Call, Reply, now_ns, read_machine};
 use crate::error::HttpError;
-use crate::model::{AuthReply, DiskUsage, Info, MachineSummary, NodeDiskUsage, ObjectCounts, VersionSummary};
+use crate::model::{
+    AuthConfig, AuthReply, DiskUsage, Info, MachineSummary, NodeDiskUsage, ObjectCounts, VersionSummary,
+};
 use crate::node::{DaemonSettings, SwarmStatus};
-use crate::request::AuthConfig;
+use crate::request::credentials_of;
 
 routes! {
     GET "/_ping" => ping,
@@ -109,7 +111,7 @@ async fn disk_usage(call: Call) -> Answer {
 async fn log_in(mut call: Call) -> Answer {
     let auth: AuthConfig = call.json().await?;
     let registry = registry_name(&auth.serveraddress)?;
-    let credentials = auth.credentials();
+    let credentials = credentials_of(auth);
     let credentials = credentials.ok_or_else(|| HttpError::invalid("a user name and a password are required"))?;
     let token = call.api.config.images.registries().log_in_for_token(&registry, &credentials).await?;
     Ok(Reply::json(&AuthReply { identity_token: token.unwrap_or_default(), status: "Login Succeeded" }))

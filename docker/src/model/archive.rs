@@ -2,8 +2,8 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::{Deserialize, Serialize};
-use skep_engine::container::{ChangeKind, PathStat};
+use skep_engine::container::PathStat;
+use skep_wire::bodies::PathHeader;
 
 use crate::request::rfc3339_ns;
 
@@ -21,17 +21,6 @@ const TYPES: [(u32, u32); 7] = [
 const TYPE_MASK: u32 = 0o170_000;
 const SPECIAL: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
-/// The description of a file in a container. Clients receive it in a response header.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PathHeader {
-    name: String,
-    size: u64,
-    pub mode: u32,
-    mtime: String,
-    pub link_target: String,
-}
-
 /// Returns the value of the response header `X-Docker-Container-Path-Stat`.
 pub(crate) fn path_header(stat: &PathStat) -> String {
     let header = PathHeader {
@@ -48,32 +37,6 @@ fn go_mode(mode: u32) -> u32 {
     let kind = TYPES.iter().find(|(linux, _)| mode & TYPE_MASK == *linux).map_or(0, |(_, go)| *go);
     let special = SPECIAL.iter().filter(|(linux, _)| mode & linux != 0).map(|(_, go)| go);
     special.fold(mode & 0o777 | kind, |mode, bit| mode | bit)
-}
-
-/// A difference between a container and its image.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct FileChange {
-    pub path: String,
-    pub kind: u8,
-}
-
-impl From<(String, ChangeKind)> for FileChange {
-    fn from((path, kind): (String, ChangeKind)) -> Self {
-        let kind = match kind {
-            ChangeKind::Modified => 0,
-            ChangeKind::Added => 1,
-            ChangeKind::Deleted => 2,
-        };
-        Self { path, kind }
-    }
-}
-
-/// The response body of `/commit`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ContainerCommitted {
-    pub id: String,
 }
 
 #[cfg(test)]

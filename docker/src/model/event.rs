@@ -1,66 +1,28 @@
 //! Events and their filters.
 
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
 use skep_engine::event::{Event, EventKind};
+use skep_wire::bodies::{Actor, EventMessage};
 
-use crate::model::null_as_default;
 use crate::request::Filters;
 
 /// Actions that contain details after a colon, for example `health_status: healthy`. A filter can
 /// leave out the details.
 const ACTIONS_WITH_DETAILS: [&str; 3] = ["health_status", "exec_create", "exec_start"];
 
-/// An event in the `/events` stream.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EventMessage {
-    /// The fields `status`, `id` and `from` are from old versions of Docker. Only events of
-    /// containers and images have them.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    status: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    from: Option<String>,
-    #[serde(rename = "Type")]
-    pub kind: String,
-    #[serde(rename = "Action")]
-    pub action: String,
-    #[serde(rename = "Actor")]
-    pub actor: Actor,
-    scope: String,
-    time: u64,
-    #[serde(rename = "timeNano")]
-    pub time_nano: u64,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Actor {
-    #[serde(rename = "ID")]
-    pub id: String,
-    #[serde(deserialize_with = "null_as_default")]
-    pub attributes: BTreeMap<String, String>,
-}
-
-impl EventMessage {
-    pub(crate) fn new(event: &Event) -> Self {
-        let is_old_kind = matches!(event.kind, EventKind::Container | EventKind::Image);
-        let id = Some(&event.id).filter(|id| is_old_kind && !id.is_empty()).cloned();
-        let image = event.attributes.get("image").cloned();
-        Self {
-            status: is_old_kind.then(|| event.action.clone()),
-            id,
-            from: image.filter(|_| event.kind == EventKind::Container),
-            kind: event.kind.name().to_owned(),
-            action: event.action.clone(),
-            actor: Actor { id: event.id.clone(), attributes: event.attributes.clone() },
-            scope: event.kind.scope().to_owned(),
-            time: event.at_ns / 1_000_000_000,
-            time_nano: event.at_ns,
-        }
+pub(crate) fn event_message(event: &Event) -> EventMessage {
+    let is_old_kind = matches!(event.kind, EventKind::Container | EventKind::Image);
+    let id = Some(&event.id).filter(|id| is_old_kind && !id.is_empty()).cloned();
+    let image = event.attributes.get("image").cloned();
+    EventMessage {
+        status: is_old_kind.then(|| event.action.clone()),
+        id,
+        from: image.filter(|_| event.kind == EventKind::Container),
+        kind: event.kind.name().to_owned(),
+        action: event.action.clone(),
+        actor: Actor { id: event.id.clone(), attributes: event.attributes.clone() },
+        scope: event.kind.scope().to_owned(),
+        time: event.at_ns / 1_000_000_000,
+        time_nano: event.at_ns,
     }
 }
 
@@ -116,7 +78,7 @@ mod tests {
 
     #[test]
     fn events_have_the_same_fields_as_in_docker() {
-        let text = |event: &Event| serde_json::to_string(&EventMessage::new(event)).unwrap();
+        let text = |event: &Event| serde_json::to_string(&event_message(event)).unwrap();
         let create = event(EventKind::Container, "create", "9dd5", &[("name", "evc"), ("image", "busybox")]);
         assert_eq!(
             text(&create),

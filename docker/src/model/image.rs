@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Map, Value, json};
-use skep_engine::image::{ImageDetails, ImageHistoryEntry, RemovedImage};
+use skep_engine::image::ImageDetails;
 use skep_image::Image;
+use skep_wire::bodies::ImageSummary;
 
 use crate::request::{ApiVersion, rfc3339_s};
 
@@ -14,58 +15,29 @@ use crate::request::{ApiVersion, rfc3339_s};
 const OLD_CONFIG_FIELDS: [&str; 9] =
     ["AttachStderr", "AttachStdin", "AttachStdout", "Domainname", "Hostname", "Image", "OpenStdin", "StdinOnce", "Tty"];
 
-/// An image in the list of images.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ImageSummary {
-    pub containers: i64,
-    pub created: i64,
-    pub id: String,
-    labels: Option<BTreeMap<String, String>>,
-    parent_id: String,
-    repo_digests: Option<Vec<String>>,
-    pub repo_tags: Option<Vec<String>>,
-    pub shared_size: i64,
-    pub size: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    virtual_size: Option<u64>,
-}
-
-impl ImageSummary {
-    /// Creates the summary of an image. `containers` is the number of containers that use the
-    /// image.
-    pub(crate) fn new(version: ApiVersion, image: Image, containers: usize) -> Self {
-        let (mut tags, mut digests) = (Some(image.references), Some(image.repo_digests));
-        let is_empty = |list: &Option<Vec<String>>| list.as_ref().is_none_or(Vec::is_empty);
-        if version < ApiVersion(1, 43) {
-            if is_empty(&tags) && is_empty(&digests) {
-                tags = Some(vec!["<none>:<none>".to_owned()]);
-                digests = Some(vec!["<none>@<none>".to_owned()]);
-            }
-            (tags, digests) = (tags.filter(|tags| !tags.is_empty()), digests.filter(|digests| !digests.is_empty()));
+/// Creates the summary of an image. `containers` is the number of containers that use the
+/// image.
+pub(crate) fn image_summary(version: ApiVersion, image: Image, containers: usize) -> ImageSummary {
+    let (mut tags, mut digests) = (Some(image.references), Some(image.repo_digests));
+    let is_empty = |list: &Option<Vec<String>>| list.as_ref().is_none_or(Vec::is_empty);
+    if version < ApiVersion(1, 43) {
+        if is_empty(&tags) && is_empty(&digests) {
+            tags = Some(vec!["<none>:<none>".to_owned()]);
+            digests = Some(vec!["<none>@<none>".to_owned()]);
         }
-        Self {
-            containers: if version < ApiVersion(1, 51) { -1 } else { i64::try_from(containers).unwrap_or(i64::MAX) },
-            created: unix_seconds(&image.created),
-            id: image.id,
-            labels: Some(image.config.labels).filter(|labels| !labels.is_empty()),
-            parent_id: image.parent,
-            repo_digests: digests,
-            repo_tags: tags,
-            shared_size: -1,
-            size: image.size_bytes,
-            virtual_size: (version < ApiVersion(1, 44)).then_some(image.size_bytes),
-        }
+        (tags, digests) = (tags.filter(|tags| !tags.is_empty()), digests.filter(|digests| !digests.is_empty()));
     }
-
-    /// Changes the summary to the form in `/system/df`: adds the number of containers and the size
-    /// of the shared layers, and replaces empty lists by `null`.
-    pub(crate) fn with_usage(mut self, containers: usize, shared_bytes: u64) -> Self {
-        self.containers = i64::try_from(containers).unwrap_or(i64::MAX);
-        self.shared_size = i64::try_from(shared_bytes).unwrap_or(i64::MAX);
-        self.repo_tags = self.repo_tags.filter(|tags| !tags.is_empty());
-        self.repo_digests = self.repo_digests.filter(|digests| !digests.is_empty());
-        self
+    ImageSummary {
+        containers: if version < ApiVersion(1, 51) { -1 } else { i64::try_from(containers).unwrap_or(i64::MAX) },
+        created: unix_seconds(&image.created),
+        id: image.id,
+        labels: Some(image.config.labels).filter(|labels| !labels.is_empty()),
+        parent_id: image.parent,
+        repo_digests: digests,
+        repo_tags: tags,
+        shared_size: -1,
+        size: image.size_bytes,
+        virtual_size: (version < ApiVersion(1, 44)).then_some(image.size_bytes),
     }
 }
 
@@ -186,63 +158,6 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// A step in the history of an image.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct HistoryItem {
-    pub comment: String,
-    pub created: i64,
-    pub created_by: String,
-    pub id: String,
-    pub size: u64,
-    pub tags: Option<Vec<String>>,
-}
-
-impl From<ImageHistoryEntry> for HistoryItem {
-    fn from(entry: ImageHistoryEntry) -> Self {
-        Self {
-            comment: entry.comment,
-            created: entry.created_s,
-            created_by: entry.created_by,
-            id: entry.id,
-            size: entry.size_bytes,
-            tags: Some(entry.tags).filter(|tags| !tags.is_empty()),
-        }
-    }
-}
-
-/// A name that was removed from an image, or an image that was deleted.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum DeletedItem {
-    Untagged(String),
-    Deleted(String),
-}
-
-impl From<RemovedImage> for DeletedItem {
-    fn from(removed: RemovedImage) -> Self {
-        match removed {
-            RemovedImage::Untagged(name) => Self::Untagged(name),
-            RemovedImage::Deleted(digest) => Self::Deleted(digest),
-        }
-    }
-}
-
-/// The response body of `/images/prune`.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ImagesPruned {
-    pub images_deleted: Option<Vec<DeletedItem>>,
-    pub space_reclaimed: u64,
-}
-
-/// The response body of `/build/prune`.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CachesPruned {
-    pub caches_deleted: Option<Vec<String>>,
-    pub space_reclaimed: u64,
-}
-
 /// The response body of `/distribution/{name}/json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -275,7 +190,7 @@ mod tests {
     fn inspecting_a_committed_image_shows_its_parent() {
         let image = Image { id: "sha256:2".to_owned(), parent: "sha256:1".to_owned(), ..Image::default() };
         let version = ApiVersion(1, 51);
-        let summary = serde_json::to_value(ImageSummary::new(version, image.clone(), 0)).unwrap();
+        let summary = serde_json::to_value(image_summary(version, image.clone(), 0)).unwrap();
         assert_eq!(summary["ParentId"], "sha256:1");
         let details = ImageDetails { image, config: Value::Null, layer_digests: Vec::new(), tagged_s: 0 };
         assert_eq!(serde_json::to_value(ImageInspect::new(version, details)).unwrap()["Parent"], "sha256:1");

@@ -3,15 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerDetails, ContainerState};
 use skep_engine::network::{LocalNetwork, driver_name};
 use skep_image::Digest;
 use skep_network::Subnet;
+use skep_wire::bodies::{Ipam, IpamConfig, NetworkContainer, NetworkResource};
 
-use super::container::{EndpointConfig, mac_text};
-use super::network_create::{ConfigFrom, Ipam, IpamConfig};
-use crate::model::null_as_default;
+use super::container::mac_text;
 use crate::node::DaemonSettings;
 use crate::request::{Filters, rfc3339_ns};
 
@@ -71,139 +69,80 @@ pub(crate) fn endpoint_id(container: &str, network: &str) -> String {
     Digest::of(format!("endpoint {container} {network}").as_bytes()).hex().to_owned()
 }
 
-/// A network in the response to `GET /networks`.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct NetworkResource {
-    pub name: String,
-    pub id: String,
-    pub created: String,
-    pub scope: String,
-    pub driver: String,
-    #[serde(rename = "EnableIPv4")]
-    pub enable_ipv4: bool,
-    #[serde(rename = "EnableIPv6")]
-    pub enable_ipv6: bool,
-    #[serde(rename = "IPAM")]
-    ipam: Ipam,
-    pub internal: bool,
-    attachable: bool,
-    ingress: bool,
-    config_from: ConfigFrom,
-    config_only: bool,
-    containers: BTreeMap<String, NetworkContainer>,
-    options: BTreeMap<String, String>,
-    #[serde(deserialize_with = "null_as_default")]
-    pub labels: BTreeMap<String, String>,
-    /// Whether `docker network prune` would remove the network.
-    #[serde(skip)]
-    is_dangling: bool,
+/// Describes a predefined network. `created_ns` is the start time of the daemon.
+pub(crate) fn predefined_network(network: Predefined, settings: &DaemonSettings, created_ns: u64) -> NetworkResource {
+    let address = settings.bridge_address;
+    let (subnet, gateway) = (address.trunc().to_string(), address.addr().to_string());
+    let config = vec![IpamConfig { subnet, gateway, ..IpamConfig::default() }];
+    let options = [
+        ("com.docker.network.bridge.default_bridge", "true"),
+        ("com.docker.network.bridge.enable_icc", "true"),
+        ("com.docker.network.bridge.enable_ip_masquerade", "true"),
+        ("com.docker.network.bridge.host_binding_ipv4", "0.0.0.0"),
+        ("com.docker.network.bridge.name", &settings.bridge_name),
+        ("com.docker.network.driver.mtu", MTU),
+    ];
+    let is_bridge = network == Predefined::Bridge;
+    let options = options.into_iter().filter(|_| is_bridge).map(|(key, value)| (key.to_owned(), value.to_owned()));
+    NetworkResource {
+        name: network.name().to_owned(),
+        id: network.id(settings),
+        created: rfc3339_ns(created_ns),
+        scope: "local".to_owned(),
+        driver: network.driver().to_owned(),
+        enable_ipv4: true,
+        ipam: Ipam { driver: "default".to_owned(), options: None, config: is_bridge.then_some(config) },
+        options: options.collect(),
+        ..NetworkResource::default()
+    }
 }
 
-/// A running container in a network.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct NetworkContainer {
-    name: String,
-    #[serde(rename = "EndpointID")]
-    endpoint_id: String,
-    mac_address: String,
-    #[serde(rename = "IPv4Address")]
-    ipv4_address: String,
-    #[serde(rename = "IPv6Address")]
-    ipv6_address: String,
+/// Describes a network that a user has created on this machine.
+pub(crate) fn created_network(network: &LocalNetwork) -> NetworkResource {
+    let config = |subnet: &Subnet| {
+        let reserved = network.reserved.iter().filter(|(_, address)| subnet.net.contains(address));
+        IpamConfig {
+            subnet: subnet.net.to_string(),
+            ip_range: subnet.range.map(|range| range.to_string()).unwrap_or_default(),
+            gateway: subnet.gateway.map(|gateway| gateway.to_string()).unwrap_or_default(),
+            auxiliary_addresses: reserved.map(|(name, address)| (name.clone(), address.to_string())).collect(),
+        }
+    };
+    let (spec, options) = (&network.spec, Some(network.address_options.clone()).filter(|map| !map.is_empty()));
+    NetworkResource {
+        name: spec.name.clone(),
+        id: spec.id.clone(),
+        created: rfc3339_ns(network.created_ns),
+        scope: "local".to_owned(),
+        driver: driver_name(&spec.driver).to_owned(),
+        enable_ipv4: true,
+        enable_ipv6: spec.ipv6.is_some(),
+        ipam: Ipam { driver: "default".to_owned(), options, config: Some(spec.subnets().map(config).collect()) },
+        internal: spec.is_internal,
+        attachable: network.is_attachable,
+        options: network.options.clone(),
+        labels: network.labels.clone(),
+        is_dangling: network.users.is_empty(),
+        ..NetworkResource::default()
+    }
 }
 
-impl NetworkResource {
-    /// Describes a predefined network. `created_ns` is the start time of the daemon.
-    pub(crate) fn new(network: Predefined, settings: &DaemonSettings, created_ns: u64) -> Self {
-        let address = settings.bridge_address;
-        let (subnet, gateway) = (address.trunc().to_string(), address.addr().to_string());
-        let config = vec![IpamConfig { subnet, gateway, ..IpamConfig::default() }];
-        let options = [
-            ("com.docker.network.bridge.default_bridge", "true"),
-            ("com.docker.network.bridge.enable_icc", "true"),
-            ("com.docker.network.bridge.enable_ip_masquerade", "true"),
-            ("com.docker.network.bridge.host_binding_ipv4", "0.0.0.0"),
-            ("com.docker.network.bridge.name", &settings.bridge_name),
-            ("com.docker.network.driver.mtu", MTU),
-        ];
-        let is_bridge = network == Predefined::Bridge;
-        let options = options.into_iter().filter(|_| is_bridge).map(|(key, value)| (key.to_owned(), value.to_owned()));
-        Self {
-            name: network.name().to_owned(),
-            id: network.id(settings),
-            created: rfc3339_ns(created_ns),
-            scope: "local".to_owned(),
-            driver: network.driver().to_owned(),
-            enable_ipv4: true,
-            ipam: Ipam { driver: "default".to_owned(), options: None, config: is_bridge.then_some(config) },
-            options: options.collect(),
-            ..Self::default()
-        }
-    }
+/// Returns whether this is a predefined network: `bridge`, `host` or `none`.
+fn is_predefined(network: &NetworkResource) -> bool {
+    Predefined::named(&network.name).is_some()
+}
 
-    /// Replaces the MTU of a predefined network, if the operator has chosen one.
-    pub(crate) fn with_mtu(mut self, mtu: Option<u32>) -> Self {
-        if let Some((shown, mtu)) = self.options.get_mut("com.docker.network.driver.mtu").zip(mtu) {
-            *shown = mtu.to_string();
-        }
-        self
-    }
-
-    /// Describes a network that a user has created on this machine.
-    pub(crate) fn created(network: &LocalNetwork) -> Self {
-        let config = |subnet: &Subnet| {
-            let reserved = network.reserved.iter().filter(|(_, address)| subnet.net.contains(address));
-            IpamConfig {
-                subnet: subnet.net.to_string(),
-                ip_range: subnet.range.map(|range| range.to_string()).unwrap_or_default(),
-                gateway: subnet.gateway.map(|gateway| gateway.to_string()).unwrap_or_default(),
-                auxiliary_addresses: reserved.map(|(name, address)| (name.clone(), address.to_string())).collect(),
-            }
-        };
-        let (spec, options) = (&network.spec, Some(network.address_options.clone()).filter(|map| !map.is_empty()));
-        Self {
-            name: spec.name.clone(),
-            id: spec.id.clone(),
-            created: rfc3339_ns(network.created_ns),
-            scope: "local".to_owned(),
-            driver: driver_name(&spec.driver).to_owned(),
-            enable_ipv4: true,
-            enable_ipv6: spec.ipv6.is_some(),
-            ipam: Ipam { driver: "default".to_owned(), options, config: Some(spec.subnets().map(config).collect()) },
-            internal: spec.is_internal,
-            attachable: network.is_attachable,
-            options: network.options.clone(),
-            labels: network.labels.clone(),
-            is_dangling: network.users.is_empty(),
-            ..Self::default()
-        }
-    }
-
-    /// Returns whether this is a predefined network: `bridge`, `host` or `none`.
-    fn is_predefined(&self) -> bool {
-        Predefined::named(&self.name).is_some()
-    }
-
-    /// Adds the running containers of the network.
-    pub(crate) fn with_containers(mut self, all: &[ContainerDetails]) -> Self {
-        self.containers = network_containers(&self.name, all);
-        self
-    }
-
-    /// Returns whether the network matches the filters. `dangling` is the parsed `dangling` filter.
-    /// A network is dangling if it is unused and can be removed. A predefined network cannot be
-    /// removed, so it is never dangling.
-    pub(crate) fn is_wanted(&self, filters: &Filters, dangling: Option<bool>) -> bool {
-        dangling.is_none_or(|wanted| wanted == self.is_dangling)
-            && filters.allows("driver", &self.driver)
-            && filters.allows("scope", &self.scope)
-            && filters.allows("type", if self.is_predefined() { "builtin" } else { "custom" })
-            && filters.allows_prefix_of("id", &self.id)
-            && filters.allows_pattern("name", &self.name)
-            && filters.allows_labels(&self.labels)
-    }
+/// Returns whether the network matches the filters. `dangling` is the parsed `dangling` filter.
+/// A network is dangling if it is unused and can be removed. A predefined network cannot be
+/// removed, so it is never dangling.
+pub(crate) fn wants_network(network: &NetworkResource, filters: &Filters, dangling: Option<bool>) -> bool {
+    dangling.is_none_or(|wanted| wanted == network.is_dangling)
+        && filters.allows("driver", &network.driver)
+        && filters.allows("scope", &network.scope)
+        && filters.allows("type", if is_predefined(network) { "builtin" } else { "custom" })
+        && filters.allows_prefix_of("id", &network.id)
+        && filters.allows_pattern("name", &network.name)
+        && filters.allows_labels(&network.labels)
 }
 
 /// Returns the containers that run on the network `name`. The keys are container ids.
@@ -226,19 +165,4 @@ pub(crate) fn network_containers(name: &str, all: &[ContainerDetails]) -> BTreeM
         (container.id.clone(), entry)
     };
     all.iter().filter(is_member).map(entry).collect()
-}
-
-/// The body of `POST /networks/{id}/connect` and `/disconnect`.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ConnectBody {
-    pub container: String,
-    pub endpoint_config: EndpointConfig,
-}
-
-/// The response body of `/networks/prune`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct NetworksPruned {
-    pub networks_deleted: Option<Vec<String>>,
 }

@@ -1,79 +1,21 @@
 //! The JSON lines that report the progress of pulls, pushes, loads and imports.
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use skep_image::registry::{LayerProgress, LayerState, PullProgress};
+use skep_wire::bodies::{ProgressDetail, ProgressLine};
 
-/// The line that reports an error after other lines were sent. Clients look for the field `error`
-/// in every line.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ErrorLine {
-    #[serde(rename = "errorDetail", default)]
-    detail: ErrorDetail,
-    pub error: String,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-struct ErrorDetail {
-    message: String,
-}
-
-impl ErrorLine {
-    pub(crate) fn new(error: &str) -> Self {
-        Self { detail: ErrorDetail { message: error.to_owned() }, error: error.to_owned() }
-    }
-}
-
-/// A progress line about a layer or about the whole image.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ProgressLine {
-    pub status: String,
-    #[serde(rename = "progressDetail", skip_serializing_if = "Option::is_none")]
-    pub detail: Option<ProgressDetail>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub id: Option<String>,
-}
-
-/// The transferred and the total number of bytes. Clients draw a progress bar from them.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ProgressDetail {
-    #[serde(skip_serializing_if = "is_zero")]
-    pub current: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    pub total: u64,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
-}
-
-impl ProgressLine {
-    /// Returns a line about the whole image.
-    pub(crate) fn status(status: impl Into<String>) -> Self {
-        Self { status: status.into(), detail: None, id: None }
-    }
-
-    /// Returns the progress message `Pulling from REPOSITORY`, which starts an image pull.
-    pub(crate) fn pulling(repository: &str, tag: &str) -> Self {
-        Self { status: format!("Pulling from {repository}"), detail: None, id: Some(tag.to_owned()) }
-    }
-
-    fn layer(layer: &LayerProgress, direction: Direction) -> Self {
-        let detail = match layer.state {
-            LayerState::Downloading(current) | LayerState::Pushing(current) => {
-                ProgressDetail { current, total: layer.size_bytes }
-            }
-            _ => ProgressDetail::default(),
-        };
-        let status = match &layer.mounted_from {
-            Some(repository) if layer.state == LayerState::Mounted => format!("Mounted from {repository}"),
-            _ => direction.status(layer.state).to_owned(),
-        };
-        Self { status, detail: Some(detail), id: Some(layer.digest.short().to_owned()) }
-    }
+fn layer_line(layer: &LayerProgress, direction: Direction) -> ProgressLine {
+    let detail = match layer.state {
+        LayerState::Downloading(current) | LayerState::Pushing(current) => {
+            ProgressDetail { current, total: layer.size_bytes }
+        }
+        _ => ProgressDetail::default(),
+    };
+    let status = match &layer.mounted_from {
+        Some(repository) if layer.state == LayerState::Mounted => format!("Mounted from {repository}"),
+        _ => direction.status(layer.state).to_owned(),
+    };
+    ProgressLine { status, detail: Some(detail), id: Some(layer.digest.short().to_owned()) }
 }
 
 /// Whether the daemon receives or sends the layers.
@@ -122,7 +64,7 @@ impl LayerLines {
             let is_new = index >= self.shown.len();
             if is_new && layer.state != LayerState::Exists && layer.state != LayerState::Waiting {
                 let waiting = LayerProgress { state: LayerState::Waiting, ..layer.clone() };
-                lines.push(ProgressLine::layer(&waiting, self.direction));
+                lines.push(layer_line(&waiting, self.direction));
             }
             if is_new {
                 self.shown.push(layer.state);
@@ -130,7 +72,7 @@ impl LayerLines {
                 continue;
             }
             self.shown[index] = layer.state;
-            lines.push(ProgressLine::layer(layer, self.direction));
+            lines.push(layer_line(layer, self.direction));
         }
         lines
     }

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::swarm::cluster::Swarm;
-use super::{ContainerSummary, ImageSummary, Volume};
 use crate::node::{DaemonSettings, SwarmStatus};
 use crate::request::{ApiVersion, NEWEST, OLDEST, rfc3339_ns};
 
@@ -353,44 +352,6 @@ impl Info {
     pub(crate) fn with_log_driver(self, name: &str) -> Self {
         Self { logging_driver: name.to_owned(), ..self }
     }
-}
-
-/// The response body of `/system/df`. A list is `null` if the client did not ask for it.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct DiskUsage {
-    pub layers_size: u64,
-    pub images: Option<Vec<ImageSummary>>,
-    pub containers: Option<Vec<ContainerSummary>>,
-    pub volumes: Option<Vec<Volume>>,
-    pub build_cache: Option<Vec<BuildCacheItem>>,
-}
-
-/// [`DiskUsage`] with the blobs of the cluster's registry. `LayersSize` includes them, for Docker's clients.
-#[doc(hidden)]
-#[derive(Debug, Serialize, Deserialize)]
-pub struct NodeDiskUsage {
-    #[serde(flatten)]
-    pub docker: DiskUsage,
-    #[serde(rename = "RegistryUsage", default, skip_serializing_if = "Option::is_none")]
-    pub registry: Option<skep_image::blobs::BlobUsage>,
-}
-
-/// A record of the build cache.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct BuildCacheItem {
-    #[serde(rename = "ID")]
-    pub id: String,
-    pub r#type: String,
-    pub description: String,
-    pub in_use: bool,
-    pub shared: bool,
-    pub size: u64,
-    pub created_at: String,
-    #[serde(deserialize_with = "super::null_as_default")]
-    pub last_used_at: String,
-    pub usage_count: u64,
 }
 
 /// The response body of `/auth`.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use serde::{Deserialize, Serialize};
 use skep_image::registry::{Credentials, registry_name};
+use skep_wire::bodies::AuthConfig;
 
 use super::parse_json;
 
@@ -14,41 +14,20 @@ use super::parse_json;
 const LENIENT: GeneralPurposeConfig =
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
 
-/// The credentials that clients send in the header `X-Registry-Auth` and in the body of `POST
-/// /auth`.
-#[derive(Clone, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", default)]
-#[expect(missing_debug_implementations, reason = "it holds a password")]
-#[expect(missing_docs, reason = "Docker's API reference describes the fields")]
-pub struct AuthConfig {
-    pub username: String,
-    pub password: String,
-    /// `username:password` in Base64.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub auth: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub serveraddress: String,
-    pub identitytoken: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub registrytoken: String,
-}
-
-impl AuthConfig {
-    /// Returns the credentials, or `None` if there are none.
-    pub(crate) fn credentials(self) -> Option<Credentials> {
-        if !self.registrytoken.is_empty() {
-            return Some(Credentials::registry_token(self.registrytoken));
-        }
-        if !self.identitytoken.is_empty() {
-            return Some(Credentials::IdentityToken(self.identitytoken));
-        }
-        if !self.username.is_empty() {
-            return Some(Credentials::Password { username: self.username, password: self.password });
-        }
-        let text = String::from_utf8(decode(&self.auth)?).ok()?;
-        let (username, password) = text.split_once(':')?;
-        Some(Credentials::Password { username: username.to_owned(), password: password.to_owned() })
+/// Returns the credentials, or `None` if there are none.
+pub(crate) fn credentials_of(login: AuthConfig) -> Option<Credentials> {
+    if !login.registrytoken.is_empty() {
+        return Some(Credentials::registry_token(login.registrytoken));
     }
+    if !login.identitytoken.is_empty() {
+        return Some(Credentials::IdentityToken(login.identitytoken));
+    }
+    if !login.username.is_empty() {
+        return Some(Credentials::Password { username: login.username, password: login.password });
+    }
+    let text = String::from_utf8(decode(&login.auth)?).ok()?;
+    let (username, password) = text.split_once(':')?;
+    Some(Credentials::Password { username: username.to_owned(), password: password.to_owned() })
 }
 
 fn decode(text: &str) -> Option<Vec<u8>> {
@@ -59,14 +38,14 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 /// Parses a value of the header `X-Registry-Auth`. As in Docker, an invalid value is treated as "no
 /// credentials". A registry that needs credentials then refuses the request.
 pub(crate) fn registry_credentials(header: &str) -> Option<Credentials> {
-    parse_json::<AuthConfig>(&decode(header)?).ok()?.credentials()
+    credentials_of(parse_json(&decode(header)?).ok()?)
 }
 
 /// Parses the header `X-Registry-Config` of a build, which has the credentials for each registry.
 pub(crate) fn registry_logins(header: &str) -> BTreeMap<String, Credentials> {
     let logins = decode(header).and_then(|text| parse_json::<BTreeMap<String, AuthConfig>>(&text).ok());
     let logins = logins.into_iter().flatten();
-    logins.filter_map(|(server, login)| Some((registry_name(&server).ok()?, login.credentials()?))).collect()
+    logins.filter_map(|(server, login)| Some((registry_name(&server).ok()?, credentials_of(login)?))).collect()
 }
 
 #[cfg(test)]

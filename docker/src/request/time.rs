@@ -4,24 +4,10 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::error::HttpError;
 
-/// Go's zero time, which stands for "never".
-const NEVER: &str = "0001-01-01T00:00:00Z";
-
-/// Formats Unix nanoseconds as in Docker's responses. 0 means never.
-pub(crate) fn rfc3339_ns(at_ns: u64) -> String {
-    let time = Timestamp::from_nanosecond(i128::from(at_ns));
-    time.ok().filter(|_| at_ns != 0).map_or_else(|| NEVER.to_owned(), |time| time.to_string())
-}
-
 /// Formats Unix nanoseconds with all nine digits of the fraction, as in Docker's logs.
 pub(crate) fn rfc3339_fixed(at_ns: u64) -> String {
     let time = Timestamp::from_nanosecond(i128::from(at_ns)).unwrap_or_default();
     format!("{time:.9}")
-}
-
-/// Formats Unix seconds as in Docker's responses. 0 means never.
-pub(crate) fn rfc3339_s(at_s: u64) -> String {
-    rfc3339_ns(at_s.saturating_mul(1_000_000_000))
 }
 
 /// Parses the `since` or `until` parameter of an events or logs request. The input is Unix seconds
@@ -67,13 +53,18 @@ pub(crate) fn parse_moment(text: &str, now_ns: u64) -> Result<u64, HttpError> {
 
 #[cfg(test)]
 mod tests {
+    use skep_wire::bodies::{rfc3339_ns, rfc3339_s};
+
     use super::*;
 
     #[test]
     fn times_are_formatted_as_in_docker() {
         assert_eq!(rfc3339_ns(1_798_029_878_099_506_839), "2026-12-23T12:44:38.099506839Z");
         assert_eq!(rfc3339_s(1_798_029_878), "2026-12-23T12:44:38Z");
-        assert_eq!((rfc3339_ns(0), rfc3339_s(0)), (NEVER.to_owned(), NEVER.to_owned()));
+        assert_eq!(
+            (rfc3339_ns(0), rfc3339_s(0)),
+            ("0001-01-01T00:00:00Z".to_owned(), "0001-01-01T00:00:00Z".to_owned())
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, SystemTime};
 
-use serde::{Deserialize, Serialize};
+use skep_wire::bodies::BlobUsage;
 use tokio::sync::oneshot;
 
 use super::BlobStore;
@@ -43,20 +43,6 @@ pub enum SweptBlobs {
     Abandoned,
     /// These blobs.
     Listed(BTreeSet<Digest>),
-}
-
-/// The number and the size of the blobs and uploads. The sizes leave out layers of the image store.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct BlobUsage {
-    /// The number of all files.
-    pub total_count: usize,
-    /// The number of those that the cluster needs.
-    pub active_count: usize,
-    /// The size of all files in bytes.
-    pub total_size: u64,
-    /// The size in bytes of those that the cluster does not need.
-    pub reclaimable: u64,
 }
 
 impl BlobStore {

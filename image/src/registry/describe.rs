@@ -2,14 +2,15 @@
 
 use serde::Deserialize;
 use skep_image_reference::ImageReference;
+use skep_wire::bodies::FoundRepository;
+use skep_wire::registry::{Credentials, split_search_term};
 
 use super::documents::DocumentSource;
 use super::pull::find;
 use super::registries::{PullRequest, Registries};
 use crate::Digest;
 use crate::oci::{Document, INDEX_TYPES, MANIFEST_TYPES, OciIndex, OciManifest, Platform};
-use crate::registry::client::{FoundRepository, RegistrySession};
-use crate::registry::credentials::Credentials;
+use crate::registry::client::RegistrySession;
 use crate::registry::error::{RegistryError, SearchError};
 use crate::registry::settings::registry_endpoint;
 
@@ -39,13 +40,6 @@ struct DocumentMediaType {
 
 /// The name of Docker Hub, and its server for searches.
 const HUB: (&str, &str) = ("docker.io", "index.docker.io");
-
-/// Splits `[REGISTRY/]WORDS` into the registry and the words.
-#[must_use]
-pub fn split_search_term(term: &str) -> (&str, &str) {
-    let named = term.split_once('/').filter(|(host, _)| host.contains(['.', ':']) || *host == "localhost");
-    named.unwrap_or((HUB.0, term.trim_start_matches("library/")))
-}
 
 impl Registries {
     /// Returns at most `limit` repositories for a term of the form `[REGISTRY/]WORDS`.

@@ -55,7 +55,6 @@
 mod challenge;
 mod client;
 mod connection;
-mod credential_store;
 mod credentials;
 mod describe;
 mod documents;
@@ -76,17 +75,17 @@ mod url;
 mod web;
 mod web_client;
 
-pub use client::FoundRepository;
 pub use connection::use_builtin_name_lookup;
-pub use credential_store::{CredentialError, CredentialStore};
-pub use credentials::{Credentials, registry_name};
-pub use describe::{RemoteImage, split_search_term};
+pub use credentials::registry_name;
+pub use describe::RemoteImage;
 pub use error::{RegistryError, SearchError};
 pub use pin::{PinnedImage, RegistryPin};
 pub use progress::{LayerProgress, LayerState, PullProgress};
 pub use push::PushedImage;
 pub use registries::{PullListener, PullRequest, PulledImage, Registries, RunningPull};
 pub use settings::{RegistrySettings, SettingsError};
+pub use skep_wire::bodies::FoundRepository;
+pub use skep_wire::registry::{CredentialError, CredentialStore, Credentials, split_search_term};
 pub use web::WebFile;
 #[doc(hidden)]
 pub use web_client::PooledWebClient;

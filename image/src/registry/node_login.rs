@@ -3,8 +3,8 @@
 //! The login of a service can expire, as those of Amazon ECR do after 12 hours. So the node also
 //! tries its own login, which a credential helper can renew at each pull.
 
-use super::credential_store::CredentialStore;
-use super::credentials::Credentials;
+use skep_wire::registry::{CredentialStore, Credentials};
+
 use super::error::RegistryError;
 use super::registries::PullRequest;
 

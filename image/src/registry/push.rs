@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use skep_image_reference::ImageReference;
+use skep_wire::registry::Credentials;
 use tokio::sync::watch;
 
 use super::pull::blocking;
 use super::registries::Registries;
 use crate::registry::client::{RegistrySession, UploadContent, UploadOutcome, UploadSource};
-use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
 use crate::registry::settings::registry_endpoint;

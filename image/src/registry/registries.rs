@@ -9,14 +9,14 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use skep_image_reference::ImageReference;
+use skep_wire::registry::{CredentialStore, Credentials};
 use tokio::sync::{Semaphore, watch};
 
-use super::credential_store::CredentialStore;
 use super::node_login::pull_with_logins;
 use super::pull::pull;
 use crate::oci::Platform;
 use crate::registry::client::{RegistrySession, SharedTokens};
-use crate::registry::credentials::Credentials;
+use crate::registry::credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::progress::PullProgress;
 use crate::registry::settings::{RegistrySettings, registry_endpoint};
@@ -160,7 +160,7 @@ impl Registries {
 
     fn begin_pull(&self, request: PullRequest, logins: Option<CredentialStore>) -> RunningPull {
         let platform = request.platform.clone().unwrap_or_else(Platform::of_this_processor);
-        let fingerprint = request.credentials.as_ref().map(Credentials::fingerprint);
+        let fingerprint = request.credentials.as_ref().map(credentials::fingerprint);
         let image = request.name.to_string();
         let key = (image.clone(), platform.clone(), fingerprint, logins.is_some());
         let mut running = self.running.lock();

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use skep_wire::bodies::ChangeKind;
+
 use crate::container::Mount;
 
 /// The location of a container's files.
@@ -62,17 +64,6 @@ pub struct PathChange {
     pub path: String,
     /// How the path differs from the image.
     pub kind: ChangeKind,
-}
-
-/// How a path of a container differs from its image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ChangeKind {
-    /// The content or the attributes have changed, or something below this directory has changed.
-    Modified,
-    /// The path does not exist in the image.
-    Added,
-    /// The path exists in the image, but the container has removed it.
-    Deleted,
 }
 
 /// Returns two names for `path`: the name to report in [`PathStat::name`], and the name of the

@@ -5,8 +5,8 @@ use std::{env, fs};
 
 use anyhow::Context;
 use hyper::StatusCode;
-use skep_docker::model::{ContainerBody, ContainerCreated};
-use skep_image::parse_reference;
+use skep_wire::bodies::{ContainerBody, ContainerCreated};
+use skep_wire::registry::parse_reference;
 
 use super::flags::{ContainerClientContext, CreateFlags, PullPolicy};
 use crate::docker::attach::terminal_size;

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args, ValueEnum};
-use skep_docker::model::{ContainerBody, Empty, HostConfig, LogConfig, RestartPolicy};
+use skep_wire::bodies::{ContainerBody, Empty, HostConfig, LogConfig, RestartPolicy};
 
 use super::isolation::{IsolationFlags, some};
 use super::network::NetworkFlags;

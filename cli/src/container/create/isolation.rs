@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use clap::Args;
-use skep_docker::model::{HostConfig, ThrottleDevice, WeightDevice};
+use skep_wire::bodies::{HostConfig, ThrottleDevice, WeightDevice};
 
 use crate::flags::disks::DiskFlags;
 use crate::flags::labels::labels;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use skep_docker::model::{EndpointConfig, HostConfig, NetworkingConfig};
+use skep_wire::bodies::{EndpointConfig, HostConfig, NetworkingConfig};
 
 use super::isolation::some;
 use super::ports::PublishedPorts;
@@ -152,7 +152,7 @@ fn extra_host(text: &str) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use skep_docker::model::EndpointAddresses;
+    use skep_wire::bodies::EndpointAddresses;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use skep_docker::model::{Empty, PortBinding, TextSet};
+use skep_wire::bodies::{Empty, PortBinding, TextSet};
 
 use crate::error::usage;
 

@@ -2,7 +2,7 @@
 //! these flags. This file does no I/O.
 
 use clap::Args;
-use skep_docker::model::{HostConfig, RestartPolicy};
+use skep_wire::bodies::{HostConfig, RestartPolicy};
 
 use crate::error::usage;
 use crate::flags::limits::{parse_swap, signed};

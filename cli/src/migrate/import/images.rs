@@ -13,8 +13,8 @@ use http_body_util::BodyExt;
 use hyper::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_image::parse_reference;
 use skep_proto::pb;
+use skep_wire::registry::parse_reference;
 
 use super::progress::{ImportLog, Imported, with_progress};
 use crate::connect::Daemon;

@@ -9,8 +9,9 @@ use skep_image::ImageConfig;
 use skep_runtime::container::{STOP_GRACE_MAX, StdinMode};
 use skep_runtime::security::CapabilitySet;
 use skep_runtime::{ContainerId, ContainerSpec};
+use skep_wire::bodies::{ContainerBody, HostConfig};
 
-use super::{ContainerBody, HostConfig, endpoint_config, isolation, limits, log, mount, port};
+use super::{endpoint_config, isolation, limits, log, mount, port};
 use crate::error::HttpError;
 
 /// Minimum value for the interval, the timeout and the other durations of a health check. *Source:*

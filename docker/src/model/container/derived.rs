@@ -8,12 +8,14 @@ use skep_runtime::container::{
     BlockLimitKind, LogTarget, MountAccess, MountSource, NamespaceMode, NetworkMode, SeccompProfile, StdinMode,
 };
 use skep_runtime::rootfs::targets;
-
-use super::host_config::{
-    self, DeviceMapping, MountRequest, PortBinding, ThrottleDevice, Ulimit, VolumeDriver, VolumeOptions, WeightDevice,
+use skep_wire::bodies::{
+    ContainerBody, DeviceMapping, HostConfig, MountRequest, PortBinding, ThrottleDevice, Ulimit, VolumeDriver,
+    VolumeOptions, WeightDevice,
 };
+
+use super::host_config;
+use super::port;
 use super::stored::add_defaults;
-use super::{ContainerBody, HostConfig, port};
 
 fn signed(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)

@@ -4,9 +4,8 @@ use std::str::FromStr;
 
 use skep_engine::network::NetworkRequest;
 use skep_network::{DEFAULT_NETWORK, NameLink};
+use skep_wire::bodies::{ContainerBody, EndpointConfig};
 
-use super::ContainerBody;
-use super::body::EndpointConfig;
 use crate::error::HttpError;
 
 /// The error message for a request that combines the network `none` with another network.
@@ -22,7 +21,7 @@ pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<Networ
     let mode = if is_default(&host.network_mode) { DEFAULT_NETWORK } else { &host.network_mode };
     let mut requests = Vec::new();
     for (name, config) in endpoints {
-        requests.push(config.request(if is_default(name) { DEFAULT_NETWORK } else { name })?);
+        requests.push(network_request(config, if is_default(name) { DEFAULT_NETWORK } else { name })?);
     }
     requests.sort_by_key(|request| request.network != mode);
     // As in Docker, do not add the default network if the request lists other networks explicitly.
@@ -48,25 +47,23 @@ pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<Networ
     }
 }
 
-impl EndpointConfig {
-    /// Translates the settings for one network.
-    ///
-    /// # Errors
-    /// If an address is invalid.
-    pub(crate) fn request(&self, network: &str) -> Result<NetworkRequest, HttpError> {
-        let link_local = self.ipam_config.link_local_ips.iter().map(|text| optional("link-local address", text));
-        Ok(NetworkRequest {
-            ipv4: optional("IPv4 address", &self.ipam_config.ipv4_address)?,
-            ipv6: optional("IPv6 address", &self.ipam_config.ipv6_address)?,
-            link_local: link_local.filter_map(Result::transpose).collect::<Result<_, _>>()?,
-            mac: mac(&self.mac_address)?,
-            aliases: self.aliases.clone(),
-            links: self.links.iter().map(|text| link(text)).collect(),
-            options: self.driver_opts.clone(),
-            gateway_priority: self.gw_priority,
-            ..NetworkRequest::named(network)
-        })
-    }
+/// Translates the settings for one network.
+///
+/// # Errors
+/// If an address is invalid.
+pub(crate) fn network_request(config: &EndpointConfig, network: &str) -> Result<NetworkRequest, HttpError> {
+    let link_local = config.ipam_config.link_local_ips.iter().map(|text| optional("link-local address", text));
+    Ok(NetworkRequest {
+        ipv4: optional("IPv4 address", &config.ipam_config.ipv4_address)?,
+        ipv6: optional("IPv6 address", &config.ipam_config.ipv6_address)?,
+        link_local: link_local.filter_map(Result::transpose).collect::<Result<_, _>>()?,
+        mac: mac(&config.mac_address)?,
+        aliases: config.aliases.clone(),
+        links: config.links.iter().map(|text| link(text)).collect(),
+        options: config.driver_opts.clone(),
+        gateway_priority: config.gw_priority,
+        ..NetworkRequest::named(network)
+    })
 }
 
 /// Parses an optional value. Returns `None` for an empty string.

@@ -3,8 +3,9 @@
 use skep_runtime::ContainerId;
 use skep_runtime::container::{NamespaceMode, Namespaces, NetworkMode, SeccompProfile};
 use skep_runtime::security::selinux;
+use skep_wire::bodies::{ContainerBody, HostConfig};
 
-use super::{ContainerBody, CreateContext, HostConfig};
+use super::CreateContext;
 use crate::error::HttpError;
 
 /// The settings that isolate a container from the host.

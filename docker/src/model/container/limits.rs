@@ -3,9 +3,8 @@
 use skep_engine::container::RestartPolicy;
 use skep_runtime::Resources;
 use skep_runtime::container::{BlockLimit, BlockLimitKind, Device, Ulimit};
+use skep_wire::bodies::{HostConfig, ThrottleDevice};
 
-use super::HostConfig;
-use super::host_config::ThrottleDevice;
 use crate::error::HttpError;
 
 /// Minimum memory limit in bytes. *Source:* Docker.

@@ -3,9 +3,9 @@
 use skep_engine::container::{ContainerDetails, LogChoice, log_fields};
 use skep_runtime::logs::LogLine;
 use skep_runtime::logs::tag::TagValues;
+use skep_wire::bodies::{ContainerBody, LogConfig};
 
-use super::host_config::LogConfig;
-use super::{ContainerBody, StoredRequest};
+use super::StoredRequest;
 use crate::request::rfc3339_fixed;
 
 /// Translates the log driver and its options.

@@ -7,9 +7,9 @@ use skep_engine::container::VolumeMount;
 use skep_runtime::container::{Mount, MountAccess, MountSource, Propagation};
 use skep_runtime::rootfs::targets;
 use skep_runtime::security::selinux::Relabel;
+use skep_wire::bodies::{BindOptions, ContainerBody, HostConfig, MountRequest, TmpfsOptions};
 
-use super::host_config::{BindOptions, HostConfig, MountRequest, TmpfsOptions};
-use super::{ContainerBody, CreateContext};
+use super::CreateContext;
 use crate::error::HttpError;
 
 /// The mounts of a request, translated for the engine.

@@ -5,9 +5,8 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use skep_runtime::{Protocol, PublishedPort};
+use skep_wire::bodies::{ContainerBody, PortBinding};
 
-use super::ContainerBody;
-use super::host_config::PortBinding;
 use crate::error::HttpError;
 
 /// A range of consecutive ports.

@@ -7,10 +7,9 @@ use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerConfig, ContainerDetails, HealthCheck, HealthTest};
 use skep_image::{ImageConfig, ImageHealthCheck};
 use skep_runtime::container::{NamespaceMode, NetworkMode, default_hostname};
+use skep_wire::bodies::{ContainerBody, Empty, HostConfig, LogConfig, TextSet};
 
-use super::body::{Empty, TextSet};
 use super::derived::{body_of, host_config_of};
-use super::{ContainerBody, HostConfig, LogConfig};
 
 /// Size of `/dev/shm` in bytes if the request sets no size.
 const SHM_BYTES: i64 = 64 << 20;

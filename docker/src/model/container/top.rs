@@ -5,20 +5,10 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use serde::{Deserialize, Serialize};
 use skep_runtime::container::ProcessInfo;
+use skep_wire::bodies::ProcessTable;
 
 use crate::error::HttpError;
-use crate::model::null_as_default;
-
-/// The response body of `/containers/{id}/top`.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ProcessTable {
-    #[serde(default, deserialize_with = "null_as_default")]
-    pub processes: Vec<Vec<String>>,
-    pub titles: Vec<String>,
-}
 
 /// The facts about the machine that the table needs.
 #[derive(Clone, Debug)]
@@ -179,17 +169,19 @@ fn named_column(text: &str) -> Result<(String, ProcessColumn), HttpError> {
     Ok((if title.is_empty() { (*default).to_owned() } else { title.to_owned() }, *column))
 }
 
-impl ProcessTable {
-    /// Creates the table for the options of `ps`, for example `-ef`, `aux` or `-o pid,cmd`.
-    ///
-    /// # Errors
-    /// If an option or a column is unknown, or if the table would have no process ids.
-    pub(crate) fn new(arguments: &str, processes: &[ProcessInfo], context: &TopContext) -> Result<Self, HttpError> {
-        let columns = columns(arguments)?;
-        let row = |process: &ProcessInfo| columns.iter().map(|(_, column)| value(*column, process, context)).collect();
-        let processes = processes.iter().map(row).collect();
-        Ok(Self { processes, titles: columns.into_iter().map(|(title, _)| title).collect() })
-    }
+/// Creates the table for the options of `ps`, for example `-ef`, `aux` or `-o pid,cmd`.
+///
+/// # Errors
+/// If an option or a column is unknown, or if the table would have no process ids.
+pub(crate) fn process_table(
+    arguments: &str,
+    processes: &[ProcessInfo],
+    context: &TopContext,
+) -> Result<ProcessTable, HttpError> {
+    let columns = columns(arguments)?;
+    let row = |process: &ProcessInfo| columns.iter().map(|(_, column)| value(*column, process, context)).collect();
+    let processes = processes.iter().map(row).collect();
+    Ok(ProcessTable { processes, titles: columns.into_iter().map(|(title, _)| title).collect() })
 }
 
 fn value(column: ProcessColumn, process: &ProcessInfo, context: &TopContext) -> String {
@@ -270,7 +262,7 @@ mod tests {
             now_ms: 3_606_000,
             memory_bytes: 20480,
         };
-        ProcessTable::new(arguments, &[process], &context).map_err(|error| error.message)
+        process_table(arguments, &[process], &context).map_err(|error| error.message)
     }
 
     #[test]

@@ -7,12 +7,13 @@ use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::{Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use skep_wire::registry::Credentials;
 
 use super::body::Payload;
 use super::session::{REDIRECTS_MAX, RegistrySession, detail, is_redirect, location};
 use crate::printable;
 use crate::registry::challenge::{self, Challenge};
-use crate::registry::credentials::Credentials;
+use crate::registry::credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::token::{self, TokenCache, TokenKey, TokenReply, TokenRequest};
 use crate::registry::url::{origin, resolve};
@@ -49,7 +50,7 @@ impl RegistrySession {
             registry: self.endpoint.server.clone(),
             server: origin(url),
             scopes: self.scopes.join(" "),
-            credentials: self.credentials.as_ref().map(Credentials::fingerprint),
+            credentials: self.credentials.as_ref().map(credentials::fingerprint),
         }
     }
 

@@ -15,6 +15,5 @@ mod tags;
 mod upload;
 
 pub(super) use authorization::SharedTokens;
-pub use repositories::FoundRepository;
 pub(super) use session::RegistrySession;
 pub(super) use upload::{UploadContent, UploadOutcome, UploadSource};

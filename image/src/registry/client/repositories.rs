@@ -2,32 +2,14 @@
 
 use http::HeaderMap;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use skep_wire::bodies::FoundRepository;
 
 use super::session::RegistrySession;
-use crate::config::null_is_default;
 use crate::registry::error::RegistryError;
 
 /// Maximum size of an answer in bytes. A larger one is refused.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
-
-/// One result of a search, with the field names of Docker Hub and of Docker's API.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(default)]
-pub struct FoundRepository {
-    /// Name of the repository.
-    pub name: String,
-    /// A text from its owner.
-    #[serde(deserialize_with = "null_is_default")]
-    pub description: String,
-    /// Number of users who have marked it.
-    pub star_count: u64,
-    /// Whether the registry maintains it.
-    pub is_official: bool,
-    /// Always false, as in Docker.
-    #[serde(skip_deserializing)]
-    pub is_automated: bool,
-}
 
 #[derive(Deserialize)]
 struct SearchAnswer {

@@ -12,13 +12,13 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde::Deserialize;
+use skep_wire::registry::Credentials;
 use tokio::time::timeout;
 
 use super::authorization::SharedTokens;
 use super::body::{FileProgress, Payload, RegistryBody};
 use crate::printable;
 use crate::registry::connection::{Connector, RegistryConnectError, refuses_client_certificate};
-use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
 use crate::registry::retry::{Backoff, retry_after};
 use crate::registry::settings::{RegistryEndpoint, RegistrySettings};

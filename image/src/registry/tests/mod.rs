@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use fake::{FakeRegistry, RegistryFault};
 use serde_json::json;
 use skep_image_reference::ImageReference;
+use skep_wire::registry::Credentials;
 use tempfile::TempDir;
 
 use super::{PullRequest, PulledImage, Registries};
 use crate::oci::Platform;
-use crate::registry::credentials::Credentials;
 use crate::registry::error::{RegistryError, SearchError};
 use crate::registry::progress::LayerState;
 use crate::registry::settings::RegistrySettings;
@@ -26,8 +27,6 @@ mod pushing;
 mod quota;
 mod real;
 mod slow;
-
-use fake::{FakeRegistry, RegistryFault};
 
 /// A node with an image store and the [`Registries`] that are tested.
 struct Node {

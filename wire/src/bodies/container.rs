@@ -3,12 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Deserializer, Serialize};
-use skep_engine::container::WaitedExit;
-use skep_image::ImageHealthCheck;
+use serde::{Deserialize, Serialize};
 
-use super::HostConfig;
-use crate::model::null_as_default;
+use super::{HostConfig, ImageHealthCheck, null_as_default, words};
 
 /// An empty JSON object. Docker encodes a set of strings like this: `{"a": {}, "b": {}}`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,20 +106,6 @@ pub struct EndpointAddresses {
     pub link_local_ips: Vec<String>,
 }
 
-/// Reads a list of strings. As in Docker, a single string is accepted as a list with one element.
-pub(crate) fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum Words {
-        One(String),
-        Many(Vec<String>),
-    }
-    Ok(Option::<Words>::deserialize(deserializer)?.map(|words| match words {
-        Words::One(word) => vec![word],
-        Words::Many(words) => words,
-    }))
-}
-
 /// The response body of `POST /containers/create`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -161,9 +144,11 @@ pub struct WaitError {
     pub message: String,
 }
 
-impl From<WaitedExit> for Waited {
-    fn from(exit: WaitedExit) -> Self {
-        let error = Some(exit.error).filter(|text| !text.is_empty()).map(|message| WaitError { message });
-        Self { error, status_code: exit.code }
-    }
+/// The response body of `/containers/{id}/top`.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ProcessTable {
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub processes: Vec<Vec<String>>,
+    pub titles: Vec<String>,
 }

@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use bollard_buildkit_proto::fsutil::types::packet::PacketType;
 use bytes::Bytes;
-use skep_builder::{ChangeStamp, ClientFolder, FileChunk, FolderEntry, FolderEntryKind};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::rpc::{CHUNK_BYTES, Rpc, RpcInput, RpcOutput, io_error};
-use crate::endpoint::blocking;
+use super::{ChangeStamp, ClientFolder, FileChunk, FolderEntry, FolderEntryKind};
+use crate::blocking;
 
 /// Maximum number of entries in a folder. A build with more fails.
 const ENTRIES_MAX: usize = 5_000_000;
@@ -135,7 +135,8 @@ async fn next_packet(input: &mut RpcInput) -> Result<FilePacket, Status> {
 }
 
 /// The receiver of a folder.
-pub(super) struct FolderReceiver(pub(super) Rpc);
+#[derive(Debug)]
+pub struct FolderReceiver(pub Rpc);
 
 /// Returns the folder of a client that sends these encoded packets. The fuzzer uses it.
 #[doc(hidden)]

@@ -6,8 +6,7 @@ use std::net::Ipv4Addr;
 use http::uri::Authority;
 
 use super::S3Credentials;
-use crate::error::{RepoError, Result};
-use crate::storage::is_object_name;
+use super::error::{RepoError, Result};
 
 const DEFAULT_REGION: &str = "us-east-1";
 /// Providers whose hosts are `[BUCKET.]s3[.REGION].DOMAIN`.
@@ -19,13 +18,18 @@ const REGION_DOMAINS: [&str; 3] = [".digitaloceanspaces.com", ".your-objectstora
 /// A server, a bucket and a folder in it. Its text is a URL that means the same with any credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct S3Location {
-    pub(super) endpoint: String,
-    pub(super) bucket: String,
+    #[doc(hidden)]
+    pub endpoint: String,
+    #[doc(hidden)]
+    pub bucket: String,
     /// Empty, or ends with a slash.
-    pub(super) prefix: String,
-    pub(super) region: String,
+    #[doc(hidden)]
+    pub prefix: String,
+    #[doc(hidden)]
+    pub region: String,
     /// Whether requests name the bucket in the host, and not in the path.
-    pub(super) is_virtual_host: bool,
+    #[doc(hidden)]
+    pub is_virtual_host: bool,
 }
 
 impl S3Location {
@@ -105,6 +109,12 @@ impl fmt::Display for S3Location {
         let style = if self.is_virtual_host { "&style=virtual" } else { "" };
         write!(f, "{}/{}?region={}{style}", self.endpoint, path.trim_end_matches('/'), self.region)
     }
+}
+
+/// Returns whether every storage accepts this name. Such a name cannot leave its folder.
+pub fn is_object_name(name: &str) -> bool {
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._+=@:-".contains(&byte))
+        && name.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
 fn invalid(fault: &str) -> RepoError {

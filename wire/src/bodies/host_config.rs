@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::body::words;
+use super::words;
 
 /// The host-specific settings of a container, for example mounts, ports and limits.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -27,7 +27,8 @@ use tonic::codec::{DecodeBuf, Decoder, EncodeBody, EncodeBuf, Encoder};
 use tonic::{Code, Status, Streaming};
 
 /// Size of the pieces in which files and streams are sent.
-pub(super) const CHUNK_BYTES: usize = 64 << 10;
+#[doc(hidden)]
+pub const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of queued messages of a call. The sender waits while the queue is full.
 const QUEUED_MAX: usize = 64;
 /// Maximum size of a message, and of the metadata of a call, as in BuildKit. A larger one fails.
@@ -134,7 +135,8 @@ impl RpcOutput {
     }
 
     /// Like [`Self::send`], for a blocking thread.
-    pub(super) fn send_blocking(&self, message: &impl Message) -> io::Result<()> {
+    #[doc(hidden)]
+    pub fn send_blocking(&self, message: &impl Message) -> io::Result<()> {
         self.0.blocking_send(Ok(message.encode_to_vec().into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
@@ -151,12 +153,14 @@ impl RpcOutput {
         Ok(())
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_closed(&self) -> bool {
         self.0.is_closed()
     }
 
     /// Aborts the call, so that the other side cannot take a part for the whole.
-    pub(super) async fn fail(&self, status: Status) {
+    #[doc(hidden)]
+    pub async fn fail(&self, status: Status) {
         // This fails only if the call has already ended.
         let _ = self.0.send(Err(status)).await;
     }
@@ -176,7 +180,8 @@ impl Write for RpcOutput {
 
 impl Rpc {
     /// Returns a call whose other side sends these messages, and ignores all answers.
-    pub(super) fn recorded(messages: Vec<Bytes>) -> Self {
+    #[doc(hidden)]
+    pub fn recorded(messages: Vec<Bytes>) -> Self {
         let (output, answers) = channel();
         tokio::spawn(answers.count());
         Self { input: RpcInput(stream::iter(messages).map(Ok).boxed()), output }
@@ -198,7 +203,8 @@ impl Rpc {
     }
 
     /// Ends the output, and waits until the server has ended the call.
-    pub(super) async fn finish(self) -> Result<(), Status> {
+    #[doc(hidden)]
+    pub async fn finish(self) -> Result<(), Status> {
         let Self { mut input, output } = self;
         drop(output);
         while input.next::<()>().await?.is_some() {}
@@ -243,17 +249,18 @@ fn channel() -> (RpcOutput, ReceiverStream<Result<Bytes, Status>>) {
 
 /// Makes calls on a connection.
 #[derive(Clone, Debug)]
-pub(crate) struct RpcCaller {
+#[doc(hidden)]
+pub struct RpcCaller {
     sender: SendRequest<Body>,
     /// The shared key of the session, with which a Docker client names its project.
-    pub(super) project: String,
+    #[doc(hidden)]
+    pub project: String,
 }
 
 impl RpcCaller {
     /// Returns the caller, and a future that must run until the connection ends.
-    pub(super) async fn connect(
-        connection: Box<dyn Transport>,
-    ) -> Option<(Self, BoxFuture<'static, hyper::Result<()>>)> {
+    #[doc(hidden)]
+    pub async fn connect(connection: Box<dyn Transport>) -> Option<(Self, BoxFuture<'static, hyper::Result<()>>)> {
         let mut client = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
         client.initial_stream_window_size(CALL_WINDOW_BYTES).initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let (sender, driver) = client.handshake(TokioIo::new(connection)).await.ok()?;
@@ -261,7 +268,8 @@ impl RpcCaller {
     }
 
     /// Begins a call. Does not wait for the server, which may need a message before it answers.
-    pub(super) fn call(&self, path: &str, metadata: &[(&str, &[String])]) -> Rpc {
+    #[doc(hidden)]
+    pub fn call(&self, path: &str, metadata: &[(&str, &[String])]) -> Rpc {
         let mut request =
             Request::post(format!("http://session{path}")).header(CONTENT_TYPE, GRPC).header(TE, "trailers");
         for &(key, values) in metadata {
@@ -293,7 +301,8 @@ impl RpcCaller {
     }
 
     /// Makes a call with one message in each direction.
-    pub(super) async fn ask<M: Message + Default>(&self, path: &str, question: &impl Message) -> Result<M, Status> {
+    #[doc(hidden)]
+    pub async fn ask<M: Message + Default>(&self, path: &str, question: &impl Message) -> Result<M, Status> {
         let Rpc { mut input, output } = self.call(path, &[]);
         // If the server has already refused the call, the input has the reason.
         let _ = output.send(question).await;
@@ -325,6 +334,7 @@ impl Decoder for Unparsed {
 }
 
 /// Converts the failure of a call for the builder.
-pub(super) fn io_error(status: Status) -> io::Error {
+#[doc(hidden)]
+pub fn io_error(status: Status) -> io::Error {
     io::Error::other(status.message())
 }

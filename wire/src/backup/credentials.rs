@@ -6,7 +6,7 @@ use std::{env, fmt, fs};
 
 use serde_json::Value;
 
-use crate::error::{RepoError, Result};
+use super::error::{RepoError, Result};
 
 const DEFAULT_PROFILE: &str = "default";
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::printable;
-use crate::registry::credentials::{Credentials, DockerConfig, HelperEntry, server_key};
+use super::credentials::{Credentials, DockerConfig, HelperEntry, server_key};
+use super::names::printable;
 
 /// Maximum size of a credential helper's output in bytes. Tokens have a few kilobytes.
 const ANSWER_BYTES_MAX: u64 = 256 << 10;
@@ -106,8 +106,8 @@ impl CredentialStore {
     }
 
     /// Returns a store whose file and helpers are in `directory`.
-    #[cfg(test)]
-    pub(super) fn in_directory(directory: &Path) -> Self {
+    #[doc(hidden)]
+    pub fn in_directory(directory: &Path) -> Self {
         Self { path: directory.join("config.json"), environment: vec![("PATH", directory.into())] }
     }
 
@@ -130,7 +130,8 @@ impl CredentialStore {
     }
 
     /// Like [`Self::get`], but does not block while a helper runs, and limits the helper's time.
-    pub(super) async fn get_in_background(&self, registry: &str) -> Result<Option<Credentials>, CredentialError> {
+    #[doc(hidden)]
+    pub async fn get_in_background(&self, registry: &str) -> Result<Option<Credentials>, CredentialError> {
         let config = self.read()?;
         let Some(helper) = config.helper(registry) else { return Ok(config.credentials(registry)) };
         let run = async {

@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use crate::dockerfile::{decode, quoted};
+use super::text::{decode, quoted};
 
 /// A pattern is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -14,7 +14,8 @@ use crate::dockerfile::{decode, quoted};
 pub struct PatternError(String);
 
 /// Returns the relative form of a path, without `.`, empty names and the `..` that can be resolved.
-pub(crate) fn clean_path(path: &str) -> String {
+#[doc(hidden)]
+pub fn clean_path(path: &str) -> String {
     let mut names = Vec::new();
     for name in path.split('/') {
         match name {
