@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow};
 use hyper_util::rt::TokioIo;
-use skep_docker::{CallMetadata, DaemonChannel};
+use skep_api::channel::{CallMetadata, DaemonChannel};
 use skep_proto::model::id::SHORT_IDS_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::authority_client::AuthorityClient;

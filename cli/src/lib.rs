@@ -81,7 +81,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
-pub(crate) use skep_docker::json;
+pub(crate) use skep_api::json;
 
 pub use crate::exit::Exit;
 

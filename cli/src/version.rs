@@ -40,7 +40,7 @@ async fn server(host: &str) -> anyhow::Result<pb::InfoReply> {
 fn versions(server: Option<&pb::InfoReply>) -> Value {
     let client = json!({
         "Version": env!("CARGO_PKG_VERSION"),
-        "GitCommit": skep_daemon::COMMIT.get(),
+        "GitCommit": skep_api::COMMIT.get(),
         "Os": std::env::consts::OS,
         "Arch": std::env::consts::ARCH,
     });

@@ -57,7 +57,9 @@ mod telemetry;
 mod threads;
 
 #[doc(hidden)]
-pub use grpc::edge_report::edge_part_name;
+pub use skep_api::COMMIT;
+#[doc(hidden)]
+pub use skep_api::edge::edge_part_name;
 pub use skep_image::registry::use_builtin_name_lookup;
 pub use sys::Allocator;
 
@@ -67,8 +69,3 @@ pub const SHIM_WORD: &str = "shim";
 
 /// First argument that starts the keeper of a node.
 pub const KEEPER_WORD: &str = "keeper";
-
-/// The commit from which the binary was built. `main` sets it, so that a new commit does not rebuild
-/// this crate.
-#[doc(hidden)]
-pub static COMMIT: std::sync::OnceLock<String> = std::sync::OnceLock::new();

@@ -31,7 +31,6 @@ pub mod build;
 mod call;
 mod endpoint;
 mod error;
-mod metadata;
 pub mod model;
 mod node;
 mod request;
@@ -41,7 +40,7 @@ mod status;
 mod tests;
 
 pub use call::{ApiConfig, ChannelSource, ClientStream, LimitedClient, RestrictedClient};
-pub use metadata::{CallMetadata, DaemonChannel};
 pub use model::swarm as json;
 pub use node::{DaemonSettings, ManagerAddress, NodeInfo, SwarmState, SwarmStatus};
 pub use server::DockerApi;
+pub use skep_api::channel::{CallMetadata, DaemonChannel};

@@ -18,11 +18,9 @@
 //! `CONTRIBUTING.md` explains how a developer adds a feature level. Workers do not use feature
 //! levels, but workers of the first release keep the cluster at the oldest level.
 
+pub use skep_api::feature::{LOCAL_DATA, OLDEST};
 use skep_proto::model::FeatureLevel;
 use skep_proto::pb;
-
-/// The oldest level that this version supports.
-pub const OLDEST: FeatureLevel = FeatureLevel(1);
 
 /// The newest level that this version supports.
 pub const NEWEST: FeatureLevel = LEADER_CLAIMS;
@@ -33,10 +31,6 @@ pub const OBJECTS: FeatureLevel = FeatureLevel(2);
 /// The first level that supports networks, stacks, jobs, rollbacks, and the full set of container
 /// options.
 pub const WORKLOADS: FeatureLevel = FeatureLevel(3);
-
-/// The first level at which local data binds its tasks, volumes can move, and tasks outlast the
-/// absence of their daemon.
-pub const LOCAL_DATA: FeatureLevel = FeatureLevel(4);
 
 /// The first level at which a one-off container can join the networks of a service.
 pub(crate) const ONE_OFFS: FeatureLevel = FeatureLevel(5);

@@ -6,8 +6,8 @@ use std::{env, fs};
 
 use anyhow::{Context, anyhow};
 use nix::unistd::getuid;
-use skep_agent::executor::tunnel::{outgoing, relay};
-use skep_docker::DaemonChannel;
+use skep_api::channel::DaemonChannel;
+use skep_api::tunnel::{outgoing, relay};
 use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_proto::pb::tunnels_client::TunnelsClient;

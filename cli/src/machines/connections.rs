@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use futures_util::future::{join_all, try_join_all};
-use skep_daemon::edge_part_name;
+use skep_api::edge::edge_part_name;
 use skep_proto::pb;
 use tokio::time::Instant;
 use tonic::Code;

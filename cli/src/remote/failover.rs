@@ -12,7 +12,7 @@ use anyhow::{Context, anyhow};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
-use skep_docker::CallMetadata;
+use skep_api::channel::CallMetadata;
 use skep_proto::pb;
 use skep_proto::pb::rights_client::RightsClient;
 use tokio::net::UnixStream;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use nix::sys::socket::{setsockopt, sockopt};
-use skep_daemon::remote::proof;
+use skep_api::proof;
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::context::token;

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use skep_manager::api::routes::access_rules;
+use skep_api::edge::access_rules;
 use skep_proto::model::ServiceSpec;
 use skep_proto::model::route::{ROUTES_LABEL, plain_host};
 use skep_proto::pb;

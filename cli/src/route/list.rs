@@ -2,7 +2,7 @@
 
 use anyhow::{anyhow, ensure};
 use serde_json::{Value, json};
-use skep_manager::api::routes::access_rules;
+use skep_api::edge::access_rules;
 use skep_proto::model::Moment;
 use skep_proto::pb::{self, CertificateState};
 

@@ -6,8 +6,8 @@ use std::io::{self, Read};
 
 use anyhow::Context;
 use clap::Args;
+use skep_api::validate::service_problem;
 use skep_compose::{LoadOptions, Project, ProjectFiles, Remark, STANDARD_INPUT, Stack};
-use skep_manager::stack::deploy::service_problem;
 
 use crate::error;
 use crate::exit::Exit;

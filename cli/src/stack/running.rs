@@ -1,7 +1,7 @@
 //! Reads the facts of the cluster on which the builds and the files of a stack depend.
 
+use skep_api::feature;
 use skep_compose::Stack;
-use skep_manager::feature;
 use skep_proto::pb;
 
 use super::list;

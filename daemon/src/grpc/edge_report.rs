@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use skep_agent::network::NodeNetworks;
+use skep_api::edge::edge_part_name;
 use skep_edge::PortRole;
 use skep_proto::pb;
 use tokio::net::TcpStream;
@@ -44,12 +45,6 @@ pub(super) async fn examine(networks: &NodeNetworks) -> Vec<pb::NetworkPart> {
         parts.push(part(format!("edge port {port}/tcp"), problem));
     }
     [parts, peers].concat()
-}
-
-/// Returns the name of the part that says whether the edge of the node with this address answers.
-#[must_use]
-pub fn edge_part_name(machine: &str) -> String {
-    format!("edge of {machine}")
 }
 
 async fn examine_peer(edge: SocketAddr, machine: &str) -> pb::NetworkPart {

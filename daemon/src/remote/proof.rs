@@ -1,62 +1,13 @@
-//! Lets a client recognize its swarm with only a token, before it sends the token.
-//!
-//! The client asks for the application protocol [`ALPN`], and sends 16 bytes after the handshake.
-//! They are zero if the CA that the token names has issued the server's certificate for the API.
-//! Otherwise they are the id of the token. The server then answers with an HMAC of keying material
-//! of this connection, keyed with the token's hash. So a relay cannot use the answer on another
-//! connection. HTTP/1.1 or HTTP/2 follows. *Source*: RFC 8446, section 7.5.
+//! The server's side of the proof that lets a client recognize its swarm; see `skep_api::proof`.
 
 use std::io;
-use std::sync::Arc;
 
 use ring::hmac;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{AlertDescription, ClientConfig, ConnectionCommon, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use skep_manager::ca::api_certificate::API_NAME;
-use skep_proto::model::{ApiTokenId, BearerToken, RootDigest};
-use skep_proto::tls::{provider, verifier};
+pub use skep_api::proof::{ALPN, connect};
+use skep_api::proof::{key, material};
+use skep_proto::model::ApiTokenId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio_rustls::{TlsConnector, client, server};
-
-/// The application protocol that begins with the proof.
-pub const ALPN: &[u8] = b"skep/1";
-
-const LABEL: &[u8] = b"EXPERIMENTAL skep server proof";
-
-const NO_MANAGER: &str = "this node is no manager, or it is locked; use the address of another manager";
-const OTHER_SERVER: &str = "another service answers there; use the port of `skep daemon --api-addr`";
-const UNKNOWN_TOKEN: &str = "the server does not know this token, so the token was not sent; \
-                             it was removed, is mistyped, or belongs to another swarm";
-
-/// Makes the handshake with the server `name`, and checks that it is a manager of the token's swarm.
-///
-/// # Errors
-/// If the connection fails, or if the server cannot prove its identity.
-pub async fn connect(tcp: TcpStream, name: &str, token: &BearerToken) -> io::Result<client::TlsStream<TcpStream>> {
-    let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13]);
-    let later = Arc::new(DeferredVerifier(provider().signature_verification_algorithms));
-    let builder = builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(later);
-    let mut config = builder.with_no_client_auth();
-    config.alpn_protocols = vec![ALPN.to_vec()];
-    let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    let mut tls = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.map_err(explain)?;
-    let session = tls.get_ref().1;
-    if session.alpn_protocol() != Some(ALPN) {
-        return Err(io::Error::other(OTHER_SERVER));
-    }
-    let is_certified = session.peer_certificates().and_then(|chain| verify(chain, token.digest)).is_some();
-    let (material, mut proof) = (material(session)?, [0; 32]);
-    tls.write_u128(if is_certified { 0 } else { token.id.bits() }).await?;
-    tls.flush().await?;
-    if !is_certified {
-        tls.read_exact(&mut proof).await?;
-        hmac::verify(&key(&token.hash()), &material, &proof).map_err(|_| io::Error::other(UNKNOWN_TOKEN))?;
-    }
-    Ok(tls)
-}
+use tokio_rustls::server;
 
 /// Sends the proof if the client asks for one. `hash_of` finds the hash of a token.
 pub(super) async fn answer<F: Future<Output = Option<[u8; 32]>>>(
@@ -70,66 +21,4 @@ pub(super) async fn answer<F: Future<Output = Option<[u8; 32]>>>(
         tls.write_all(proof.as_ref()).await?;
     }
     tls.flush().await
-}
-
-fn key(hash: &[u8; 32]) -> hmac::Key {
-    hmac::Key::new(hmac::HMAC_SHA256, hash)
-}
-
-fn material<Side>(session: &ConnectionCommon<Side>) -> io::Result<[u8; 32]> {
-    session.export_keying_material([0; 32], LABEL, None).map_err(io::Error::other)
-}
-
-/// Checks that the root with this digest has issued the first certificate for the API.
-fn verify(chain: &[CertificateDer<'static>], digest: RootDigest) -> Option<ServerCertVerified> {
-    let ((own, others), mut roots) = (chain.split_first()?, RootCertStore::empty());
-    roots.add(others.iter().find(|root| RootDigest::of_der(root) == digest)?.clone()).ok()?;
-    verifier(roots).ok()?.verify_server_cert(own, others, &API_NAME.try_into().ok()?, &[], UnixTime::now()).ok()
-}
-
-fn explain(error: io::Error) -> io::Error {
-    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(rustls::Error::AlertReceived(AlertDescription::AccessDenied)) => io::Error::other(NO_MANAGER),
-        Some(_) => io::Error::other(OTHER_SERVER),
-        None => error,
-    }
-}
-
-/// Checks only that the server has the key of its certificate. [`connect`] checks its identity.
-#[derive(Debug)]
-struct DeferredVerifier(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for DeferredVerifier {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
 }

@@ -5,8 +5,8 @@ use std::io::{BufWriter, Write};
 use std::sync::Arc;
 
 use skep_builder::{
-    BuildError, BuildEvent, BuildRequest, Builder, BuiltImage, CheckReport, ErrorLocation, FolderEntryKind, StepNumber,
-    StepOutcome, WHOLE_BUILD,
+    BuildClient, BuildError, BuildEvent, BuildRequest, Builder, BuiltImage, CheckReport, ErrorLocation,
+    FolderEntryKind, StepNumber, StepOutcome, WHOLE_BUILD,
 };
 use skep_image::registry::PullProgress;
 use skep_image_reference::ImageReference;

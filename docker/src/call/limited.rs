@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::machine::now_ns;
-use crate::metadata::CallMetadata;
+use crate::CallMetadata;
 use crate::node::NodeInfo;
 
 /// Interval at which an open stream checks its token.

@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::connection;
+use crate::CallMetadata;
 use crate::call::{ApiConfig, ApiState, ClientIdentity, ClientStream, LimitedClient, RestrictedClient, now_ns};
-use crate::metadata::CallMetadata;
 use crate::model::swarm::log_sources::RecentLogSources;
 
 /// Maximum time that [`DockerApi::close`] waits for in-flight calls. It is longer than the default

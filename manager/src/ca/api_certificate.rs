@@ -1,13 +1,11 @@
 //! Issues the certificate with which a manager serves remote users of the API.
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose};
+pub use skep_api::proof::API_NAME;
 use skep_proto::model::{BACKDATE, Cluster, Moment};
 
 use super::certificate::Root;
 use super::error::CaError;
-
-/// A name in every certificate of the API. No certificate of a node has it.
-pub const API_NAME: &str = "skep-api";
 
 /// Returns a certificate chain for these host names and addresses, and its new key, as PEM. The chain
 /// ends with the root, because a token contains only its digest. The certificate identifies no node.

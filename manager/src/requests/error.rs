@@ -1,10 +1,10 @@
 //! The errors of the Control service.
 
+use skep_api::validate::Invalid;
 use skep_proto::convert::ConvertError;
 use skep_proto::model::{KeyId, KeyIdError, NodeId, NodeState, ObjectError, TokenError};
 
 use super::lookup::LookupError;
-use crate::api::validate::Invalid;
 use crate::caller::CallerError;
 use crate::group::QuorumLoss;
 use crate::store::ProposeError;

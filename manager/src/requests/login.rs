@@ -1,11 +1,11 @@
 //! Builds the store change for the registry login of a service.
 
+use skep_api::validate::Invalid;
 use skep_image_reference::ImageReference;
 use skep_proto::model::{ServiceId, ServiceSpec};
 use skep_proto::pb;
 
 use super::ApiError;
-use crate::api::validate::Invalid;
 use crate::limits::LOGIN_BYTES_MAX;
 use crate::store::Change;
 

@@ -1,5 +1,6 @@
 //! Keeps a change of a service from closing or opening a site unnoticed.
 
+pub use skep_api::edge::access_rules;
 use skep_proto::model::ServiceSpec;
 use skep_proto::pb::{self, Zeros};
 
@@ -12,17 +13,6 @@ pub(crate) fn keep_omitted(state: &State, spec: &mut pb::ServiceSpec, zeros: Zer
     spec.routes.extend(live.spec.routes.iter().filter(|route| !route.from_label).cloned());
     let warning = "the request has no routes, so the service keeps its own; to remove them, set `zeros` in the request";
     (!spec.routes.is_empty()).then(|| warning.to_owned())
-}
-
-/// Returns the names of the rules for access that a route has.
-#[must_use]
-pub fn access_rules(route: &pb::HttpRoute) -> Vec<&'static str> {
-    let rules = [
-        ("allow", route.allow.len()),
-        ("basic-auth", route.basic_auth.len()),
-        ("forward-auth", route.forward_auth.len()),
-    ];
-    rules.into_iter().filter(|(_, length)| *length > 0).map(|(name, _)| name).collect()
 }
 
 /// Returns a warning for each route of `before` whose requests pass fewer rules with the specs `after`.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::chain::chain;
+use skep_api::validate;
 use skep_proto::convert::required;
 use skep_proto::model::image::digest_in;
 use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle, is_same_image_name, stack_of};
@@ -14,16 +14,17 @@ use skep_proto::pb;
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
 use super::objects::{KINDS, ObjectNames};
 use super::progress::stored_progress;
-use crate::api::validate;
 use crate::feature;
 use crate::images::records;
 use crate::limits::STACK_PARTS_MAX;
 use crate::requests::ApiError;
 use crate::requests::login::login_change;
-use crate::requests::network::{check_attachment, renew_tasks_for_routes};
+use crate::requests::network::renew_tasks_for_routes;
 use crate::requests::service_progress::check_external_volumes;
 use crate::requests::steps::current_run;
 use crate::store::{Change, State};
+
+pub use skep_api::validate::service_problem;
 
 /// Number of digits of the hash with which the command names travelling files.
 const FINGERPRINT_LEN: usize = 24;
@@ -107,17 +108,6 @@ fn requested_dependencies(request: &pb::StackSpec) -> Vec<pb::ServiceDependencie
     dependent
         .map(|it| pb::ServiceDependencies { service: it.name().to_owned(), dependencies: it.dependencies.clone() })
         .collect()
-}
-
-/// Validates a service spec without the cluster state, and returns the first problem that a deploy
-/// would report. The returned text continues a sentence that starts with "failed to".
-#[must_use]
-pub fn service_problem(spec: &ServiceSpec) -> Option<String> {
-    let mut spec = spec.clone();
-    keep_scaled_replicas(None, &mut spec);
-    let invalid = validate::service(&spec).err().map(|error| chain(&error).to_string());
-    let networks = &spec.task.networks;
-    invalid.or_else(|| networks.iter().find_map(|it| Some(check_attachment(it, networks.len()).err()?.to_string())))
 }
 
 fn check(spec: &pb::StackSpec) -> Result<(), String> {

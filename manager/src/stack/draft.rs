@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::mem::discriminant;
 
+pub(super) use skep_api::validate::keep_scaled_replicas;
 use skep_proto::chain::chain;
 use skep_proto::model::stack::{StackContent, stack_of};
-use skep_proto::model::{Mode, Moment, Object, ObjectId, Protocol, PublishMode, Seed, Service, ServiceId, ServiceSpec};
+use skep_proto::model::{Moment, Object, ObjectId, Protocol, PublishMode, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackAction, StackState};
 
 use super::new_data::RepeatedSteps;
@@ -405,16 +406,6 @@ impl<'a> StackDraft<'a> {
             parts.push(format!("and {more} more"));
         }
         if self.plan.changes { parts.join(", ") } else { "no changes".to_owned() }
-    }
-}
-
-/// Keeps the number of replicas that `scaled` has, within the autoscaling bounds of the new spec.
-pub(super) fn keep_scaled_replicas(scaled: Option<&ServiceSpec>, spec: &mut ServiceSpec) {
-    let mode = scaled.map_or(spec.mode, |scaled| scaled.mode);
-    if let (Some(autoscale), Mode::Replicated { replicas }, Mode::Replicated { .. }) =
-        (&spec.autoscale, mode, spec.mode)
-    {
-        spec.mode = Mode::Replicated { replicas: autoscale.bounded(replicas) };
     }
 }
 

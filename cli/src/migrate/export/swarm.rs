@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use skep_api::validate::service_problem;
 use skep_compose::{LoadOptions, ProjectFiles};
-use skep_manager::stack::deploy::service_problem;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 
 use super::stack::StackWriter;

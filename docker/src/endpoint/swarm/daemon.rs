@@ -15,9 +15,9 @@ use tonic::transport::{Channel, Endpoint};
 use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
-use crate::metadata::{CallMetadata, DaemonChannel};
 use crate::model::swarm::without_nulls;
 use crate::node::SwarmState;
+use crate::{CallMetadata, DaemonChannel};
 
 /// Maximum size of a message from the managers in bytes. A larger message makes the call fail. The
 /// largest message is a service with two specs.

@@ -9,11 +9,10 @@ use skep_runtime::container::{
 };
 use skep_runtime::rootfs::targets;
 use skep_wire::bodies::{
-    ContainerBody, DeviceMapping, HostConfig, MountRequest, PortBinding, ThrottleDevice, Ulimit, VolumeDriver,
+    self, ContainerBody, DeviceMapping, HostConfig, MountRequest, PortBinding, ThrottleDevice, Ulimit, VolumeDriver,
     VolumeOptions, WeightDevice,
 };
 
-use super::host_config;
 use super::port;
 use super::stored::add_defaults;
 
@@ -200,14 +199,14 @@ fn add_isolation(host: &mut HostConfig, spec: &ContainerSpec) {
     host.security_opt = non_empty(options.into_iter().flatten().chain(labels));
 }
 
-fn restart_policy_of(policy: RestartPolicy) -> host_config::RestartPolicy {
+fn restart_policy_of(policy: RestartPolicy) -> bodies::RestartPolicy {
     let (name, tries) = match policy {
         RestartPolicy::No => ("no", 0),
         RestartPolicy::OnFailure { tries } => ("on-failure", tries),
         RestartPolicy::Always => ("always", 0),
         RestartPolicy::UnlessStopped => ("unless-stopped", 0),
     };
-    host_config::RestartPolicy { name: name.to_owned(), maximum_retry_count: tries.into() }
+    bodies::RestartPolicy { name: name.to_owned(), maximum_retry_count: tries.into() }
 }
 
 #[cfg(test)]

@@ -14,16 +14,13 @@
 
 pub(crate) mod body;
 pub(crate) mod cluster;
-mod container;
 pub(crate) mod filter;
 pub(crate) mod log;
 pub(crate) mod log_sources;
 pub(crate) mod network;
-pub mod node;
-pub mod object;
-mod parts;
-pub mod service;
-pub mod spec;
-pub mod task;
 
-pub use parts::{base64, id_text, meta_id, number_or_null, or_null, text_or_null, time, without_nulls};
+pub use skep_api::json::{
+    base64, id_text, meta_id, node, number_or_null, object, or_null, service, spec, task, text_or_null, time,
+    without_nulls,
+};
+use skep_api::json::{container, parts};

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
 
-use super::parts::{id_text, map_or_null, meta_id, text_or_null, time, without_nulls};
+use super::parts::{id_text, meta_id, subnet, time};
 use crate::request::Filters;
 
 /// The option in which Docker shows the VXLAN network identifier.
@@ -42,15 +42,6 @@ pub(crate) fn overlay(object: &pb::Object) -> Value {
         "Options": network.options,
         "Labels": spec.labels,
     })
-}
-
-pub(super) fn subnet(part: &pb::Subnet) -> Value {
-    without_nulls(json!({
-        "Subnet": part.cidr,
-        "Gateway": text_or_null(&part.gateway),
-        "IPRange": text_or_null(&part.ip_range),
-        "AuxiliaryAddresses": map_or_null(&part.aux_addresses),
-    }))
 }
 
 /// Returns the JSON of a built-in network (`host`, `bridge` or `none`) as if it were a swarm

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::RouteService;
 use super::logs::AccessLogReader;
-use crate::api::validate;
+use super::settings::check_settings;
 use crate::caller::Caller;
 use crate::requests::ApiError;
 use crate::routes::listing::RouteListing;
@@ -133,7 +133,7 @@ impl Routes for RouteService {
     ) -> Result<Response<pb::EdgeSettings>, Status> {
         self.require_manager(&request)?;
         let edge = request.into_inner();
-        validate::routes::settings(&self.store.read(), &edge)?;
+        check_settings(&self.store.read(), &edge)?;
         let mut cluster = Cluster::clone(self.store.read().cluster().ok_or(ApiError::NoCluster)?);
         cluster.edge = proxies::stored(edge, cluster.edge, cluster.feature_level);
         let edge = proxies::shown(cluster.edge.clone(), cluster.feature_level);

@@ -4,6 +4,7 @@ mod calls;
 mod feed;
 mod logs;
 mod pause;
+mod settings;
 
 use crate::store::Store;
 

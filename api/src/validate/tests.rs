@@ -4,6 +4,14 @@ use skep_proto::model::{
 
 use super::*;
 
+pub(super) fn replicated(replicas: u32) -> ServiceSpec {
+    in_mode(Mode::Replicated { replicas })
+}
+
+pub(super) fn in_mode(mode: Mode) -> ServiceSpec {
+    ServiceSpec { mode, ..spec() }
+}
+
 fn spec() -> ServiceSpec {
     ServiceSpec {
         name: ServiceName::new("web").unwrap(),
@@ -246,21 +254,6 @@ fn environment_that_is_too_large_after_expansion_is_refused() {
         spec.task.container.env = (0..6).map(|n| format!("V{n}={{{{.Service.Labels.big}}}}")).collect();
     });
     assert!(matches!(grown, Err(Invalid::TooMany { .. })), "{grown:?}");
-}
-
-#[test]
-fn hostname_template_is_checked_against_every_eligible_node() {
-    let mut world = crate::fixture::World::new(2);
-    let long = "n".repeat(60);
-    world.edit_node(1, |node| node.description.hostname.clone_from(&long));
-    let mut wanted = spec();
-    wanted.task.container.hostname = "{{.Node.Hostname}}-web".into();
-    let check = |spec: &ServiceSpec| hostnames(spec, world.state.nodes().map(AsRef::as_ref));
-    assert_eq!(check(&wanted), Ok(()));
-    wanted.task.container.hostname = "{{.Node.Hostname}}-webs".into();
-    assert!(matches!(check(&wanted), Err(Invalid::HostnameOnNode { length: 65, .. })));
-    wanted.task.placement.constraints = vec![Constraint::new("node.hostname", false, &long)];
-    assert_eq!(check(&wanted), Ok(()));
 }
 
 #[test]

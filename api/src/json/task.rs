@@ -6,12 +6,14 @@ use serde_json::{Value, json};
 use skep_proto::model::{DesiredState, TaskId};
 use skep_proto::pb;
 
-use super::network::subnet;
-use super::parts::{each_or_null, id_text, merged, number_or_null, text_or_null, time, true_or_null, with_meta};
+use super::parts::{
+    each_or_null, id_text, merged, number_or_null, subnet, text_or_null, time, true_or_null, with_meta,
+};
 use super::spec::{add_zero_values, port_list, task_spec};
 
 /// The swarm networks, keyed by binary id.
-pub(crate) type NetworksById = BTreeMap<Vec<u8>, pb::Object>;
+#[doc(hidden)]
+pub type NetworksById = BTreeMap<Vec<u8>, pb::Object>;
 
 /// Returns a task as `inspect` shows it.
 pub fn task(entry: &pb::TaskEntry) -> Value {
@@ -51,7 +53,8 @@ fn name_container(task: &mut pb::Task) {
 /// - Job slots are numbered from 0, and job tasks have the desired state `complete`.
 /// - Each network includes its name and settings.
 /// - An ended task has no addresses, so that monitoring tools do not try to connect to it.
-pub(crate) fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) -> Value {
+#[doc(hidden)]
+pub fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) -> Value {
     let mut shown = task(entry);
     add_zero_values(&mut shown["Spec"]);
     let Some(task) = &entry.task else { return shown };
@@ -70,7 +73,8 @@ fn docker_slot(task: &pb::Task) -> u32 {
 }
 
 /// Returns the desired state of a task as Docker's clients see it.
-pub(super) fn docker_desired_word(task: &pb::Task) -> &'static str {
+#[doc(hidden)]
+pub fn docker_desired_word(task: &pb::Task) -> &'static str {
     let is_complete = task.status.as_ref().is_some_and(|status| status.state() == pb::TaskState::Complete);
     let must_complete = is_complete || task.desired() == pb::DesiredState::Running;
     if task.job_iteration != 0 && must_complete { "complete" } else { desired_word(task.desired) }

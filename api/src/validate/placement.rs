@@ -156,7 +156,7 @@ mod tests {
     use skep_proto::model::Affinity;
 
     use super::*;
-    use crate::fixture::{replicated, spec};
+    use crate::validate::tests::{in_mode, replicated};
 
     fn refusal(mut spec: ServiceSpec, edit: impl FnOnce(&mut ServiceSpec)) -> String {
         edit(&mut spec);
@@ -220,9 +220,11 @@ mod tests {
     fn service_settings_must_fit_the_service_mode() {
         let minute = Some(Duration::from_secs(60));
         assert!(refusal(replicated(1), |spec| spec.job.time_limit = minute).contains("not a job"));
-        assert_eq!(refusal(spec(Mode::GlobalJob), |spec| spec.job.time_limit = minute), "");
-        assert!(refusal(spec(Mode::GlobalJob), |spec| spec.update.start_first = true).contains("a job never"));
-        assert!(refusal(spec(Mode::Global), |spec| spec.task.placement.rebalance_every = minute).contains("rebalanc"));
+        assert_eq!(refusal(in_mode(Mode::GlobalJob), |spec| spec.job.time_limit = minute), "");
+        assert!(refusal(in_mode(Mode::GlobalJob), |spec| spec.update.start_first = true).contains("a job never"));
+        assert!(
+            refusal(in_mode(Mode::Global), |spec| spec.task.placement.rebalance_every = minute).contains("rebalanc")
+        );
         let itself = vec![Affinity { service: "WEB".into(), is_anti: true, is_soft: false }];
         assert!(refusal(replicated(1), |spec| spec.task.placement.affinities = itself).contains("itself"));
     }

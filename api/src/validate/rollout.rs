@@ -49,7 +49,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::fixture::replicated;
+    use crate::validate::tests::replicated;
 
     /// A change that makes a spec invalid.
     type Mistake = fn(&mut ServiceSpec, &mut Autoscale);

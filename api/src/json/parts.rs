@@ -55,7 +55,8 @@ pub(super) fn true_or_null(is_set: bool) -> Value {
 }
 
 /// Returns the map, or null if it is empty.
-pub(super) fn map_or_null(map: &BTreeMap<String, String>) -> Value {
+#[doc(hidden)]
+pub fn map_or_null(map: &BTreeMap<String, String>) -> Value {
     if map.is_empty() { Value::Null } else { json!(map) }
 }
 
@@ -71,7 +72,8 @@ pub(super) fn object_or_null(object: Value) -> Value {
 }
 
 /// Converts milliseconds to nanoseconds, the unit of Docker's API.
-pub(super) fn nanos(ms: u64) -> u64 {
+#[doc(hidden)]
+pub fn nanos(ms: u64) -> u64 {
     ms.saturating_mul(1_000_000)
 }
 
@@ -82,7 +84,8 @@ pub(super) fn merged(objects: impl IntoIterator<Item = Value>) -> Value {
 }
 
 /// Returns the id, the version and the times of an object, together with its other fields.
-pub(super) fn with_meta(meta: Option<&pb::Meta>, fields: Value) -> Value {
+#[doc(hidden)]
+pub fn with_meta(meta: Option<&pb::Meta>, fields: Value) -> Value {
     let (version, created_at, updated_at) = meta.map_or((0, 0, 0), |it| (it.version, it.created_at, it.updated_at));
     let common = json!({
         "ID": meta_id(meta),
@@ -103,6 +106,16 @@ pub fn without_nulls(value: Value) -> Value {
         Value::Array(items) => Value::Array(items.into_iter().map(without_nulls).collect()),
         other => other,
     }
+}
+
+/// Returns the JSON of one subnet of a network.
+pub fn subnet(part: &pb::Subnet) -> Value {
+    without_nulls(json!({
+        "Subnet": part.cidr,
+        "Gateway": text_or_null(&part.gateway),
+        "IPRange": text_or_null(&part.ip_range),
+        "AuxiliaryAddresses": map_or_null(&part.aux_addresses),
+    }))
 }
 
 #[cfg(test)]

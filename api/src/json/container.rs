@@ -10,7 +10,8 @@ use super::parts::{
 };
 
 /// The name of the profile that switches seccomp or AppArmor off.
-pub(super) const UNCONFINED: &str = "unconfined";
+#[doc(hidden)]
+pub const UNCONFINED: &str = "unconfined";
 
 /// Returns the value of `ContainerSpec`.
 pub(super) fn container(spec: &pb::ContainerSpec) -> Value {
@@ -143,7 +144,8 @@ fn tmpfs_options(part: &pb::TmpfsOptions) -> Value {
 
 /// Returns the path of a secret or config in the container. Uses the default path if the user gave
 /// none.
-pub(super) fn file_target(file: &pb::FileReference) -> &str {
+#[doc(hidden)]
+pub fn file_target(file: &pb::FileReference) -> &str {
     if file.target.is_empty() { &file.name } else { &file.target }
 }
 

@@ -1,0 +1,30 @@
+//! The code that both ends of the swarm's API share. The crate also runs on macOS.
+//!
+//! - `validate` checks specs against `limits`, without the state of a cluster and without I/O.
+//! - `json` converts the swarm's objects to Docker's JSON.
+//! - `channel` names the caller of a call, and `proof` lets a client recognize its swarm.
+//! - `tunnel` carries a connection between a user and a task.
+//!
+//! Programs outside Skep use the re-exports of the other crates.
+
+#[doc(hidden)]
+pub mod channel;
+#[doc(hidden)]
+pub mod edge;
+#[doc(hidden)]
+pub mod feature;
+#[doc(hidden)]
+pub mod json;
+#[doc(hidden)]
+pub mod limits;
+#[doc(hidden)]
+pub mod proof;
+#[doc(hidden)]
+pub mod tunnel;
+#[doc(hidden)]
+pub mod validate;
+
+/// The commit from which the binary was built. `main` sets it, so that a new commit does not rebuild
+/// this crate.
+#[doc(hidden)]
+pub static COMMIT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
