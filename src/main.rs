@@ -1,31 +1,12 @@
-//! The `skep` binary. It contains the daemon, the command line, the shim of each container, the
-//! keeper, the edge, and the web server of `skep/hello`.
+//! The `skep` binary. On Linux, it contains the daemon, the command line, the shim of each container,
+//! the keeper, the edge, and the web server of `skep/hello`. Elsewhere, it is only the client.
 
+#[cfg(target_os = "linux")]
 mod hello;
+#[cfg_attr(target_os = "linux", path = "node.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "client.rs")]
+mod program;
 
-use std::env;
-use std::ffi::OsString;
-use std::process::ExitCode;
-
-use skep_daemon::{Allocator, KEEPER_WORD, SHIM_WORD};
-
-#[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
-
-/// First argument that starts the web server of `skep/hello`.
-pub(crate) const HELLO_WORD: &str = "hello";
-
-fn main() -> ExitCode {
-    skep_daemon::use_builtin_name_lookup();
-    let mut arguments = env::args_os().skip(1);
-    match arguments.next().as_deref().and_then(|word| word.to_str()) {
-        Some(SHIM_WORD) => skep_runtime::shim::main(&arguments.collect::<Vec<OsString>>()),
-        Some(KEEPER_WORD) => skep_agent::keeper::main(),
-        Some(skep_edge::EDGE_WORD) => skep_edge::main(),
-        Some(HELLO_WORD) => hello::main(),
-        _ => {
-            skep_daemon::COMMIT.get_or_init(|| env!("SKEP_BUILT_COMMIT").to_owned());
-            skep_cli::main()
-        }
-    }
+fn main() -> std::process::ExitCode {
+    program::main()
 }

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use skep_daemon::config::DaemonFlags;
 use skep_proto::model::ObjectKind;
 use tokio::runtime::Builder;
 
@@ -19,7 +18,7 @@ use super::dashboard::{self, DashboardFlags};
 use super::deferred::Deferred;
 use super::docker::DockerClient;
 use super::error::usage;
-use super::halt::{self, HaltFlags};
+use super::host_commands::{HostFlags, is_client_only, refusal};
 use super::image::{
     self, HistoryFlags, ImageCommand, ImageRemoveFlags, ImagesFlags, ImportFlags, LoadFlags, PullFlags, PushFlags,
     SaveFlags, TagFlags,
@@ -28,7 +27,6 @@ use super::info::{self, InfoFlags};
 use super::inspect::{self, InspectArguments};
 use super::login::{self, LoginFlags, LogoutFlags};
 use super::machines::add::{self, NodeAddFlags};
-use super::migrate::{self, MigrateCommand};
 use super::network::{self, DoctorFlags, NetworkCommand};
 use super::node::{self, NodeCommand};
 use super::object::{self, ObjectCommand};
@@ -36,11 +34,10 @@ use super::remote::dial_stdio::{self, DialFlags};
 use super::service::{self, ServiceCommand};
 use super::stack::{self, StackCommand};
 use super::swarm::{self, SwarmCommand};
-use super::system::{self, CheckFlags, EventFlags, SystemCommand};
+use super::system::{self, EventFlags, SystemCommand};
 use super::version::{self, VersionFlags};
 use super::volume::{self, VolumeCommand};
 use crate::exit::Exit;
-use crate::up::steps::{DownOptions, UpOptions};
 
 /// A cluster orchestrator in one binary, with the commands of Docker's swarm mode
 #[derive(Debug, Parser)]
@@ -67,13 +64,13 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node in the foreground
-    Daemon(Deferred<DaemonFlags>),
+    Daemon(Deferred<HostFlags>),
     /// Start a swarm on this machine, with an example service
-    Up(UpOptions),
+    Up(Deferred<HostFlags>),
     /// Remove everything that `up` created
-    Down(DownOptions),
+    Down(Deferred<HostFlags>),
     /// Stop all containers of this machine, after its daemon has stopped
-    Halt(HaltFlags),
+    Halt(Deferred<HostFlags>),
     /// Print a completion script for a shell
     Completion(CompletionFlags),
     /// Show the help of a command
@@ -111,8 +108,7 @@ enum Command {
     #[command(subcommand)]
     Stack(Deferred<StackCommand>),
     /// Move stacks, images, volumes and secrets from Docker Swarm to Skep
-    #[command(subcommand)]
-    Migrate(Deferred<MigrateCommand>),
+    Migrate(Deferred<HostFlags>),
     #[command(flatten)]
     Docker(DockerCommand),
     #[command(flatten)]
@@ -141,7 +137,7 @@ enum NetworkGroup {
 #[derive(Debug, Subcommand)]
 enum SystemGroup {
     /// Check whether this machine can run a node
-    Check(CheckFlags),
+    Check(Deferred<HostFlags>),
     #[command(flatten)]
     Client(SystemCommand),
     /// Connect standard input and output to the daemon, for clients that use ssh://
@@ -248,13 +244,10 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         HostChoice { host: arguments.host.or(arguments.socket), context: arguments.context_name.or(arguments.context) };
     let host = choose_host(&arguments.command, &choice)?;
     match arguments.command {
-        Command::Daemon(flags) => {
-            let wrong_usage = |cause| usage(format!("failed to {}", skep_proto::chain::chain(&cause)));
-            skep_daemon::lifecycle::main(&flags.load().map_err(wrong_usage)?).map(|()| Exit::Done)
-        }
-        Command::Up(options) => block_on(crate::up::steps::up(&options)),
-        Command::Down(options) => block_on(crate::up::steps::down(&options)),
-        Command::Halt(flags) => halt::run(&flags),
+        Command::Daemon(flags) => flags.run("daemon", &host),
+        Command::Up(flags) => flags.run("up", &host),
+        Command::Down(flags) => flags.run("down", &host),
+        Command::Halt(flags) => flags.run("halt", &host),
         Command::Completion(flags) => completion::run(&flags),
         Command::Manual { dir } => crate::manual::run(&dir),
         Command::Help { words } => Ok(crate::show_help(&words)),
@@ -271,14 +264,15 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
             NetworkGroup::Doctor(flags) => block_on(network::doctor(&host, &flags)),
         },
         Command::System(group) => match group.into_inner() {
-            SystemGroup::Check(flags) => system::check(&flags),
+            SystemGroup::Check(flags) => flags.run("system check", &host),
             SystemGroup::Client(command) => {
                 block_on(async { system::run(&Daemon::connect(&host).await?, command).await })
             }
+            SystemGroup::DialStdio(_) if is_client_only() => Err(refusal("system dial-stdio")),
             SystemGroup::DialStdio(flags) => block_on(dial_stdio::run(&host, &flags)),
         },
         Command::Stack(command) => block_on(stack::run(&host, command.into_inner())),
-        Command::Migrate(command) => block_on(migrate::run(&host, command.into_inner())),
+        Command::Migrate(flags) => flags.run("migrate", &host),
         Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, &host, command)),
         Command::Client(command) => block_on(call(&host, command)),
     }
@@ -312,7 +306,10 @@ fn choose_host(command: &Command, choice: &HostChoice) -> anyhow::Result<String>
 
 /// Runs a command on one thread. One thread is enough for a call to the daemon, and starts faster
 /// than several threads.
-fn block_on(work: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
+///
+/// # Errors
+/// Returns the error of the command.
+pub fn block_on(work: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
     let runtime = Builder::new_current_thread().enable_all().build().context("start the client's runtime")?;
     let done = runtime.block_on(work);
     // A thread may still wait for standard input. The command is finished and must exit, so do not

@@ -41,7 +41,7 @@ pub(crate) const TRIES_MAX: u32 = 100;
 
 /// A connection to the daemon.
 #[derive(Clone, Debug)]
-pub(crate) struct Daemon {
+pub struct Daemon {
     channel: DaemonChannel,
     /// The same connection, without the token.
     plain: Channel,
@@ -53,7 +53,7 @@ impl Daemon {
     ///
     /// # Errors
     /// If `host` is not a valid address, or if no daemon answers there.
-    pub(crate) async fn connect(host: &str) -> anyhow::Result<Self> {
+    pub async fn connect(host: &str) -> anyhow::Result<Self> {
         Self::connect_to(DaemonHost::parse(host)?).await
     }
 
@@ -95,12 +95,12 @@ impl Daemon {
     }
 
     /// Returns the client of the Docker API of this daemon.
-    pub(crate) fn docker(&self) -> &DockerClient {
+    pub fn docker(&self) -> &DockerClient {
         &self.docker
     }
 
     /// Returns a client for calls about the cluster.
-    pub(crate) fn control(&self) -> ControlClient<DaemonChannel> {
+    pub fn control(&self) -> ControlClient<DaemonChannel> {
         ControlClient::new(self.channel.clone())
     }
 
@@ -155,12 +155,12 @@ impl Daemon {
     }
 
     /// Returns a client that creates secrets in the name of this node.
-    pub(crate) fn secret_import(&self) -> SecretImportClient<DaemonChannel> {
+    pub fn secret_import(&self) -> SecretImportClient<DaemonChannel> {
         SecretImportClient::new(self.channel.clone())
     }
 
     /// Returns a client for calls about this machine.
-    pub(crate) fn local(&self) -> LocalClient<DaemonChannel> {
+    pub fn local(&self) -> LocalClient<DaemonChannel> {
         LocalClient::new(self.channel.clone())
     }
 }

@@ -9,11 +9,11 @@ use crate::exit::Exit;
 
 /// An error with its own exit code. Its message is printed without changes.
 #[derive(Debug)]
-pub(crate) struct CommandError {
+pub struct CommandError {
     /// Exit code of the program.
-    pub(crate) exit: Exit,
+    pub exit: Exit,
     /// Message for the user.
-    pub(crate) message: String,
+    pub message: String,
 }
 
 impl fmt::Display for CommandError {
@@ -25,7 +25,7 @@ impl fmt::Display for CommandError {
 impl Error for CommandError {}
 
 /// Returns a usage error, for a command-line mistake that clap cannot detect.
-pub(crate) fn usage(message: impl Into<String>) -> anyhow::Error {
+pub fn usage(message: impl Into<String>) -> anyhow::Error {
     CommandError { exit: Exit::Usage, message: message.into() }.into()
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn split_results<T>(results: Vec<anyhow::Result<T>>) -> (Vec<T>, Vec<
 ///
 /// # Errors
 /// If `errors` is not empty.
-pub(crate) fn all(mut errors: Vec<anyhow::Error>) -> anyhow::Result<()> {
+pub fn all(mut errors: Vec<anyhow::Error>) -> anyhow::Result<()> {
     if errors.len() <= 1 {
         return errors.pop().map_or(Ok(()), Err);
     }
@@ -75,7 +75,7 @@ pub(crate) fn exit(error: &anyhow::Error) -> Exit {
 
 /// Returns the message for an error. A message from the daemon stays unchanged. For a local error,
 /// the message includes the chain of causes.
-pub(crate) fn message(error: &anyhow::Error) -> String {
+pub fn message(error: &anyhow::Error) -> String {
     if let Some(ended) = error.downcast_ref::<CommandError>() {
         return ended.message.clone();
     }

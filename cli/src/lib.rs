@@ -10,6 +10,9 @@
 //! exit code of the program. Errors are printed only in this file, as one sentence on standard
 //! error.
 //!
+//! The crate uses no crate of a node, and also runs on macOS. `skep-host` adds the commands that work
+//! on the machine of a node ([`host_commands`]).
+//!
 //! *Shared code*: [`flags`] parses the values of flags. [`json`] converts objects to the JSON of
 //! Docker's API. [`list`] contains the common flags of all listings. [`log`] contains the flags of
 //! all commands that print logs. [`usage_error`] describes errors in the command line. [`wait`] waits
@@ -39,9 +42,9 @@ pub(crate) mod error;
 mod exit;
 pub(crate) mod flags;
 pub(crate) mod format;
-mod halt;
 mod help;
 pub(crate) mod host;
+mod host_commands;
 pub(crate) mod image;
 pub(crate) mod info;
 pub(crate) mod inspect;
@@ -52,7 +55,6 @@ pub(crate) mod log;
 pub(crate) mod login;
 mod machines;
 mod manual;
-mod migrate;
 pub(crate) mod names;
 pub(crate) mod network;
 pub(crate) mod node;
@@ -66,11 +68,12 @@ mod remote;
 mod route;
 pub(crate) mod secret;
 pub(crate) mod service;
+#[doc(hidden)]
+pub mod shared;
 pub(crate) mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;
 mod token;
-mod up;
 pub(crate) mod usage_error;
 pub(crate) mod version;
 pub(crate) mod volume;
@@ -85,7 +88,8 @@ pub(crate) use skep_api::json;
 
 pub use crate::exit::Exit;
 
-/// Parses the command line, runs the command, and prints any error. Returns the exit code.
+/// Parses the command line, runs the command, and prints any error. Returns the exit code. The
+/// commands of a host, such as `daemon`, need `skep_host::main`.
 #[must_use]
 pub fn main() -> ExitCode {
     let matches = parser().try_get_matches();

@@ -178,7 +178,7 @@ impl PrettyFlags {
 ///
 /// # Errors
 /// If the daemon ends the stream with an error.
-pub(crate) async fn collect<T>(mut stream: Streaming<T>) -> Result<Vec<T>, Status> {
+pub async fn collect<T>(mut stream: Streaming<T>) -> Result<Vec<T>, Status> {
     let mut all = Vec::new();
     while let Some(entry) = stream.message().await? {
         all.push(entry);

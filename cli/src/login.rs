@@ -91,7 +91,7 @@ pub(crate) fn logout(flags: &LogoutFlags) -> anyhow::Result<Exit> {
 ///
 /// # Errors
 /// If the file with the credentials cannot be read.
-pub(crate) fn credentials_for(registry: &str) -> anyhow::Result<Option<pb::RegistryCredentials>> {
+pub fn credentials_for(registry: &str) -> anyhow::Result<Option<pb::RegistryCredentials>> {
     stored_credentials(registry).or_else(|error| match error.downcast_ref() {
         Some(CredentialError::NoHelper { .. } | CredentialError::Helper { .. }) => {
             print_to_stderr(&format!("WARNING: no login is used for {registry}; failed to {error}"))?;

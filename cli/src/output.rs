@@ -19,7 +19,7 @@ use super::format::progress::{ProgressOutput, Screen};
 
 /// One of the two output streams of this program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sink {
+pub enum Sink {
     /// Standard output.
     Out,
     /// Standard error.
@@ -30,7 +30,7 @@ pub(crate) enum Sink {
 ///
 /// # Errors
 /// If the output cannot be written. For a broken pipe, the error has no message.
-pub(crate) fn print(text: &str) -> anyhow::Result<()> {
+pub fn print(text: &str) -> anyhow::Result<()> {
     write(Sink::Out, escape_lines(text).as_bytes())
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn print_exact(text: &str) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Same as [`print()`].
-pub(crate) fn draw_progress(screen: &mut Screen, lines: &[String]) -> anyhow::Result<()> {
+pub fn draw_progress(screen: &mut Screen, lines: &[String]) -> anyhow::Result<()> {
     write(Sink::Out, screen.draw(lines).as_bytes())
 }
 
@@ -91,7 +91,7 @@ fn put(to: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
 
 /// Returns the style of the progress display for standard output. On a terminal, new lines replace
 /// the old lines. In a file or pipe, new lines are appended.
-pub(crate) fn progress_output() -> ProgressOutput {
+pub fn progress_output() -> ProgressOutput {
     progress_output_on(Sink::Out)
 }
 

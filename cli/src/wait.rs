@@ -148,7 +148,7 @@ async fn wait_for_version(
 ///
 /// # Errors
 /// If a task does not keep running, or if the daemon stops answering.
-pub(crate) async fn wait_until_running(daemon: &Daemon, service: &pb::Service) -> anyhow::Result<Exit> {
+pub async fn wait_until_running(daemon: &Daemon, service: &pb::Service) -> anyhow::Result<Exit> {
     let mut wait = ServiceWait { watches: false, ..ServiceWait::new(service, false) };
     let id = service::id(service);
     tokio::select! {

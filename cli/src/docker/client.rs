@@ -30,7 +30,7 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 
 /// A client of the Docker API. Each call opens its own connection.
 #[derive(Clone, Debug)]
-pub(crate) struct DockerClient {
+pub struct DockerClient {
     host: DaemonHost,
     /// If set, calls go through this tunnel to the node that runs a task, instead of to `host`.
     tunnel: Option<TaskTunnel>,
@@ -111,7 +111,7 @@ impl DockerClient {
     ///
     /// # Errors
     /// Same as [`DockerClient::send`].
-    pub(crate) async fn call(&self, request: ApiRequest) -> anyhow::Result<()> {
+    pub async fn call(&self, request: ApiRequest) -> anyhow::Result<()> {
         document(self.send(request).await?).await.map(drop)
     }
 
@@ -119,7 +119,7 @@ impl DockerClient {
     ///
     /// # Errors
     /// Same as [`DockerClient::send`], or if the document has an unexpected form.
-    pub(crate) async fn json<T: DeserializeOwned>(&self, request: ApiRequest) -> anyhow::Result<T> {
+    pub async fn json<T: DeserializeOwned>(&self, request: ApiRequest) -> anyhow::Result<T> {
         let document = document(self.send(request).await?).await?;
         serde_json::from_slice(&document).context("read the daemon's answer")
     }
@@ -128,7 +128,7 @@ impl DockerClient {
     ///
     /// # Errors
     /// Same as [`DockerClient::send`].
-    pub(crate) async fn lines(&self, request: ApiRequest) -> anyhow::Result<JsonLines> {
+    pub async fn lines(&self, request: ApiRequest) -> anyhow::Result<JsonLines> {
         Ok(JsonLines::new(self.send(request).await?.into_body()))
     }
 

@@ -7,7 +7,7 @@ use serde::Deserialize;
 /// prefix.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct DockerError {
+pub struct DockerError {
     /// HTTP status of the response.
     pub(crate) status: StatusCode,
     /// Message of the daemon as one sentence in lower case, like all error messages of this
@@ -17,7 +17,7 @@ pub(crate) struct DockerError {
 
 impl DockerError {
     /// Creates the error from the HTTP status and the body of the daemon's response.
-    pub(crate) fn new(status: StatusCode, body: &[u8]) -> Self {
+    pub fn new(status: StatusCode, body: &[u8]) -> Self {
         #[derive(Deserialize)]
         struct ErrorBody {
             message: String,
@@ -34,7 +34,7 @@ impl DockerError {
 }
 
 /// Returns the HTTP status of an error from the daemon, or `None` for any other error.
-pub(crate) fn status(error: &anyhow::Error) -> Option<StatusCode> {
+pub fn status(error: &anyhow::Error) -> Option<StatusCode> {
     error.downcast_ref::<DockerError>().map(|error| error.status)
 }
 

@@ -10,7 +10,7 @@ const LINE_BYTES_MAX: usize = 16 << 20;
 
 /// A stream of JSON objects from the daemon.
 #[derive(Debug)]
-pub(crate) struct JsonLines {
+pub struct JsonLines {
     body: Incoming,
     buffer: Vec<u8>,
 }

@@ -25,7 +25,7 @@ enum ProgressMessage {
 ///
 /// # Errors
 /// If the pull or push fails.
-pub(crate) async fn show_progress(mut messages: JsonLines, sink: Option<Sink>) -> anyhow::Result<()> {
+pub async fn show_progress(mut messages: JsonLines, sink: Option<Sink>) -> anyhow::Result<()> {
     let mut display = sink.map(|sink| (sink, TransferDisplay::new(progress_output_on(sink))));
     while let Some(message) = messages.next::<ProgressMessage>().await? {
         let message = match message {

@@ -28,7 +28,7 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// A call of the Docker API.
 #[derive(Debug)]
-pub(crate) struct ApiRequest {
+pub struct ApiRequest {
     method: Method,
     path: String,
     query: Vec<String>,
@@ -46,17 +46,17 @@ impl ApiRequest {
     }
 
     /// Creates a GET request.
-    pub(crate) fn get(path: &str, name: &str) -> Self {
+    pub fn get(path: &str, name: &str) -> Self {
         Self::new(Method::GET, path, name)
     }
 
     /// Creates a POST request.
-    pub(crate) fn post(path: &str, name: &str) -> Self {
+    pub fn post(path: &str, name: &str) -> Self {
         Self::new(Method::POST, path, name)
     }
 
     /// Adds a parameter to the query.
-    pub(crate) fn with(mut self, key: &str, value: &str) -> Self {
+    pub fn with(mut self, key: &str, value: &str) -> Self {
         self.query.push(format!("{key}={}", utf8_percent_encode(value, QUERY)));
         self
     }
@@ -78,14 +78,14 @@ impl ApiRequest {
     }
 
     /// Sets a JSON body.
-    pub(crate) fn json(self, body: &impl Serialize) -> Self {
+    pub fn json(self, body: &impl Serialize) -> Self {
         let body = serde_json::to_vec(body).expect("the requests of the commands have text keys");
         let body = Full::new(body.into()).map_err(|never| match never {}).boxed_unsync();
         self.body("application/json", body)
     }
 
     /// Sets a body with the content type `kind`.
-    pub(crate) fn body(mut self, kind: &str, body: Body) -> Self {
+    pub fn body(mut self, kind: &str, body: Body) -> Self {
         self.headers.push((CONTENT_TYPE, kind.to_owned()));
         self.body = body;
         self

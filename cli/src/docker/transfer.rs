@@ -36,14 +36,15 @@ pub(crate) trait ReceivedArchive:
 impl<B: hyper::body::Body<Data = Bytes, Error: Error + Send + Sync + 'static> + Unpin> ReceivedArchive for B {}
 
 /// The thread that writes an archive into the body of a request.
-pub(crate) struct SentArchive(JoinHandle<io::Result<u64>>);
+#[derive(Debug)]
+pub struct SentArchive(JoinHandle<io::Result<u64>>);
 
 impl SentArchive {
     /// Returns the size of the archive in bytes.
     ///
     /// # Errors
     /// If the archive could not be written completely.
-    pub(crate) async fn finish(self) -> anyhow::Result<u64> {
+    pub async fn finish(self) -> anyhow::Result<u64> {
         let written = self.0.await.map_err(io::Error::other).and_then(|written| written);
         let is_cut = written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe);
         written.context(if is_cut { "send the files" } else { "read the files" })
@@ -52,9 +53,7 @@ impl SentArchive {
 
 /// Returns a request body that contains an archive. `pack` writes the archive on another thread. If
 /// `pack` fails, the request fails too, so that the daemon does not accept a truncated archive.
-pub(crate) fn archive_body(
-    pack: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
-) -> (Body, SentArchive) {
+pub fn archive_body(pack: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> (Body, SentArchive) {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     let written = spawn_blocking(move || {
         let mut writer = ChunkWriter { sender: sender.clone(), chunk: Vec::with_capacity(CHUNK_BYTES), size: 0 };

@@ -186,7 +186,7 @@ pub(crate) fn name(service: &pb::Service) -> &str {
 ///
 /// # Errors
 /// If the service does not exist.
-pub(crate) async fn get(daemon: &Daemon, word: &str) -> anyhow::Result<pb::Service> {
+pub async fn get(daemon: &Daemon, word: &str) -> anyhow::Result<pb::Service> {
     let request = pb::RefRequest { r#ref: word.to_owned() };
     required(daemon.control().get_service(request).await?.into_inner())
 }

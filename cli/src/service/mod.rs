@@ -39,4 +39,5 @@ pub(crate) mod settings;
 pub(crate) mod tasks;
 pub(crate) mod update;
 
-pub(crate) use command::{ServiceCommand, created, get, id, name, required, run};
+pub use command::get;
+pub(crate) use command::{ServiceCommand, created, id, name, required, run};

@@ -1,10 +1,8 @@
 //! `skep system`, and `skep events`: commands for the whole machine.
 
-mod check;
 mod disk_usage;
 mod events;
 
-pub(crate) use check::{CheckFlags, run as check};
 use clap::Subcommand;
 pub(crate) use events::{EventFlags, run as events};
 

@@ -205,7 +205,7 @@ fn cut(text: &str) -> String {
 }
 
 /// Returns a progress bar with the number of transferred bytes.
-pub(crate) fn transfer_bar(done: u64, total: u64) -> String {
+pub fn transfer_bar(done: u64, total: u64) -> String {
     let filled = usize::try_from(done.min(total).saturating_mul(TRANSFER_BAR_WIDTH) / total.max(1)).unwrap_or_default();
     let empty = usize::try_from(TRANSFER_BAR_WIDTH).unwrap_or_default().saturating_sub(filled);
     let sizes = format!("{}/{}", decimal_size(done), decimal_size(total));

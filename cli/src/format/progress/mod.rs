@@ -15,7 +15,6 @@
 mod lines;
 mod screen;
 
-pub(crate) use lines::{
-    Overall, ProgressSnapshot, SlotLine, SlotState, WaitPhase, bar, lines, node_label, slot_label, transfer_bar,
-};
-pub(crate) use screen::{ProgressOutput, Screen};
+pub use lines::transfer_bar;
+pub(crate) use lines::{Overall, ProgressSnapshot, SlotLine, SlotState, WaitPhase, bar, lines, node_label, slot_label};
+pub use screen::{ProgressOutput, Screen};

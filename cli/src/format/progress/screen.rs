@@ -12,7 +12,7 @@ const INDENT: &str = "     ";
 
 /// Kind of output that the progress is written to.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum ProgressOutput {
+pub enum ProgressOutput {
     /// A terminal and its width in columns. The width is 0 if it is unknown. New lines replace the
     /// previous lines.
     Terminal(usize),
@@ -22,14 +22,14 @@ pub(crate) enum ProgressOutput {
 
 /// The progress display. It remembers the lines that are currently shown.
 #[derive(Debug)]
-pub(crate) struct Screen {
+pub struct Screen {
     target: ProgressOutput,
     drawn: Vec<String>,
 }
 
 impl Screen {
     /// Creates a display without any lines.
-    pub(crate) fn new(target: ProgressOutput) -> Self {
+    pub fn new(target: ProgressOutput) -> Self {
         Self { target, drawn: Vec::new() }
     }
 

@@ -23,4 +23,5 @@ mod listing;
 mod tabs;
 
 pub(crate) use listing::{Column, Format, Listing};
-pub(crate) use tabs::{align, align_wide};
+pub use tabs::align;
+pub(crate) use tabs::align_wide;

@@ -10,7 +10,7 @@ const PADDING: usize = 3;
 ///
 /// A line that has no cell in a column splits that column into two parts. The part above the line
 /// and the part below it can have different widths.
-pub(crate) fn align(lines: &[Vec<String>]) -> String {
+pub fn align(lines: &[Vec<String>]) -> String {
     align_with(lines, MIN_WIDTH, PADDING)
 }
 

@@ -11,6 +11,8 @@ mod name;
 mod size;
 
 pub(crate) use duration::{ago, parse_duration};
-pub(crate) use name::{counted, ellipsis, natural_cmp, short_id};
-pub(crate) use size::{binary_size, decimal_size, parse_cpus, parse_size};
+pub use name::short_id;
+pub(crate) use name::{counted, ellipsis, natural_cmp};
+pub use size::decimal_size;
+pub(crate) use size::{binary_size, parse_cpus, parse_size};
 pub(crate) use skep_common::duration::{go_duration, human_duration};

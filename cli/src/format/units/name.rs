@@ -5,7 +5,7 @@ use std::iter::Peekable;
 use std::str::Chars;
 
 /// Returns the first 12 characters of an id, without `sha256:`.
-pub(crate) fn short_id(id: &str) -> &str {
+pub fn short_id(id: &str) -> &str {
     let bare = id.split_once(':').map_or(id, |(_, bare)| bare);
     bare.char_indices().nth(12).map_or(bare, |(end, _)| &bare[..end])
 }

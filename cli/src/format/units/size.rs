@@ -11,7 +11,7 @@ const BINARY: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 /// 1000.
 ///
 /// Unlike Docker, which prints `1e+03kB` for 999,900 bytes, this function returns `1MB`.
-pub(crate) fn decimal_size(bytes: u64) -> String {
+pub fn decimal_size(bytes: u64) -> String {
     sized(bytes, 1000.0, 3, DECIMAL)
 }
 

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-
-use crate::exit::Exit;
-use crate::output::print;
+use skep_cli::Exit;
+use skep_cli::shared::print;
 
 /// Flags of `halt`.
 #[derive(Args, Clone, Debug)]

@@ -3,14 +3,13 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use skep_cli::Exit;
+use skep_cli::shared::{
+    CommandError, ProgressOutput, Screen, all_errors, decimal_size, draw_progress, message, print, progress_output,
+    transfer_bar,
+};
 use skep_common::terminal::escape_line;
 use tokio::time::timeout;
-
-use crate::error::{self, CommandError};
-use crate::exit::Exit;
-use crate::format::progress::{ProgressOutput, Screen, transfer_bar};
-use crate::format::units::decimal_size;
-use crate::output::{draw_progress, print, progress_output};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -39,7 +38,7 @@ impl ImportLog {
             Ok(Imported::Earlier) => (&mut self.present, "already in Skep".to_owned()),
             Ok(Imported::Not(reason)) => (&mut self.left, format!("not imported: {reason}")),
             Err(error) => {
-                let message = escape_line(&format!("{subject}: {}", error::message(&error)));
+                let message = escape_line(&format!("{subject}: {}", message(&error)));
                 self.failures.push(CommandError { exit: Exit::Failed, message }.into());
                 return print(&(escape_line(&format!("{subject}: failed")) + "\n"));
             }
@@ -55,7 +54,7 @@ impl ImportLog {
             "{imported} imported, {present} already in Skep, {left} not imported, {} failed\n",
             failures.len()
         ))?;
-        error::all(failures)
+        all_errors(failures)
     }
 }
 

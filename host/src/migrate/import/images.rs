@@ -13,17 +13,11 @@ use http_body_util::BodyExt;
 use hyper::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skep_cli::shared::{ApiRequest, Daemon, DockerClient, credentials_for, message, short_id, show_progress, status};
 use skep_proto::pb;
 use skep_wire::registry::parse_reference;
 
 use super::progress::{ImportLog, Imported, with_progress};
-use crate::connect::Daemon;
-use crate::docker::error::status;
-use crate::docker::progress::show_progress;
-use crate::docker::{ApiRequest, DockerClient};
-use crate::error::message;
-use crate::format::units::short_id;
-use crate::login::credentials_for;
 use crate::migrate::model::{DockerImage, DockerMachine, text};
 use crate::migrate::source::{DockerSource, escaped};
 

@@ -14,6 +14,7 @@ use anyhow::{Context, bail};
 use futures_util::TryStreamExt;
 use prost::Message;
 use serde_json::Value;
+use skep_cli::shared::Daemon;
 use skep_manager::access::secret_import::PERMIT_LABEL;
 use skep_proto::pb;
 use skep_proto::pb::ObjectKind;
@@ -21,7 +22,6 @@ use skep_proto::pb::object_spec::Content;
 
 use super::SOURCE_LABEL;
 use super::progress::{ImportLog, Imported};
-use crate::connect::Daemon;
 use crate::migrate::model::{DockerFile, DockerMachine, DockerNode, DockerSwarm, Labels, items, text};
 use crate::migrate::source::DockerSource;
 

@@ -14,10 +14,10 @@ mod volumes;
 use std::fs;
 
 use anyhow::{Context, bail};
+use skep_cli::shared::Daemon;
 
 use self::progress::ImportLog;
 use super::source::DockerSource;
-use crate::connect::Daemon;
 
 /// The label of an imported volume or secret. It identifies the state of the original at the import.
 const SOURCE_LABEL: &str = "skep.migrate.source";

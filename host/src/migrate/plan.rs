@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use serde_json::{Map, Value};
+use skep_cli::shared::{decimal_size, short_id};
 use skep_common::terminal::escape_line;
 
 use super::export::Export;
@@ -13,7 +14,6 @@ use super::model::{DockerMachine, DockerNetwork, text};
 use super::report::{MigrationReport, section};
 use super::settings::translate;
 use super::source::DockerSource;
-use crate::format::units::{decimal_size, short_id};
 
 /// Returns the text of the plan.
 pub(super) async fn describe(docker: &DockerSource, daemon_json: Option<PathBuf>) -> anyhow::Result<String> {

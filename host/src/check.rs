@@ -4,13 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::{Value, json};
+use skep_cli::Exit;
+use skep_cli::shared::{CommandError, align, print, render_objects};
 use skep_daemon::check::{MachineCheck, Severity, examine};
-
-use crate::error::CommandError;
-use crate::exit::Exit;
-use crate::format::inspect::{InspectFormat, render};
-use crate::format::table::align;
-use crate::output::print;
 
 /// Flags of `system check`.
 #[derive(Args, Clone, Debug)]
@@ -28,16 +24,15 @@ pub(crate) struct CheckFlags {
 /// # Errors
 /// If a problem keeps the machine from running containers.
 pub(crate) fn run(flags: &CheckFlags) -> anyhow::Result<Exit> {
-    let format = InspectFormat::parse(flags.format.as_deref())?;
     let checks = examine(flags.config.as_deref())?;
     let rows: Vec<[&str; 3]> = checks.iter().flat_map(rows).collect();
-    if format == InspectFormat::Array {
-        let lines = [["CHECK", "STATUS", "PROBLEM"]].into_iter().chain(rows);
-        print(&align(&Vec::from_iter(lines.map(|row| Vec::from(row.map(str::to_owned))))))?;
-    } else {
+    if let Some(format) = flags.format.as_deref().filter(|format| !format.is_empty()) {
         let object =
             |[check, status, problem]: [&str; 3]| json!({"Check": check, "Status": status, "Problem": problem});
-        print(&render(&rows.into_iter().map(object).collect::<Vec<Value>>(), &format)?)?;
+        print(&render_objects(&rows.into_iter().map(object).collect::<Vec<Value>>(), format)?)?;
+    } else {
+        let lines = [["CHECK", "STATUS", "PROBLEM"]].into_iter().chain(rows);
+        print(&align(&Vec::from_iter(lines.map(|row| Vec::from(row.map(str::to_owned))))))?;
     }
     if checks.iter().flat_map(|check| &check.problems).any(|problem| problem.severity == Severity::Error) {
         let message = "this machine cannot run a node; correct the errors above".to_owned();

@@ -15,13 +15,12 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use skep_api::json::without_nulls;
+use skep_cli::shared::{DockerError, usage};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::model::{DockerInfo, DockerMachine, DockerSwarm, DockerVolumes, text};
-use crate::docker::error::DockerError;
-use crate::error::usage;
-use crate::json::without_nulls;
 
 /// Time limit for one JSON document. After it, the command fails.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(120);

@@ -15,15 +15,13 @@ use anyhow::{Context, bail};
 use hyper::StatusCode;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
+use skep_cli::shared::{ApiRequest, DockerClient, archive_body, status};
 use skep_engine::volume::{ANONYMOUS, PLACEHOLDER};
 use skep_runtime::files::{OwnerRanges, TransferMeter, measure_tree, send_tree_of};
 
 use super::SOURCE_LABEL;
 use super::owners::shifted_owners;
 use super::progress::{Imported, with_progress};
-use crate::docker::error::status;
-use crate::docker::transfer::archive_body;
-use crate::docker::{ApiRequest, DockerClient};
 use crate::migrate::model::{DockerContainer, DockerVolume};
 use crate::migrate::source::DockerSource;
 

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
+use skep_cli::Exit;
+use skep_cli::shared::{Daemon, collect, get_service, wait_until_running};
 use skep_common::terminal::quote;
 use skep_daemon::data_dir;
 use skep_daemon::lifecycle::purge_node;
@@ -21,10 +23,6 @@ use super::existing::ExistingNode;
 use super::page::{PORT_FIRST, hello_spec, print_addresses, report, wait_for_answers};
 use super::plan::{self, BRIDGE, NodeNetwork, TABLE, UpNode, UpPlan};
 use super::{daemon, existing, namespace};
-use crate::connect::Daemon;
-use crate::exit::Exit;
-use crate::list::collect;
-use crate::{service, wait};
 
 /// Name of the example service.
 pub(super) const SERVICE: &str = "hello";
@@ -152,7 +150,7 @@ pub(crate) async fn up(options: &UpOptions) -> anyhow::Result<Exit> {
         print_addresses(&plan.nodes, &service, "will answer soon", &options.location.flags());
         return Ok(Exit::Done);
     }
-    let exit = wait::wait_until_running(&daemons[0], &service).await?;
+    let exit = wait_until_running(&daemons[0], &service).await?;
     if exit == Exit::Done {
         wait_for_answers(&plan.nodes, &service).await?;
         print_addresses(&plan.nodes, &service, "answers", &options.location.flags());
@@ -342,12 +340,12 @@ async fn wait_for_nodes(plan: &UpPlan, manager: &Daemon) -> anyhow::Result<()> {
 
 /// Deploys the service if it does not exist, and returns it.
 async fn deploy(plan: &UpPlan, manager: &Daemon) -> anyhow::Result<pb::Service> {
-    if let Ok(earlier) = service::get(manager, SERVICE).await {
+    if let Ok(earlier) = get_service(manager, SERVICE).await {
         return Ok(earlier);
     }
     let request = pb::CreateServiceRequest { spec: Some(Box::new(hello_spec(free_port(plan)))), ..Default::default() };
     manager.control().create_service(request).await?;
-    service::get(manager, SERVICE).await
+    get_service(manager, SERVICE).await
 }
 
 /// Returns a free port for the example service. If the nodes run in their own network namespaces,

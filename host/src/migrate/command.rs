@@ -4,13 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use skep_cli::Exit;
+use skep_cli::shared::{Daemon, print};
 
 use super::export::Export;
 use super::source::DockerSource;
 use super::{import, plan};
-use crate::connect::Daemon;
-use crate::exit::Exit;
-use crate::output::print;
 
 /// The subcommands of `migrate`.
 #[derive(Debug, Subcommand)]

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 use serde_yaml::Mapping;
+use skep_common::duration::go_duration;
 
 use super::text::{set, yaml};
-use crate::format::units::go_duration;
 
 /// How a field is written in a Compose file.
 #[derive(Clone, Copy, Debug)]

@@ -10,12 +10,12 @@ use anyhow::{Context, bail};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use skep_cli::shared::Daemon;
 use skep_daemon::data_dir;
 use tokio::time::{Instant, sleep};
 
 use super::namespace;
 use super::plan::UpNode;
-use crate::connect::Daemon;
 
 /// Time limit for a new daemon to answer. A daemon needs a tenth of a second, but the machine can
 /// be busy.
