@@ -12,6 +12,7 @@ use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_proto::pb::tunnels_client::TunnelsClient;
 use tokio::net::UnixStream;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Opens connections to the container of one task.
 #[derive(Clone, Debug)]
@@ -22,12 +23,18 @@ pub(crate) struct TaskTunnel {
     purpose: &'static str,
     /// This flag is set if a connection ends before the node has sent all data.
     broken: Arc<OnceLock<()>>,
+    closed: CancellationToken,
 }
 
 impl TaskTunnel {
     /// Creates the tunnel to a task. It connects only when it is used.
     pub(crate) fn new(managers: TunnelsClient<DaemonChannel>, task: TaskId, purpose: &'static str) -> Self {
-        Self { managers, task, purpose, broken: Arc::default() }
+        Self { managers, task, purpose, broken: Arc::default(), closed: CancellationToken::new() }
+    }
+
+    /// Returns a guard whose drop ends all connections, although the task may still send data.
+    pub(crate) fn close_on_drop(&self) -> DropGuard {
+        self.closed.clone().drop_guard()
     }
 
     /// Returns the container name to use in requests through the tunnel. This name is the task id.
@@ -44,7 +51,8 @@ impl TaskTunnel {
         let broken = Arc::clone(&self.broken);
         // If the relay fails, set `broken` before the socket closes. After EOF, a reader can then
         // check this flag to learn whether the connection broke.
-        tokio::spawn(async move { relay(&mut far, out, inbound).await.inspect_err(|_| *broken.get_or_init(|| ())) });
+        let relaying = async move { relay(&mut far, out, inbound).await.inspect_err(|_| *broken.get_or_init(|| ())) };
+        tokio::spawn(self.closed.clone().run_until_cancelled_owned(relaying));
         Ok(near)
     }
 

@@ -8,8 +8,9 @@ use skep_proto::model::{TaskId, one_off};
 use crate::error::HttpError;
 use crate::request::{match_path, split_version};
 
-/// The container API calls that are needed for the commands `exec`, `attach`, `logs` and `cp`.
-const CONTAINER_CALLS: [&str; 8] = ["json", "logs", "archive", "exec", "attach", "wait", "resize", "kill"];
+/// The container API calls that are needed for the commands `exec`, `attach`, `logs`, `cp` and
+/// `port-forward`.
+const CONTAINER_CALLS: [&str; 9] = ["json", "logs", "archive", "exec", "attach", "wait", "resize", "kill", "forward"];
 
 /// The API calls for a program that was started with `exec`.
 const EXEC_CALLS: [&str; 3] = ["start", "resize", "json"];

@@ -42,6 +42,7 @@ mod container_list;
 mod container_stream;
 mod event;
 mod exec;
+mod forward;
 mod image;
 mod network;
 mod plugin;
@@ -73,6 +74,7 @@ const TABLES: &[&[Route]] = &[
     container_stream::ROUTES,
     container::ROUTES,
     exec::ROUTES,
+    forward::ROUTES,
     archive::ROUTES,
     image::ROUTES,
     transfer::ROUTES,

@@ -18,6 +18,7 @@ fn classify(route: &Route) -> Option<(AuditKind, &'static str, &'static str)> {
         (_, ["containers", _, "exec"]) => Some((AuditKind::Refusal, "exec", "container")),
         (_, [_, _, "attach", ..]) => enter("attach"),
         ("GET" | "PUT", [_, _, "archive"]) => enter("cp"),
+        ("POST", ["containers", _, "forward"]) => enter("port-forward"),
         (_, ["containers", _, "export"]) => enter("export"),
         ("GET" | "HEAD", _) | (_, ["auth" | "session"] | [.., "wait" | "resize"]) => None,
         // These routes become gRPC calls, which have their own records.
@@ -70,6 +71,9 @@ pub(super) fn begin(route: &Route, call: &Call) -> Option<AuditRecord> {
     }
     if action == "cp" {
         record.detail.push_str(if route.method == Method::PUT { "into the container" } else { "from the container" });
+    }
+    if action == "port-forward" {
+        record.detail = format!("port {}", call.query.text("port"));
     }
     if let Some(guest) = &call.guest {
         record.actor.clone_from(&guest.user);
