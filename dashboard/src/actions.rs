@@ -57,7 +57,7 @@ impl PageAction {
     fn texts(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Scale => ("Scale", "service scale", "Surplus tasks stop. With 0 replicas, the service stops."),
-            Self::Restart => ("Restart", "service update --force", "A rolling update replaces all tasks."),
+            Self::Restart => ("Restart", "service restart", "A rolling update replaces all tasks."),
             Self::Pause => ("Pause", "service update --pause", "The update replaces no further task."),
             Self::Resume => ("Resume", "service update --resume", "The update continues to replace tasks."),
             Self::Abort => {

@@ -93,6 +93,12 @@ pub(crate) const UNDO: FeatureLevel = FeatureLevel(6);
 /// The first level at which the status of a repository has the damage that any read has met.
 pub(crate) const DAMAGE_RECORDS: FeatureLevel = FeatureLevel(6);
 
+/// The first level at which restarts do not push other versions out of the history of a service.
+pub(crate) const RESTARTS: FeatureLevel = FeatureLevel(6);
+
+/// The first level at which the URL for notifications can name the form of its messages.
+pub(crate) const WEBHOOK_FORMS: FeatureLevel = FeatureLevel(6);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

@@ -38,7 +38,7 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: ObjectUpdateFl
     let reply = daemon.control().add_object_version(request).await?.into_inner();
     print(&format!("{}@{}\n", flags.name, reply.version))?;
     for (names, effect) in [
-        (&reply.unchanged, "running tasks keep their version; `skep service update --force` replaces them"),
+        (&reply.unchanged, "running tasks keep their version; `skep service restart` replaces them"),
         (&reply.signalled, "running tasks get the new version and a signal"),
         (&reply.rolled, "an update replaces the tasks"),
     ] {

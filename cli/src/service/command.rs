@@ -38,6 +38,8 @@ pub(crate) enum ServiceCommand {
     Ps(tasks::ServiceTasksFlags),
     /// Move tasks to nodes with fewer tasks; each new task starts before the old one stops
     Rebalance(rebalance::RebalanceFlags),
+    /// Replace all tasks of services with the same settings, in their update order
+    Restart(super::restart::RestartFlags),
     /// Remove one or more services
     #[command(visible_alias = "remove")]
     Rm(ServiceRemoveFlags),
@@ -91,6 +93,7 @@ pub(crate) async fn run(daemon: &Daemon, command: ServiceCommand) -> anyhow::Res
         ServiceCommand::Ls(flags) => list::run(daemon, &flags).await,
         ServiceCommand::Ps(flags) => tasks::run_for_services(&daemon.for_reading(), flags).await,
         ServiceCommand::Rebalance(flags) => rebalance::run(daemon, &flags).await,
+        ServiceCommand::Restart(flags) => super::restart::run(daemon, &flags).await,
         ServiceCommand::Run(flags) => runs::start(daemon, &flags).await,
         ServiceCommand::Runs(flags) => runs::list(&daemon.for_reading(), &flags).await,
         ServiceCommand::Rm(flags) => remove(daemon, &flags).await,

@@ -31,6 +31,7 @@ pub(crate) mod pretty_placement;
 mod rebalance;
 mod rebind;
 pub(crate) mod registry;
+mod restart;
 mod resume;
 mod rollback;
 mod rollout_flags;

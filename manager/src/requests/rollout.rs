@@ -84,6 +84,23 @@ pub(crate) fn unless_failed(service: &Service, change: Change) -> Result<Change,
     Err(ApiError::NotPossible { action: "roll back", name, reason: format!("version {to} has failed; {cure}") })
 }
 
+/// Returns a warning if the rollback that a service has just got undoes only a restart.
+pub(crate) fn undone_restart(service: &Service) -> Option<String> {
+    let is_same = |other: &ServiceSpec| {
+        let mut other = other.clone();
+        other.task.force_update = service.spec.task.force_update;
+        other == service.spec
+    };
+    let undone = service.spec_version - 1;
+    service.previous_spec.as_deref().filter(|spec| is_same(spec) && !service.has_failed_version(undone))?;
+    let mut earlier = service.history.past.iter().rev().filter(|it| !service.has_failed_version(it.spec_version));
+    let (version, name) = (earlier.find(|it| !is_same(&it.spec))?.spec_version, &service.spec.name);
+    Some(format!(
+        "this rollback changes no setting, because version {undone} was only a restart; `skep service rollback --to \
+         {version} {name}` undoes the change before it"
+    ))
+}
+
 /// Returns the change that pauses an update. New tasks that already exist are kept.
 ///
 /// # Errors

@@ -52,6 +52,8 @@ const WORK: &[Action] = &[
     action!(deploy_with_docker),
     action!(deploy_from_another_folder),
     action!(update_service),
+    action!(restart_service),
+    action!(restart_site),
     action!(rename_service),
     action!(recreate_stack),
     action!(rename_stack),

@@ -182,9 +182,13 @@ pub(super) fn reply(store: &Store, id: ServiceId) -> Result<pb::ServiceReply, Ap
 }
 
 pub(super) async fn rollback(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+    let has_target = request.to_spec_version != 0;
     let mut reply = restore_spec(store, request).await?;
     if let Some(spec) = reply.service.as_ref().and_then(|service| service.spec.as_ref()) {
-        reply.warnings.extend(routes::just_lost_rules(&store.read(), &spec.name));
+        let state = store.read();
+        reply.warnings.extend(routes::just_lost_rules(&state, &spec.name));
+        let service = state.service_by_name(&spec.name).filter(|_| !has_target);
+        reply.warnings.extend(service.and_then(|service| rollout::undone_restart(service)));
     }
     Ok(reply)
 }

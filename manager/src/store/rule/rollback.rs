@@ -31,7 +31,7 @@ impl ApplyContext<'_> {
         past.push(Arc::new(before.current_record()));
         let mut sizes: Vec<usize> = past.iter().map(|it| pb::ServiceSpec::from(&it.spec).encoded_len()).collect();
         while past.len() > HISTORY_SPECS_MAX || sizes.iter().sum::<usize>() > HISTORY_BYTES_MAX {
-            let place = least_useful(&past);
+            let place = least_useful(&past, self.state.feature_level() >= feature::RESTARTS);
             past.remove(place);
             sizes.remove(place);
         }
@@ -133,11 +133,19 @@ fn restored_spec(service: &Service, version: u64) -> Option<ServiceSpec> {
 /// differs from the next spec only in the replica count. The second choice is the oldest spec. The
 /// most recent spec that was deployed successfully is kept as long as possible, because a failed
 /// update rolls back to it.
-fn least_useful(past: &[Arc<SpecRecord>]) -> usize {
+///
+/// With `ignores_restarts`, the restart counter counts like the replica count.
+fn least_useful(past: &[Arc<SpecRecord>], ignores_restarts: bool) -> usize {
     let good = past.iter().rposition(|record| record.outcome == SpecOutcome::Completed);
     let was_scaled = |place: &usize| {
         let next = past.get(place + 1).map(|next| &next.spec);
-        next.is_some_and(|next| *next == ServiceSpec { mode: next.mode, ..past[*place].spec.clone() })
+        next.is_some_and(|next| {
+            let mut spec = ServiceSpec { mode: next.mode, ..past[*place].spec.clone() };
+            if ignores_restarts {
+                spec.task.force_update = next.task.force_update;
+            }
+            spec == *next
+        })
     };
     let mut others = (0..past.len()).filter(|place| Some(*place) != good);
     others.clone().find(was_scaled).or_else(|| others.next()).unwrap_or(0)

@@ -53,6 +53,13 @@ impl Operator {
         Some(true)
     }
 
+    pub(super) fn restart_site(&mut self) -> Outcome {
+        self.shop()?;
+        self.harmless(Skep, "service restart -q shop_web");
+        self.check_shop_at_once();
+        Some(true)
+    }
+
     /// The code and the migrations stay the same, but the new volume has no schema.
     pub(super) fn release_on_new_volume(&mut self) -> Outcome {
         let project = self.shop()?;

@@ -40,6 +40,12 @@ impl Operator {
         Some(true)
     }
 
+    pub(super) fn restart_service(&mut self) -> Outcome {
+        let project = self.any_project(|_, _, _| true)?;
+        self.harmless(Skep, &format!("service restart -d {}", project.service()));
+        Some(true)
+    }
+
     /// Returns whether a new service could start on the data of a project at once.
     fn is_within_reach(&self, project: &Project) -> bool {
         let database = &self.databases[project.database];
