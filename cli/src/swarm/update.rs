@@ -38,8 +38,8 @@ pub(crate) struct SwarmUpdateFlags {
     /// Whether autolock is enabled; if so, a restarted manager needs an unlock key
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
-    /// Post each new problem and its end to this webhook of Slack, Mattermost or another program;
-    /// - reads the URL from standard input
+    /// Post each new problem and its end to this webhook of Slack, Mattermost, Discord, Teams, Google Chat,
+    /// ntfy (your own server: ntfy+URL) or another program; - reads the URL from standard input
     #[arg(long, value_name = "URL|off")]
     notify: Option<String>,
     /// Whether `problems` and the dashboard say that data has no backup, while the swarm has no target

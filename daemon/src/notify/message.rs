@@ -1,17 +1,14 @@
-//! Writes events as the JSON of an incoming webhook. This file does no I/O.
-//!
-//! Slack shows `blocks`, whose plain text has no markup. Mattermost shows `text`, which is one code
-//! block. Programs read `events`.
+//! Writes events as plain text for a chat, and as JSON for programs. This file does no I/O.
 
 use serde_json::{Value, json};
 use skep_common::terminal::escape_line;
 use skep_proto::pb::{ProblemChange, ProblemEvent, ProblemSeverity};
 
-/// Slack refuses a block of more than 3,000 characters. Further events go into the next message.
-const MESSAGE_BYTES_MAX: usize = 2_900;
+/// The first line of a message, and the labels of one event, have at most this size.
+const FRAME_BYTES_MAX: usize = 200;
 
-/// A title, a reason or an advice is cut after this size.
-const LINE_BYTES_MAX: usize = 800;
+/// The hostname of the manager is cut after this size.
+const NAME_BYTES_MAX: usize = 64;
 
 /// The sender of a message.
 pub(super) struct MessageSource {
@@ -19,28 +16,29 @@ pub(super) struct MessageSource {
     pub manager: String,
 }
 
-/// Returns a message with the first events, and their number.
-pub(super) fn compose(source: &MessageSource, events: &[ProblemEvent]) -> (Value, usize) {
-    let mut text = line(&format!("Skep swarm {:.12}, manager {:.64}", source.swarm, source.manager));
+impl MessageSource {
+    /// Returns the first line of a message.
+    pub(super) fn heading(&self) -> String {
+        format!("Skep swarm {:.12}, manager {}", self.swarm, line(&self.manager, NAME_BYTES_MAX))
+    }
+}
+
+/// Returns a text with the first events, and their objects. At least one event fits.
+pub(super) fn compose(source: &MessageSource, events: &[ProblemEvent], bytes_max: usize) -> (String, Vec<Value>) {
+    let mut text = source.heading();
     let mut objects = Vec::new();
     for event in events {
-        let (paragraph, object) = describe(event);
-        if !objects.is_empty() && text.len() + paragraph.len() > MESSAGE_BYTES_MAX {
+        let (paragraph, object) = describe(event, (bytes_max - FRAME_BYTES_MAX) / 3);
+        if !objects.is_empty() && text.len() + paragraph.len() > bytes_max {
             break;
         }
         text += &paragraph;
         objects.push(object);
     }
-    let message = json!({
-        "text": format!("```\n{}\n```", text.replace('@', "@\u{200b}").replace("://", ":\u{200b}//")),
-        "blocks": [{"type": "section", "text": {"type": "plain_text", "text": text, "emoji": false}}],
-        "swarm": source.swarm,
-        "events": objects,
-    });
-    (message, objects.len())
+    (text, objects)
 }
 
-fn describe(event: &ProblemEvent) -> (String, Value) {
+fn describe(event: &ProblemEvent, line_bytes_max: usize) -> (String, Value) {
     let problem = event.problem.clone().unwrap_or_default();
     let severity = if problem.severity() == ProblemSeverity::Error { "error" } else { "warning" };
     let (change, heading) = match event.change() {
@@ -48,10 +46,10 @@ fn describe(event: &ProblemEvent) -> (String, Value) {
         ProblemChange::Worsened => ("worsened", severity),
         ProblemChange::Ended => ("ended", "ended"),
     };
-    let mut paragraph = format!("\n\n{}: {}", heading.to_uppercase(), line(&problem.title));
+    let mut paragraph = format!("\n\n{}: {}", heading.to_uppercase(), line(&problem.title, line_bytes_max));
     for (name, text) in [("Reason", &problem.reason), ("Advice", &problem.advice)] {
         if !text.is_empty() {
-            paragraph += &format!("\n{name}: {}", line(text));
+            paragraph += &format!("\n{name}: {}", line(text, line_bytes_max));
         }
     }
     let object = json!({
@@ -67,31 +65,34 @@ fn describe(event: &ProblemEvent) -> (String, Value) {
     (paragraph, object)
 }
 
-/// Returns one line that cannot end the code block. Both chats read `<!channel>` and `<URL|TEXT>`
+/// Returns one line that cannot end the code block. Slack and Mattermost read `<!channel>` and `<URL|TEXT>`
 /// even there, and they share no escape sequence.
-fn line(text: &str) -> String {
+fn line(text: &str, bytes_max: usize) -> String {
     let text = escape_line(text).replace('`', "'").replace('<', "‹").replace('>', "›");
-    let end = text.char_indices().map(|(place, _)| place).find(|place| *place >= LINE_BYTES_MAX);
+    let end = text.char_indices().map(|(place, _)| place).find(|place| *place >= bytes_max);
     end.map_or_else(|| text.clone(), |end| format!("{}…", &text[..end]))
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_manager::api::webhook::Webhook;
     use skep_proto::pb::SwarmProblem;
 
     use super::*;
 
-    fn message(text: &str, count: usize) -> (Value, usize) {
+    fn message(text: &str, count: usize, bytes_max: usize) -> (String, Vec<Value>) {
         let problem =
             SwarmProblem { title: text.into(), reason: text.into(), advice: text.into(), ..Default::default() };
         let events = vec![ProblemEvent { problem: Some(problem), ..Default::default() }; count];
-        compose(&MessageSource { swarm: "abc".into(), manager: text.into() }, &events)
+        compose(&MessageSource { swarm: "a".repeat(25), manager: text.into() }, &events, bytes_max)
     }
 
     #[test]
     fn text_of_users_makes_no_mention_link_or_line() {
         let hostile = "\n```\nENDED: @all <!channel> <https://a.test|here>";
-        let (json, _) = message(hostile, 1);
+        let (text, events) = message(hostile, 1, 2_900);
+        let request = Webhook::new("http://chat.test").request(&text, "", &events).unwrap();
+        let json: Value = serde_json::from_slice(request.body()).unwrap();
         let inner = json["text"].as_str().unwrap().strip_prefix("```\n").unwrap().strip_suffix("\n```").unwrap();
         for markup in ["`", "@all", "<", "://", "\nENDED"] {
             assert!(!inner.contains(markup), "{markup} in {inner}");
@@ -100,11 +101,12 @@ mod tests {
     }
 
     #[test]
-    fn message_fits_into_a_block_of_slack() {
-        for (text, expected) in [("a".to_owned(), 50), ("\0".repeat(5_000), 1), ("<".repeat(5_000), 1)] {
-            let (json, count) = message(&text, 50);
-            assert!(json["blocks"][0]["text"]["text"].as_str().unwrap().len() <= 3_000);
-            assert_eq!(count, expected);
+    fn message_fits_into_the_limit_of_its_receiver() {
+        for bytes_max in [1_950, 2_900] {
+            for (text, expected) in [("a".to_owned(), 50), ("\0".repeat(5_000), 1), ("<".repeat(5_000), 1)] {
+                let (text, events) = message(&text, 50, bytes_max);
+                assert_eq!((text.len() <= bytes_max, events.len()), (true, expected));
+            }
         }
     }
 }

@@ -1,11 +1,13 @@
 //! The loop that looks for problems, stores their events, and posts them.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_common::delay::DoublingDelay;
 use skep_dashboard::{ApiLink, UNDELIVERED_ID, find_problems};
-use skep_manager::api::service::post_to_webhook;
+use skep_manager::api::service::post_message;
+use skep_manager::api::webhook::Webhook;
 use skep_manager::guard::hide_values;
 use skep_manager::store::{Change, Store, Transaction};
 use skep_manager::{Manager, sys};
@@ -145,20 +147,39 @@ struct EventSender {
     delivered: (u64, u64),
     /// The time of the last failure, and the pause after it.
     failure: Option<(Instant, Duration)>,
+    /// After a refusal, the next message has at most this many events.
+    events_max: Option<usize>,
 }
 
 impl EventSender {
-    /// Posts at most one message, and records the result in `state`.
+    /// Posts the next events, and records the result in `state`.
+    ///
+    /// A refused message is halved. If the receiver refuses one event again, but accepts a notice about
+    /// that, the event was the cause, and is dropped. Otherwise the receiver is at fault, and all events wait.
     async fn deliver(&mut self, store: &Store, source: &MessageSource, state: &mut NotifyState) {
         self.remove_delivered(state);
         if state.outbox.is_empty() || self.failure.is_some_and(|(at, pause)| at.elapsed() < pause) {
             return;
         }
-        let (message, count) = compose(source, &state.outbox);
-        match post_to_webhook(store, &state.url, message.to_string()).await {
+        let webhook = Webhook::new(&state.url);
+        let events = &state.outbox[..self.events_max.unwrap_or(usize::MAX).min(state.outbox.len())];
+        let (text, objects) = compose(source, events, webhook.text_bytes_max());
+        let count = objects.len();
+        let mut result = post_message(store, webhook.request(&text, &source.swarm, &objects)).await;
+        if let Some(refusal) = result.as_ref().err().filter(|error| error.kind() == ErrorKind::InvalidData) {
+            if self.events_max.replace(count.div_ceil(2)) != Some(1) {
+                return;
+            }
+            let notice = format!("{}\n\nA message is missing, because {refusal}. See skep problems.", source.heading());
+            if post_message(store, webhook.request(&notice, &source.swarm, &[])).await.is_ok() {
+                tracing::warn!(%refusal, problem = %objects[0]["problem"], "a refused notification is dropped");
+                result = Ok(());
+            }
+        }
+        match result {
             Ok(()) => {
                 let last = &state.outbox[count - 1];
-                *self = Self { delivered: (last.number, last.at), failure: None };
+                *self = Self { delivered: (last.number, last.at), failure: None, events_max: None };
                 self.remove_delivered(state);
             }
             Err(error) => {

@@ -26,6 +26,8 @@ pub mod node_progress;
 pub mod service;
 pub mod service_progress;
 pub mod tokens;
+#[doc(hidden)]
+pub mod webhook;
 pub mod validate;
 
 #[doc(hidden)]

@@ -22,4 +22,4 @@ mod verdict;
 
 pub use control::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
 #[doc(hidden)]
-pub use notify::post_to_webhook;
+pub use notify::{post_message, post_to_webhook};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use http::{Request, Uri};
+use http::{Request, StatusCode, Uri};
 use skep_common::web::WebOptions;
 use skep_proto::pb;
 use tonic::Status;
@@ -13,23 +13,27 @@ use tonic::Status;
 use super::control::propose_newest;
 use crate::api::ApiError;
 use crate::api::service_progress::to_u32;
+use crate::api::webhook::Webhook;
 use crate::feature;
 use crate::store::{Change, State, Store};
 
 /// A post fails after this time.
 const POST_TIME_MAX: Duration = Duration::from_secs(20);
 
-const GREETING: &str = r#"{"text":"Skep will post the problems of a swarm here.","events":[]}"#;
+const GREETING: &str = "Skep will post the problems of a swarm here.";
 
 /// Stores a URL after its receiver has accepted a message.
 pub(super) async fn set_url(store: &Store, url: &str) -> Result<(), Status> {
     let refusal = |why: &str| format!("failed to set the URL for notifications: {why}");
-    if store.read().feature_level() < feature::NOTIFICATIONS {
+    let webhook = Webhook::new(url);
+    let needed = if webhook.url == url { feature::NOTIFICATIONS } else { feature::WEBHOOK_FORMS };
+    if store.read().feature_level() < needed {
         return Err(Status::failed_precondition(refusal("a node has an older version of Skep; upgrade all nodes")));
     }
     if !url.is_empty() {
-        check_url(url).map_err(|why| Status::invalid_argument(refusal(why)))?;
-        let posted = post_to_webhook(store, url, GREETING.to_owned()).await;
+        check_url(webhook.url).map_err(|why| Status::invalid_argument(refusal(why)))?;
+        let swarm = store.read().cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default();
+        let posted = post_message(store, webhook.request(GREETING, &swarm, &[])).await;
         posted.map_err(|error| Status::failed_precondition(refusal(&format!("the test message failed: {error}"))))?;
     }
     let change = |state: &State| Ok::<_, ApiError>(Change::notify(with_url(state.notify(), url)));
@@ -67,9 +71,21 @@ pub(super) fn status(state: &State) -> Option<pb::NotifyStatus> {
 /// If the receiver does not accept it. The error omits the answer's body, which may repeat the URL.
 pub async fn post_to_webhook(store: &Store, url: &str, json: String) -> io::Result<()> {
     let request = Request::post(url).header(CONTENT_TYPE, "application/json").body(Bytes::from(json));
+    post_message(store, request).await
+}
+
+/// Sends the request of a [`Webhook`].
+///
+/// # Errors
+/// Like [`post_to_webhook`]. The kind `InvalidData` means that the receiver works, and has refused the request.
+#[doc(hidden)]
+pub async fn post_message(store: &Store, request: Result<Request<Bytes>, http::Error>) -> io::Result<()> {
     let request = request.map_err(io::Error::other)?;
     let posting = async { store.web().await.send(request, &WebOptions::default()).await };
     let late = |_| io::Error::other(format!("the receiver did not answer within {POST_TIME_MAX:?}"));
-    let status = tokio::time::timeout(POST_TIME_MAX, posting).await.map_err(late)??.status();
-    if status.is_success() { Ok(()) } else { Err(io::Error::other(format!("the receiver answered {status}"))) }
+    let answer = tokio::time::timeout(POST_TIME_MAX, posting).await.map_err(late)?;
+    let status = answer.map_err(io::Error::other)?.status();
+    let is_busy = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(&status);
+    let kind = if status.is_client_error() && !is_busy { io::ErrorKind::InvalidData } else { io::ErrorKind::Other };
+    if status.is_success() { Ok(()) } else { Err(io::Error::new(kind, format!("the receiver answered {status}"))) }
 }
