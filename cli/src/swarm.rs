@@ -156,6 +156,7 @@ pub(crate) async fn run(daemon: &Daemon, command: SwarmCommand) -> anyhow::Resul
         SwarmCommand::Join(flags) => {
             let reply = daemon.local().swarm_join(flags.request()).await?.into_inner();
             print(&joined(&reply))?;
+            reply.warnings.iter().try_for_each(|warning| print_to_stderr(&format!("WARNING: {warning}")))?;
             if reply.role() == pb::NodeRole::Manager && !reply.already_member {
                 warn_about_two_managers(daemon).await?;
             }

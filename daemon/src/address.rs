@@ -188,6 +188,20 @@ fn require_reachable(asked: &str, address: SocketAddr) -> anyhow::Result<SocketA
     Ok(address)
 }
 
+/// Returns a warning if the managers see this node at a foreign address. A user who advertises a foreign
+/// address knows about the NAT.
+pub(crate) fn nat_warning(seen: IpAddr, advertised: Option<IpAddr>, own: &[AddressCandidate]) -> Option<String> {
+    let is_own = |address: IpAddr| address.is_loopback() || own.iter().any(|it| it.address == address);
+    (!is_own(seen) && advertised.is_none_or(is_own)).then(|| {
+        format!(
+            "the managers see this machine as {seen}, so it is behind NAT; unless the other nodes reach its ports \
+             4789-4790/udp and 7946-7949/tcp at {}, its networks and published ports hang, and it gets no images or \
+             volumes from them; forward these ports, or join through a VPN",
+            advertised.unwrap_or(seen)
+        )
+    })
+}
+
 /// Returns the host of an advertised address, without the port.
 #[must_use]
 pub(crate) fn host(advertise: &str) -> String {
@@ -269,6 +283,22 @@ mod tests {
 
     fn any() -> SocketAddr {
         listen("").unwrap()
+    }
+
+    #[test]
+    fn join_warns_of_a_nat_that_the_user_has_not_named() {
+        let own = [candidate("eth0", "10.0.0.5"), candidate("eth1", "10.1.0.5")];
+        for (seen, advertised, warns) in [
+            ("10.0.0.5", "", false),
+            ("127.0.0.1", "", false),
+            ("10.0.0.5", "10.1.0.5", false),
+            ("198.51.100.7", "", true),
+            ("198.51.100.7", "10.0.0.5", true),
+            ("198.51.100.7", "198.51.100.7", false),
+        ] {
+            let warning = nat_warning(seen.parse().unwrap(), advertised.parse().ok(), &own);
+            assert_eq!(warning.is_some(), warns, "{seen} {advertised}");
+        }
     }
 
     #[test]

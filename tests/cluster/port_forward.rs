@@ -60,7 +60,8 @@ fn loopback_port_of_a_task_on_another_node_is_reached_across_its_replacement() {
     let swarm = Swarm::new(1, 1);
     let [manager, worker] = &swarm.machines[..] else { unreachable!() };
     worker.import_busybox("box");
-    skep(manager, &format!("{CREATE} --name web --constraint node.role==worker box httpd -f -p 127.0.0.1:80 -h /")).ok();
+    skep(manager, &format!("{CREATE} --name web --constraint node.role==worker box httpd -f -p 127.0.0.1:80 -h /"))
+        .ok();
     let forwarder = Forwarder::start(manager, "web", 80);
     let read = |path| wait_for("the program", SOON, || forwarder.get(path).ok());
     let (file, first) = (read("/bin/busybox"), read("/etc/hostname"));

@@ -41,7 +41,8 @@ fn listen(namespace: &Path, port: u16) -> TcpListener {
     binding.join().unwrap()
 }
 
-/// A webhook that answers with `status`, and keeps the events that it has accepted.
+/// A webhook that answers with `status`, and keeps the events that it has accepted. It refuses each
+/// message with the word "poison".
 struct Webhook {
     status: AtomicU16,
     events: Mutex<Vec<Value>>,
@@ -67,7 +68,7 @@ impl Webhook {
         let head: Vec<String> = (&mut stream).lines().map_while(Result::ok).take_while(|it| !it.is_empty()).collect();
         let length = head.iter().find_map(|line| line.strip_prefix("content-length: "))?.parse().ok()?;
         let message: Value = serde_json::from_reader((&mut stream).take(length)).ok()?;
-        let status = self.status.load(Ordering::SeqCst);
+        let status = if message.to_string().contains("poison") { 400 } else { self.status.load(Ordering::SeqCst) };
         if status == 200 {
             self.events.lock().unwrap().extend_from_slice(message["events"].as_array()?);
         }
@@ -125,6 +126,50 @@ fn failing_route_is_posted_although_its_service_has_a_busy_one() {
         hook.changes("route/a.test%2Fapi").pop()
     });
     assert_eq!(hook.changes("route/"), ["began"]);
+}
+
+#[test]
+fn refused_message_blocks_no_later_one() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 0);
+    let machine = &swarm.machines[0];
+    let hook = Webhook::start(&swarm, 200);
+    skep(machine, &format!("swarm update --notify {HOOK}")).ok();
+    for name in ["poison", "web"] {
+        skep(machine, &format!("{CREATE} --name {name} --constraint node.labels.gpu==yes box")).ok();
+    }
+    wait_for("the later event", SOON * 2, || hook.changes("service/web").pop());
+    wait_for("the dropped event", SOON, || machine.log().contains("a refused notification is dropped").then_some(()));
+}
+
+#[test]
+fn node_behind_nat_is_warned_and_is_the_only_unreachable_one() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 1);
+    let manager = &swarm.machines[0];
+    let router = "ip addr add 10.98.0.1/24 dev br0 && echo 1 >/proc/sys/net/ipv4/ip_forward && nft 'table ip nat { \
+                  chain out { type nat hook postrouting priority 100; ip saddr 10.98.0.0/24 masquerade; }; }'";
+    CommandResult::of(swarm.network.run(&["sh", "-ec", router])).ok();
+    let hidden = swarm.network.machine_with(|machine| {
+        let moving = "ip -4 addr flush dev eth0; ip addr add 10.98.0.2/24 dev eth0; ip route add default via 10.98.0.1";
+        CommandResult::of(machine.run(&["sh", "-ec", moving])).ok();
+    });
+    // These nodes answer no test packets either, but work.
+    for machine in &swarm.machines {
+        CommandResult::of(machine.run(&["sh", "-ec", "echo 1 >/proc/sys/net/ipv4/icmp_echo_ignore_all"])).ok();
+    }
+    skep(manager, &format!("{CREATE} --name web --replicas 0 -p 8080:80 box")).ok();
+    let token = skep(manager, "swarm join-token -q worker").ok();
+    let joined = skep(&hidden, &format!("swarm join --token {} {}:2377", token.trim(), manager.address));
+    assert!(joined.code == 0 && joined.err.contains("see this machine as 10.99.0.1"), "{joined:?}");
+    let shown = wait_for("the problem", SOON * 3, || {
+        Some(skep(manager, "problems").out).filter(|shown| shown.contains("cannot reach node m3"))
+    });
+    assert_eq!(shown.matches("cannot reach node").count(), 1, "{shown}");
 }
 
 #[test]

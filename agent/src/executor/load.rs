@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 use super::inventory::Inventory;
 use super::machine_load::MachineMeter;
 use super::usage::working_set;
+use crate::network::NodeNetworks;
 use crate::task_container::{service_id, task_id};
 
 /// Time between two reports.
@@ -39,7 +40,12 @@ struct TaskCounters {
 type NodeCounters = BTreeMap<TaskId, TaskCounters>;
 
 /// Sends reports on the connection of a session, until the caller drops the future.
-pub(super) async fn report(runtime: &Arc<Runtime>, inventory: &Inventory, channel: Channel) -> Infallible {
+pub(super) async fn report(
+    runtime: &Arc<Runtime>,
+    inventory: &Inventory,
+    networks: &NodeNetworks,
+    channel: Channel,
+) -> Infallible {
     let mut client = TaskAccessClient::new(channel);
     let (mut since, mut before) = (Instant::now(), read_counters(runtime).await);
     let mut meter = MachineMeter::start();
@@ -51,6 +57,7 @@ pub(super) async fn report(runtime: &Arc<Runtime>, inventory: &Inventory, channe
             disk: disk_space(runtime).await,
             data_disks: data_disks(inventory, runtime.data_dir()).await,
             machine: meter.read(),
+            paths: networks.dead_paths().await,
         };
         // Ignore errors: older managers do not know the call, and the next report replaces this one.
         drop(timeout(PERIOD, client.report_load(report)).await);

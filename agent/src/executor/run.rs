@@ -366,7 +366,7 @@ impl Executor for RuntimeExecutor {
         tokio::select! {
             never = self.networks.serve_attachments(channel.clone()) => match never {},
             never = Box::pin(self.networks.serve_routes(channel.clone())) => match never {},
-            never = super::load::report(&self.runtime, &self.inventory, channel.clone()) => match never {},
+            never = super::load::report(&self.runtime, &self.inventory, &self.networks, channel.clone()) => match never {},
             never = Box::pin(self.exchange.serve(channel.clone())) => match never {},
             never = self.mover.serve(channel.clone()) => match never {},
             never = self.supervisor.manager.serve(channel, &api, self.runtime.images()) => match never {},

@@ -31,6 +31,7 @@ mod drain;
 mod edge_config;
 mod journal;
 mod names;
+mod paths;
 mod routes;
 pub mod run;
 mod settings;

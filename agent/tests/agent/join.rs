@@ -141,7 +141,7 @@ async fn serve_connection(acceptor: TlsAcceptor, stream: TcpStream, routes: Rout
 #[async_trait]
 impl Ca for Authority {
     async fn get_root(&self, _: Request<pb::GetRootRequest>) -> Result<Response<pb::GetRootReply>, Status> {
-        Ok(Response::new(pb::GetRootReply { certificate: self.root.clone() }))
+        Ok(Response::new(pb::GetRootReply { certificate: self.root.clone(), ..Default::default() }))
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {

@@ -87,7 +87,8 @@ mod tests {
             ("a failed first start", pb::UpdateState::Paused, false, spec("b", 0), true),
         ] {
             let update_status = Some(pb::UpdateStatus { state: state.into(), replaces, ..Default::default() });
-            let service = pb::Service { spec: newest, previous_spec: spec("a", 0), update_status, ..Default::default() };
+            let service =
+                pb::Service { spec: newest, previous_spec: spec("a", 0), update_status, ..Default::default() };
             assert_eq!(check(&service).is_ok(), is_allowed, "{what}");
         }
     }

@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_agent::identity::client::JoinOptions;
 use skep_manager::run::Manager;
@@ -10,14 +11,19 @@ use skep_manager::store::BackupReader;
 use skep_proto::convert::ConvertError;
 use skep_proto::model::{Availability, ClusterSpec, UnlockKey, UnlockKeyError};
 use skep_proto::pb;
+use skep_proto::pb::ca_client::CaClient;
 use skep_proto::pb::swarm_restore_request::Part;
 use skep_runtime::{ContainerStatus, Runtime};
+use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
 
 use super::status::{invalid, membership_status};
 use crate::address;
 use crate::address::{NodeAddresses, candidates};
 use crate::membership::{AddressChange, InitOptions, Membership, RestoreOptions};
+
+/// After this time, a join ends without its warning about NAT.
+const NAT_CHECK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Creates a swarm, or makes this manager the only manager of its swarm.
 pub(crate) async fn init(
@@ -108,15 +114,31 @@ pub(crate) async fn join(membership: &Membership, request: pb::SwarmJoinRequest)
     if let Some(met) = membership.reconnect(&options).await {
         let identity = met.map_err(|e| membership_status(&e))?;
         let (node_id, role) = (identity.node.to_bytes(), pb::NodeRole::from(identity.role).into());
-        return Ok(pb::SwarmJoinReply { node_id, role, already_member: true });
+        return Ok(pb::SwarmJoinReply { node_id, role, already_member: true, warnings: Vec::new() });
     }
+    let advertised = advertise.parse().ok();
     let addresses = NodeAddresses { listen, advertise, data_path: data_path(&request.data_path_addr)? };
     let identity = membership.join(addresses, options).await.map_err(|e| membership_status(&e))?;
     Ok(pb::SwarmJoinReply {
         node_id: identity.node.to_bytes(),
         role: pb::NodeRole::from(identity.role).into(),
         already_member: false,
+        warnings: Vec::from_iter(timeout(NAT_CHECK_TIME_MAX, check_nat(membership, advertised)).await.ok().flatten()),
     })
+}
+
+/// Asks the manager of the new session how it sees this node. An older manager does not tell.
+async fn check_nat(membership: &Membership, advertised: Option<IpAddr>) -> Option<String> {
+    let channel = loop {
+        match membership.config().tasks.networks.manager_channel() {
+            Some(channel) => break channel,
+            None => sleep(Duration::from_millis(5)).await,
+        }
+    };
+    let reply = CaClient::new(channel).get_root(pb::GetRootRequest {}).await.ok()?.into_inner();
+    let warning = address::nat_warning(reply.caller_address.parse().ok()?, advertised, &candidates().ok()?)?;
+    tracing::warn!(warning, "this node is behind NAT");
+    Some(warning)
 }
 
 fn data_path(asked: &str) -> Result<Option<IpAddr>, Status> {

@@ -33,7 +33,24 @@ pub(super) fn of_quorum(nodes: &[NodeSummary]) -> Option<Finding> {
 /// Returns all problems of a node.
 pub(crate) fn of_node(node: &NodeSummary) -> Vec<Finding> {
     let disks = node.entry.data_disks.iter().filter_map(|disk| of_data_disk(node, disk));
-    of_machine(node).into_iter().chain(of_copy(node)).chain(disks).collect()
+    of_machine(node).into_iter().chain(of_copy(node)).chain(of_paths(node)).chain(disks).collect()
+}
+
+fn of_paths(node: &NodeSummary) -> Option<Finding> {
+    let ports = Vec::from_iter(node.entry.unreachable_udp_ports.iter().map(|port| format!("{port}/udp")));
+    if ports.is_empty() {
+        return None;
+    }
+    let title = format!("The other nodes cannot reach node {}", node.name());
+    let problem = Finding::new(format!("node/{}/network", node.id), Tone::Bad, title, url("nodes", &node.id));
+    let address = Some(&node.description.data_path_address).filter(|it| !it.is_empty()).unwrap_or(&node.status.address);
+    let reason = format!(
+        "their packets to {address} on {} do not arrive, so connections between its tasks and those of other nodes hang",
+        ports.join(" and ")
+    );
+    let advice = "open or forward the port in each firewall and NAT, or join the nodes through a VPN; \
+                  `skep network doctor --all` tests all paths";
+    Some(problem.because(&reason, advice))
 }
 
 fn of_copy(node: &NodeSummary) -> Option<Finding> {

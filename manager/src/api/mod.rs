@@ -26,9 +26,9 @@ pub mod node_progress;
 pub mod service;
 pub mod service_progress;
 pub mod tokens;
+pub mod validate;
 #[doc(hidden)]
 pub mod webhook;
-pub mod validate;
 
 #[doc(hidden)]
 pub use crate::requests::{data, routes};

@@ -45,7 +45,8 @@ impl<'a> Webhook<'a> {
     /// Reads the form from the prefix of a URL, or else from its host.
     #[must_use]
     pub fn new(url: &'a str) -> Self {
-        let named = FORMS.iter().find_map(|(form, prefix, _)| Some(Self { form: *form, url: url.strip_prefix(prefix)? }));
+        let named =
+            FORMS.iter().find_map(|(form, prefix, _)| Some(Self { form: *form, url: url.strip_prefix(prefix)? }));
         named.unwrap_or_else(|| {
             let uri = url.parse::<Uri>().unwrap_or_default();
             let host = format!(".{}", uri.host().unwrap_or_default().to_ascii_lowercase());

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::certificate::{Root, Subject, sign_request};
 use super::error::CaError;
-use crate::caller::Caller;
+use crate::caller::{Caller, PeerAddress};
 use crate::store::{Change, ProposeError, Refusal, Store, Transaction};
 use crate::sys;
 
@@ -101,9 +101,10 @@ fn reply(node: &Node, cluster: &Cluster) -> pb::JoinReply {
 
 #[tonic::async_trait]
 impl Ca for CaService {
-    async fn get_root(&self, _: Request<pb::GetRootRequest>) -> Result<Response<pb::GetRootReply>, Status> {
+    async fn get_root(&self, request: Request<pb::GetRootRequest>) -> Result<Response<pb::GetRootReply>, Status> {
         let certificate = self.cluster()?.root_certificate.clone();
-        Ok(Response::new(pb::GetRootReply { certificate }))
+        let caller = PeerAddress::of(request.extensions()).map(|peer| peer.0.ip().to_canonical().to_string());
+        Ok(Response::new(pb::GetRootReply { certificate, caller_address: caller.unwrap_or_default() }))
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {

@@ -4,9 +4,9 @@
 //! Each report changes the totals of its services at once. The reports also drive the sampling of
 //! these totals, so the leader needs no loop for it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use skep_proto::model::{Moment, NodeId, ServiceId};
+use skep_proto::model::{Moment, Node, NodeId, NodeState, ServiceId};
 use skep_proto::pb;
 
 use super::state::State;
@@ -39,6 +39,9 @@ const DATA_DISKS_MAX: usize = 16;
 /// A disk with longer names is dropped.
 const DISK_NAMES_BYTES_MAX: usize = 1_024;
 
+/// Maximum number of silent peers, and of deaf ports, that are kept of one report.
+const DEAD_PATHS_MAX: usize = 16;
+
 /// The resources that tasks really use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MeasuredLoad {
@@ -54,6 +57,8 @@ pub struct ClusterLoad {
     reports: BTreeMap<NodeId, KeptReport>,
     services: BTreeMap<ServiceId, LoadHistory>,
     sampled_at: Option<Moment>,
+    /// The silent peers of all reports: the number of the peer, the port, and the node that reports it.
+    silences: BTreeSet<(u32, u32, NodeId)>,
 }
 
 #[derive(Debug)]
@@ -62,6 +67,8 @@ struct KeptReport {
     disk: Option<pb::DiskSpace>,
     data_disks: Vec<pb::DataDisk>,
     machine: Option<pb::MachineLoad>,
+    silent_peers: Vec<pb::SilentPeer>,
+    deaf_ports: Vec<u32>,
     services: Box<[(ServiceId, MeasuredLoad)]>,
 }
 
@@ -118,6 +125,19 @@ impl ClusterLoad {
         self.reports.get(&node)?.machine
     }
 
+    /// Returns the UDP ports on which a node receives nothing, although another node sends test packets.
+    pub(crate) fn unreachable_ports(&self, state: &State, node: &Node) -> Vec<u32> {
+        let Some(report) = self.reports.get(&node.id) else { return Vec::new() };
+        let number = u32::from(state.networks().number(node.id).unwrap_or(0));
+        let is_ready = |node: &Node| node.status.state == NodeState::Ready;
+        let has_witness = |port: &u32| {
+            let later = self.silences.range((number, *port, NodeId::new(0))..);
+            let mut witnesses = later.take_while(|it| (it.0, it.1) == (number, *port));
+            witnesses.any(|it| state.node(it.2).is_some_and(|witness| is_ready(witness)))
+        };
+        report.deaf_ports.iter().copied().filter(|port| is_ready(node) && has_witness(port)).collect()
+    }
+
     /// Replaces the report of a node. Ignores services that have no task there.
     pub(super) fn record(&mut self, state: &State, node: NodeId, report: &pb::LoadReport, now: Moment) {
         // The distance counts in both directions, because the clock can be set back.
@@ -134,6 +154,9 @@ impl ClusterLoad {
             history.reports += 1;
         }
         let disks = report.data_disks.iter().filter(|it| it.source.len() + it.service.len() <= DISK_NAMES_BYTES_MAX);
+        let paths = report.paths.iter();
+        let silent_peers = Vec::from_iter(paths.clone().flat_map(|it| &it.silent_peers).take(DEAD_PATHS_MAX).copied());
+        self.silences.extend(silent_peers.iter().map(|peer| (peer.number, peer.port, node)));
         self.reports.insert(
             node,
             KeptReport {
@@ -141,6 +164,8 @@ impl ClusterLoad {
                 disk: report.disk,
                 data_disks: disks.take(DATA_DISKS_MAX).cloned().collect(),
                 machine: report.machine,
+                silent_peers,
+                deaf_ports: paths.flat_map(|it| &it.deaf_ports).take(DEAD_PATHS_MAX).copied().collect(),
                 services: services.into_iter().collect(),
             },
         );
@@ -157,7 +182,11 @@ impl ClusterLoad {
 
     /// Takes the report of a node out of the totals.
     fn withdraw(&mut self, node: NodeId) {
-        for (service, load) in self.reports.remove(&node).into_iter().flat_map(|report| report.services) {
+        let Some(report) = self.reports.remove(&node) else { return };
+        for peer in report.silent_peers {
+            self.silences.remove(&(peer.number, peer.port, node));
+        }
+        for (service, load) in report.services {
             let history = self.services.get_mut(&service).expect("a history stays while a report is part of it");
             history.total.nano_cpus -= load.nano_cpus;
             history.total.memory_bytes -= load.memory_bytes;
@@ -209,6 +238,28 @@ mod tests {
     use crate::fixture::{World, node_id, replicated};
 
     const CORE: u64 = 1_000_000_000;
+
+    #[test]
+    fn node_is_unreachable_if_it_receives_nothing_that_another_one_sends() {
+        let world = World::with_networks(2);
+        let node = world.state.node(node_id(1)).unwrap();
+        let number = world.state.networks().number(node.id).unwrap().into();
+        let mut load = ClusterLoad::default();
+        for (second, (what, deaf_ports, silent_port, expected)) in (1..).zip([
+            ("both facts", vec![4789], Some(4789), vec![4789]),
+            ("no sender", vec![4789], None, vec![]),
+            ("a firewall for test packets", vec![], Some(4789), vec![]),
+            ("another port", vec![4789], Some(4790), vec![]),
+        ]) {
+            let silent_peers = Vec::from_iter(silent_port.map(|port| pb::SilentPeer { number, port }));
+            let own = pb::DeadPaths { deaf_ports, ..Default::default() };
+            for (sender, paths) in [(1, own), (0, pb::DeadPaths { silent_peers, ..Default::default() })] {
+                let report = pb::LoadReport { paths: Some(paths), ..Default::default() };
+                load.record(&world.state, node_id(sender), &report, Moment(second * 1_000));
+            }
+            assert_eq!(load.unreachable_ports(&world.state, node), expected, "{what}");
+        }
+    }
 
     /// A service with tasks on the first two of three nodes.
     struct LoadBed {

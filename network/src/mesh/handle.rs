@@ -15,7 +15,7 @@ use super::balancers::{Balancers, MeshMember};
 use super::model::{Balancer, HostPort, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
 use super::pass::Depth;
 use super::state::{MeshState, RETRY_CHECKS};
-use super::{MeshError, MeshReport, entry, probe};
+use super::{MeshError, MeshReport, PortSample, entry, probe};
 use crate::ipv6::IPV6_MTU_MIN;
 use crate::{Endpoint, Network, NetworkDriver, Protocol};
 
@@ -291,6 +291,26 @@ impl Mesh {
         });
         measured.map_err(|source| MeshError::Probe { source })?;
         Ok(MeshReport { paths: clear.into_iter().chain(encrypted).map(|(path, _)| path).collect(), ..report })
+    }
+
+    /// Sends a small test packet on each port to the next `count` peers that `is_up` accepts. A port
+    /// that cannot be tested has no sample.
+    #[doc(hidden)]
+    pub fn sample_paths(&self, count: usize, is_up: impl Fn(u16) -> bool) -> Vec<PortSample> {
+        let state = self.0.state.lock();
+        let paths = if state.is_complete { state.paths() } else { Vec::new() };
+        let devices = [(false, state.names.ingress_device()), (true, state.names.tunnel_device())];
+        drop(state);
+        let sample = |(is_encrypted, device): (bool, String)| {
+            let chosen = paths.iter().filter(|(path, _)| path.is_encrypted == is_encrypted && is_up(path.peer));
+            let chosen: Vec<_> = chosen.take(count).collect();
+            let port = chosen.first()?.0.port;
+            let answered = probe::answering(&Vec::from_iter(chosen.iter().map(|(_, target)| *target))).ok()?;
+            let silent = chosen.iter().filter(|(_, target)| !answered.contains(target)).map(|(path, _)| path.peer);
+            let received = answered.is_empty().then(|| probe::received_packets(&device).unwrap_or(0));
+            Some(PortSample { port, silent: silent.collect(), received })
+        };
+        devices.into_iter().filter_map(sample).collect()
     }
 
     /// Forgets the desired state, and removes all objects of the mesh from the kernel. This

@@ -118,4 +118,4 @@ pub use model::{
     Balancer, DEFAULT_PORT, HostPort, INGRESS_VNI, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint,
     Peer,
 };
-pub use report::{MeshPart, MeshRepair, MeshReport, PeerPath};
+pub use report::{MeshPart, MeshRepair, MeshReport, PeerPath, PortSample};

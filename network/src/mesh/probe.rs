@@ -61,6 +61,21 @@ pub(super) fn measure(paths: &mut [(PeerPath, SocketAddr)]) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the targets that answer a small packet. All targets must have the same address family.
+pub(super) fn answering(targets: &[SocketAddr]) -> io::Result<BTreeSet<SocketAddr>> {
+    let Some(first) = targets.first() else { return Ok(BTreeSet::new()) };
+    let questions = targets.iter().map(|target| (*target, SIZE_MIN)).collect();
+    let answered = EchoSocket::open(first.is_ipv4())?.ask(questions, FIRST_WAIT)?;
+    Ok(answered.into_iter().map(|(target, _)| target).collect())
+}
+
+/// Returns how many packets a device has received. It also counts those that a firewall drops afterwards.
+pub(super) fn received_packets(device: &str) -> Option<u64> {
+    let table = std::fs::read_to_string("/proc/thread-self/net/dev").ok()?;
+    let counters = table.lines().find_map(|line| line.trim_start().strip_prefix(device)?.strip_prefix(':'))?;
+    counters.split_whitespace().nth(1)?.parse().ok()
+}
+
 /// A raw ICMP socket of one family.
 struct EchoSocket {
     fd: OwnedFd,

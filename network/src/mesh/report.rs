@@ -59,3 +59,15 @@ pub struct PeerPath {
     /// Size in bytes of the largest test packet that got an answer, or 0 if there was no answer.
     pub passed_size: u32,
 }
+
+/// The result of sending small test packets to a few peers on one UDP port.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortSample {
+    /// The UDP port.
+    pub port: u16,
+    /// The numbers of the peers that have not answered.
+    pub silent: Vec<u16>,
+    /// If no peer has answered: the number of packets that have ever arrived through this port.
+    pub received: Option<u64>,
+}

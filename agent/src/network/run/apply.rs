@@ -23,6 +23,7 @@ use super::containers::ContainerAttachments;
 use super::edge::NodeEdge;
 use crate::network::NetworkView;
 use crate::network::journal::{JournalWrite, ViewJournal, read_view};
+use crate::network::paths::PathWatch;
 use crate::network::settings::{GivenSettings, LocalTasks, TrafficSetting};
 use crate::task_container::runtime_protocol;
 
@@ -32,6 +33,9 @@ const STORE_DELAY: Duration = Duration::from_millis(200);
 
 /// Delay before the next attempt to create a network.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A node tests the paths to this many peers, so the cost of the tests grows only with the number of nodes.
+const TESTED_PEERS_MAX: usize = 4;
 
 /// The networks of this node's tasks. Clones share their state.
 #[derive(Clone, Debug)]
@@ -47,6 +51,8 @@ pub(super) struct SharedNetworks {
     applied: Mutex<AppliedTraffic>,
     pub(super) attachments: ContainerAttachments,
     pub(super) edge: NodeEdge,
+    /// It outlives sessions, so that a new leader learns of a dead path at once.
+    paths: Mutex<PathWatch>,
 }
 
 /// The desired network configuration of this node.
@@ -81,10 +87,10 @@ impl NodeNetworks {
     /// its files in the same directory.
     #[must_use]
     pub fn new(runtime: Arc<Runtime>, path: PathBuf) -> Self {
-        let (wanted, applied, attachments) = Default::default();
+        let (wanted, applied, attachments, paths) = Default::default();
         let edge =
             NodeEdge::new(Edge::new(path.parent().unwrap_or(&path), vec!["/proc/self/exe".into(), EDGE_WORD.into()]));
-        Self(Arc::new(SharedNetworks { runtime, path: Mutex::new(path), wanted, applied, attachments, edge }))
+        Self(Arc::new(SharedNetworks { runtime, path: Mutex::new(path), wanted, applied, attachments, edge, paths }))
     }
 
     /// Restores the network view and the running tasks of an earlier daemon. A damaged file is
@@ -166,6 +172,16 @@ impl NodeNetworks {
     #[must_use]
     pub fn objects(&self) -> Vec<pb::Object> {
         self.0.wanted.lock().view.networks.values().map(|network| pb::Object::from(&network.object)).collect()
+    }
+
+    /// Sends test packets to a few peers, and returns the lasting faults.
+    pub(crate) async fn dead_paths(&self) -> Option<pb::DeadPaths> {
+        self.blocking(|shared| {
+            let is_up = |peer: u16| shared.wanted.lock().view.peers.get(&u32::from(peer)).is_some_and(|it| !it.down);
+            let samples = shared.runtime.mesh().sample_paths(TESTED_PEERS_MAX, is_up);
+            shared.paths.lock().observe(&samples)
+        })
+        .await
     }
 
     /// Returns this node's public key for encrypted networks.

@@ -132,6 +132,7 @@ fn node_entry(
         bound_data: Vec::new(),
         copy_address: leader_state.copy_address(node.id, sys::now()).unwrap_or_default().to_owned(),
         data_disks: leader_state.load.data_disks(node.id).to_vec(),
+        unreachable_udp_ports: leader_state.load.unreachable_ports(state, node),
     }
 }
 
