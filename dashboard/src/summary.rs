@@ -47,6 +47,7 @@ pub(crate) struct ServiceSummary {
     pub desired: u32,
     /// The missing replicas have succeeded, and the restart policy does not start them again.
     pub is_done: bool,
+    pub is_asleep: bool,
     pub warnings: Vec<String>,
 }
 
@@ -66,6 +67,7 @@ impl From<pb::ServiceEntry> for ServiceSummary {
             desired: run.unwrap_or(entry.desired),
             warnings: entry.warnings,
             is_done: false,
+            is_asleep: entry.is_asleep,
         }
     }
 }
@@ -113,6 +115,7 @@ impl ServiceSummary {
     pub(crate) fn state(&self) -> Badge {
         match self.ready {
             _ if self.job.is_some() => self.last_run().map_or(Badge(Tone::Idle, "Waiting"), run_state),
+            _ if self.is_asleep => Badge(Tone::Idle, "Asleep"),
             _ if self.is_done => Badge(Tone::Good, if self.ready == 0 { "Complete" } else { "Running" }),
             0 if self.desired == 0 => Badge(Tone::Idle, "Stopped"),
             0 => Badge(Tone::Bad, "Not running"),

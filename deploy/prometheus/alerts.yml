@@ -244,6 +244,7 @@ groups:
         expr: >-
           histogram_quantile(0.9, sum by (job, service, le) (
             rate(skep_edge_request_duration_seconds_bucket{service!=""}[5m]))) > 2.5
+          unless on (job, service) max_over_time(skep_service_asleep[10m]) == 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -95,6 +95,11 @@ tests:
       - {series: 'skep_edge_request_duration_seconds_bucket{job="good",service="web",le="5"}', values: 0+9x20}
       - {series: 'skep_edge_request_duration_seconds_bucket{job="bad",service="web",le="+Inf"}', values: 0+9x20}
       - {series: 'skep_edge_request_duration_seconds_bucket{job="good",service="web",le="+Inf"}', values: 0+9x20}
+      # The slow requests of the swarm `idle` wait for a stack that wakes.
+      - {series: 'skep_edge_request_duration_seconds_bucket{job="idle",service="web",le="1"}', values: 0x20}
+      - {series: 'skep_edge_request_duration_seconds_bucket{job="idle",service="web",le="5"}', values: 0+1x20}
+      - {series: 'skep_edge_request_duration_seconds_bucket{job="idle",service="web",le="+Inf"}', values: 0+1x20}
+      - {series: 'skep_service_asleep{job="idle",service="web"}', values: 1x15 0x5}
       - {series: 'skep_manager_node_edge_failed{job="edge"}', values: 1x20}
       - {series: 'skep_route_failed{job="edge"}', values: 1x20}
     promql_expr_test:

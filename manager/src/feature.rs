@@ -99,6 +99,9 @@ pub(crate) const RESTARTS: FeatureLevel = FeatureLevel(6);
 /// The first level at which the URL for notifications can name the form of its messages.
 pub(crate) const WEBHOOK_FORMS: FeatureLevel = FeatureLevel(6);
 
+/// The first level at which a stack stores the services that are asleep.
+pub(crate) const SLEEP: FeatureLevel = FeatureLevel(6);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

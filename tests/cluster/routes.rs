@@ -5,6 +5,7 @@ pub(crate) mod judged;
 mod load;
 mod pause;
 pub(crate) mod site;
+mod sleep;
 mod verdicts;
 pub(crate) mod visitors;
 

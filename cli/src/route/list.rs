@@ -34,6 +34,7 @@ fn state_word(entry: &pb::RouteEntry) -> String {
     match entry.state() {
         _ if is_paused => "paused".to_owned(),
         _ if !entry.failures.is_empty() => "failing".to_owned(),
+        pb::RouteState::Ready if entry.is_asleep => "asleep".to_owned(),
         state => word(state.as_str_name()),
     }
 }
@@ -64,7 +65,8 @@ fn problems(entry: &pb::RouteEntry) -> Vec<String> {
 /// Lists the routes. Their problems follow the table, because a column would cut them off.
 pub(super) async fn list(daemon: &Daemon, flags: &ListFlags, words: &[String]) -> anyhow::Result<()> {
     let mut filters = flags.filters(&["host", "service", "stack", "state"])?;
-    filters.expect_words("state", &["ready", "pending", "failed", "failing", "stopped", "shadowed", "paused"])?;
+    filters
+        .expect_words("state", &["ready", "pending", "failed", "failing", "stopped", "shadowed", "paused", "asleep"])?;
     let request =
         pb::ListRoutesRequest { refs: words.iter().map(|word| route_ref(word)).collect(), ..Default::default() };
     let mut entries = daemon.routes().list_routes(request).await?.into_inner().routes;

@@ -75,11 +75,13 @@ fn row(entry: &pb::ServiceEntry, service: &pb::Service) -> Row {
     let max = task.and_then(|task| task.placement.as_ref()).map_or(0, |placement| placement.max_replicas_per_node);
     let public: Vec<DisplayPort> =
         ports_with_mode(&service.ports, PublishMode::Ingress).iter().map(port_words).collect();
+    let counts =
+        job_column(entry, service).unwrap_or_else(|| replicas(entry.running.into(), entry.desired.into(), max.into()));
     Row::new(json!({
         "ID": short_id(&super::id(service)),
         "Name": super::name(service),
         "Mode": mode(service),
-        "Replicas": job_column(entry, service).unwrap_or_else(|| replicas(entry.running.into(), entry.desired.into(), max.into())),
+        "Replicas": if entry.is_asleep { counts + " (asleep)" } else { counts },
         "Image": without_digest(image),
         "Ports": ports(&public),
     }))

@@ -1,6 +1,6 @@
 //! The `stack ls`, `stack ps`, `stack services` and `stack history` commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -57,8 +57,11 @@ pub(crate) struct StackHistoryFlags {
     stack: String,
 }
 
-const STACK_COLUMNS: [Column; 2] =
-    [Column { header: "NAME", field: "Name" }, Column { header: "SERVICES", field: "Services" }];
+const STACK_COLUMNS: [Column; 3] = [
+    Column { header: "NAME", field: "Name" },
+    Column { header: "SERVICES", field: "Services" },
+    Column { header: "STATE", field: "State" },
+];
 
 const HISTORY_COLUMNS: [Column; 8] = [
     Column { header: "REVISION", field: "Revision" },
@@ -75,10 +78,12 @@ pub(super) fn belongs_to(labels: &BTreeMap<String, String>, name: &str) -> bool 
     stack_of(labels).is_some_and(|stack| stack.eq_ignore_ascii_case(name))
 }
 
+async fn all_entries(daemon: &Daemon) -> anyhow::Result<Vec<pb::ServiceEntry>> {
+    Ok(collect(daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner()).await?)
+}
+
 pub(super) async fn all_specs(daemon: &Daemon) -> anyhow::Result<impl Iterator<Item = pb::ServiceSpec>> {
-    let entries =
-        collect(daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner()).await?;
-    Ok(entries.into_iter().filter_map(|entry| entry.service?.spec))
+    Ok(all_entries(daemon).await?.into_iter().filter_map(|entry| entry.service?.spec))
 }
 
 /// Returns the specs of the services of a stack.
@@ -98,14 +103,22 @@ async fn existing_specs(daemon: &Daemon, name: &str) -> anyhow::Result<Vec<pb::S
 pub(super) async fn stacks(daemon: &Daemon, flags: &StacksFlags) -> anyhow::Result<Exit> {
     let filters = flags.list.filters(&["name"])?;
     let mut counts = BTreeMap::<String, usize>::new();
-    for name in all_specs(daemon).await?.filter_map(|mut spec| spec.labels.remove(NAMESPACE_LABEL)) {
+    let mut asleep = BTreeSet::new();
+    for entry in all_entries(daemon).await? {
+        let Some(name) = entry.service.and_then(|it| it.spec?.labels.remove(NAMESPACE_LABEL)) else { continue };
+        asleep.extend(entry.is_asleep.then(|| name.clone()));
         *counts.entry(name).or_default() += 1;
     }
     let mut shown: Vec<_> = counts.into_iter().filter(|(name, _)| filters.is_prefix("name", name)).collect();
     shown.sort_by(|(a, _), (b, _)| natural_cmp(a, b));
-    let rows =
-        shown.iter().map(|(name, count)| Row::new(json!({ "Name": name, "Services": count.to_string() }))).collect();
-    flags.list.show(&Listing { columns: &STACK_COLUMNS, rows, id_field: "Name" })?;
+    let row = |(name, count): &(String, usize)| {
+        let state = if asleep.contains(name) { "asleep" } else { "awake" };
+        Row::new(json!({ "Name": name, "Services": count.to_string(), "State": state }))
+    };
+    let rows = shown.iter().map(row).collect();
+    // Docker has only the first two columns.
+    let columns = &STACK_COLUMNS[..if asleep.is_empty() { 2 } else { 3 }];
+    flags.list.show(&Listing { columns, rows, id_field: "Name" })?;
     Ok(Exit::Done)
 }
 

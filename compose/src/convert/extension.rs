@@ -1,8 +1,10 @@
-//! Converts the key `x-skep`, which holds the Skep-specific settings of a service. Other Compose
-//! tools ignore this key, so they still accept the file.
+//! Converts the key `x-skep`, which holds the Skep-specific settings of a service or a stack. Other
+//! Compose tools ignore this key, so they still accept the file.
 
 use skep_proto::model::autoscale::{QUIET_DEFAULT, parse_millis};
 use skep_proto::model::moment::millis;
+use skep_proto::model::route::ROUTES_LABEL;
+use skep_proto::model::stack::{SLEEP_LABEL, parse_sleep};
 use skep_proto::model::{API_SOCKET_LABEL, Cron};
 use skep_proto::pb;
 
@@ -46,6 +48,28 @@ pub(super) fn apply(
     spec.job = job(converter, fields.get("job"))?;
     placement(converter, &fields.get("placement").fields()?, task.placement.get_or_insert_default())?;
     fields.finish()
+}
+
+impl Converter<'_> {
+    /// Converts the key `x-skep` at the top of a file. Each service with a route gets the time for sleep.
+    pub(super) fn add_sleep_labels(&mut self, field: Field<'_>, services: &mut [pb::StackService]) -> Result<()> {
+        let fields = field.fields()?;
+        let sleep = fields.get("sleep");
+        let time = sleep.parsed("a time of at least a second, such as 15m", parse_sleep)?;
+        fields.finish()?;
+        if time.is_none_or(|time| time.is_zero()) {
+            return Ok(());
+        }
+        let specs = services.iter_mut().filter_map(|service| service.spec.as_mut());
+        let routed: Vec<_> = specs.filter(|it| !it.routes.is_empty() || it.labels.contains_key(ROUTES_LABEL)).collect();
+        if routed.is_empty() {
+            self.no_effect(sleep, "only a request to a route can wake a stack, and no service has \"x-skep.http\"");
+        }
+        for spec in routed {
+            spec.labels.insert(SLEEP_LABEL.to_owned(), sleep.text()?);
+        }
+        Ok(())
+    }
 }
 
 fn autoscale(field: Field<'_>) -> Result<Option<pb::Autoscale>> {

@@ -146,6 +146,7 @@ impl<'a> Converter<'a> {
         self.service_keys = entries.iter().map(|(key, _)| *key).collect();
         self.declare(&root)?;
         self.header(&root)?;
+        let sleep = root.get("x-skep");
         let is_old_format =
             |(_, field): &(&str, Field<'_>)| field.fields().is_ok_and(|keys| keys.get("image").is_set());
         if entries.is_empty() && root.own.entries()?.iter().any(is_old_format) {
@@ -183,6 +184,7 @@ impl<'a> Converter<'a> {
         }
         services.extend(jobs);
         self.add_backup_labels(&root, &mut services)?;
+        self.add_sleep_labels(sleep, &mut services)?;
         Ok(pb::StackSpec { name: project.name.clone(), services, objects: self.used_objects()? })
     }
 

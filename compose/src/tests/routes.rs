@@ -60,3 +60,25 @@ fn extension_key_in_another_case_is_not_ignored() {
     let error = routes("x-Skep: {http: a}").unwrap_err();
     assert!(error.contains("write \"x-skep\""), "{error}");
 }
+
+#[test]
+fn time_for_sleep_becomes_a_label_of_each_service_with_a_route() {
+    let file = |time: &str| {
+        let others = "  db: {image: db}\n  admin: {image: admin, deploy: {labels: {skep.http: b.example}}}\n";
+        format!("{}{others}x-skep: {{sleep: '{time}'}}\n", web("x-skep: {http: a.example}"))
+    };
+    let labels = |time: &str| {
+        let stack = stack(&file(time));
+        ["web", "admin", "db"].map(|key| stack.service(key).labels.get("skep.sleep").cloned().unwrap_or_default())
+    };
+    assert_eq!(labels("15m"), ["15m", "15m", ""]);
+    assert_eq!(labels("${EMPTY}"), [""; 3]);
+    let error = try_stack(&[("compose.yaml", &file("15"))]).unwrap_err().to_string();
+    assert!(error.contains("such as 15m"), "{error}");
+}
+
+#[test]
+fn sleep_without_a_route_gets_a_notice() {
+    let notices = stack(&(web("") + "x-skep: {sleep: 15m}\n")).notices();
+    assert!(notices.iter().any(|it| it.contains("\"sleep\" has no effect")), "{notices:?}");
+}

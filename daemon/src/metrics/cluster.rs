@@ -107,6 +107,11 @@ impl ClusterMetrics {
         page.gauges("skep_service_replicas_completed", "Replicas that have succeeded.", each(|it| it.completed))?;
         let waiting = each(|it| it.waiting_for_data);
         page.gauges("skep_service_tasks_waiting_for_data", "Tasks that wait for the node with their data.", waiting)?;
+        let asleep: Vec<_> = {
+            let state = self.store.read();
+            services.iter().map(|it| (service_labels(it), u32::from(state.is_asleep(&it.service)))).collect()
+        };
+        page.gauges("skep_service_asleep", "Whether a service has no tasks, because its stack is idle.", asleep)?;
         let counts = self.store.restarts();
         let restarts = services.iter().map(|it| (service_labels(it), counts.get(&it.service.id).copied().unwrap_or(0)));
         page.counters("skep_service_restarts", "Tasks that ended by themselves and were replaced.", restarts)?;

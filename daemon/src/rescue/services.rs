@@ -53,6 +53,8 @@ pub(super) async fn wait(
     events: &RestoreEvents,
     limit: Duration,
 ) -> Result<Vec<String>, Status> {
+    // Only a start shows that the restored data works.
+    let _awake: Vec<_> = stacks_with_data(&store.read()).iter().map(|name| store.use_stack(name)).collect();
     let begun = Instant::now();
     let mut placed_at = begun;
     // For each service that runs: its tasks, and since when they do.
@@ -96,6 +98,11 @@ pub(super) async fn wait(
         }
         sleep(2 * POLL_EVERY).await;
     }
+}
+
+fn stacks_with_data(state: &State) -> BTreeSet<String> {
+    let services = state.services().filter(|it| it.spec.task.data_mounts().next().is_some());
+    services.filter_map(|it| stack_of(&it.spec.labels)).map(str::to_owned).collect()
 }
 
 /// Returns the services and the jobs for which they wait, and whether each is held by its stack.

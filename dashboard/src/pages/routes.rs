@@ -76,6 +76,7 @@ fn state(entry: &pb::RouteEntry) -> Badge {
         RouteState::Failed => Badge(Tone::Bad, "Failed"),
         _ if entry.pause.is_some() => Badge(Tone::Warning, "Paused"),
         RouteState::Ready if !entry.failures.is_empty() => Badge(Tone::Bad, "Failing"),
+        RouteState::Ready if entry.is_asleep => Badge(Tone::Idle, "Asleep"),
         RouteState::Ready => Badge(Tone::Good, "Ready"),
         RouteState::Pending | RouteState::Unspecified => Badge(Tone::Busy, "Pending"),
         RouteState::Stopped => Badge(Tone::Idle, "Stopped"),

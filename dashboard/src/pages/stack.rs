@@ -45,6 +45,7 @@ impl StackSummary {
             }
             Some(tone @ (Tone::Bad | Tone::Warning)) => Badge(tone, "Degraded"),
             Some(Tone::Busy) => Badge(Tone::Busy, "In progress"),
+            _ if self.services.iter().any(|service| service.is_asleep) => Badge(Tone::Idle, "Asleep"),
             Some(Tone::Good) => Badge(Tone::Good, "Running"),
             Some(Tone::Idle) | None => Badge(Tone::Idle, "Stopped"),
         }

@@ -91,7 +91,7 @@ fn symptom(service: &ServiceSummary, is_unstable: bool) -> Option<Finding> {
         }
         Some(RunState::Running) => (tone, format!("Job {name} has completed {ready} of {desired} tasks")),
         Some(_) => return None,
-        None if service.is_done => return None,
+        None if service.is_done || service.is_asleep => return None,
         None if service.is_paused() => (tone, format!("The update of {name} is paused")),
         None if ready < desired => (tone, format!("{name} runs {ready} of {desired} replicas")),
         None if is_unstable => (Tone::Warning, format!("Tasks of {name} have failed repeatedly")),

@@ -14,6 +14,8 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::task::JoinSet;
 
 use super::generation::EdgeGeneration;
 use super::ports;
@@ -32,6 +34,9 @@ const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// The longest interval at which the open requests of a stopping task are counted.
 const DRAIN_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// A longer key of an upstream is cut when the edge reports a request.
+const KEY_BYTES_MAX: u64 = 64 << 10;
 
 /// The daemon's handle of the edge. Clones share their state. The edge outlives all handles.
 #[derive(Clone, Debug)]
@@ -139,6 +144,27 @@ impl Edge {
     #[doc(hidden)]
     pub async fn route_counts(&self) -> Result<BTreeMap<String, RouteCounts>, EdgeError> {
         Ok(self.blocking(|link| link.ask_newest(&EdgeCommand::RouteCounts)).await?.unwrap_or_default())
+    }
+
+    /// Returns the time since the last request of each upstream that has had one. It is zero for an open request.
+    ///
+    /// # Errors
+    /// If a process does not answer.
+    #[doc(hidden)]
+    pub async fn idle_times(&self) -> Result<BTreeMap<String, Duration>, EdgeError> {
+        self.blocking(EdgeLink::idle_times).await
+    }
+
+    /// Waits until one of these upstreams has a request, and returns its key. Returns `None` if a process ends, or
+    /// at the next call. The upstreams must be in force.
+    #[doc(hidden)]
+    pub async fn until_visited(&self, keys: Vec<String>) -> Option<String> {
+        let mut readers = JoinSet::new();
+        for socket in self.blocking(move |link| link.watch_visits(keys)).await.ok()? {
+            let socket = tokio::net::UnixStream::from_std(socket.into()).ok()?;
+            readers.spawn(async move { BufReader::new(socket.take(KEY_BYTES_MAX)).lines().next_line().await });
+        }
+        readers.join_next().await?.ok()?.ok()?
     }
 
     /// Returns recent requests, the oldest first.
@@ -282,6 +308,25 @@ impl EdgeLink {
 
     fn ask_newest<T: DeserializeOwned>(&self, command: &EdgeCommand) -> io::Result<Option<T>> {
         EdgeGeneration::list(&self.dir)?.iter().find_map(|it| it.ask(command).transpose()).transpose()
+    }
+
+    fn idle_times(&self) -> io::Result<BTreeMap<String, Duration>> {
+        let mut all = BTreeMap::new();
+        for generation in EdgeGeneration::list(&self.dir)? {
+            let own: BTreeMap<String, Duration> = generation.ask(&EdgeCommand::IdleTimes)?.unwrap_or_default();
+            for (key, time) in own {
+                let known = all.entry(key).or_insert(time);
+                *known = time.min(*known);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Leaves out an edge of version 0.2.0, which does not know the command.
+    fn watch_visits(&self, keys: Vec<String>) -> io::Result<Vec<OwnedFd>> {
+        let command = WireMessage::new(&EdgeCommand::WatchVisits(keys), Vec::new())?;
+        let generations = EdgeGeneration::list(&self.dir)?;
+        Ok(generations.iter().filter_map(|it| it.call(&command).ok()??.sockets().ok()?.pop()).collect())
     }
 
     fn access_log(&self, query: AccessQuery) -> io::Result<Vec<AccessRecord>> {

@@ -49,6 +49,11 @@ pub(super) enum EdgeCommand {
     RouteCounts,
     /// The reply has a `VersionReport` for each route with two versions.
     Versions,
+    /// The reply has the time since the last request of each upstream.
+    IdleTimes,
+    /// The reply has a socket. It gets a line with the key of each of these upstreams that has a request. The
+    /// next such command closes it.
+    WatchVisits(Vec<String>),
     /// Asks for the records before a time.
     AccessLog(AccessQuery, SystemTime),
     /// Closes the listening sockets. The proxy ends with its last connection, or after this time.

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, send, socketpair};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -62,6 +63,7 @@ struct EdgeWorker {
     listeners: Vec<Arc<TcpListener>>,
     accepting: JoinSet<()>,
     stopped: StoppedTasks,
+    watching: JoinSet<()>,
     /// The time at which a retired proxy cuts its connections.
     end: Option<Instant>,
 }
@@ -80,6 +82,7 @@ pub(super) fn run(start: WorkerStart, watcher: UnixStream) -> io::Result<()> {
         status: WorkerStatus::default(),
         listeners: Vec::new(),
         accepting: JoinSet::new(),
+        watching: JoinSet::new(),
         stopped: StoppedTasks::default(),
         end: None,
     };
@@ -152,6 +155,8 @@ impl EdgeWorker {
             }
             EdgeCommand::RouteCounts => WireMessage::new(&self.server.sites.route_counts(), Vec::new()),
             EdgeCommand::Versions => WireMessage::new(&self.server.sites.upstreams.version_reports(), Vec::new()),
+            EdgeCommand::IdleTimes => WireMessage::new(&self.server.sites.upstreams.idle_times(), Vec::new()),
+            EdgeCommand::WatchVisits(keys) => WireMessage::new(&(), vec![self.watch_visits(keys)?]),
             EdgeCommand::AccessLog(query, end) => {
                 WireMessage::new(&self.server.sites.access_log(&query, end), Vec::new())
             }
@@ -188,6 +193,23 @@ impl EdgeWorker {
         }
         self.tell_watcher(SETUP, message);
         Ok(problems)
+    }
+
+    /// Returns the daemon's end of the socket.
+    fn watch_visits(&mut self, keys: Vec<String>) -> io::Result<OwnedFd> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let (own, other) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+        let own = Arc::new(own);
+        self.watching = JoinSet::new();
+        for key in keys {
+            let (visits, own) = (Arc::clone(&self.server.sites.upstreams.group(&key).visits), Arc::clone(&own));
+            self.watching.spawn(async move {
+                visits.until_visited().await;
+                // The daemon reads only the first line, and then asks again.
+                let _ = send(&own, format!("{key}\n").as_bytes(), SendFlags::NOSIGNAL);
+            });
+        }
+        Ok(other)
     }
 
     fn retire(&mut self, end: Instant) {

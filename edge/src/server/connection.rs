@@ -28,7 +28,8 @@ use crate::refusal::EdgeRefusal;
 use crate::site::{ClientSocket, ProxyDuty, SiteResponse, Sites};
 use crate::tls::{ACME_PROTOCOL, SiteCertificates, canonical_host, is_peer};
 use crate::upstream::{
-    ByteStream, HEAD_BYTES_MAX, HOP_RETIRED, PEER_STREAMS_MAX, ReplyBody, STREAM_WINDOW, WINDOW_MAX, websocket_spelling,
+    ByteStream, HEAD_BYTES_MAX, HOP_RETIRED, PEER_STREAMS_MAX, ReplyBody, STREAM_WINDOW, Visit, WINDOW_MAX,
+    websocket_spelling,
 };
 use crate::{EdgeConfig, EdgeError, EdgeOptions, PortRole};
 
@@ -60,7 +61,7 @@ struct ServedConnection {
     /// The name in the TLS handshake, or empty.
     host: String,
     /// Both sides of a switch of protocols.
-    tunnel: Mutex<Option<(OnUpgrade, OnUpgrade)>>,
+    tunnel: Mutex<Option<(OnUpgrade, OnUpgrade, Option<Visit>)>>,
 }
 
 /// A connection after its handshake.
@@ -154,7 +155,7 @@ impl EdgeServer {
             stream = Box::new(ResetWatcher::new(stream, move || own.log_unreadable(EdgeRefusal::Unreadable)));
         }
         Box::pin(connection.speak_http(stream)).await;
-        let (near, far) = connection.tunnel.lock().take()?;
+        let (near, far, _visit) = connection.tunnel.lock().take()?;
         let _open = OpenRequest::new(&connection.activity);
         let mut near = TokioIo::new(near.await.ok()?);
         let mut far = TokioIo::new(far.await.ok()?);
@@ -234,7 +235,8 @@ impl ServedConnection {
         }
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             response.extensions_mut().extend(websocket_spelling().await);
-            *self.tunnel.lock() = upgrade.zip(response.extensions_mut().remove());
+            let visit = answer.entry.as_mut().and_then(|entry| entry.visit.take());
+            *self.tunnel.lock() = upgrade.zip(response.extensions_mut().remove()).map(|(near, far)| (near, far, visit));
         } else if self.server.connections.is_retired.load(Relaxed) {
             if self.client.is_none() {
                 response.headers_mut().insert(HOP_RETIRED, HeaderValue::from_static("1"));

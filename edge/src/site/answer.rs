@@ -201,6 +201,7 @@ impl Sites {
                 AuthVerdict::Deny(response) => return Ok(*response),
             }
         }
+        entry.visit = Some(rules.group.visits.begin());
         let affinity = rules.sticky.as_ref().and_then(|sticky| sticky.read(&head.headers));
         let (group, timeout) = (&*rules.group, rules.timeout);
         let mut from_version = None;

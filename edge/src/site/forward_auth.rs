@@ -50,6 +50,7 @@ impl AuthGate {
     ) -> Result<AuthVerdict, EdgeRefusal> {
         remove_headers(&mut head.headers, |name, _| names_user(name));
         let question = self.question(head).ok_or(EdgeRefusal::BadPath)?;
+        let _visit = self.group.visits.begin();
         let upload = &Upload::default();
         let delivery =
             Delivery { directory, group: &self.group, head: &question, upload, affinity: None, timeout: None };

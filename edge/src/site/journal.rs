@@ -11,6 +11,7 @@ use skep_common::terminal::escape_line;
 
 use crate::refusal::EdgeRefusal;
 use crate::tls::{canonical_host, wildcard_of};
+use crate::upstream::Visit;
 use crate::{AccessQuery, AccessRecord, LATENCY_BOUNDS, RouteCounts, ServiceCounters};
 
 /// The services share this number of records, within the bounds below. Older records are dropped.
@@ -106,6 +107,8 @@ pub(crate) struct JournalEntry {
     /// Number of the service's requests that were open at the start.
     pub(super) open_before: usize,
     pub(crate) facts: RequestFacts,
+    /// Set once the request has passed the rules of its route.
+    pub(crate) visit: Option<Visit>,
 }
 
 impl JournalEntry {
@@ -116,7 +119,13 @@ impl JournalEntry {
         let facts = RequestFacts { client, line, status: None, task: None, bytes: 0, refusal: None };
         let mut state = journal.0.lock();
         state.open_requests += 1;
-        Self { journal: Arc::clone(journal), start: Instant::now(), open_before: state.open_requests - 1, facts }
+        Self {
+            journal: Arc::clone(journal),
+            start: Instant::now(),
+            open_before: state.open_requests - 1,
+            facts,
+            visit: None,
+        }
     }
 
     /// Counts the head of the response.

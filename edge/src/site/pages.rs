@@ -60,10 +60,14 @@ fn page(title: &str, message: &str, detail: &str) -> String {
 pub(super) fn refusal(refusal: EdgeRefusal, request: &HeaderMap) -> Response<ReplyBody> {
     let status = refusal.status();
     let line = format!("{status}: {refusal}\n");
-    if status.is_server_error() && wants_page(request) {
-        return fixed(status, HTML, page("This site is not available", TRY_AGAIN, &line).into());
+    let mut response = if status.is_server_error() && wants_page(request) {
+        fixed(status, HTML, page("This site is not available", TRY_AGAIN, &line).into())
+    } else {
+        text(status, line)
+    };
+    if refusal == EdgeRefusal::NoTask {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("10"));
     }
-    let mut response = text(status, line);
     if refusal == EdgeRefusal::NoPassword {
         let challenge = HeaderValue::from_static(r#"Basic realm="restricted", charset="UTF-8""#);
         response.headers_mut().insert(WWW_AUTHENTICATE, challenge);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use rustls::ServerConfig;
@@ -89,6 +90,11 @@ impl UpstreamDirectory {
 
     pub(crate) fn version_reports(&self) -> BTreeMap<String, VersionReport> {
         self.versions.lock().iter().map(|(key, versions)| (key.clone(), versions.report())).collect()
+    }
+
+    /// Returns the time since the last request of each group that has had one.
+    pub(crate) fn idle_times(&self) -> BTreeMap<String, Duration> {
+        self.groups.read().iter().filter_map(|(key, group)| Some((key.clone(), group.visits.idle_time()?))).collect()
     }
 
     /// Returns the group with a key, or an empty one.

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use super::health::TargetHealth;
 use super::link::{AttemptFailure, UpstreamLink};
 use super::task::ServedTask;
+use super::visits::GroupVisits;
 use crate::clock::uptime;
 
 /// The most nodes that a group learns from other edges. The oldest one is forgotten first.
@@ -80,6 +81,7 @@ pub(crate) struct TaskGroup {
     /// Wakes the held requests.
     pub(super) changed: Notify,
     searching: tokio::sync::Mutex<()>,
+    pub(crate) visits: Arc<GroupVisits>,
 }
 
 #[derive(Default)]

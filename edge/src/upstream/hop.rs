@@ -156,6 +156,8 @@ impl UpstreamDirectory {
 
     async fn lease_any(&self, hop: &HopRequest, is_upgrade: bool) -> Result<LeasedTarget, AttemptFailure> {
         let group = self.group(&hop.upstream);
+        // This also wakes a stack for an edge whose daemon is away or old.
+        let _visit = group.visits.begin();
         let affinity = hop.task.map(|task| Affinity { task, node: 0 });
         let mut tried = Vec::new();
         loop {

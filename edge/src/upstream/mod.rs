@@ -25,6 +25,7 @@ mod spelling;
 mod task;
 mod upload;
 mod versions;
+mod visits;
 
 pub(crate) use deliver::Delivery;
 pub(crate) use directory::UpstreamDirectory;
@@ -35,3 +36,4 @@ pub use probe::{ProbeFailure, TaskProbe};
 pub(crate) use spelling::websocket_spelling;
 pub(crate) use upload::Upload;
 pub(crate) use versions::{RouteVersions, VersionReply};
+pub(crate) use visits::Visit;

@@ -16,6 +16,7 @@ mod quirks;
 mod routing;
 mod streams;
 mod versions;
+mod visits;
 
 use std::time::Duration;
 

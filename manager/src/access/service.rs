@@ -388,7 +388,10 @@ impl Tunnels for AccessService {
 
     async fn get_tunnel_target(&self, request: Request<pb::RefRequest>) -> Result<Response<pb::TunnelTarget>, Status> {
         self.require_manager(&request)?;
-        let task = target(&self.store.read(), &request.get_ref().r#ref)?;
+        let word = &request.get_ref().r#ref;
+        let service = self.store.read().service_by_name(word.split('.').next().unwrap_or_default()).map(|it| it.id);
+        let _awake = self.store.wake_stack_of(service).await;
+        let task = target(&self.store.read(), word)?;
         Ok(Response::new(pb::TunnelTarget { task: task.to_bytes() }))
     }
 
@@ -425,10 +428,12 @@ impl Tunnels for AccessService {
             offer.denies_privileges |= !user.is_admin;
             offer.peer = user.peer;
         }
+        let service = TaskId::from_bytes(&offer.task).ok().and_then(|id| Some(self.store.read().task(id)?.service));
+        let awake = service.and_then(|service| self.store.use_stack_of(service));
         let from_node = self.connect(node, offer, from_user.boxed()).await?;
         // Move the permit into the stream, so that it is held until the user's call ends.
         let parts = relayed(from_node, &self.stop).inspect(move |_| {
-            let _held = &permit;
+            let _held = (&permit, &awake);
         });
         Ok(Response::new(parts.boxed()))
     }

@@ -147,7 +147,7 @@ impl<'a> NodeProgressBuilder<'a> {
     fn add_global_tasks(&mut self) {
         let wanted = |service: &&std::sync::Arc<Service>| {
             let wants = service.spec.mode == Mode::Global && !service.removing && service.ports_allocated();
-            wants && self.state.needs_global_task(service, self.node)
+            wants && !self.state.is_asleep(service) && self.state.needs_global_task(service, self.node)
         };
         let services: Vec<_> =
             self.state.global_services().filter_map(|id| self.state.service(id)).filter(wanted).cloned().collect();

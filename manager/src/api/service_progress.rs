@@ -20,5 +20,6 @@ pub fn warnings(state: &State, service: &Service) -> Vec<String> {
     });
     let data = data_warnings(state, (service.id, spec), &[]);
     let data = data.into_iter().chain(crate::backups::shortening_notices(state, service));
+    let unknown = unknown.chain(state.sleep_warning(spec));
     spec_warnings(state, spec).chain(data).chain(unknown).chain(affinity_warning(state, service)).collect()
 }

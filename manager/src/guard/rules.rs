@@ -77,7 +77,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Routes/RouteLogs" => Logs, route_logs, request_records;
         "Routes/SetEdgeSettings" => Admin, _, _;
         "Routes/PauseRoutes" | "Routes/ResumeRoutes" => Operate, paused_ref, _;
-        "Tunnels/GetTunnelTarget" => Exec, _, tunnel_target;
+        "Tunnels/GetTunnelTarget" => Exec, task_ref, tunnel_target;
         "Tunnels/OpenTunnel" => Exec, tunnel, _;
         "Tunnels/CreateOneOff" => Exec, one_off, _;
         "Control/UpdateService" => Operate, update, service;

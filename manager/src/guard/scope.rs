@@ -186,6 +186,13 @@ pub(super) fn logs(scope: &Scope<'_>, request: &mut pb::ServiceLogsRequest) -> D
     Ok(Passage::Unchanged)
 }
 
+/// The call wakes the stack of the service that it names.
+pub(super) fn task_ref(scope: &Scope<'_>, request: &mut pb::RefRequest) -> Decision {
+    let service = scope.state.service_by_name(request.r#ref.split('.').next().unwrap_or_default());
+    service.map_or(Ok(()), |service| scope.require_service(&service.spec))?;
+    Ok(Passage::Unchanged)
+}
+
 pub(super) fn tunnel_target(scope: &Scope<'_>, target: &mut pb::TunnelTarget) -> Decision {
     scope.require_task(&target.task)
 }

@@ -37,7 +37,7 @@ pub struct TaskPlan {
 }
 
 /// Plans which tasks of a service to create, stop and delete. The plan is empty if the service does
-/// not exist, or if the service waits for other services of its stack. `led_since` is the time when
+/// not exist, is asleep, or waits for other services of its stack. `led_since` is the time when
 /// this manager became the leader.
 #[must_use]
 pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment), seed: Seed) -> TaskPlan {
@@ -53,7 +53,8 @@ pub(crate) fn plan_as_leader(
     (node_arrived_at, findings): (Moment, Option<&Findings>),
     seed: Seed,
 ) -> TaskPlan {
-    let service = state.service(service).filter(|service| !state.is_held_by_stack(service));
+    let service =
+        state.service(service).filter(|service| !state.is_held_by_stack(service) && !state.is_asleep(service));
     let Some(service) = service else { return TaskPlan::default() };
     let mut view = PlannerView::new(state, service, now, led_since);
     view.node_arrived_at = node_arrived_at;

@@ -73,7 +73,7 @@ impl HandoverJudge<'_> {
         let names: BTreeSet<&str> = stopped.chain(services.iter().map(String::as_str)).collect();
         let mut all = verdict(HandoverState::Done, String::new());
         for service in names.into_iter().filter_map(|name| self.state.service_by_name(name)) {
-            if service.removing || service.spec.mode.is_job() {
+            if service.removing || service.spec.mode.is_job() || self.state.is_asleep(service) {
                 continue;
             }
             let own = self.judge_service(handover, service, since);

@@ -61,18 +61,15 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
     };
     let mut progress =
         job::progress(state, leader_state, service).unwrap_or_else(|| task_progress(state, leader_state, service));
-    if let Some(error) = hold_reason(state, service).filter(|_| progress.slots.is_empty()) {
-        progress.slots.push(pb::SlotProgress {
-            slot: 1,
-            state: pb::TaskState::New.into(),
-            error,
-            ..Default::default()
-        });
+    let has_no_task = progress.slots.iter().all(|slot| slot.state() == pb::TaskState::Shutdown);
+    if let Some(error) = hold_reason(state, service).filter(|_| has_no_task) {
+        progress.slots =
+            vec![pb::SlotProgress { slot: 1, state: pb::TaskState::New.into(), error, ..Default::default() }];
     }
     progress
 }
 
-/// Returns a message if a new service of a stack has no tasks because of its `depends_on`.
+/// Returns a message if a service of a stack has no tasks because of its `depends_on`.
 fn hold_reason(state: &State, service: &Service) -> Option<String> {
     let name = stack_of(&service.spec.labels).filter(|_| !service.removing)?;
     let dependencies = state.stack(name)?.1.dependencies_of(service.id)?;
@@ -93,7 +90,8 @@ fn task_progress(state: &State, leader_state: &LeaderState, service: &Service) -
         let served = progress.running + progress.done;
         let update = service.update_status.as_ref();
         let stays_up = update.is_some_and(|update| update.state == UpdateState::Completed && update.failure.is_none());
-        progress.converged = stays_up && served == progress.desired && progress.leftover == 0;
+        let is_complete = served == progress.desired || state.is_asleep(service);
+        progress.converged = stays_up && is_complete && progress.leftover == 0;
         let goes_on = update.is_some_and(|update| update.replaces && update.state == UpdateState::Updating);
         let failure = update.and_then(|update| update.failure.as_ref()).filter(|_| !goes_on);
         progress.failure = failure.map(|failure| builder.failure_progress(failure));
@@ -113,7 +111,7 @@ fn task_progress(state: &State, leader_state: &LeaderState, service: &Service) -
 
 /// Returns the number of slots that should have a running task.
 fn desired(state: &State, service: &Service) -> u32 {
-    match (service.removing, service.spec.mode) {
+    match (service.removing || state.is_asleep(service), service.spec.mode) {
         (true, _) => 0,
         (false, Mode::Replicated { replicas } | Mode::ReplicatedJob { total_completions: replicas, .. }) => replicas,
         (false, Mode::Global | Mode::GlobalJob) => {

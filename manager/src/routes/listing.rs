@@ -75,6 +75,7 @@ impl<'a> RouteListing<'a> {
                 url: route.url(&settings),
                 state: state.into(),
                 message,
+                is_asleep: self.state.is_in_sleeping_stack(service),
                 ready_tasks: u32::try_from(self.nodes_of(service).len()).unwrap_or(u32::MAX),
                 certificates: hosts.map(|host| self.state.certificate_status(host, now)).collect(),
                 ..Default::default()
@@ -145,7 +146,7 @@ impl<'a> RouteListing<'a> {
             needed.push(other);
         }
         self.obstacle_on_nodes(route, &needed).or_else(|| {
-            let name = &needed.iter().find(|service| self.nodes_of(service).is_empty())?.spec.name;
+            let name = &needed.iter().find(|it| self.nodes_of(it).is_empty() && !self.state.is_asleep(it))?.spec.name;
             Some((RouteState::Pending, format!("service {name} has no running task; see `skep service ps {name}`")))
         })
     }

@@ -199,6 +199,7 @@ pub(super) fn target(
         earlier_ports: BTreeMap::new(),
         nodes,
         is_stopped: is_stopped(service),
+        is_asleep: state.is_in_sleeping_stack(service) && !is_stopped(service),
         listed_tasks: listed.into_iter().collect(),
         only_listed,
     }

@@ -63,9 +63,11 @@ pub(super) fn advance_through(
             |part: &Object| part.spec.labels.contains_key(NAME_LABEL) && part.meta.created_at.0 >= undone.created_at;
         return StackAdvance { cleanup: removals(state, name, is_new), ..StackAdvance::default() };
     }
-    let is_open = matches!(stack.state(), Some(StackState::Deploying | StackState::Failed));
-    if !is_open {
-        return StackAdvance::default();
+    if !stack.is_open() {
+        // Only a stack that wakes has waiting services without a deploy.
+        let wakes = !stack.rollout.waiting.is_empty();
+        let step = wakes.then(|| release(StackDraft::new(state, name, seed), (object, stack), now));
+        return step.flatten().unwrap_or_default();
     }
     let ids = stack.rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok());
     let ids = ids.filter(|id| stack.jobs_before_update_of(*id).is_none());

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skep_api::validate;
 use skep_proto::convert::required;
 use skep_proto::model::image::digest_in;
-use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle, is_same_image_name, stack_of};
+use skep_proto::model::stack::{NAMESPACE_LABEL, SLEEP_LABEL, find_cycle, is_same_image_name, parse_sleep, stack_of};
 use skep_proto::model::{
     Moment, Mount, MountKind, RestartCondition, RunState, Seed, Service, ServiceName, ServiceSpec, UpdateState,
 };
@@ -22,7 +22,7 @@ use crate::requests::login::login_change;
 use crate::requests::network::renew_tasks_for_routes;
 use crate::requests::service_progress::check_external_volumes;
 use crate::requests::steps::current_run;
-use crate::store::{Change, State};
+use crate::store::{Change, State, sleep_time};
 
 pub use skep_api::validate::service_problem;
 
@@ -74,6 +74,7 @@ pub fn deploy(
     }
     draft.handle_other_services(request.prune);
     draft.check_routes();
+    draft.check_sleep();
     draft.check_data(&specs, request);
     draft.announce_outages(request);
     revision.dependencies.extend(draft.kept_dependencies(spec));
@@ -155,6 +156,22 @@ impl StackDraft<'_> {
                 "its name differs from the stack {other} only in upper and lower case; write {other}, or choose another name"
             )),
             None => Ok(()),
+        }
+    }
+
+    /// Refuses a time for sleep that could have no effect.
+    fn check_sleep(&mut self) {
+        let specs = || self.wanted.values().map(|(_, spec)| spec);
+        let sleeps = sleep_time(specs()).is_some();
+        let problem = |spec: &ServiceSpec| {
+            let text = spec.labels.get(SLEEP_LABEL).filter(|text| parse_sleep(text).is_none());
+            let invalid = text.map(|text| format!("{text:?} is no time of at least a second; write one such as 15m"));
+            let why =
+                invalid.or_else(|| Some(self.state.sleep_obstacle(self.name, spec).filter(|_| sleeps)?.to_string()))?;
+            Some((spec.name.to_string(), format!("let the stack sleep: {why}, or leave out x-skep.sleep")))
+        };
+        if let Some((subject, message)) = specs().find_map(problem) {
+            self.problem(&subject, message, false);
         }
     }
 

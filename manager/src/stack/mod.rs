@@ -28,6 +28,7 @@
 //! [`steps`] has the rules of migrations, [`new_data`] repeats them on other data, [`race`] finds competing changes, [`volumes`] keeps
 //! slots with their volumes, [`revision`] stores the specs, [`stall`] ends waits without
 //! progress, and [`advance`] decides the loop's next step. [`restored_data`] repeats migrations after a restore.
+//! [`sleep`] stops idle stacks.
 
 pub mod advance;
 mod deferred;
@@ -44,6 +45,7 @@ mod revision;
 pub mod rollback;
 mod routes;
 pub mod run;
+mod sleep;
 mod stall;
 mod start_first;
 mod steps;

@@ -17,8 +17,12 @@ use crate::store::Change;
 /// The direct dependencies of each service.
 type Edges<'g> = BTreeMap<&'g str, &'g [pb::Dependency]>;
 
+pub(super) fn edges_of(graph: &[pb::ServiceDependencies]) -> Edges<'_> {
+    graph.iter().map(|own| (own.service.as_str(), &own.dependencies[..])).collect()
+}
+
 /// Returns the nearest changing services that a service depends on, also through unchanged ones.
-fn changing_dependencies(edges: &Edges<'_>, name: &str, changing: &BTreeSet<String>) -> Vec<pb::Dependency> {
+pub(super) fn changing_dependencies(edges: &Edges<'_>, name: &str, changing: &BTreeSet<String>) -> Vec<pb::Dependency> {
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
     let mut open = vec![name];
@@ -53,7 +57,7 @@ impl StackDraft<'_> {
     /// Lets the planned changes wait for each other, as the dependencies of the revision say.
     pub(super) fn put_in_order(&mut self, revision: &pb::StackRevision) {
         let graph = &revision.dependencies;
-        let edges: Edges<'_> = graph.iter().map(|own| (own.service.as_str(), &own.dependencies[..])).collect();
+        let edges = edges_of(graph);
         let is_deploy = revision.origin() == StackOrigin::Deploy;
         let changing = self.changing_services(is_deploy);
         let steps = step_names(graph);

@@ -55,7 +55,9 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
     let mut services: Vec<pb::StackServiceProgress> = services_of(state, name).map(entry).collect();
     services.sort_by(|a, b| a.name.cmp(&b.name));
     let snapshots = crate::backups::before_jobs_of(state, name);
-    pb::StackProgress { stack: stack.map(|stack| stack.without_snapshots()), services, snapshots }
+    // A stack from `docker stack deploy` gets an object without revisions when it sleeps.
+    let recorded = stack.filter(|stack| !stack.revisions.is_empty() || stack.rollout.removing);
+    pb::StackProgress { stack: recorded.map(StackContent::without_snapshots), services, snapshots }
 }
 
 /// Computes the progress of a service. Uses only the replicated state.
@@ -128,7 +130,9 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
         DependencyCondition::Completed => progress.converged && progress.running == 0,
     };
     let is_rollback = stack.is_some_and(|(_, stack)| expects_rollback(stack, service));
-    is_met || (dependency.optional && failure(&progress, is_rollback).is_some())
+    // A wake has no update whose failure could end the wait.
+    let fails_to_wake = || stack.is_some_and(|(_, stack)| !stack.is_open()) && state.fails_to_wake(service);
+    is_met || (dependency.optional && (failure(&progress, is_rollback).is_some() || fails_to_wake()))
 }
 
 /// Returns whether old tasks of the service may still answer, or its new ones have not proved themselves.

@@ -29,7 +29,13 @@ type DueRollbacks = BTreeMap<String, Instant>;
 
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.
 pub async fn run(store: Store, stop: CancellationToken) {
-    stop.run_until_cancelled(advance_stacks(&store)).await;
+    let both = async {
+        tokio::select! {
+            () = advance_stacks(&store) => {}
+            () = super::sleep::run(&store) => {}
+        }
+    };
+    stop.run_until_cancelled(both).await;
 }
 
 async fn advance_stacks(store: &Store) {

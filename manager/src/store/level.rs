@@ -40,6 +40,12 @@ impl Change {
         {
             return Some(feature::ORDERED_RELEASES);
         }
+        if let Self::ChangeStack { change, .. } = self
+            && level < feature::SLEEP
+            && change.rollout.as_ref().is_some_and(|rollout| !rollout.asleep.is_empty())
+        {
+            return Some(feature::SLEEP);
+        }
         if let Self::SetBackupRecord(change) = self
             && level < feature::UNDO
             && has_undo_fields(change)

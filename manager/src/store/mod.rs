@@ -94,6 +94,7 @@ mod restored;
 mod retired;
 mod rule;
 pub mod run;
+mod sleep;
 pub mod state;
 mod task_counts;
 mod task_name;
@@ -132,6 +133,8 @@ pub(crate) use rule::route::check_route_overlap;
 pub(crate) use run::edges::{EdgeReports, OpenQuestion, RouteTable};
 pub(crate) use run::one_offs::OneOff;
 #[doc(hidden)]
+pub use run::stack_uses::StackUse;
+#[doc(hidden)]
 pub use run::testing;
 pub(crate) use run::turns::UpdateTurn;
 pub(crate) use run::update_pause;
@@ -139,6 +142,7 @@ pub use run::{
     ChangedTasks, EpochClaim, OutdatedRoot, Proposal, SnapshotReader, SnapshotReplaced, Store, Subscription,
     TransactionResult, Watch,
 };
+pub(crate) use sleep::sleep_time;
 pub use state::State;
 pub(crate) use traffic::TrafficHistory;
 #[cfg(test)]

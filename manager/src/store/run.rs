@@ -10,6 +10,7 @@ mod recent_changes;
 mod restarts;
 pub(crate) mod review;
 mod snapshot;
+pub(super) mod stack_uses;
 #[doc(hidden)]
 pub mod testing;
 mod trust_mismatch;

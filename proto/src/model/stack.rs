@@ -1,6 +1,7 @@
 //! Stacks: groups of services, networks, secrets and configs that are deployed together.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use prost::Message;
 
@@ -17,6 +18,11 @@ pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 /// value is the service name.
 pub const PRE_START_LABEL: &str = "skep.stack.pre-start-of";
 
+/// The service label with the time without requests after which a stack sleeps. Each service with a
+/// route must have it.
+#[doc(hidden)]
+pub const SLEEP_LABEL: &str = "skep.sleep";
+
 /// Maximum number of revisions in the history of a stack. Older ones are dropped.
 pub const REVISIONS_MAX: usize = 10;
 
@@ -28,6 +34,14 @@ pub const HISTORY_BYTES_MAX: usize = 2 << 20;
 #[must_use]
 pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(NAMESPACE_LABEL).map(String::as_str)
+}
+
+/// Parses a value of [`SLEEP_LABEL`]. The result is zero for "never", and `None` for an invalid value.
+#[doc(hidden)]
+#[must_use]
+pub fn parse_sleep(text: &str) -> Option<Duration> {
+    let time = if text.is_empty() { Duration::ZERO } else { skep_common::duration::parse(text)? };
+    (time.is_zero() || time >= Duration::from_secs(1)).then_some(time)
 }
 
 /// Returns whether the image name in the Compose file (`written`) refers to the image of the
@@ -67,6 +81,13 @@ impl StackContent {
     #[must_use]
     pub fn state(&self) -> Option<pb::StackState> {
         self.revisions.last().map(pb::StackRevision::state)
+    }
+
+    /// Returns whether the newest revision may still complete.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        matches!(self.state(), Some(pb::StackState::Deploying | pb::StackState::Failed))
     }
 
     /// Returns whether the newest revision is a rollback.
@@ -262,6 +283,12 @@ mod tests {
         assert_eq!(find_cycle(&services(&[&[1, 2], &[3], &[3], &[]])), None);
         assert_eq!(find_cycle(&services(&[&[0]])), Some(vec![0, 0]));
         assert_eq!(find_cycle(&services(&[&[1], &[3, 2], &[1], &[]])), Some(vec![1, 2, 1]));
+    }
+
+    #[test]
+    fn time_of_sleep_is_never_or_at_least_a_second() {
+        let seconds = ["15m", "1s", "", "0", "999ms", "15", "-1m"].map(|text| Some(parse_sleep(text)?.as_secs()));
+        assert_eq!(seconds, [Some(900), Some(1), Some(0), Some(0), None, None, None]);
     }
 
     #[test]

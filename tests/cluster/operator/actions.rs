@@ -10,6 +10,7 @@ mod disaster;
 mod machines;
 mod mistakes;
 mod releases;
+mod sleepers;
 mod stacks;
 mod strangers;
 mod undo;
@@ -95,6 +96,11 @@ const WORK: &[Action] = &[
     action!(back_up),
     action!(restore),
     action!(lose_all_machines),
+    action!(drain_sleeping_stack),
+    action!(move_sleeping_stack),
+    action!(restore_snapshot_of_sleeping_stack),
+    action!(restore_with_sleeping_stack),
+    action!(upgrade_sleeping_stack),
 ];
 
 impl Action {

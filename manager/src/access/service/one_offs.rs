@@ -34,6 +34,8 @@ impl AccessService {
         user: String,
     ) -> Result<Replies<pb::TunnelTarget>, Status> {
         let permit = self.take_permit()?;
+        let service = self.store.read().service_by_name(&request.service).map(|service| service.id);
+        let awake = self.store.wake_stack_of(service).await;
         let one_off = self.plan_one_off(&request, user)?;
         let entry = self.store.add_one_off(one_off.clone());
         let (lease, to_node) = mpsc::channel(1);
@@ -46,7 +48,7 @@ impl AccessService {
         let target = pb::TunnelTarget { task: one_off.id.to_bytes() };
         let store = self.store.clone();
         let holding = async move {
-            let _held = (permit, entry, lease);
+            let _held = (permit, entry, lease, awake);
             while timeout(CHECK_INTERVAL, from_node.next()).await.is_err() {
                 if store.read().service(one_off.service.id).is_none_or(|service| service.removing) {
                     return Err(OneOffError::Removed(one_off.service.spec.name.to_string()).into());

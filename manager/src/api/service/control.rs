@@ -12,11 +12,11 @@ use tonic::{Request, Response, Status};
 
 use super::heartbeat::with_heartbeat;
 use super::{changes, cluster, node, notify, object, scale, service, specs, stack, task};
-use crate::api::{ApiError, defaults};
+use crate::api::{ApiError, defaults, lookup};
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};
 use crate::limits::BACKUPS_MAX;
-use crate::store::{Change, LeaderState, ProposeError, Refusal, State, Store, Transaction};
+use crate::store::{Change, LeaderState, ProposeError, Refusal, StackUse, State, Store, Transaction};
 use crate::sys;
 
 /// Maximum number of attempts to write a change. A write is retried only after a version conflict
@@ -106,6 +106,12 @@ impl ControlService {
         Ok(request.into_inner())
     }
 
+    /// Wakes the stack of the service that a request names.
+    async fn wake(&self, word: &str) -> Option<StackUse> {
+        let service = lookup::service(&self.store.read(), word).ok().map(|service| service.id);
+        self.store.wake_stack_of(service).await
+    }
+
     /// Returns the node id of the manager to which the client is connected.
     fn connected_manager<T>(&self, request: &Request<T>) -> NodeId {
         ForwardedBy::of(request.extensions()).map_or(self.own, |via| via.0)
@@ -180,17 +186,22 @@ impl Control for ControlService {
 
     async fn update_service(&self, request: Request<pb::UpdateServiceRequest>) -> RpcResult<pb::ServiceReply> {
         let request = self.authorize(request)?;
+        let _awake = self.wake(&request.r#ref).await;
         let deployed = request.deployed_with.as_ref().and(request.spec.as_ref());
         let _turn = service::turn_of_writer(&self.writers, deployed).await;
         Ok(Response::new(service::update(&self.store, request).await?))
     }
 
     async fn scale_service(&self, request: Request<pb::ScaleServiceRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(scale::scale(&self.store, &self.authorize(request)?).await?))
+        let request = self.authorize(request)?;
+        let _awake = self.wake(&request.r#ref).await;
+        Ok(Response::new(scale::scale(&self.store, &request).await?))
     }
 
     async fn restart_service(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(scale::restart(&self.store, &self.authorize(request)?.r#ref).await?))
+        let request = self.authorize(request)?;
+        let _awake = self.wake(&request.r#ref).await;
+        Ok(Response::new(scale::restart(&self.store, &request.r#ref).await?))
     }
 
     async fn watch_changes(&self, request: Request<pb::WatchChangesRequest>) -> RpcResult<Self::WatchChangesStream> {
@@ -202,7 +213,9 @@ impl Control for ControlService {
     }
 
     async fn rollback_service(&self, request: Request<pb::RollbackServiceRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(service::rollback(&self.store, self.authorize(request)?).await?))
+        let request = self.authorize(request)?;
+        let _awake = self.wake(&request.r#ref).await;
+        Ok(Response::new(service::rollback(&self.store, request).await?))
     }
 
     async fn control_update(&self, request: Request<pb::ControlUpdateRequest>) -> RpcResult<pb::ServiceReply> {
@@ -243,7 +256,9 @@ impl Control for ControlService {
     }
 
     async fn run_job(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::RunJobReply> {
-        Ok(Response::new(service::begin_run(&self.store, &self.authorize(request)?.r#ref).await?))
+        let request = self.authorize(request)?;
+        let _awake = self.wake(&request.r#ref).await;
+        Ok(Response::new(service::begin_run(&self.store, &request.r#ref).await?))
     }
 
     async fn rebalance_service(&self, request: Request<pb::RebalanceRequest>) -> RpcResult<pb::RebalanceReply> {

@@ -328,6 +328,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
         load: leader_state.usage.load(id).unwrap_or_default().to_owned(),
         running: count.running,
         desired: count.desired,
+        is_asleep: state.is_asleep(service),
         warnings: if service.removing { Vec::new() } else { warnings(state, service) },
         ..Default::default()
     })

@@ -51,10 +51,12 @@ pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb
 
 pub(super) async fn apply(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
+    let _awake = store.wake_stack(name).await;
     propose_stack(store, ("deploy", name), |state| deploy::deploy(state, request, sys::now(), sys::seed())).await
 }
 
 pub(super) async fn restore(store: &Store, request: &pb::RollbackStackRequest) -> Result<pb::StackPlan, ApiError> {
+    let _awake = store.wake_stack(&request.name).await;
     let plan = |state: &State| rollback::rollback(state, request, sys::now(), sys::seed());
     propose_stack(store, ("roll back", &request.name), plan).await
 }

@@ -1,5 +1,6 @@
 //! Warns about placement rules that probably do not work as the user expects.
 
+use skep_proto::model::stack::SLEEP_LABEL;
 use skep_proto::model::{Node, Service, ServiceSpec};
 
 use crate::store::State;
@@ -12,7 +13,10 @@ pub(crate) fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl Iterator<
 
 /// Returns `false` if a service with this spec has no warnings in any state of the cluster.
 pub(crate) fn can_have_warnings(spec: &ServiceSpec) -> bool {
-    spec.mode.is_global() || !spec.task.placement.affinities.is_empty() || spec.task.data_mounts().next().is_some()
+    spec.labels.contains_key(SLEEP_LABEL)
+        || spec.mode.is_global()
+        || !spec.task.placement.affinities.is_empty()
+        || spec.task.data_mounts().next().is_some()
 }
 
 /// Returns a warning if affinities leave a global service without tasks, or some of its tasks without

@@ -119,6 +119,9 @@ impl EdgeFeed {
             }
             self.service.store.edges().reports.send_modify(|reports| drop(reports.insert(self.node, report)));
         }
+        if let Some(service) = self.sent.service_of(&reply.visited) {
+            drop(self.service.store.use_stack_of(service));
+        }
         if let Some(answer) = self.asked.remove(&reply.question) {
             drop(answer.send(reply));
         }

@@ -10,6 +10,7 @@ mod restores;
 mod rollbacks;
 mod rollouts;
 mod routes;
+mod sleep;
 mod start_first;
 mod verdicts;
 mod volumes;

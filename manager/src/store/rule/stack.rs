@@ -46,9 +46,10 @@ impl ApplyContext<'_> {
         let meta = self.new_meta(before.map(|(object, _)| &object.meta));
         let labels = before.map_or_else(BTreeMap::new, |(object, _)| object.spec.labels.clone());
         let mut stack = before.map(|(_, stack)| stack.clone()).unwrap_or_default();
-        // Notify the orchestrator about the services that no longer wait for their dependencies.
-        let waited = stack.rollout.waiting.iter().filter_map(|waiting| ServiceId::from_bytes(&waiting.id).ok());
-        self.effects.changed.services.extend(waited);
+        // Notify the orchestrator about the services that no longer wait, and about those that sleep.
+        let waited = stack.rollout.waiting.iter().map(|waiting| &waiting.id).chain(&stack.rollout.asleep);
+        let waited = waited.chain(change.rollout.iter().flat_map(|rollout| &rollout.asleep));
+        self.effects.changed.services.extend(waited.filter_map(|id| ServiceId::from_bytes(id).ok()));
         if change.forgets_history {
             stack.revisions.clear();
         }

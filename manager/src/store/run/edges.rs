@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use skep_proto::model::{NodeId, NodeState};
+use skep_proto::model::{NodeId, NodeState, ServiceId};
 use skep_proto::pb;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::Store;
+use super::stack_uses::StackUses;
 use crate::store::{Findings, TrafficHistory};
 
 /// A node that has not answered a question after this time is left out. A probe gets its own limit too.
@@ -33,6 +34,14 @@ pub(crate) struct RouteTable {
     pub(crate) items: BTreeMap<String, (u64, pb::edge_item::Item)>,
     /// The nodes that accept clients.
     pub(crate) public: BTreeSet<NodeId>,
+}
+
+impl RouteTable {
+    /// Returns the service behind the target with this key.
+    pub(crate) fn service_of(&self, key: &str) -> Option<ServiceId> {
+        let (_, pb::edge_item::Item::Target(target)) = self.items.get(&format!("target {key}"))? else { return None };
+        ServiceId::from_bytes(&target.service_id).ok()
+    }
 }
 
 impl fmt::Debug for RouteTable {
@@ -58,6 +67,8 @@ pub(crate) struct EdgeBoard {
     pub(crate) reports: watch::Sender<EdgeReports>,
     /// What requests have shown about the unfinished releases. Updates and deploys wait for it.
     pub(crate) findings: watch::Sender<Findings>,
+    /// The requests and commands that wake stacks, or keep them awake.
+    pub(crate) uses: StackUses,
 }
 
 impl Store {

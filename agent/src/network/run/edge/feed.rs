@@ -1,6 +1,8 @@
 //! Receives the route table from the leader, and sends reports and answers.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -19,6 +21,9 @@ use super::{NodeEdge, NodeNetworks, ReceivedRoutes};
 
 /// Delay before the stream is opened again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// A request for a stack that stays asleep is reported again after this time.
+const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of questions that are answered at once. Further ones get no answer.
 const QUESTIONS_MAX: usize = 64;
@@ -56,6 +61,7 @@ impl NodeEdge {
         let mut orders = EdgeAgentClient::new(channel).follow_routes(replies).await?.into_inner();
         let mut routes = ReceivedRoutes::default();
         let mut answering = FuturesUnordered::new();
+        let mut reporting = pin!(self.report_visits(&answers));
         loop {
             tokio::select! {
                 order = orders.message() => {
@@ -66,6 +72,31 @@ impl NodeEdge {
                     self.receive(&mut routes, order);
                 }
                 Some(()) = answering.next() => {}
+                never = &mut reporting => match never {},
+            }
+        }
+    }
+
+    /// Tells the leader at once of each request for a stack that is asleep.
+    async fn report_visits(&self, answers: &mpsc::Sender<pb::EdgeReply>) -> Infallible {
+        // The report changes when the edge has a new table.
+        let mut applied = self.report.subscribe();
+        let mut reported = BTreeSet::new();
+        loop {
+            let routes = self.state.lock().routes.clone().unwrap_or_default();
+            let asleep =
+                routes.targets().map(|(_, target)| target).filter(|it| it.is_asleep && !reported.contains(&it.key));
+            let keys: Vec<String> = asleep.map(|target| target.key.clone()).collect();
+            tokio::select! {
+                visited = self.process.until_visited(keys.clone()), if !keys.is_empty() => match visited {
+                    Some(visited) => {
+                        reported.insert(visited.clone());
+                        drop(answers.send(pb::EdgeReply { visited, ..Default::default() }).await);
+                    }
+                    None => tokio::time::sleep(RETRY_DELAY).await,
+                },
+                _ = applied.changed() => reported.clear(),
+                () = tokio::time::sleep(REPEAT_DELAY), if !reported.is_empty() => reported.clear(),
             }
         }
     }
@@ -110,6 +141,10 @@ impl NodeEdge {
         if question.asks_versions {
             let reports = self.process.version_reports().await?;
             reply.versions = reports.into_iter().map(|(key, report)| (key, version_report(report))).collect();
+        } else if question.asks_visits {
+            let times = self.process.idle_times().await?.into_iter();
+            let idle_ms = times.map(|(key, time)| (key, saturated(time.as_millis()))).collect();
+            reply.visits = Some(pb::TargetVisits { idle_ms });
         } else if question.tail == 0 {
             let services = self.process.counters().await?.unwrap_or_default().services;
             reply.traffic = services.into_iter().map(|(name, counters)| (name, traffic(&counters))).collect();

@@ -1,0 +1,110 @@
+//! The leader's list of the stacks that requests and commands need awake.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use skep_proto::model::ServiceId;
+use skep_proto::model::stack::stack_of;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::Store;
+use crate::store::Topics;
+
+/// A command waits this long for its stack, and then goes on. It may be the repair.
+const WAKE_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Connects the users of stacks with the loop that lets them sleep. All names are in lower case.
+#[derive(Debug, Default)]
+pub(crate) struct StackUses {
+    open: Mutex<BTreeMap<String, usize>>,
+    /// The stacks that were used since the loop has last looked.
+    recent: Mutex<BTreeSet<String>>,
+    pub(crate) changed: Notify,
+}
+
+impl StackUses {
+    /// Wakes a stack, and restarts its idle time.
+    pub(crate) fn touch(&self, name: &str) {
+        self.recent.lock().insert(name.to_ascii_lowercase());
+        self.changed.notify_one();
+    }
+
+    pub(crate) fn take_recent(&self) -> BTreeSet<String> {
+        std::mem::take(&mut *self.recent.lock())
+    }
+
+    pub(crate) fn is_open(&self, name: &str) -> bool {
+        self.open.lock().contains_key(name)
+    }
+}
+
+/// Keeps a stack awake until it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct StackUse {
+    store: Store,
+    name: String,
+}
+
+impl Drop for StackUse {
+    fn drop(&mut self) {
+        let uses = &self.store.edges().uses;
+        {
+            let mut open = uses.open.lock();
+            if let Some(count @ 2..) = open.remove(&self.name) {
+                open.insert(self.name.clone(), count - 1);
+            }
+        }
+        uses.touch(&self.name);
+    }
+}
+
+impl Store {
+    /// Begins to wake a stack, if this manager leads.
+    #[doc(hidden)]
+    pub fn use_stack(&self, name: &str) -> StackUse {
+        let name = name.to_ascii_lowercase();
+        *self.edges().uses.open.lock().entry(name.clone()).or_default() += 1;
+        self.edges().uses.touch(&name);
+        StackUse { store: self.clone(), name }
+    }
+
+    /// Does the same for the stack of a service.
+    pub(crate) fn use_stack_of(&self, service: ServiceId) -> Option<StackUse> {
+        let name = stack_of(&self.read().service(service)?.spec.labels)?.to_owned();
+        Some(self.use_stack(&name))
+    }
+
+    /// Wakes a stack, and waits until it runs or fails to. So a change meets the same tasks as without sleep:
+    /// it replaces them in its order, and is judged and rolled back as usual.
+    pub(crate) async fn wake_stack(&self, name: &str) -> StackUse {
+        let used = self.use_stack(name);
+        used.until_awake().await;
+        used
+    }
+
+    /// Does the same for the stack of a service.
+    pub(crate) async fn wake_stack_of(&self, service: Option<ServiceId>) -> Option<StackUse> {
+        let used = self.use_stack_of(service?)?;
+        used.until_awake().await;
+        Some(used)
+    }
+}
+
+impl StackUse {
+    async fn until_awake(&self) {
+        if !self.store.read().needs_waking(&self.name) {
+            return;
+        }
+        let mut subscription = self.store.subscribe_to(Topics { services: true, objects: true, ..Topics::NONE });
+        let has_woken = || self.store.read().has_woken(&self.name);
+        let waking = async {
+            while !has_woken() {
+                subscription.changed().await;
+            }
+        };
+        let _ = timeout(WAKE_TIME_MAX, waking).await;
+    }
+}
