@@ -1,6 +1,8 @@
 //! Replaces files atomically, and removes directory trees.
 
+#[cfg(target_os = "linux")]
 mod remove;
+#[cfg(target_os = "linux")]
 mod temporary;
 
 use std::fs::{self, File, OpenOptions};
@@ -8,7 +10,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+#[cfg(target_os = "linux")]
 pub use self::remove::{remove_tree, remove_tree_at};
+#[cfg(target_os = "linux")]
 pub use self::temporary::{BackgroundRemover, TempPath};
 
 /// Replaces the content of a file atomically. `mode` contains the permissions of the new file.

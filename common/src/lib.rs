@@ -1,6 +1,7 @@
 //! Small pieces that several crates need. These crates must not depend on each other, so the pieces
 //! have their own crate.
 
+#[cfg(target_os = "linux")]
 pub mod bpf;
 mod container_id;
 pub mod decimal;

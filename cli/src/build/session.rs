@@ -1,12 +1,12 @@
 //! Answers the calls that the daemon makes during a build.
 
+use std::{env, fs};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{env, fs};
 
 use anyhow::{Context, anyhow};
 use bollard_buildkit_proto::moby::buildkit::secrets::v1::{GetSecretRequest, GetSecretResponse};
@@ -15,23 +15,23 @@ use bollard_buildkit_proto::moby::sshforward::v1::CheckAgentRequest;
 use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use skep_wire::build::{BuildReport, send_files, session as calls, FolderEntry, FolderQuery, list_folder};
 use skep_wire::build::rpc::{self, Rpc, RpcHead, RpcInput, Transport};
-use skep_wire::build::{BuildReport, send_files, session as calls};
-use skep_wire::build::{FolderEntry, FolderQuery, list_folder};
 use skep_wire::registry::registry_name;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tonic::Status;
 
-use super::agent::SshAgent;
-use super::job::{BuildJob, FileOutput, SecretSource};
-use super::progress::BuildProgress;
+use crate::docker::spellings::UnpackedPaths;
 use crate::docker::transfer::{archive_reader, save};
 use crate::error::CommandError;
 use crate::exit::Exit;
 use crate::login::credentials_for;
 use crate::output::prompt;
+use super::agent::SshAgent;
+use super::job::{BuildJob, FileOutput, SecretSource};
+use super::progress::BuildProgress;
 
 /// The things that the daemon may use.
 pub(super) struct BuildSession {
@@ -175,11 +175,14 @@ fn unpack(archive: &mut dyn Read, folder: &Path) -> anyhow::Result<()> {
     let root = fs::create_dir_all(folder).and_then(|()| folder.canonicalize());
     let root = root.with_context(|| format!("create {}", folder.display()))?;
     let mut archive = tar::Archive::new(archive);
-    let mut directories = Vec::new();
+    let (mut paths, mut directories) = (UnpackedPaths::default(), Vec::new());
     for entry in archive.entries()? {
         let mut entry = entry?;
         let (kind, path) = (entry.header().entry_type(), root.join(entry.path()?));
         let is_inside = || path.parent().and_then(|it| it.canonicalize().ok()).is_some_and(|it| it.starts_with(&root));
+        if !kind.is_dir() {
+            paths.add(&path)?;
+        }
         if kind.is_hard_link() && path.symlink_metadata().is_ok() && is_inside() {
             fs::remove_file(&path).with_context(|| format!("replace {}", path.display()))?;
         }

@@ -4,7 +4,8 @@ _skep() {
     COMPREPLY=()
     # Exit code 1 means that the word can be the name of a file. Then bash completes file names.
     reply=$("${COMP_WORDS[0]/#\~/$HOME}" __complete -- "${COMP_WORDS[@]:1:COMP_CWORD}" 2>/dev/null) || compopt -o default 2>/dev/null
-    [[ -n $reply ]] && mapfile -t COMPREPLY <<<"$reply"
+    # The bash of macOS has no mapfile.
+    IFS=$'\n' read -r -d '' -a COMPREPLY <<<"$reply"
     [[ ${COMPREPLY[0]-} == *= ]] && compopt -o nospace 2>/dev/null
     return 0
 }

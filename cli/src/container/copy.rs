@@ -13,9 +13,10 @@ use clap::Args;
 use hyper::{Method, StatusCode};
 use skep_wire::bodies::PathHeader;
 
-use crate::docker::error::status;
-use crate::docker::transfer::{archive_body, archive_reader, save};
 use crate::docker::{ApiRequest, DockerClient};
+use crate::docker::error::status;
+use crate::docker::spellings::UnpackedPaths;
+use crate::docker::transfer::{archive_body, archive_reader, save};
 use crate::error::usage;
 use crate::exit::Exit;
 use crate::format::units::decimal_size;
@@ -181,7 +182,22 @@ fn unpack_dir(reader: &mut dyn Read, target: &Path, keeps_owner: bool) -> anyhow
     let mut archive = tar::Archive::new(reader);
     archive.set_preserve_ownerships(keeps_owner);
     archive.set_preserve_permissions(true);
-    archive.unpack(target).with_context(context)
+    unpack_entries(archive, target).with_context(context)
+}
+
+fn unpack_entries(mut archive: tar::Archive<&mut dyn Read>, target: &Path) -> io::Result<()> {
+    let (root, mut paths, mut directories) = (target.canonicalize()?, UnpackedPaths::default(), Vec::new());
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        if entry.header().entry_type().is_dir() {
+            directories.push(entry);
+        } else {
+            paths.add(&root.join(entry.path()?))?;
+            entry.unpack_in(&root)?;
+        }
+    }
+    // A directory gets its mode last, because the mode may forbid writing.
+    directories.into_iter().rev().try_for_each(|mut directory| directory.unpack_in(&root).map(drop))
 }
 
 /// Unpacks an archive that contains one file. If `target` is a directory, the file is created in it

@@ -23,6 +23,7 @@ pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod request;
 mod signals;
+pub(crate) mod spellings;
 mod terminal;
 pub(crate) mod transfer;
 pub(crate) mod tunnel;

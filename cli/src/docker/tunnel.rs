@@ -14,6 +14,8 @@ use skep_proto::pb::tunnels_client::TunnelsClient;
 use tokio::net::UnixStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::host_commands::is_client_only;
+
 /// Opens connections to the container of one task.
 #[derive(Clone, Debug)]
 pub(crate) struct TaskTunnel {
@@ -72,6 +74,8 @@ impl TaskTunnel {
 fn user() -> String {
     let (uid, users) = (getuid().to_string(), fs::read("/etc/passwd").unwrap_or_default());
     let own = user_name(&String::from_utf8_lossy(&users), &uid).to_owned();
+    // On macOS, the file has only the accounts of the system.
+    let own = env::var("USER").ok().filter(|_| own == uid && is_client_only()).unwrap_or(own);
     env::var("SUDO_USER").map_or_else(|_| own.clone(), |person| format!("{person} as {own}"))
 }
 

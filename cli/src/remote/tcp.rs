@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use nix::sys::socket::{setsockopt, sockopt};
+use rustix::net::sockopt;
 use skep_api::proof;
 use tokio::net::{TcpStream, UnixStream};
 
@@ -14,8 +14,8 @@ use crate::host::TcpHost;
 /// Time after which the connection counts as failed if the server has not proved its identity.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Time in seconds between two probes of a silent server, so that a command notices a lost manager.
-const KEEPALIVE_S: u32 = 5;
+/// Time between two probes of a silent server, so that a command notices a lost manager.
+const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// Returns a connection on which the token may be sent.
 ///
@@ -28,9 +28,9 @@ pub(crate) async fn connect(host: &TcpHost) -> anyhow::Result<UnixStream> {
         let tcp = TcpStream::connect((host.name.as_str(), host.port)).await;
         let tcp = tcp.map_err(|error| anyhow!("{error}; check the address, and that the daemon has --api-addr"))?;
         tcp.set_nodelay(true)?;
-        setsockopt(&tcp, sockopt::KeepAlive, &true)?;
-        setsockopt(&tcp, sockopt::TcpKeepIdle, &KEEPALIVE_S)?;
-        setsockopt(&tcp, sockopt::TcpKeepInterval, &KEEPALIVE_S)?;
+        sockopt::set_socket_keepalive(&tcp, true)?;
+        sockopt::set_tcp_keepidle(&tcp, KEEPALIVE)?;
+        sockopt::set_tcp_keepintvl(&tcp, KEEPALIVE)?;
         Ok(proof::connect(tcp, &host.name, token).await?)
     };
     let late = |_| Err(anyhow!("no answer within {CONNECT_TIME_MAX:?}; check the address and the firewall"));

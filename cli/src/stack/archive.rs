@@ -17,6 +17,10 @@ use crate::format::units::binary_size;
 const BYTES_MAX: u64 = 1 << 30;
 const ENTRIES_MAX: usize = 200_000;
 
+/// The bits of a mode that have the type of the file, and their value for a link. *Source*: inode(7).
+const TYPE_BITS: u32 = 0o170_000;
+const SYMLINK: u32 = 0o120_000;
+
 /// The files of one mount.
 #[derive(Clone, Debug)]
 pub(super) struct MountedFiles {
@@ -30,10 +34,13 @@ pub(super) struct MountedFiles {
 /// The files that only make git keep an empty folder. Databases refuse a folder that has one.
 const KEEP_FILES: [&str; 2] = [".gitkeep", ".keep"];
 
+/// The Finder of macOS writes this file into each folder that it shows. It never travels.
+const FINDER_FILE: &str = ".DS_Store";
+
 /// Returns what this machine has at a path. An unreadable folder counts as empty, because it has the
 /// data of a local container.
 pub(super) fn local_files(path: &str) -> LocalFiles {
-    let is_content = |entry: fs::DirEntry| !is_keep_file(&entry.path()) && entry.file_name() != ".gitignore";
+    let is_content = |entry: fs::DirEntry| !is_keep_file(&entry.path()) && ![".gitignore", FINDER_FILE].iter().any(|name| entry.file_name() == *name);
     match fs::metadata(path) {
         Err(_) => LocalFiles::Missing,
         Ok(found) if found.is_file() && found.len() == 0 => LocalFiles::EmptyFile,
@@ -77,7 +84,7 @@ impl MountedFiles {
                 let children = fs::read_dir(&path).map_err(with_path(&path))?.map(|entry| Ok(entry?.path()));
                 let mut children = children.collect::<io::Result<Vec<_>>>()?;
                 children.sort();
-                open.extend(children.into_iter().rev().filter(|child| child != left_out));
+                open.extend(children.into_iter().rev().filter(|child| child != left_out && !child.ends_with(FINDER_FILE)));
             } else if metadata.is_file() {
                 files.bytes += metadata.len();
             }
@@ -101,6 +108,14 @@ impl MountedFiles {
     /// Returns whether an entry is a socket, a pipe or a device.
     pub(super) fn has_special_file(&self) -> bool {
         self.entries.iter().any(|(_, it)| !it.is_file() && !it.is_dir() && !it.is_symlink())
+    }
+
+    /// Returns the first entry that keeps an owner other than root, with its user and its group.
+    pub(super) fn kept_owner(&self) -> Option<(&Path, u32, u32)> {
+        self.entries.iter().filter(|(_, metadata)| !metadata.is_symlink()).find_map(|(path, metadata)| {
+            let (_, user, group) = sent_rights((metadata.mode(), metadata.uid(), metadata.gid()), self.is_seed);
+            (user != 0).then_some((path.as_path(), user, group))
+        })
     }
 
     /// Returns the number and the size of the files, for the user.
@@ -138,12 +153,18 @@ impl MountedFiles {
 
 /// The owner and the umask of a checkout must not change the archive. But a private file keeps its
 /// owner and mode, because programs check them for keys.
-fn header(metadata: &Metadata, is_exact: bool) -> Header {
-    let (mode, user, group) = match metadata.mode() {
-        mode if is_exact || mode & 0o004 == 0 => (mode & 0o777, metadata.uid(), metadata.gid()),
-        mode if mode & 0o100 == 0 => (0o644, 0, 0),
+fn sent_rights((mode, user, group): (u32, u32, u32), is_exact: bool) -> (u32, u32, u32) {
+    // The umask applies to a link on macOS, but not on Linux.
+    let mode = if mode & TYPE_BITS == SYMLINK { 0o777 } else { mode & 0o777 };
+    match mode {
+        _ if is_exact || mode & 0o004 == 0 => (mode, user, group),
+        _ if mode & 0o100 == 0 => (0o644, 0, 0),
         _ => (0o755, 0, 0),
-    };
+    }
+}
+
+fn header(metadata: &Metadata, is_exact: bool) -> Header {
+    let (mode, user, group) = sent_rights((metadata.mode(), metadata.uid(), metadata.gid()), is_exact);
     let mut header = Header::new_gnu();
     header.set_mode(mode);
     header.set_uid(user.into());
@@ -174,4 +195,42 @@ fn append(
         return Err(io::Error::other("it has changed during the deploy; deploy again"));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkouts_on_linux_and_macos_send_the_same_rights() {
+        for (linux, macos, sent) in [
+            (0o100_664, 0o100_644, 0o644),
+            (0o100_775, 0o100_755, 0o755),
+            (0o040_775, 0o040_755, 0o755),
+            (0o120_777, 0o120_700, 0o755),
+        ] {
+            for local in [(linux, 1000, 1000), (macos, 501, 20)] {
+                assert_eq!(sent_rights(local, false), (sent, 0, 0), "{:o}", local.0);
+            }
+        }
+    }
+
+    #[test]
+    fn only_private_files_and_seeds_keep_their_owner() {
+        for (mode, is_seed, sent) in
+            [(0o100_600, false, (0o600, 501, 20)), (0o100_644, true, (0o644, 501, 20)), (0o100_644, false, (0o644, 0, 0))]
+        {
+            assert_eq!(sent_rights((mode, 501, 20), is_seed), sent, "{mode:o}");
+        }
+    }
+
+    #[test]
+    fn file_of_the_finder_changes_no_folder() {
+        let dir = tempfile::tempdir().unwrap();
+        let fingerprint = || MountedFiles::list(dir.path(), Path::new("")).unwrap().fingerprint().unwrap();
+        let empty = fingerprint();
+        fs::write(dir.path().join(FINDER_FILE), "view").unwrap();
+        assert_eq!(fingerprint(), empty);
+        assert!(matches!(local_files(dir.path().to_str().unwrap()), LocalFiles::EmptyFolder));
+    }
 }

@@ -4,11 +4,12 @@ use skep_api::feature;
 use skep_compose::Stack;
 use skep_proto::pb;
 
-use super::list;
 use crate::connect::Daemon;
 use crate::context::token;
 use crate::host::DaemonHost;
+use crate::host_commands::is_client_only;
 use crate::list::collect;
+use super::list;
 
 /// The services before a deploy.
 #[derive(Default)]
@@ -64,7 +65,7 @@ impl RunningServices {
             data: nodes()
                 .map(|node| node.description.as_ref().and_then(|it| it.data.clone()).unwrap_or_default())
                 .collect(),
-            is_on_node: matches!(daemon.docker().host(), DaemonHost::Local(_)) && token().is_none(),
+            is_on_node: is_on_node(daemon.docker().host(), token().is_some(), is_client_only()),
         })
     }
 
@@ -95,4 +96,26 @@ pub(super) fn image(spec: Option<&pb::ServiceSpec>) -> &str {
 pub(super) fn containers_mut(stack: &mut pb::StackSpec) -> impl Iterator<Item = (&String, &mut pb::ContainerSpec)> {
     let specs = stack.services.iter_mut().flat_map(|service| &mut service.spec);
     specs.filter_map(|spec| Some((&spec.name, spec.task.as_mut()?.container.as_mut()?)))
+}
+
+/// A machine with only a client is no node, also if a socket of a node was forwarded to it.
+fn is_on_node(host: &DaemonHost, has_token: bool, is_client_only: bool) -> bool {
+    matches!(host, DaemonHost::Local(_)) && !has_token && !is_client_only
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_those_of_a_node_only_for_its_own_program_at_its_socket() {
+        for (host, has_token, is_client_only, expected) in [
+            ("unix:///run/skep/skep.sock", false, false, true),
+            ("unix:///run/skep/skep.sock", true, false, false),
+            ("unix:///tmp/forwarded.sock", false, true, false),
+            ("ssh://node", false, false, false),
+        ] {
+            assert_eq!(is_on_node(&DaemonHost::parse(host).unwrap(), has_token, is_client_only), expected, "{host}");
+        }
+    }
 }

@@ -4,8 +4,8 @@
 //! the files, so the spec of a running service shows whether they have changed. The first files
 //! of a volume travel in the same way, as its seed.
 
-use std::collections::BTreeMap;
 use std::fs;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
@@ -14,14 +14,15 @@ use skep_compose::{PathFacts, ProjectMount, Remark, Stack};
 use skep_proto::pb::{self, MountKind};
 use skep_wire::build::StoredFiles;
 
-use super::archive::{MountedFiles, local_files};
-use super::running::{RunningServices, container, containers_mut};
 use crate::connect::Daemon;
 use crate::docker::ApiRequest;
 use crate::docker::error::status;
 use crate::docker::transfer::archive_body;
 use crate::error::message;
+use crate::host_commands::is_client_only;
 use crate::output::{print, print_to_stderr};
+use super::archive::{MountedFiles, local_files};
+use super::running::{RunningServices, container, containers_mut};
 
 const TO_KEEP: &str = "to mount the path of the node, write it as an absolute path";
 const TO_START_EMPTY: &str = "to start without these files, move them away or use a named volume";
@@ -216,6 +217,14 @@ impl TravellingFiles {
         }
         if !is_quiet {
             print(&format!("Sending {} ({})\n", self.title, self.files.summary()))?;
+        }
+        // On a Mac, Docker lets every user of a container read and write a bind mount. A node does not.
+        if let Some((path, user, group)) = self.files.kept_owner().filter(|_| is_client_only()) {
+            print_to_stderr(&format!(
+                "NOTICE: {} keeps its mode and its owner {user}:{group}; if a container cannot use it, change its mode, \
+                 or give the service this user",
+                path.display()
+            ))?;
         }
         let (files, top) = (self.files.clone(), self.fingerprint.clone());
         let (body, sent) = archive_body(move |output| files.write(&top, output));

@@ -20,9 +20,13 @@ const SECOND_NS: i64 = 1_000_000_000;
 /// # Errors
 /// If a needed directory cannot be read, or if a pattern is invalid.
 pub fn list_folder(root: &Path, query: &FolderQuery) -> io::Result<Vec<FolderEntry>> {
+    list_at(&|path| root.join(path), query)
+}
+
+fn list_at(place_of: &dyn Fn(&Path) -> PathBuf, query: &FolderQuery) -> io::Result<Vec<FolderEntry>> {
     let filter = PathFilter::new(&query.excludes).map_err(io::Error::other)?;
     let started_ns = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
-    let mut lister = Lister { root, filter, started_ns, found: BTreeMap::new(), visited: BTreeSet::new() };
+    let mut lister = Lister { place_of, filter, started_ns, found: BTreeMap::new(), visited: BTreeSet::new() , names: BTreeMap::new() };
     let everything = [String::new()];
     for path in if query.paths.is_empty() { &everything[..] } else { &query.paths } {
         lister.add_matches(Path::new(""), &path.split('/').collect::<Vec<_>>())?;
@@ -39,12 +43,15 @@ pub fn list_folder(root: &Path, query: &FolderQuery) -> io::Result<Vec<FolderEnt
 }
 
 struct Lister<'a> {
-    root: &'a Path,
+    /// Returns the path on this machine for a path in the folder.
+    place_of: &'a dyn Fn(&Path) -> PathBuf,
     filter: PathFilter,
     started_ns: i64,
     found: BTreeMap<PathBuf, ListedFile>,
     /// The directories whose whole content was added.
     visited: BTreeSet<PathBuf>,
+    /// The names in each directory that was read.
+    names: BTreeMap<PathBuf, BTreeSet<PathBuf>>,
 }
 
 struct ListedFile {
@@ -68,7 +75,7 @@ impl Lister<'_> {
             None => self.add_content(&real),
             Some((name, rest)) if has_wildcards(name) => {
                 let wildcard = Wildcard::new(name).map_err(io::Error::other)?;
-                let mut matches = self.names_in(&real)?.into_iter().filter(|name| wildcard.matches(name));
+                let mut matches = self.names_in(&real)?.clone().into_iter().filter(|name| wildcard.matches(name));
                 matches.try_for_each(|name| self.add_matches(&real.join(name), rest))
             }
             Some((name, rest)) => self.add_matches(&real.join(name), rest),
@@ -77,7 +84,7 @@ impl Lister<'_> {
 
     fn add_content(&mut self, dir: &Path) -> io::Result<()> {
         if self.visited.insert(dir.to_owned()) {
-            for path in self.names_in(dir)?.into_iter().map(|name| dir.join(name)) {
+            for path in self.names_in(dir)?.clone().into_iter().map(|name| dir.join(name)) {
                 if self.add(&path)? == Some(FolderEntryKind::Directory) {
                     self.add_content(&path)?;
                 }
@@ -86,10 +93,13 @@ impl Lister<'_> {
         Ok(())
     }
 
-    fn names_in(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let place = self.root.join(dir);
-        let names = fs::read_dir(&place).and_then(|found| found.map(|entry| Ok(entry?.file_name().into())).collect());
-        names.map_err(|error| unreadable(&place, &error))
+    fn names_in(&mut self, dir: &Path) -> io::Result<&BTreeSet<PathBuf>> {
+        if !self.names.contains_key(dir) {
+            let place = (self.place_of)(dir);
+            let names = fs::read_dir(&place).and_then(|found| found.map(|entry| Ok(entry?.file_name().into())).collect());
+            self.names.insert(dir.to_owned(), names.map_err(|error| unreadable(&place, &error))?);
+        }
+        Ok(&self.names[dir])
     }
 
     /// Adds a file with its parents, and returns its kind. Returns an excluded directory without adding
@@ -120,8 +130,14 @@ impl Lister<'_> {
         Ok(kind)
     }
 
-    fn read(&self, path: &Path) -> io::Result<Option<ListedFile>> {
-        let place = self.root.join(path);
+    fn read(&mut self, path: &Path) -> io::Result<Option<ListedFile>> {
+        // A file system that ignores case also finds `.ENV`, which the pattern `.env` does not exclude.
+        if let Some((dir, name)) = path.parent().zip(path.file_name())
+            && self.names_in(dir).is_ok_and(|names| !names.contains(Path::new(name)))
+        {
+            return Ok(None);
+        }
+        let place = (self.place_of)(path);
         let file = fs::symlink_metadata(&place).and_then(|metadata| self.describe(path, &place, &metadata));
         match file {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
@@ -165,4 +181,48 @@ impl Lister<'_> {
 
 fn unreadable(path: &Path, error: &io::Error) -> io::Error {
     io::Error::other(format!("{path:?} cannot be read: {error}; change its permissions, or add it to .dockerignore"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(path: &[u8]) -> &str {
+        str::from_utf8(path).unwrap()
+    }
+
+    #[test]
+    fn another_case_of_a_name_evades_no_pattern() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("config")).unwrap();
+        for name in [".env", "config/key", "config/site"] {
+            fs::write(dir.path().join(name), "x").unwrap();
+        }
+        std::os::unix::fs::symlink(".ENV", dir.path().join("link")).unwrap();
+        let ignoring_case = |path: &Path| dir.path().join(path.to_string_lossy().to_lowercase());
+        for (wanted, listed) in [
+            (".env", ""),
+            (".ENV", ""),
+            ("link", "link"),
+            ("config/KEY", "config"),
+            ("CONFIG", ""),
+            ("CONFIG/*", ""),
+            ("config", "config config/site"),
+        ] {
+            let excludes = vec![".env".to_owned(), "config/key".to_owned()];
+            let query = FolderQuery { name: String::new(), excludes, paths: vec![wanted.to_owned()] };
+            let entries = list_at(&ignoring_case, &query).unwrap();
+            assert_eq!(Vec::from_iter(entries.iter().map(|entry| text(&entry.path))).join(" "), listed, "{wanted}");
+        }
+    }
+
+    #[test]
+    fn only_a_later_name_of_a_file_is_a_hard_link() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("b"), "x").unwrap();
+        fs::hard_link(dir.path().join("b"), dir.path().join("a")).unwrap();
+        let entries = list_folder(dir.path(), &FolderQuery::default()).unwrap();
+        let kinds = Vec::from_iter(entries.iter().map(|entry| (text(&entry.path), entry.kind.clone())));
+        assert_eq!(kinds, [("a", FolderEntryKind::File), ("b", FolderEntryKind::HardLink(b"a".to_vec()))]);
+    }
 }
