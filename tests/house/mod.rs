@@ -8,12 +8,14 @@ mod pages;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The folder of each crate, with the folders of the crates that it may use besides `common` and
-/// `image/reference`.
-const CRATES: [(&str, &[&str]); 17] = [
+/// The folder of each crate, with the folders of the crates that it may use besides `common`,
+/// `image/reference` and `wire`.
+const CRATES: [(&str, &[&str]); 20] = [
     ("common", &[]),
     ("image/reference", &[]),
+    ("wire", &[]),
     ("proto", &[]),
+    ("api", &["proto"]),
     ("image", &[]),
     ("network", &[]),
     ("backup", &[]),
@@ -23,13 +25,14 @@ const CRATES: [(&str, &[&str]); 17] = [
     ("builder", &["image", "network", "runtime", "engine"]),
     ("compose", &["proto"]),
     ("dashboard", &["proto"]),
-    ("manager", &["proto"]),
-    ("agent", &["proto", "edge", "image", "network", "runtime", "engine"]),
-    ("docker", &["proto", "image", "network", "runtime", "engine", "builder"]),
+    ("manager", &["proto", "api"]),
+    ("agent", &["proto", "api", "edge", "image", "network", "runtime", "engine"]),
+    ("docker", &["proto", "api", "image", "network", "runtime", "engine", "builder"]),
     (
         "daemon",
         &[
             "proto",
+            "api",
             "image",
             "network",
             "runtime",
@@ -44,10 +47,12 @@ const CRATES: [(&str, &[&str]); 17] = [
             "dashboard",
         ],
     ),
+    ("cli", &["proto", "api", "compose", "dashboard"]),
     (
-        "cli",
+        "host",
         &[
             "proto",
+            "api",
             "image",
             "network",
             "runtime",
@@ -61,9 +66,13 @@ const CRATES: [(&str, &[&str]); 17] = [
             "docker",
             "dashboard",
             "daemon",
+            "cli",
         ],
     ),
 ];
+
+/// The crates of the client, which also runs on macOS.
+const CLIENT: [&str; 8] = ["api", "cli", "common", "compose", "dashboard", "image/reference", "proto", "wire"];
 
 /// The crates whose decisions the simulator runs.
 const SIMULATED: [&str; 3] = ["proto", "manager", "agent"];
@@ -158,7 +167,7 @@ fn crates_have_no_forbidden_dependencies() {
     for (name, allowed) in CRATES {
         let manifest = fs::read_to_string(root().join(name).join("Cargo.toml")).unwrap();
         for used in manifest.lines().filter_map(|line| line.strip_prefix("skep-")?.split(['.', ' ']).next()) {
-            if !["common", "image-reference", "features"].contains(&used) && !allowed.contains(&used) {
+            if !["common", "image-reference", "wire", "features"].contains(&used) && !allowed.contains(&used) {
                 problems.push(format!("{name} must not use {used}"));
             }
         }
@@ -210,6 +219,18 @@ fn manager_components_do_not_depend_on_each_other() {
                 }
             }
         }
+    }
+    report(&problems);
+}
+
+/// macOS has no such files. A script that runs on a node may use them.
+#[test]
+fn commands_read_no_file_of_the_linux_kernel() {
+    let mut problems = Vec::new();
+    for path in ["api", "cli", "wire"].into_iter().flat_map(crate_files) {
+        let text = product_code(&path);
+        let named = code_lines(&text).filter(|(_, line)| line.contains("\"/proc/") || line.contains("\"/sys/"));
+        problems.extend(named.map(|(number, _)| format!("{}:{number}: only Linux has this file", path.display())));
     }
     report(&problems);
 }

@@ -33,9 +33,9 @@ build() {
     sort >"$PROGRAMS"
 }
 
-# Builds the small program that the daemons put into the image skep/hello.
-build_hello() {
-  cargo build --locked --quiet --example hello
+# Builds the small program that the daemons put into the image skep/hello, and the client of macOS.
+build_examples() {
+  cargo build --locked --quiet --example hello --example client
   export SKEP_TEST_HELLO=$BUILT/debug/examples/hello
 }
 

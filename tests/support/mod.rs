@@ -56,6 +56,13 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 /// exclusive lock. Every other test network holds a shared one.
 const PROCESSORS: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/processors.lock");
 
+/// Returns the program that has only the client, as the `skep` of macOS. `tests/run` builds it.
+pub(crate) fn client_only_program() -> PathBuf {
+    let program = Path::new(SKEP).with_file_name("examples").join("client");
+    assert!(program.exists(), "{} is missing; run `cargo build --example client`", program.display());
+    program
+}
+
 /// Returns whether a test that needs root can run. If it cannot, prints SKIP with the reason, or
 /// panics if `SKEP_REQUIRE_ALL` is set.
 pub(crate) fn can_run() -> bool {
