@@ -27,3 +27,17 @@ need() {
     fail "cannot install $1 on this distribution; install it, and try again"
   fi
 }
+
+# Installs Rust's standard library for another system. The library must come from the same build as the
+# compiler, so this may set `cargo` and RUSTC to those of conda-forge. Usage: use_library TRIPLE NAME
+use_library() {
+  local toolchain=$target/toolchain-$2
+  [ ! -d "$(rustc --print target-libdir --target "$1")" ] || return 0
+  if [ ! -d "$toolchain/lib/rustlib/$1" ]; then
+    ! timeout 300 rustup target add "$1" >&2 || return 0
+    timeout 900 micromamba create -q -y -p "$toolchain" -c conda-forge rust=1.94 "rust-std-$1=1.94" >&2 ||
+      { rm -rf "$toolchain"; return 1; }
+  fi
+  export RUSTC=$toolchain/bin/rustc
+  cargo=$toolchain/bin/cargo
+}

@@ -44,6 +44,15 @@ jobs:
               rustup component add clippy rustfmt
               if [ "$IS_NIGHTLY" = true ]; then tests/run --all; else .ci/run; fi'
 
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install --profile minimal 1.95 && RUSTUP_TOOLCHAIN=1.95 .ci/macos
+
   oldest-rust:
     runs-on: ubuntu-24.04
     timeout-minutes: 60

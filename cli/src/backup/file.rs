@@ -67,7 +67,9 @@ impl AtomicFile {
             Err(Errno::EXIST) => bail!("{}", already_exists(&self.path)),
             // Some file systems do not support NOREPLACE. A normal rename is acceptable, because
             // the destination did not exist when the temporary file was created.
-            Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => fs::rename(&self.temporary, &self.path).with_context(writing),
+            Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {
+                fs::rename(&self.temporary, &self.path).with_context(writing)
+            }
             Err(error) => Err(error).with_context(writing),
         }
     }

@@ -1,12 +1,12 @@
 //! Answers the calls that the daemon makes during a build.
 
-use std::{env, fs};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{env, fs};
 
 use anyhow::{Context, anyhow};
 use bollard_buildkit_proto::moby::buildkit::secrets::v1::{GetSecretRequest, GetSecretResponse};
@@ -15,23 +15,23 @@ use bollard_buildkit_proto::moby::sshforward::v1::CheckAgentRequest;
 use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use skep_wire::build::{BuildReport, send_files, session as calls, FolderEntry, FolderQuery, list_folder};
 use skep_wire::build::rpc::{self, Rpc, RpcHead, RpcInput, Transport};
+use skep_wire::build::{BuildReport, FolderEntry, FolderQuery, list_folder, send_files, session as calls};
 use skep_wire::registry::registry_name;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tonic::Status;
 
+use super::agent::SshAgent;
+use super::job::{BuildJob, FileOutput, SecretSource};
+use super::progress::BuildProgress;
 use crate::docker::spellings::UnpackedPaths;
 use crate::docker::transfer::{archive_reader, save};
 use crate::error::CommandError;
 use crate::exit::Exit;
 use crate::login::credentials_for;
 use crate::output::prompt;
-use super::agent::SshAgent;
-use super::job::{BuildJob, FileOutput, SecretSource};
-use super::progress::BuildProgress;
 
 /// The things that the daemon may use.
 pub(super) struct BuildSession {

@@ -13,10 +13,10 @@ use clap::Args;
 use hyper::{Method, StatusCode};
 use skep_wire::bodies::PathHeader;
 
-use crate::docker::{ApiRequest, DockerClient};
 use crate::docker::error::status;
 use crate::docker::spellings::UnpackedPaths;
 use crate::docker::transfer::{archive_body, archive_reader, save};
+use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
 use crate::exit::Exit;
 use crate::format::units::decimal_size;

@@ -46,7 +46,8 @@ mod tests {
             ("a", "a", true, false),
             ("src/Makefile", "src/makefile", false, false),
         ] {
-            let file_at = |path: &Path| path.to_str().map(|it| if ignores_case { it.to_lowercase() } else { it.to_owned() });
+            let file_at =
+                |path: &Path| path.to_str().map(|it| if ignores_case { it.to_lowercase() } else { it.to_owned() });
             let mut paths = UnpackedPaths::default();
             paths.add_with(Path::new(first), file_at).unwrap();
             assert_eq!(paths.add_with(Path::new(second), file_at).is_err(), is_refused, "{first} {second}");

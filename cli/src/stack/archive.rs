@@ -40,7 +40,9 @@ const FINDER_FILE: &str = ".DS_Store";
 /// Returns what this machine has at a path. An unreadable folder counts as empty, because it has the
 /// data of a local container.
 pub(super) fn local_files(path: &str) -> LocalFiles {
-    let is_content = |entry: fs::DirEntry| !is_keep_file(&entry.path()) && ![".gitignore", FINDER_FILE].iter().any(|name| entry.file_name() == *name);
+    let is_content = |entry: fs::DirEntry| {
+        !is_keep_file(&entry.path()) && ![".gitignore", FINDER_FILE].iter().any(|name| entry.file_name() == *name)
+    };
     match fs::metadata(path) {
         Err(_) => LocalFiles::Missing,
         Ok(found) if found.is_file() && found.len() == 0 => LocalFiles::EmptyFile,
@@ -84,7 +86,9 @@ impl MountedFiles {
                 let children = fs::read_dir(&path).map_err(with_path(&path))?.map(|entry| Ok(entry?.path()));
                 let mut children = children.collect::<io::Result<Vec<_>>>()?;
                 children.sort();
-                open.extend(children.into_iter().rev().filter(|child| child != left_out && !child.ends_with(FINDER_FILE)));
+                open.extend(
+                    children.into_iter().rev().filter(|child| child != left_out && !child.ends_with(FINDER_FILE)),
+                );
             } else if metadata.is_file() {
                 files.bytes += metadata.len();
             }
@@ -217,9 +221,11 @@ mod tests {
 
     #[test]
     fn only_private_files_and_seeds_keep_their_owner() {
-        for (mode, is_seed, sent) in
-            [(0o100_600, false, (0o600, 501, 20)), (0o100_644, true, (0o644, 501, 20)), (0o100_644, false, (0o644, 0, 0))]
-        {
+        for (mode, is_seed, sent) in [
+            (0o100_600, false, (0o600, 501, 20)),
+            (0o100_644, true, (0o644, 501, 20)),
+            (0o100_644, false, (0o644, 0, 0)),
+        ] {
             assert_eq!(sent_rights((mode, 501, 20), is_seed), sent, "{mode:o}");
         }
     }

@@ -4,12 +4,12 @@ use skep_api::feature;
 use skep_compose::Stack;
 use skep_proto::pb;
 
+use super::list;
 use crate::connect::Daemon;
 use crate::context::token;
 use crate::host::DaemonHost;
 use crate::host_commands::is_client_only;
 use crate::list::collect;
-use super::list;
 
 /// The services before a deploy.
 #[derive(Default)]

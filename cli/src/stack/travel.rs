@@ -4,8 +4,8 @@
 //! the files, so the spec of a running service shows whether they have changed. The first files
 //! of a volume travel in the same way, as its seed.
 
-use std::fs;
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
@@ -14,6 +14,8 @@ use skep_compose::{PathFacts, ProjectMount, Remark, Stack};
 use skep_proto::pb::{self, MountKind};
 use skep_wire::build::StoredFiles;
 
+use super::archive::{MountedFiles, local_files};
+use super::running::{RunningServices, container, containers_mut};
 use crate::connect::Daemon;
 use crate::docker::ApiRequest;
 use crate::docker::error::status;
@@ -21,8 +23,6 @@ use crate::docker::transfer::archive_body;
 use crate::error::message;
 use crate::host_commands::is_client_only;
 use crate::output::{print, print_to_stderr};
-use super::archive::{MountedFiles, local_files};
-use super::running::{RunningServices, container, containers_mut};
 
 const TO_KEEP: &str = "to mount the path of the node, write it as an absolute path";
 const TO_START_EMPTY: &str = "to start without these files, move them away or use a named volume";

@@ -26,7 +26,14 @@ pub fn list_folder(root: &Path, query: &FolderQuery) -> io::Result<Vec<FolderEnt
 fn list_at(place_of: &dyn Fn(&Path) -> PathBuf, query: &FolderQuery) -> io::Result<Vec<FolderEntry>> {
     let filter = PathFilter::new(&query.excludes).map_err(io::Error::other)?;
     let started_ns = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
-    let mut lister = Lister { place_of, filter, started_ns, found: BTreeMap::new(), visited: BTreeSet::new() , names: BTreeMap::new() };
+    let mut lister = Lister {
+        place_of,
+        filter,
+        started_ns,
+        found: BTreeMap::new(),
+        visited: BTreeSet::new(),
+        names: BTreeMap::new(),
+    };
     let everything = [String::new()];
     for path in if query.paths.is_empty() { &everything[..] } else { &query.paths } {
         lister.add_matches(Path::new(""), &path.split('/').collect::<Vec<_>>())?;
@@ -96,7 +103,8 @@ impl Lister<'_> {
     fn names_in(&mut self, dir: &Path) -> io::Result<&BTreeSet<PathBuf>> {
         if !self.names.contains_key(dir) {
             let place = (self.place_of)(dir);
-            let names = fs::read_dir(&place).and_then(|found| found.map(|entry| Ok(entry?.file_name().into())).collect());
+            let names =
+                fs::read_dir(&place).and_then(|found| found.map(|entry| Ok(entry?.file_name().into())).collect());
             self.names.insert(dir.to_owned(), names.map_err(|error| unreadable(&place, &error))?);
         }
         Ok(&self.names[dir])
