@@ -34,6 +34,7 @@ const FILES: &[&str] = &[
     "volumes",
     "backups",
     "rescue",
+    "follow",
 ];
 
 #[expect(clippy::disallowed_methods, reason = "a build script: writes the descriptors")]
@@ -75,6 +76,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".skep.v1.Change.change.put_node")
         .boxed(".skep.v1.Change.change.set_notify")
         .boxed(".skep.v1.Change.change.set_route_pause")
+        .boxed(".skep.v1.Change.change.set_follower")
         .boxed(".skep.v1.Change.change.set_release_record")
         .boxed(".skep.v1.Change.change.set_certificates")
         .boxed(".skep.v1.SnapshotChunk.certificate_issuers")
@@ -86,7 +88,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Box the spec, which has about two kilobytes. Otherwise, each layer of the gRPC server
         // would copy it.
         .boxed(".skep.v1.CreateServiceRequest.spec")
-        .skip_debug([".skep.v1.BackupSecrets"])
+        .skip_debug([".skep.v1.BackupSecrets", ".skep.v1.FollowerSecrets"])
         .btree_map(".")
         .compile_fds(descriptors)?;
     Ok(())

@@ -11,8 +11,8 @@ use skep_manager::store::Store;
 use skep_manager::{ApiTokens, LocalApi, Manager};
 use skep_proto::model::{ApiToken, BearerToken, Cluster};
 use skep_proto::pb::{
-    authority_server, backups_server, certificates_server, cluster_images_server, control_server, rights_server,
-    routes_server, tunnels_server, volumes_server,
+    authority_server, backups_server, certificates_server, cluster_images_server, control_server, followers_server,
+    rights_server, routes_server, tunnels_server, volumes_server,
 };
 use skep_proto::reason::Reason;
 use tokio::sync::watch;
@@ -24,7 +24,8 @@ use tonic::codegen::{Service, http};
 use crate::leader_contact::{self, LeaderContact};
 
 /// The gRPC services of a manager that are available on the local socket.
-const SERVICES: [&str; 9] = [
+const SERVICES: [&str; 10] = [
+    followers_server::SERVICE_NAME,
     rights_server::SERVICE_NAME,
     routes_server::SERVICE_NAME,
     control_server::SERVICE_NAME,

@@ -34,6 +34,7 @@ mod deadline;
 pub(crate) mod docker;
 mod docker_link;
 mod firewall;
+mod follow;
 pub(crate) mod gate;
 pub(crate) mod grpc;
 mod leader_contact;

@@ -143,6 +143,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let local = LocalService { runtime, containers, registries, membership: Arc::clone(&membership), networks, audit };
     let router = Router::new(local, gate);
     let _notifier = crate::notify::start(router.clone());
+    let followers = crate::follow::start(router.clone(), api.clone());
     let _saver = AbortOnDropHandle::new(tokio::spawn(crate::rescue::save_regularly(Arc::clone(&router.local))));
     let _remote = remote.map(|port| {
         let dashboard = crate::remote::dashboard::create(&options.run_dir);
@@ -158,6 +159,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
         _ = &mut serving => bail!("serve the local socket: it is closed, so no command can reach this node"),
     }
     tracing::info!("the node is stopping; its containers continue to run");
+    drop(followers);
     docker.close().await;
     engine.close().await;
     reporter.finish().await;

@@ -16,6 +16,7 @@ use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
 use skep_proto::pb::backups_client::BackupsClient;
 use skep_proto::pb::cluster_images_client::ClusterImagesClient;
+use skep_proto::pb::followers_client::FollowersClient;
 use skep_proto::pb::rights_client::RightsClient;
 use skep_proto::pb::routes_client::RoutesClient;
 use skep_proto::pb::volumes_client::VolumesClient;
@@ -296,6 +297,13 @@ impl<'a> ClusterView<'a> {
                 _ => None,
             });
         Ok(stacks.collect())
+    }
+
+    /// Returns the followers of branches. Older managers have none, and refuse the call.
+    pub(crate) async fn followers(&self) -> Vec<pb::Follower> {
+        let mut client = FollowersClient::new(self.client.channel()).max_decoding_message_size(usize::MAX);
+        let list = self.read_one("followers", unary(client.list_followers(pb::ListFollowersRequest {}))).await;
+        list.unwrap_or_default().followers
     }
 
     pub(crate) async fn volumes(&self) -> Result<Vec<pb::ClusterVolume>, Status> {

@@ -102,6 +102,9 @@ pub(crate) const WEBHOOK_FORMS: FeatureLevel = FeatureLevel(6);
 /// The first level at which a stack stores the services that are asleep.
 pub(crate) const SLEEP: FeatureLevel = FeatureLevel(6);
 
+/// The level that adds the followers of branches, and the limit on the certificates of their previews.
+pub(crate) const FOLLOWERS: FeatureLevel = FeatureLevel(6);
+
 /// The number by which a manager of the first release recognizes a later release. That release has
 /// no feature levels, and works only with managers whose number is 1.
 pub(crate) const DIALECT: u32 = 2;

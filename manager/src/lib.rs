@@ -19,6 +19,7 @@
 //! - [`stack`] finishes deploys, which change groups of services together.
 //! - [`volumes`] moves volumes between nodes.
 //! - `backups` schedules the snapshots of volumes, and restores them.
+//! - `follow` decides which commits the followers of branches deploy.
 //!
 //! [`ca`] issues the certificates that identify nodes. [`access`] gives nodes the secrets of their
 //! tasks, and connects users with tasks. [`guard`] checks the rights of users, and keeps the audit
@@ -29,7 +30,7 @@
 //! A component may import [`store`] and the model, but no other component. Only [`run`] and
 //! [`leader`] import all components. The components that answer users are layers, and each may import
 //! those before it: [`images`], `requests`, `routes`, [`guard`], `backups`, [`volumes`], [`stack`],
-//! [`api`].
+//! `follow`, [`api`].
 //! Every component may use these modules:
 //! - [`caller`]: the caller of a request, and its permissions.
 //! - [`net`]: the listener on the manager's TCP port. It identifies callers by their certificates.
@@ -64,6 +65,7 @@ pub mod edge_identity;
 pub mod feature;
 #[cfg(test)]
 mod fixture;
+mod follow;
 pub mod forward;
 pub mod group;
 #[doc(hidden)]

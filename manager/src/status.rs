@@ -18,6 +18,7 @@ use crate::ca::CaError;
 use crate::caller::CallerError;
 use crate::certificates::CertificateCallError;
 use crate::dispatcher::DispatchError;
+use crate::follow::FollowError;
 use crate::forward::ForwardError;
 use crate::guard::GuardError;
 use crate::images::ClusterImageError;
@@ -234,6 +235,18 @@ impl From<VolumeRequestError> for Status {
             VolumeRequestError::Lookup(_) => Code::InvalidArgument,
             VolumeRequestError::Refused { .. } => Code::FailedPrecondition,
             VolumeRequestError::Unconfirmed { .. } => Code::DeadlineExceeded,
+        };
+        status(code, &error)
+    }
+}
+
+impl From<FollowError> for Status {
+    fn from(error: FollowError) -> Self {
+        let code = match error {
+            FollowError::Write(error) => return ApiError::Write(error).into(),
+            FollowError::Invalid(_) => Code::InvalidArgument,
+            FollowError::Missing(_) => Code::NotFound,
+            FollowError::Refused(_) => Code::FailedPrecondition,
         };
         status(code, &error)
     }

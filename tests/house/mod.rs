@@ -189,6 +189,7 @@ fn manager_components_do_not_depend_on_each_other() {
         "certificates",
         "api",
         "backups",
+        "follow",
         "guard",
         "images",
         "requests",
@@ -200,7 +201,7 @@ fn manager_components_do_not_depend_on_each_other() {
         "raft",
     ];
     // These components answer users. Each may use those before it.
-    let layers = ["images", "requests", "routes", "guard", "backups", "volumes", "stack", "api"];
+    let layers = ["images", "requests", "routes", "guard", "backups", "volumes", "stack", "follow", "api"];
     let layer = |name: &str| layers.iter().position(|layer| *layer == name);
     let may_use = |user: &str, used: &str| user == used || layer(used).is_some() && layer(used) < layer(user);
     let mut problems = Vec::new();

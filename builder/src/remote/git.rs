@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 use skep_common::terminal::escape_line;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
 use super::address::take_login;
@@ -36,6 +36,9 @@ const ENVIRONMENT: [(&str, &str); 7] = [
 
 /// Further messages of git and its server are discarded.
 const MESSAGE_BYTES_MAX: u64 = 2000;
+
+/// A command with so much output fails.
+const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 
 /// The credentials of the client for a repository.
 #[derive(Clone, Default)]
@@ -69,21 +72,26 @@ pub struct Checkout {
 /// If git is missing or fails, or if the commit is not the expected one or lacks the folder.
 pub async fn checkout(source: &GitSource, dir: &Path, access: &GitAccess) -> Result<Checkout, RemoteError> {
     let (url, login) = take_login(&source.url);
-    let token = access.token.as_deref().map(git_header);
-    let login = login.or(access.header.clone()).or(token).filter(|_| is_web_url(&url));
-    let result = GitFolder { dir, url: &url, login, access }.fill(source).await;
+    let mut folder = GitFolder::new(dir, &url, access);
+    folder.login = login.or(folder.login);
+    let result = folder.fill(source).await;
     result.map_err(|source| RemoteError::Checkout { url, source })
 }
 
-struct GitFolder<'a> {
+pub(super) struct GitFolder<'a> {
     dir: &'a Path,
     url: &'a str,
     login: Option<String>,
     access: &'a GitAccess,
 }
 
-impl GitFolder<'_> {
-    async fn fill(&self, source: &GitSource) -> io::Result<Checkout> {
+impl<'f> GitFolder<'f> {
+    pub(super) fn new(dir: &'f Path, url: &'f str, access: &'f GitAccess) -> Self {
+        let login = access.header.clone().or(access.token.as_deref().map(git_header)).filter(|_| is_web_url(url));
+        Self { dir, url, login, access }
+    }
+
+    pub(super) async fn fill(&self, source: &GitSource) -> io::Result<Checkout> {
         tokio::fs::create_dir_all(self.dir).await?;
         self.git(&["init", "-q", "--template="]).await?;
         self.git(&["remote", "add", "--", "origin", self.url]).await?;
@@ -132,22 +140,23 @@ impl GitFolder<'_> {
         }
     }
 
-    /// Runs a command that prints at most one line, and returns this line.
-    async fn git(&self, args: &[&str]) -> io::Result<String> {
+    /// Runs a command, and returns its output.
+    pub(super) async fn git(&self, args: &[&str]) -> io::Result<String> {
         let mut git = RunningGit(self.command().args(args).spawn().map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
                 io::Error::other("the program git is missing; install it on the node that builds")
             }
             _ => error,
         })?);
-        let (mut output, mut messages) = (String::new(), Vec::new());
+        let (mut output, mut messages) = (Vec::new(), Vec::new());
         if let (Some(stdout), Some(stderr)) = (&mut git.0.stdout, &mut git.0.stderr) {
-            stderr.take(MESSAGE_BYTES_MAX).read_to_end(&mut messages).await?;
-            tokio::io::copy(stderr, &mut tokio::io::sink()).await?;
-            stdout.read_to_string(&mut output).await?;
+            (output, messages) = tokio::try_join!(head(stdout, OUTPUT_BYTES_MAX), head(stderr, MESSAGE_BYTES_MAX))?;
+        }
+        if output.len() as u64 == OUTPUT_BYTES_MAX {
+            return Err(io::Error::other(format!("git {} has printed too much", args[0])));
         }
         if git.0.wait().await?.success() {
-            return Ok(output.trim().to_owned());
+            return Ok(String::from_utf8_lossy(&output).trim().to_owned());
         }
         let messages = String::from_utf8_lossy(&messages).split_whitespace().collect::<Vec<_>>().join(" ");
         Err(io::Error::other(format!("git {} failed: {}", args[0], escape_line(&hide_logins(&messages)))))
@@ -175,6 +184,14 @@ impl GitFolder<'_> {
     }
 }
 
+/// Reads a stream to its end, and returns its first bytes.
+async fn head(stream: &mut (impl AsyncRead + Unpin), bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    (&mut *stream).take(bytes_max).read_to_end(&mut bytes).await?;
+    tokio::io::copy(stream, &mut tokio::io::sink()).await?;
+    Ok(bytes)
+}
+
 /// Kills git and its helper programs if the checkout is cancelled.
 struct RunningGit(Child);
 
@@ -187,7 +204,7 @@ impl Drop for RunningGit {
 }
 
 /// Removes the data of git, makes the modes independent of the daemon's umask, and sets the times.
-fn tidy(top: PathBuf, keep_git_dir: bool, time_s: Option<i64>) -> io::Result<()> {
+pub(super) fn tidy(top: PathBuf, keep_git_dir: bool, time_s: Option<i64>) -> io::Result<()> {
     let mut paths = vec![top];
     while let Some(path) = paths.pop() {
         let metadata = path.symlink_metadata()?;

@@ -6,6 +6,7 @@
 //! **Invariant**: the login in a URL appears in no error, command line or file.
 
 mod address;
+mod branches;
 mod git;
 mod login;
 #[cfg(test)]
@@ -14,6 +15,8 @@ mod web;
 
 pub(crate) use address::without_login;
 pub use address::{GitSource, hide_logins, is_web_url};
+#[doc(hidden)]
+pub use branches::{BranchHead, checkout_branch, list_branches};
 pub use git::{Checkout, GitAccess, checkout};
 pub(crate) use login::{LoginSecret, web_secrets};
 pub(crate) use web::download_as;

@@ -163,7 +163,7 @@ impl BuildFlags {
             no_cache: self.no_cache,
             pull: self.pull,
             contexts: pairs(&self.build_context, "--build-context")?,
-            secrets: self.secret.iter().map(|text| secret(text)).collect::<anyhow::Result<_>>()?,
+            secrets: self.secret.iter().map(|text| parse_secret(text)).collect::<anyhow::Result<_>>()?,
             ssh: self.ssh.clone(),
             extra_hosts: self.add_host.clone(),
             shm_size: self.limits.shm_size,
@@ -230,7 +230,8 @@ fn fields(text: &str, flag: &str, known: &[&str]) -> anyhow::Result<BTreeMap<Str
     }
 }
 
-fn secret(text: &str) -> anyhow::Result<(String, SecretSource)> {
+/// Parses the value of `--secret`.
+pub(crate) fn parse_secret(text: &str) -> anyhow::Result<(String, SecretSource)> {
     let mut fields = fields(text, "--secret", &["id", "src", "source", "env", "type"])?;
     let invalid = || usage(format!("failed to use {text:?} as a secret: write id=ID,src=FILE or id=ID,env=NAME"));
     let id = fields.remove("id").ok_or_else(invalid)?;

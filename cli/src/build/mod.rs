@@ -16,5 +16,6 @@ mod progress;
 mod session;
 
 pub(crate) use command::{BuilderCommand, manage, run};
-pub(crate) use flags::BuildFlags;
+pub(crate) use flags::{BuildFlags, parse_secret};
 pub(crate) use job::{BuildJob, SecretSource, build};
+pub(crate) use session::read_secret;

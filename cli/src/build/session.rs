@@ -134,7 +134,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + 
     spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into())).map_err(status)
 }
 
-fn read_secret(id: &str, source: &SecretSource) -> anyhow::Result<Vec<u8>> {
+/// Reads the value of a secret from this machine.
+pub(crate) fn read_secret(id: &str, source: &SecretSource) -> anyhow::Result<Vec<u8>> {
     match source {
         SecretSource::Content(data) => Ok(data.clone()),
         SecretSource::File(path) => {

@@ -4,6 +4,7 @@ use clap::Subcommand;
 
 use super::deploy::{self, DeployFlags, PlanFlags, StackRollbackFlags};
 use super::files::{self, ConfigFlags};
+use super::follow::{self, FollowFlags, UnfollowFlags};
 use super::list::{self, StackHistoryFlags, StackServicesFlags, StackTasksFlags, StacksFlags};
 use super::logs::{self, StackLogsFlags};
 use super::remove::{self, StackRemoveFlags};
@@ -20,6 +21,10 @@ pub(crate) enum StackCommand {
     Plan(PlanFlags),
     /// Print the Compose files as one file, after merging and interpolation
     Config(ConfigFlags),
+    /// Deploy each new commit of a git branch, or give each branch a preview
+    Follow(FollowFlags),
+    /// Stop following a branch, and keep the stack
+    Unfollow(UnfollowFlags),
     /// List stacks
     #[command(visible_alias = "list")]
     Ls(StacksFlags),
@@ -49,6 +54,8 @@ pub(crate) async fn run(host: &str, command: StackCommand) -> anyhow::Result<Exi
         StackCommand::Deploy(flags) => deploy::deploy(&daemon.await?, &flags).await,
         StackCommand::Plan(flags) => deploy::plan(&daemon.await?, &flags).await,
         StackCommand::Rollback(flags) => deploy::rollback(&daemon.await?, &flags).await,
+        StackCommand::Follow(flags) => follow::follow(&daemon.await?, &flags).await,
+        StackCommand::Unfollow(flags) => follow::unfollow(&daemon.await?, &flags).await,
         StackCommand::Ls(flags) => list::stacks(&daemon.await?, &flags).await,
         StackCommand::Ps(flags) => list::tasks(&daemon.await?, &flags).await,
         StackCommand::Services(flags) => list::services(&daemon.await?, &flags).await,

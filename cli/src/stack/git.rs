@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Number of digits of a commit in the history.
-const COMMIT_LEN: usize = 12;
+use skep_proto::model::follow::COMMIT_LEN;
 
 /// Returns the commit of a folder, with `-dirty` if its tracked files differ from it. Returns `None`
 /// without a repository, a commit or the program `git`.

@@ -9,13 +9,14 @@ use skep_proto::model::Moment;
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::pb::{self, StackOrigin, StackState};
 
+use super::follow;
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, natural_cmp};
 use crate::list::{ListFlags, collect};
-use crate::output::now;
+use crate::output::{now, print_to_stderr};
 use crate::service;
 use crate::service::list::ServicesFlags;
 use crate::service::tasks::TasksFlags;
@@ -57,10 +58,15 @@ pub(crate) struct StackHistoryFlags {
     stack: String,
 }
 
-const STACK_COLUMNS: [Column; 3] = [
+const STACK_COLUMNS: [Column; 8] = [
     Column { header: "NAME", field: "Name" },
     Column { header: "SERVICES", field: "Services" },
     Column { header: "STATE", field: "State" },
+    Column { header: "BRANCH", field: "Branch" },
+    Column { header: "COMMIT", field: "Commit" },
+    Column { header: "AUTHOR", field: "Author" },
+    Column { header: "DEPLOY", field: "Deploy" },
+    Column { header: "LAST LOOK", field: "LastLook" },
 ];
 
 const HISTORY_COLUMNS: [Column; 8] = [
@@ -109,15 +115,27 @@ pub(super) async fn stacks(daemon: &Daemon, flags: &StacksFlags) -> anyhow::Resu
         asleep.extend(entry.is_asleep.then(|| name.clone()));
         *counts.entry(name).or_default() += 1;
     }
+    let followed: BTreeMap<_, _> = follow::followers(daemon).await?.iter().flat_map(follow::rows).collect();
+    if !flags.list.is_quiet() {
+        for name in followed.keys() {
+            counts.entry(name.clone()).or_default();
+        }
+    }
     let mut shown: Vec<_> = counts.into_iter().filter(|(name, _)| filters.is_prefix("name", name)).collect();
     shown.sort_by(|(a, _), (b, _)| natural_cmp(a, b));
+    let plain = follow::fields(&pb::Follower::default(), &pb::FollowedStack::default());
     let row = |(name, count): &(String, usize)| {
         let state = if asleep.contains(name) { "asleep" } else { "awake" };
-        Row::new(json!({ "Name": name, "Services": count.to_string(), "State": state }))
+        let mut fields = followed.get(name).unwrap_or(&plain).clone();
+        fields["Name"] = json!(name);
+        fields["Services"] = json!(count.to_string());
+        fields["State"] = json!(if *count == 0 { "" } else { state });
+        Row::new(fields)
     };
     let rows = shown.iter().map(row).collect();
     // Docker has only the first two columns.
-    let columns = &STACK_COLUMNS[..if asleep.is_empty() { 2 } else { 3 }];
+    let usual = if asleep.is_empty() { 2 } else { 3 };
+    let columns = &STACK_COLUMNS[..if followed.is_empty() { usual } else { STACK_COLUMNS.len() }];
     flags.list.show(&Listing { columns, rows, id_field: "Name" })?;
     Ok(Exit::Done)
 }
@@ -151,6 +169,9 @@ pub(super) async fn history(daemon: &Daemon, flags: &StackHistoryFlags) -> anyho
         stack.with_context(|| format!("show the history of stack {name}: only `skep stack deploy` records one"))?;
     let rows = stack.revisions.iter().map(|revision| revision_row(revision, now())).collect();
     flags.list.show(&Listing { columns: &HISTORY_COLUMNS, rows, id_field: "Revision" })?;
+    if flags.list.is_table() {
+        follow::summary(&follow::followers(daemon).await?, name).map_or(Ok(()), |text| print_to_stderr(&text))?;
+    }
     Ok(Exit::Done)
 }
 

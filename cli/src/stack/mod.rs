@@ -6,7 +6,8 @@
 //! Because the managers do the comparison, it is the same for `plan` and `deploy`, and the client
 //! never receives secret data. The managers also finish or roll back a deploy. [`wait`] only shows
 //! their progress. Before a deploy, [`builds`] and [`travel`] store its images and files in the
-//! cluster, and [`job_inputs`] notices changed files that stay on the node.
+//! cluster, and [`job_inputs`] notices changed files that stay on the node. [`follow`] lets a manager
+//! deploy each commit of a branch.
 //!
 //! *Code without I/O*: [`plan`] describes a plan, and [`verdict`] interprets the progress.
 //!
@@ -17,6 +18,7 @@ mod builds;
 mod command;
 mod deploy;
 mod files;
+mod follow;
 mod git;
 mod job_inputs;
 mod list;

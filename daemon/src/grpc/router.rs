@@ -20,7 +20,7 @@ use super::local::LocalService;
 use super::public::{PublicApi, StandardServices, empty_reply, first_message, read_request};
 use crate::audit;
 use crate::deadline::with_deadline;
-use crate::gate::{Gate, ResponseFuture, bearer_token, is_call_of, is_cluster_call};
+use crate::gate::{Gate, ResponseFuture, bearer_token, is_call_of, is_cluster_call, refuse};
 use crate::registry::ClusterRegistry;
 
 /// Maximum size of a message on the local socket in bytes. A backup sends each object in one
@@ -37,6 +37,9 @@ const DAEMON_CALLS: [&str; 3] =
 
 /// This call also removes builds from the store of this node.
 const REMOVE_IMAGE: &str = "/skep.v1.ClusterImages/RemoveClusterImage";
+
+/// The called manager will look at the branch.
+const FOLLOW_STACK: &str = "/skep.v1.Followers/FollowStack";
 
 /// All gRPC services of the daemon. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -102,6 +105,11 @@ impl Router {
         } else if request.uri().path() == REMOVE_IMAGE {
             let router = self.clone();
             Box::pin(async move { Ok(router.remove_image(request).await.unwrap_or_else(Status::into_http)) })
+        } else if request.uri().path() == FOLLOW_STACK && self.gate.cluster().is_some() && crate::follow::lacks_git() {
+            let name = &self.local.membership.config().hostname;
+            refuse(Status::failed_precondition(format!(
+                "failed to follow a branch: the manager {name} lacks the program git; install it on each manager"
+            )))
         } else {
             self.gate.call(request)
         }

@@ -35,6 +35,8 @@ const DETAILS_MAX: usize = 10;
 struct StackSummary {
     services: Vec<ServiceSummary>,
     revisions: Vec<pb::StackRevision>,
+    /// The follower of the stack, with only the branch of this stack.
+    follower: Option<pb::Follower>,
 }
 
 impl StackSummary {
@@ -73,14 +75,34 @@ async fn read(view: &ClusterView<'_>) -> Result<BTreeMap<String, StackSummary>, 
     let (services, revisions) = tokio::try_join!(view.services(), view.revisions())?;
     let mut stacks: BTreeMap<_, _> = revisions
         .into_iter()
-        .map(|(name, revisions)| (name, StackSummary { revisions, services: Vec::new() }))
+        .map(|(name, revisions)| (name, StackSummary { revisions, ..Default::default() }))
         .collect();
     for service in services {
         if let Some(name) = service.stack() {
             stacks.entry(name.to_owned()).or_default().services.push(service);
         }
     }
+    for mut follower in view.followers().await {
+        let entries = std::mem::take(&mut follower.stacks);
+        for entry in entries.into_iter().filter(|entry| entry.state() != pb::FollowState::Dormant) {
+            let stack = stacks.entry(entry.stack.clone()).or_default();
+            stack.follower = Some(pb::Follower { stacks: vec![entry], ..follower.clone() });
+        }
+    }
     Ok(stacks)
+}
+
+/// Shows the branch that a stack follows, and what has become of its newest commit.
+fn branch(follower: &pb::Follower) -> Markup {
+    let Some(entry) = follower.stacks.first() else { return Markup::default() };
+    let commit = html! { code { (entry.short_commit()) } " by " (entry.author) ": " (entry.state_text()) };
+    facts(&[
+        ("Follows", html! { (follower.spec().url) "#" (entry.branch) }),
+        ("Last look", if follower.is_paused { "paused".render() } else { time(follower.looked_at) }),
+        ("Newest commit", commit),
+        ("Built on", follower.manager.render()),
+        ("Log", html! { @if entry.has_failed() { pre { (entry.log) } } }),
+    ])
 }
 
 pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
@@ -88,7 +110,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
         read(view).await?.into_iter().filter(|(name, stack)| view.query.matches(&[name, stack.state().1])).collect();
     stacks.sort_by_cached_key(|(_, stack)| stack.state().0.rank());
     let body = view.query.listing(
-        ["Stack", "State", "Tasks", "Services", "Revision", "Deployed"],
+        ["Stack", "State", "Tasks", "Services", "Revision", "Commit", "Deployed"],
         stacks.iter(),
         |(name, stack)| {
             let sum = |count: fn(&ServiceSummary) -> u32| stack.services.iter().map(count).map(u64::from).sum::<u64>();
@@ -101,6 +123,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
                 tasks,
                 stack.services.len().render(),
                 commas(last.map(|last| last.number)),
+                commas(last.map(|last| last.commit.as_str())),
                 time(last.map_or(0, |last| last.created_at)),
             ]
         },
@@ -143,6 +166,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
         lists::volumes_of(view, &stack.services),
     );
     found.extend(problems::of_stack(view, name, &stack.revisions).await);
+    stack.follower.iter().for_each(|follower| problems::add_follower(&mut found, follower));
     html! {
         (problems::list(found))
         .grid hidden[updates.is_empty()] { @for update in &updates { (update) } }
@@ -154,6 +178,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
                 ("Message", last.note.render()),
             ]))
         }
+        @if let Some(follower) = &stack.follower { (branch(follower)) }
         (table(service::COLUMNS, stack.services.iter().take(SERVICES_MAX).map(service::row)))
         @if stack.services.len() > SERVICES_MAX {
             p.toolbar { a href={ "/ui/services?q=" (encode(name)) } { "All " (stack.services.len()) " services" } }

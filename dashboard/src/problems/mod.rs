@@ -8,6 +8,7 @@
 mod backups;
 mod damage;
 mod finding;
+mod follow;
 mod nodes;
 mod routes;
 mod services;
@@ -22,6 +23,7 @@ use crate::summary::{NodeSummary, ServiceSummary};
 use crate::view::{ClusterView, PageQuery, ReplyCache};
 pub(crate) use backups::is_overdue;
 pub(crate) use finding::{Finding, SHOWN_MAX, list};
+pub(crate) use follow::add_follower;
 pub(crate) use nodes::of_node;
 pub(crate) use routes::of_routes;
 pub(crate) use services::{of_services, of_stack};
@@ -34,6 +36,9 @@ const EXPLAINED_MAX: usize = 200;
 
 /// Below this feature level, a swarm has no backups and routes, and its leader may not know their calls.
 const BACKUPS_AND_ROUTES_LEVEL: u32 = 5;
+
+/// Below this feature level, a swarm has no followers of branches.
+const FOLLOWERS_LEVEL: u32 = 6;
 
 /// Returns the current problems, worst first. Fails if the managers do not answer every question.
 #[must_use]
@@ -83,6 +88,9 @@ pub(crate) async fn of_swarm(
     found.extend(nodes.iter().flat_map(of_node));
     found.extend(in_services);
     found.extend(in_stacks.into_iter().flatten());
+    if cluster.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= FOLLOWERS_LEVEL) {
+        view.followers().await.iter().for_each(|follower| add_follower(&mut found, follower));
+    }
     found.extend(cluster.notify.as_ref().and_then(of_webhook));
     if cluster.cluster.is_some_and(|cluster| cluster.feature_level >= BACKUPS_AND_ROUTES_LEVEL) {
         let (targets, volumes, routes) = tokio::try_join!(

@@ -25,12 +25,18 @@ const BATCH_MAX: usize = 32;
 /// A host without a route keeps its failures for this time, which is the longest period of a CA's limits.
 const UNUSED_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
+/// All previews together get so many new certificates from the CA in [`UNUSED_TIME`]. Further hosts get one of
+/// the internal CA until there is room. Let's Encrypt permits 50 for a registered domain.
+const PREVIEW_HOSTS_MAX: usize = 20;
+
 /// A user's certificate counts as late for so long before its end, at most for a sixth of its life.
 const NOTICE_MS: u64 = 21 * 24 * 3600 * 1000;
 
 /// The source of a certificate that a route asks for.
 enum Wish {
     Automatic,
+    /// Like `Automatic`, within the limit for previews.
+    Preview,
     Internal,
     Secret(Arc<Object>),
 }
@@ -44,6 +50,7 @@ fn wishes(state: &State, now: Moment) -> BTreeMap<String, Wish> {
     }
     let mut wishes = BTreeMap::new();
     for (service, route) in state.routes_in_use() {
+        let is_preview = stack_of(&service.spec.labels).is_some_and(|stack| state.preview(stack).is_some());
         for host in route.hosts() {
             // A new route below the stack's own wildcard must not change the certificate of its host.
             let inherited = || {
@@ -55,7 +62,7 @@ fn wishes(state: &State, now: Moment) -> BTreeMap<String, Wish> {
                 secret(name).filter(|_| parent.is_none_or(is_valid) && !own.is_some_and(is_valid))
             };
             let wish = match route.tls() {
-                RouteTls::Auto => inherited().or(Some(Wish::Automatic)),
+                RouteTls::Auto => inherited().or(Some(if is_preview { Wish::Preview } else { Wish::Automatic })),
                 RouteTls::Internal => Some(Wish::Internal),
                 RouteTls::Secret => secret(&route.tls_secret),
                 RouteTls::Off => None,
@@ -94,11 +101,17 @@ impl RecordPlanner {
         let Some(root) = root.filter(|_| !self.choice.settings.directory.is_empty()) else {
             return if self.wishes.is_empty() { Ok(update) } else { self.complete_issuers(default_directory) };
         };
+        let mut previews = self.table.hosts.values().filter(|record| self.counts_as_preview(record)).count();
         for (host, wish) in &self.wishes {
             let mut record = match self.table.hosts.get(host) {
                 Some(record) => Cow::Borrowed(&**record),
                 None => Cow::Owned(HostRecord { host: host.clone(), ..Default::default() }),
             };
+            let is_new = matches!(wish, Wish::Preview) && self.uses_acme(&record) && !self.admits_preview(&record);
+            if is_new && previews < PREVIEW_HOSTS_MAX {
+                record.to_mut().preview_since = self.now.0;
+                previews += 1;
+            }
             self.follow_route(&mut record, wish, root)?;
             self.follow_settings(&mut record);
             if let Cow::Owned(changed) = record {
@@ -140,6 +153,17 @@ impl RecordPlanner {
         is_provable && !(is_private_name(&record.host) && self.choice.settings.root.is_empty())
     }
 
+    /// Returns whether a host of a preview has got a new certificate lately, or may still get one.
+    fn counts_as_preview(&self, record: &HostRecord) -> bool {
+        let is_ordering = record.source() == CertificateSource::Acme && record.acme.is_none();
+        record.preview_since != 0 && (is_ordering || self.now.since(Moment(record.preview_since)) < UNUSED_TIME)
+    }
+
+    /// Renewals do not count for the limits of a CA.
+    fn admits_preview(&self, record: &HostRecord) -> bool {
+        self.is_valid(record.acme.as_ref()) || self.counts_as_preview(record)
+    }
+
     fn follow_route(
         &self,
         record: &mut Cow<'_, HostRecord>,
@@ -149,7 +173,8 @@ impl RecordPlanner {
         let source = match wish {
             Wish::Secret(_) => CertificateSource::Secret,
             Wish::Automatic if self.uses_acme(record) => CertificateSource::Acme,
-            Wish::Automatic | Wish::Internal => CertificateSource::Internal,
+            Wish::Preview if self.uses_acme(record) && self.admits_preview(record) => CertificateSource::Acme,
+            Wish::Automatic | Wish::Preview | Wish::Internal => CertificateSource::Internal,
         };
         if record.source() != source {
             record.to_mut().set_source(source);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
+use skep_proto::model::follow::TOKEN_PREFIX;
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::model::{Allowance, ApiRole, Object, ObjectId, ObjectKind, ObjectSpec, Service, ServiceSpec};
 use skep_proto::pb;
@@ -97,6 +98,11 @@ impl ChangeCheck<'_> {
             // The filter of the call has checked the host.
             Change::SetCertificates(change) if change.0.issuers.is_none() => Ok(()),
             Change::SetRoutePause(pause) => scope.require_stack(Some(&pause.stack), "stack", &pause.stack),
+            // The filters of the calls have checked the stack. The end of a follower also ends its token.
+            Change::SetFollower(_) => self.deployer("change a follower"),
+            Change::RemoveApiToken(id) if state.api_token(*id).is_none_or(|it| it.name.starts_with(TOKEN_PREFIX)) => {
+                self.deployer("change a follower")
+            }
             Change::CreateTask(task) => own(task.service),
             Change::SetDesired { task, .. } => state.task(*task).map_or(Ok(()), |task| own(task.service)),
             Change::RemoveService { service, .. } => own(*service).and_then(|()| self.deployer("remove a service")),

@@ -127,6 +127,7 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
             Some(&it.stack),
             if it.is_ended { "routes resumed" } else { "routes paused" },
         )),
+        Change::SetFollower(follower) => follower_part(state, follower),
         Change::SetCertificates(change) => certificate_part(state, &change.0),
         Change::SetBackupRecord(record) => super::backups::describe(state, record),
         Change::SetVolumeMove(it) => {
@@ -143,6 +144,19 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
         Change::RemoveApiToken(id) => Some(about(format!("token {}", state.api_token(*id)?.name), None, "removed")),
         _ => None,
     }
+}
+
+fn follower_part(state: &State, follower: &skep_proto::pb::Follower) -> Option<AuditRecord> {
+    let detail = match state.follower(&follower.name) {
+        _ if follower.is_removed => "removed".to_owned(),
+        Some(old) if old.asked == follower.asked => return None,
+        Some(old) if (&old.spec, &old.secrets) == (&follower.spec, &follower.secrets) => "look now".to_owned(),
+        _ => {
+            let flags = Vec::from_iter(follower.spec().allowed.iter().map(|it| format!(" --allow {it}")));
+            follower.spec().address() + &flags.concat()
+        }
+    };
+    Some(about(format!("follower {}", follower.name), Some(&follower.name), detail))
 }
 
 fn certificate_part(state: &State, update: &skep_proto::pb::CertificateUpdate) -> Option<AuditRecord> {

@@ -326,6 +326,14 @@ pub(super) fn object_change(scope: &Scope<'_>, change: &mut pb::ObjectChange) ->
     change.changed.as_mut().map_or(Ok(Passage::Unchanged), |reply| listed_object(scope, reply))
 }
 
+pub(super) fn followers(scope: &Scope<'_>, reply: &mut pb::FollowerList) -> Decision {
+    reply.followers.retain_mut(|follower| {
+        follower.stacks.retain(|entry| scope.rights.covers(Some(&entry.stack)));
+        scope.rights.covers(Some(&follower.name)) || !follower.stacks.is_empty()
+    });
+    Ok(Passage::Edited)
+}
+
 pub(super) fn change_batch(scope: &Scope<'_>, batch: &mut pb::ChangeBatch) -> Decision {
     batch.changes.retain(|it| it.kind() == pb::ChangeKind::Node || scope.rights.covers(Some(&it.stack)));
     scope.censor(batch.changes.iter_mut().map(|it| &mut it.detail));

@@ -15,6 +15,7 @@ use skep_proto::pb::cluster_images_server::ClusterImagesServer;
 use skep_proto::pb::control_server::ControlServer;
 use skep_proto::pb::dispatcher_server::DispatcherServer;
 use skep_proto::pb::edge_agent_server::EdgeAgentServer;
+use skep_proto::pb::followers_server::FollowersServer;
 use skep_proto::pb::image_agent_server::ImageAgentServer;
 use skep_proto::pb::keeper_server::KeeperServer;
 use skep_proto::pb::log_broker_server::LogBrokerServer;
@@ -118,6 +119,7 @@ impl ManagerServer {
             certificates: CertificatesServer::new(crate::certificates::CertificateService(store.clone())),
             control: ControlServer::new(control),
             dispatcher: DispatcherServer::new(dispatcher.clone()),
+            followers: FollowersServer::new(crate::follow::FollowService::new(store.clone(), *node)),
             images: ClusterImagesServer::new(images.clone()),
             image_agent: ImageAgentServer::new(images.clone()),
             keepers: KeeperServer::new(dispatcher.clone()),

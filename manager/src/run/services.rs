@@ -21,6 +21,7 @@ use skep_proto::pb::cluster_images_server::{self, ClusterImagesServer};
 use skep_proto::pb::control_server::{self, ControlServer};
 use skep_proto::pb::dispatcher_server::{self, DispatcherServer};
 use skep_proto::pb::edge_agent_server::{self, EdgeAgentServer};
+use skep_proto::pb::followers_server::{self, FollowersServer};
 use skep_proto::pb::image_agent_server::{self, ImageAgentServer};
 use skep_proto::pb::keeper_server::{self, KeeperServer};
 use skep_proto::pb::log_broker_server::{self, LogBrokerServer};
@@ -43,6 +44,7 @@ use crate::backups::BackupService;
 use crate::ca::CaService;
 use crate::certificates::CertificateService;
 use crate::dispatcher::Dispatcher;
+use crate::follow::FollowService;
 use crate::forward::LocalCalls;
 use crate::guard::{ApiTokens, Guard};
 use crate::images::ImageService;
@@ -86,6 +88,7 @@ pub(super) struct ServiceSet {
     pub(super) certificates: CertificatesServer<CertificateService>,
     pub(super) control: ControlServer<ControlService>,
     pub(super) dispatcher: DispatcherServer<Dispatcher>,
+    pub(super) followers: FollowersServer<FollowService>,
     pub(super) images: ClusterImagesServer<ImageService>,
     pub(super) image_agent: ImageAgentServer<ImageService>,
     pub(super) keepers: KeeperServer<Dispatcher>,
@@ -133,6 +136,7 @@ impl Services {
             (rights_server::SERVICE_NAME, _) => self.0.rights.clone().call(request),
             (audit_intake_server::SERVICE_NAME, _) => self.0.audit.clone().call(request),
             (certificates_server::SERVICE_NAME, _) => self.0.certificates.clone().call(request),
+            (followers_server::SERVICE_NAME, _) => self.0.followers.clone().call(request),
             (backups_server::SERVICE_NAME, _) => self.0.backups.clone().call(request),
             (backup_holders_server::SERVICE_NAME, _) => self.0.backup_holders.clone().call(request),
             (backup_agent_server::SERVICE_NAME, _) => self.0.backup_agent.clone().call(request),

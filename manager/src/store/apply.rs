@@ -35,6 +35,7 @@ enum UndoEntry {
     Node(NodeId, Option<Arc<Node>>),
     Notify(NotifyRecord),
     Pause(Box<skep_proto::pb::RoutePause>),
+    Follower(Box<skep_proto::pb::Follower>),
     Release(Box<skep_proto::pb::ReleaseRecord>),
     Service(ServiceId, Option<Arc<Service>>),
     Task(TaskId, Option<Box<Task>>),
@@ -182,6 +183,7 @@ impl<'a> ApplyContext<'a> {
             Change::SetNodeSpec { node, if_version, spec } => self.set_node_spec(node, if_version, spec),
             Change::SetNotify(record) => self.set_notify(record),
             Change::SetRoutePause(pause) => self.set_route_pause(*pause),
+            Change::SetFollower(follower) => self.set_follower(*follower),
             Change::SetReleaseRecord(record) => {
                 self.write_release_record(*record);
                 Ok(())
@@ -239,6 +241,7 @@ impl<'a> ApplyContext<'a> {
                 UndoEntry::Node(id, node) => drop(self.state.set_node(id, node)),
                 UndoEntry::Notify(record) => self.state.notify = record,
                 UndoEntry::Pause(pause) => drop(self.state.set_pause(*pause)),
+                UndoEntry::Follower(follower) => drop(self.state.set_follower(*follower)),
                 UndoEntry::Release(record) => drop(self.state.set_release_record(*record)),
                 UndoEntry::Service(id, service) => drop(self.state.set_service(id, service)),
                 UndoEntry::Task(id, task) => self.undo_task(id, task),
@@ -291,6 +294,13 @@ impl<'a> ApplyContext<'a> {
     fn write_release_record(&mut self, record: skep_proto::pb::ReleaseRecord) {
         let before = self.state.set_release_record(record);
         self.push_undo(UndoEntry::Release(Box::new(before)));
+    }
+
+    /// Writes a follower. Subscribers see it as a change of the cluster.
+    pub(super) fn write_follower(&mut self, follower: skep_proto::pb::Follower) {
+        let before = self.state.set_follower(follower);
+        self.push_undo(UndoEntry::Follower(Box::new(before)));
+        self.effects.changed.cluster = true;
     }
 
     pub(super) fn write_backup_record(&mut self, record: skep_proto::pb::BackupRecord) {

@@ -73,7 +73,7 @@ impl Change {
             Self::SetRoutePause(_) => true,
             // A release waits for its baseline, and may be the cure of the full disk.
             Self::SetReleaseRecord(_) => true,
-            Self::SetBackupRecord(_) => true,
+            Self::SetBackupRecord(_) | Self::SetFollower(_) => true,
             // A move can free the disk, and stops tasks until it ends.
             Self::SetVolumeMove(_) | Self::SetDataClaims(_) | Self::UpdateClaims(_) => true,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => true,
@@ -134,6 +134,9 @@ pub enum Change {
     /// Stores, replaces or ends the pause of a host or a stack.
     #[doc(hidden)]
     SetRoutePause(Box<skep_proto::pb::RoutePause>),
+    /// Stores, replaces or removes the follower of a branch.
+    #[doc(hidden)]
+    SetFollower(Box<skep_proto::pb::Follower>),
     /// Stores or removes a fact about a release.
     #[doc(hidden)]
     SetReleaseRecord(Box<skep_proto::pb::ReleaseRecord>),
@@ -371,6 +374,7 @@ impl Change {
             Self::SetAttachment(..) => feature::WORKLOADS,
             Self::SetNotify(_) => feature::NOTIFICATIONS,
             Self::SetRoutePause(_) => feature::SITE_OPTIONS,
+            Self::SetFollower(_) => feature::FOLLOWERS,
             Self::SetReleaseRecord(_) => feature::RELEASE_RECORDS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.image().is_some() => feature::LOCAL_DATA,

@@ -61,6 +61,7 @@ pub(super) struct HeadChunks {
     audit: IntoIter<Bytes>,
     notify: Option<pb::NotifyState>,
     pauses: IntoIter<Arc<pb::RoutePause>>,
+    followers: IntoIter<Arc<pb::Follower>>,
     releases: IntoIter<Arc<pb::ReleaseRecord>>,
     claims: IntoIter<Arc<DataClaim>>,
 }
@@ -82,6 +83,7 @@ impl HeadChunks {
             audit: audit.into_iter(),
             notify: Some(Arc::unwrap_or_clone(frozen.notify.0)).filter(|it| it.version > 0),
             pauses: frozen.pauses.into_iter(),
+            followers: frozen.followers.into_iter(),
             releases: frozen.releases.into_iter(),
             claims: claims.into_iter(),
         }
@@ -111,6 +113,12 @@ impl HeadChunks {
         {
             bytes += pause.encoded_len();
             chunk.route_pauses.push(Arc::unwrap_or_clone(pause));
+        }
+        while bytes < CHUNK_BYTES
+            && let Some(follower) = self.followers.next()
+        {
+            bytes += follower.encoded_len();
+            chunk.followers.push(Arc::unwrap_or_clone(follower));
         }
         while bytes < CHUNK_BYTES
             && let Some(record) = self.releases.next()
@@ -231,6 +239,9 @@ impl StateBuilder {
         }
         for pause in chunk.route_pauses {
             self.state.set_pause(pause);
+        }
+        for follower in chunk.followers {
+            self.state.set_follower(follower);
         }
         for record in chunk.release_records {
             self.state.set_release_record(record);

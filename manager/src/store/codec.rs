@@ -93,6 +93,7 @@ impl From<&Change> for Wire {
             Change::Audit(batch) => Self::Audit(pb::AuditBatch::clone(batch)),
             Change::SetNotify(record) => Self::SetNotify(Box::new(pb::NotifyState::clone(&record.0))),
             Change::SetRoutePause(pause) => Self::SetRoutePause(pause.clone()),
+            Change::SetFollower(follower) => Self::SetFollower(follower.clone()),
             Change::SetReleaseRecord(record) => Self::SetReleaseRecord(record.clone()),
             Change::PutNode(node) => Self::PutNode(Box::new((&**node).into())),
             Change::SetNodeSpec { node, if_version, spec } => Self::SetNodeSpec(pb::NodeSpecChange {
@@ -211,6 +212,7 @@ impl TryFrom<Wire> for Change {
             Wire::Audit(batch) => Self::Audit(Box::new(batch)),
             Wire::SetNotify(state) => Self::notify(*state),
             Wire::SetRoutePause(pause) => Self::SetRoutePause(pause),
+            Wire::SetFollower(follower) => Self::SetFollower(follower),
             Wire::SetReleaseRecord(record) => Self::SetReleaseRecord(record),
             Wire::PutNode(node) => Self::PutNode(Box::new((*node).try_into()?)),
             Wire::SetNodeSpec(change) => set_node_spec(change)?,

@@ -50,6 +50,7 @@ pub(super) struct FrozenState {
     pub(super) audit: Vec<Bytes>,
     pub(super) notify: NotifyRecord,
     pub(super) pauses: Vec<Arc<skep_proto::pb::RoutePause>>,
+    pub(super) followers: Vec<Arc<skep_proto::pb::Follower>>,
     pub(super) releases: Vec<Arc<skep_proto::pb::ReleaseRecord>>,
     pub(super) claims: Vec<Arc<DataClaim>>,
     /// Length of the task table when the state was frozen. Records at later positions were added
@@ -77,6 +78,7 @@ impl State {
             audit: self.audit_records(),
             notify: self.notify.clone(),
             pauses: self.pauses.values().cloned().collect(),
+            followers: self.followers().cloned().collect(),
             releases: self.releases.values().cloned().collect(),
             claims: self.claims.iter().cloned().collect(),
             positions: self.tasks.positions(),
@@ -96,6 +98,7 @@ impl State {
             audit: Vec::new(),
             notify: NotifyRecord::default(),
             pauses: Vec::new(),
+            followers: Vec::new(),
             releases: Vec::new(),
             preserved: BTreeMap::new(),
             ..frozen

@@ -36,6 +36,10 @@ impl State {
         self.certificates.hosts.values().for_each(|it| it.encode_to_vec().hash(hash));
         self.notify().url.hash(hash);
         self.pauses().for_each(|it| it.encode_to_vec().hash(hash));
+        for follower in self.followers() {
+            (follower.spec().encode_to_vec(), follower.secrets.as_ref().map(Message::encode_to_vec)).hash(hash);
+            follower.live_stacks().for_each(|it| (&it.stack, &it.commit, it.state).hash(hash));
+        }
         hash.finish()
     }
 
@@ -72,6 +76,7 @@ impl State {
         self.restrict_backup_targets(BackupTargetMode::Trial);
         self.switch_acme_off();
         self.switch_notify_off();
+        self.pause_followers();
         let writers = self.services().filter(|it| !it.removing && self.writes_shared_storage(it));
         let remove = |it: &Service| Change::RemoveService { service: it.id, if_version: it.meta.version };
         let (names, changes): (Vec<_>, Vec<_>) = writers.map(|it| (it.spec.name.to_string(), remove(it))).unzip();

@@ -42,6 +42,7 @@ pub struct State {
     pub(super) audit: AuditLog,
     pub(super) notify: NotifyRecord,
     pub(super) pauses: super::pauses::PauseTable,
+    pub(super) followers: super::rule::followers::FollowerTable,
     pub(super) releases: super::releases::ReleaseTable,
     pub(super) networks: NetworkIndex,
     pub(super) backups: super::backup_table::BackupTable,

@@ -43,6 +43,8 @@ pub mod data_mark;
 pub mod disconnect;
 pub mod file;
 pub mod file_template;
+#[doc(hidden)]
+pub mod follow;
 pub mod grant;
 pub mod id;
 pub mod image;

@@ -16,7 +16,7 @@ use crate::support::{SOON, TestNetwork, can_run};
 const CALLS: [(&str, &str); 5] = [
     (
         "viewer",
-        "ListBackupTargets ListVolumeBackups ListSnapshots GetBackupJob \
+        "ListBackupTargets ListVolumeBackups ListSnapshots GetBackupJob Followers/ListFollowers \
          GetCaller GetCertificateSettings ListProblems GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
          ListRoutes RouteLogs GetEdgeSettings \
          GetTask ListTasks GetObject ListObjects WatchObjects WatchStack ListClusterVolumes ListVolumeMoves \
@@ -33,7 +33,8 @@ const CALLS: [(&str, &str); 5] = [
         "CreateService RemoveService CreateObject UpdateObject AddObjectVersion RemoveObject GetStackPlan \
          DeployStack DeployCompose RemoveStack RebindData Local/ResolveImage Local/CheckRegistryLogin \
          ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage Local/ListImageVolumes \
-         RemoveClusterVolume RestoreClusterVolume ListStackVolumes RestoreSnapshot ExportSnapshot CancelRestore",
+         RemoveClusterVolume RestoreClusterVolume ListStackVolumes RestoreSnapshot ExportSnapshot CancelRestore \
+         Followers/LookNow",
     ),
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel CreateOneOff"),
     (
@@ -41,13 +42,13 @@ const CALLS: [(&str, &str); 5] = [
         "SetNotifyUrl UpdateNode RemoveNode UpdateCluster RotateToken CreateToken GetUnlockKey RotateUnlockKey GetBackup SetEdgeSettings \
          RotateRoot UpdateAcme WatchRotation Abandon MoveVolumes CancelVolumeMoves GetNetworkReport CreateApiToken \
          ListApiTokens RemoveApiToken ListAudit AddBackupTarget RemoveBackupTarget ResumeBackupTarget RemoveSnapshots \
-         GetRecoveryKey TestPorts",
+         GetRecoveryKey TestPorts Followers/FollowStack Followers/UnfollowStack",
     ),
 ];
 
 /// The services for nodes and for the machine. No token may call them, except as listed above.
 const CLOSED: &str = "AuditIntake Ca ClusterImages Dispatcher EdgeAgent ImageAgent Keeper Local LogBroker Membership \
-    BackupHolders Raft Rescue SecretImport TaskAccess VolumeAgent BackupAgent";
+    Followers BackupHolders Raft Rescue SecretImport TaskAccess VolumeAgent BackupAgent";
 
 /// Returns `SERVICE/METHOD` for each RPC.
 fn all_calls() -> Vec<String> {

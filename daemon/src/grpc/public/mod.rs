@@ -32,7 +32,7 @@ use tower::Service;
 use crate::gate::{ResponseFuture, is_call_of};
 use caller::{CallerChannel, InnerServices};
 use replies::with_derived_fields;
-pub(crate) use replies::{empty_reply, first_message, read_request};
+pub(crate) use replies::{empty_reply, first_message, put_message, read_request};
 pub(crate) use standard::StandardServices;
 
 /// Answers the calls of this module, and passes all others on.

@@ -58,7 +58,7 @@ pub(crate) fn first_message(body: &[u8]) -> Option<&[u8]> {
 }
 
 /// Appends the message that `write` produces to a body.
-pub(super) fn put_message(body: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn put_message(body: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     body.extend([0; PREFIX_BYTES]);
     let start = body.len();
     write(body);

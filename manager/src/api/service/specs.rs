@@ -4,7 +4,9 @@ use skep_proto::convert::ConvertError;
 use skep_proto::pb::{self, Zeros};
 
 use crate::api::{ApiError, defaults};
+use crate::follow::deploys;
 use crate::store::Store;
+use crate::store::run::review::author;
 
 /// The warnings about the services of a stack, each with the name of its service.
 pub(super) struct SpecWarnings(Vec<(String, String)>);
@@ -24,6 +26,8 @@ impl SpecWarnings {
 
 /// Completes the specs of a deploy. A complete spec comes from a Compose file, whose zeros are meant.
 pub(super) fn complete_stack(store: &Store, request: &mut pb::DeployStackRequest) -> Result<SpecWarnings, ApiError> {
+    let author = author().unwrap_or_default();
+    deploys::restrict(&store.read(), &author, request);
     let asked = request.zeros();
     let mut warnings = Vec::new();
     for spec in request.spec.iter_mut().flat_map(|stack| &mut stack.services).flat_map(|it| &mut it.spec) {

@@ -10,6 +10,7 @@ use super::control::ReplyStream;
 use super::service::{PROGRESS_MAX, REPORT_WAIT, with_producer};
 use super::verdict::ProgressWatch;
 use crate::api::{ApiError, data, lookup};
+use crate::follow::deploys;
 use crate::stack::progress::pause_after_check;
 use crate::stack::{StackTransaction, deploy, rollback};
 use crate::store::run::review::author;
@@ -20,6 +21,9 @@ use crate::sys;
 /// because a running update changes the version of its service. After the last attempt, the call
 /// fails.
 const TRIES_MAX: u32 = 16;
+
+/// The action that removes a stack.
+const REMOVE: &str = "remove";
 
 /// Maximum interval between progress reports. The manager must poll at this interval, because a
 /// report includes the reasons why tasks wait. These reasons are not in the replicated state, so a
@@ -63,10 +67,11 @@ pub(super) async fn restore(store: &Store, request: &pb::RollbackStackRequest) -
 
 pub(super) async fn remove(store: &Store, name: &str) -> Result<(), ApiError> {
     let plan = |state: &State| {
-        let changes = deploy::remove(state, name, sys::seed()).ok_or_else(|| lookup::not_found("stack", &name))?;
+        let changes = deploy::remove(state, name, sys::seed()).or(deploys::has_follower(state, name).then(Vec::new));
+        let changes = changes.ok_or_else(|| lookup::not_found("stack", &name))?;
         Ok(StackTransaction { changes, plan: pb::StackPlan::default() })
     };
-    propose_stack(store, ("remove", name), plan).await.map(drop)
+    propose_stack(store, (REMOVE, name), plan).await.map(drop)
 }
 
 /// Plans a change from the newest state, and proposes it as one transaction.
@@ -78,9 +83,15 @@ async fn propose_stack(
     let mut tries = 0;
     loop {
         tries += 1;
-        let mut transaction = plan(&store.read())?;
-        transaction.sign(&store.read(), &author().unwrap_or_default());
-        let StackTransaction { changes, mut plan } = transaction;
+        let author = author().unwrap_or_default();
+        let StackTransaction { changes, mut plan } = {
+            let state = store.read();
+            let mut transaction = plan(&state)?;
+            transaction.sign(&state, &author);
+            deploys::accompany(&state, (name, &author), action == REMOVE, &mut transaction.changes)
+                .map_err(|problem| ApiError::Stack { action, name: name.to_owned(), problem: problem.to_owned() })?;
+            transaction
+        };
         if let Some(pb::StackProblem { subject, message, .. }) = plan.problems.first() {
             let problem = format!("{subject}: failed to {message}");
             return Err(ApiError::Stack { action, name: name.to_owned(), problem });

@@ -6,6 +6,7 @@ mod attachment;
 mod certificates;
 mod claims;
 mod container;
+pub(super) mod followers;
 mod network;
 mod node;
 pub(super) mod notify;

@@ -1,0 +1,121 @@
+//! Serves gRPC and Docker's API to the command of a follower, with the rights of its token.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::header::AUTHORIZATION;
+use http::{HeaderValue, Request, Response};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use skep_docker::{DockerApi, LimitedClient};
+use skep_image::parse_reference;
+use skep_manager::forward::policy::is_read_only;
+use skep_proto::model::rights::USER_HEADER;
+use skep_proto::model::{ApiToken, BearerToken};
+use skep_proto::pb;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::grpc::public::{first_message, put_message, read_request};
+use crate::grpc::router::Router;
+use crate::origin::Origin;
+use crate::socket::{delay_after_error, speaks_http2};
+
+/// Maximum number of connections. Further ones wait in the kernel's queue.
+const CONNECTIONS_MAX: usize = 64;
+
+const RESOLVE_IMAGE: &str = "/skep.v1.Local/ResolveImage";
+const LIST_IMAGE_VOLUMES: &str = "/skep.v1.Local/ListImageVolumes";
+
+/// Besides reads and lookups of images, a deploy may make only these calls. A Compose file can hand the socket to a build, as its
+/// SSH agent.
+const DEPLOY_CALLS: [&str; 2] = ["/skep.v1.Local/Info", "/skep.v1.Control/DeployStack"];
+
+/// The socket of one command.
+pub(super) struct StepSocket {
+    pub router: Router,
+    pub api: DockerApi,
+    pub follower: Arc<pb::Follower>,
+    pub token: BearerToken,
+    pub stored: Arc<ApiToken>,
+    /// The command removes a preview, and reads nothing of the repository.
+    pub is_removal: bool,
+}
+
+fn origin() -> Origin {
+    Origin::Client(USER_HEADER, HeaderValue::from_static("follower"))
+}
+
+impl StepSocket {
+    /// Serves clients. Dropping the future ends their connections.
+    pub(super) async fn accept(self, listener: UnixListener) -> Infallible {
+        let (socket, mut connections) = (Arc::new(self), JoinSet::new());
+        loop {
+            tokio::select! {
+                Some(_) = connections.join_next() => {}
+                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                    if let Ok((stream, _)) = delay_after_error(accepted).await {
+                        connections.spawn(Arc::clone(&socket).serve(stream));
+                    }
+                }
+            }
+        }
+    }
+
+    async fn serve(self: Arc<Self>, stream: UnixStream) {
+        if !speaks_http2(&stream).await {
+            let client = LimitedClient::with_token(self.token, &self.stored, origin().metadata());
+            return self.api.serve_limited(stream, client).await;
+        }
+        let answer = move |request: Request<Incoming>| {
+            let socket = Arc::clone(&self);
+            async move { Ok::<_, Infallible>(socket.call(request.map(Body::new)).await.unwrap_or_else(Status::into_http)) }
+        };
+        // The command reports a broken connection.
+        _ = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service_fn(answer)).await;
+    }
+
+    async fn call(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        let (mut head, body) = request.into_parts();
+        let body = match head.uri.path() {
+            RESOLVE_IMAGE => {
+                edited(body, |it: &mut pb::ResolveImageRequest| it.credentials = self.login(&it.reference)).await?
+            }
+            LIST_IMAGE_VOLUMES => {
+                edited(body, |it: &mut pb::ListImageVolumesRequest| it.credentials = self.login(&it.reference)).await?
+            }
+            path if self.is_removal || is_read_only(path) || DEPLOY_CALLS.contains(&path) => body,
+            _ => return Err(Status::permission_denied("failed to accept the call: a follower can only deploy")),
+        };
+        origin().label(&mut head.headers);
+        let bearer =
+            HeaderValue::try_from(format!("Bearer {}", self.token)).expect("a token has only visible characters");
+        head.headers.insert(AUTHORIZATION, bearer);
+        let Ok(response) = self.router.call(Request::from_parts(head, body)).await;
+        Ok(response)
+    }
+
+    fn login(&self, image: &str) -> Option<pb::RegistryCredentials> {
+        let login = self.follower.secrets.as_ref()?.registry_logins.get(parse_reference(image).ok()?.registry())?;
+        let pb::RegistryLogin { username, password, identity_token } = login.clone();
+        Some(pb::RegistryCredentials { username, password, identity_token })
+    }
+}
+
+/// Changes the message of a request.
+async fn edited<M: Message + Default>(body: Body, edit: impl FnOnce(&mut M)) -> Result<Body, Status> {
+    let bytes = read_request(body).await?;
+    let message = first_message(&bytes).and_then(|message| M::decode(message).ok());
+    let mut message = message.ok_or_else(|| Status::invalid_argument("failed to read the request: it is not valid"))?;
+    edit(&mut message);
+    let mut bytes = Vec::new();
+    put_message(&mut bytes, |out| out.extend(message.encode_to_vec()));
+    Ok(Body::new(Full::new(Bytes::from(bytes))))
+}

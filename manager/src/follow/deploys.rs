@@ -1,0 +1,102 @@
+//! Restricts the deploys of followers, and keeps a follower in step with the changes of its stacks.
+
+use skep_image_reference::ImageReference;
+use skep_proto::model::backup_policy::POLICY_LABEL;
+use skep_proto::model::follow::TOKEN_PREFIX;
+use skep_proto::pb::{self, FollowState};
+
+use super::facts::{changes_for, may_deploy};
+use super::steps::restart;
+use crate::store::{Change, State};
+
+/// Returns the follower of a stack, and the entry of the stack.
+fn followed<'a>(state: &'a State, stack: &str) -> Option<(&'a pb::Follower, &'a pb::FollowedStack)> {
+    match state.follower(stack) {
+        Some(follower) if !follower.makes_previews() => Some((follower.as_ref(), follower.stacks.first()?)),
+        _ => state.preview(stack),
+    }
+}
+
+fn is_follower(author: &str) -> bool {
+    author.strip_prefix("token:").is_some_and(|name| name.starts_with(TOKEN_PREFIX))
+}
+
+/// Completes the request of a follower. Its client has read the repository, so nothing that it says is trusted.
+pub(crate) fn restrict(state: &State, author: &str, request: &mut pb::DeployStackRequest) {
+    let Some(stack) = request.spec.as_mut().filter(|_| is_follower(author)) else { return };
+    (request.allow_new_data, request.allow_second_writer, request.no_rollback) = (false, false, false);
+    request.allow_new_data_for.clear();
+    let Some((follower, entry)) = followed(state, &stack.name) else { return };
+    (request.commit, request.note) = (entry.short_commit().to_owned(), entry.subject.clone());
+    for spec in stack.services.iter_mut().flat_map(|service| &mut service.spec) {
+        if follower.makes_previews() {
+            spec.labels.retain(|key, _| !key.starts_with(POLICY_LABEL));
+            spec.labels.insert(POLICY_LABEL.to_owned(), false.to_string());
+        }
+        let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
+        let image = container.and_then(|container| ImageReference::parse(&container.image).ok());
+        let login = image.and_then(|image| follower.secrets.as_ref()?.registry_logins.get(image.registry()));
+        request.registry_logins.extend(login.map(|login| (spec.name.clone(), login.clone())));
+    }
+}
+
+/// Returns whether the removal of this stack ends a follower, also if nothing was deployed yet.
+pub(crate) fn has_follower(state: &State, stack: &str) -> bool {
+    state.follower(stack).is_some_and(|follower| follower.name == stack && !follower.makes_previews())
+}
+
+/// Adds to the deploy, the rollback or the removal of a stack what it means for a follower.
+pub(crate) fn accompany(
+    state: &State,
+    (stack, author): (&str, &str),
+    is_removal: bool,
+    changes: &mut Vec<Change>,
+) -> Result<(), &'static str> {
+    let next = if is_follower(author) {
+        after_own_change(state, stack, changes)?
+    } else if let Some(follower) = state.follower(stack).filter(|_| is_removal) {
+        Some(pb::Follower { is_removed: true, ..pb::Follower::clone(follower) })
+    } else {
+        let is_new = state.stack(stack).is_none_or(|(_, content)| content.rollout.removing);
+        state.preview(stack).filter(|_| is_removal || is_new).map(|(follower, entry)| without_preview(follower, entry))
+    };
+    if let Some(follower) = next {
+        // The change of the stack stays the last one.
+        *changes = changes_for(state, follower).into_iter().chain(changes.drain(..)).collect();
+    }
+    Ok(())
+}
+
+/// Signs a revision with the author of its commit. Returns the follower if it has created a preview.
+fn after_own_change(state: &State, stack: &str, changes: &mut [Change]) -> Result<Option<pb::Follower>, &'static str> {
+    let found =
+        followed(state, stack).filter(|(follower, entry)| !follower.makes_previews() || may_deploy(state, entry));
+    let (follower, entry) = found.ok_or("it does not belong to the follower")?;
+    let Some(Change::ChangeStack { id, change, .. }) = changes.last_mut() else { return Ok(None) };
+    let Some(revision) = change.added.last_mut() else { return Ok(None) };
+    revision.author = format!("git:{}", entry.author);
+    let id = id.to_string();
+    let is_created = follower.makes_previews() && entry.preview_id != id;
+    Ok(is_created.then(|| edited(follower, entry, |entry| entry.preview_id = id)))
+}
+
+/// Gives up a preview that a user removes or creates anew, until the next commit of its branch.
+fn without_preview(follower: &pb::Follower, entry: &pb::FollowedStack) -> pb::Follower {
+    let mut next = edited(follower, entry, |entry| restart(entry, FollowState::Dormant));
+    if matches!(entry.state(), FollowState::Deploying | FollowState::Removing) {
+        next.token_id.clear();
+    }
+    next
+}
+
+fn edited(
+    follower: &pb::Follower,
+    entry: &pb::FollowedStack,
+    edit: impl FnOnce(&mut pb::FollowedStack),
+) -> pb::Follower {
+    let mut next = follower.clone();
+    if let Some(own) = next.stacks.iter_mut().find(|it| it.branch == entry.branch) {
+        edit(own);
+    }
+    next
+}

@@ -1,0 +1,97 @@
+//! Reads from the state what has become of a followed stack, and whom it belongs to.
+
+use skep_proto::model::ObjectKind;
+use skep_proto::model::stack::stack_of;
+use skep_proto::pb::{self, FollowState, FollowedStack, StackOrigin, StackState};
+
+use crate::store::{Change, State};
+
+fn revisions<'a>(state: &'a State, stack: &str) -> &'a [pb::StackRevision] {
+    state.stack(stack).map_or(&[][..], |(_, content)| &content.revisions)
+}
+
+pub(super) fn newest_revision(state: &State, stack: &str) -> u64 {
+    revisions(state, stack).last().map_or(0, |revision| revision.number)
+}
+
+/// Returns the revision that the newest try of a commit has made.
+pub(super) fn own_revision<'a>(state: &'a State, entry: &FollowedStack) -> Option<&'a pb::StackRevision> {
+    let mut later = revisions(state, &entry.stack).iter().filter(|it| it.number > entry.base_revision);
+    later.rfind(|it| it.origin() == StackOrigin::Deploy && it.commit == entry.short_commit())
+}
+
+/// Returns whether a user has deployed or rolled back the stack after this commit.
+pub(super) fn is_replaced(state: &State, entry: &FollowedStack) -> bool {
+    let all = revisions(state, &entry.stack);
+    let since = own_revision(state, entry).map_or(entry.base_revision, |own| own.number);
+    let is_automatic = |revision: &pb::StackRevision| {
+        revision.origin() == StackOrigin::Found
+            || all.iter().any(|it| it.number + 1 == revision.number && it.state() == StackState::RolledBack)
+    };
+    all.iter().any(|revision| revision.number > since && !is_automatic(revision))
+}
+
+fn has_services(state: &State, stack: &str) -> bool {
+    state.services_of_stack(stack).next().is_some()
+}
+
+/// Returns whether all that has the name of a preview is from the follower. Its volumes outlast its object.
+pub(super) fn owns(state: &State, entry: &FollowedStack) -> bool {
+    match state.stack(&entry.stack) {
+        Some((object, _)) => object.id.to_string() == entry.preview_id,
+        None => !entry.preview_id.is_empty() && !has_services(state, &entry.stack),
+    }
+}
+
+/// Returns whether a preview would take over nothing that its follower has not created.
+pub(super) fn may_deploy(state: &State, entry: &FollowedStack) -> bool {
+    let name = entry.stack.as_str();
+    let mut objects = ObjectKind::ALL.into_iter().flat_map(|kind| state.objects(kind));
+    let with_objects = objects.any(|it| stack_of(&it.spec.labels).is_some_and(|it| it.eq_ignore_ascii_case(name)));
+    let with_volumes = state.nodes().any(|node| node.description.data.stacks.contains(name));
+    let is_planned = state.follower(name).is_some();
+    let exists = state.stack(name).is_some() || has_services(state, name);
+    owns(state, entry) || !(exists || with_objects || with_volumes || is_planned)
+}
+
+/// Returns whether a stack may be deployed without exceeding the number of previews.
+pub(super) fn has_room(follower: &pb::Follower, entry: &FollowedStack) -> bool {
+    let has_place = |it: &FollowedStack| !it.preview_id.is_empty() || it.tries > 0;
+    let taken = follower.stacks.iter().filter(|it| has_place(it));
+    !follower.makes_previews() || has_place(entry) || taken.count() < follower.spec().max_previews as usize
+}
+
+/// Returns a follower as users see it.
+pub(super) fn shown(state: &State, follower: &pb::Follower) -> pb::Follower {
+    let show = |entry: &FollowedStack| {
+        let seen = match entry.state() {
+            FollowState::Deployed if !has_services(state, &entry.stack) => FollowState::Replaced,
+            FollowState::Deployed | FollowState::Failed | FollowState::RolledBack if is_replaced(state, entry) => {
+                FollowState::Replaced
+            }
+            FollowState::Waiting if !has_room(follower, entry) => FollowState::NoRoom,
+            stored => stored,
+        };
+        FollowedStack { state: seen.into(), ..entry.clone() }
+    };
+    let node = follower.node.parse().ok().and_then(|id| state.node(id)).filter(|_| !state.is_vacant(follower));
+    pb::Follower {
+        name: follower.name.clone(),
+        spec: follower.spec.clone(),
+        stacks: follower.stacks.iter().map(show).collect(),
+        manager: node.map(|node| node.description.hostname.clone()).unwrap_or_default(),
+        looked_at: follower.looked_at,
+        error: follower.error.clone(),
+        asked: follower.asked,
+        answered: follower.answered,
+        is_paused: follower.is_paused,
+        ..Default::default()
+    }
+}
+
+/// Returns the changes that store a follower, and end a token that it has given up.
+pub(super) fn changes_for(state: &State, follower: pb::Follower) -> Vec<Change> {
+    let old = state.follower(&follower.name).filter(|old| follower.is_removed || old.token_id != follower.token_id);
+    let ended = old.and_then(|old| old.token_id.parse().ok()).map(Change::RemoveApiToken);
+    ended.into_iter().chain([Change::SetFollower(Box::new(follower))]).collect()
+}

@@ -1,0 +1,39 @@
+//! Decides what the followers of branches deploy and remove. The daemon of one manager does the work.
+//!
+//! - **Owns** the followers in the store, and one API token for each running step.
+//! - **Input and output.** The daemon reports each listing, fetch and result, and gets its next order
+//!   (`steps`). Its deploy is an ordinary call with that token, which `deploys` restricts and signs.
+//! - **Invariants.** Only a new head, new settings or a user's request causes a deploy. Each report ends the
+//!   token of the previous step, so one step runs at a time. A preview becomes the follower's in the
+//!   transaction that creates it, and nothing else is removed.
+//! - **Crash and leader change.** A listing during a deploy shows that the deploy was interrupted. The
+//!   history of the stack then says whether to wait for it or to repeat it.
+//! - **Why not always the leader's daemon?** A build on another node has no cache, and so replaces all
+//!   built services. The follower moves only if its manager is down.
+//!
+//! Read next: `settings` (requests of users), `steps`, then `facts` (what the state says about a stack).
+
+pub(crate) mod deploys;
+mod facts;
+mod service;
+mod settings;
+mod steps;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use service::FollowService;
+
+use crate::store::ProposeError;
+
+/// A call about followers that failed. Each text completes "failed to".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FollowError {
+    #[error("follow a branch: {0}")]
+    Invalid(String),
+    #[error("find the follower {0}; see `skep stack ls`, or give an address to `skep stack follow`")]
+    Missing(String),
+    #[error("follow a branch: {0}")]
+    Refused(String),
+    #[error(transparent)]
+    Write(#[from] ProposeError),
+}

@@ -1,0 +1,157 @@
+//! The RPCs for followers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use skep_proto::model::follow::TOKEN_PREFIX;
+use skep_proto::model::{ApiRights, ApiRole, ApiToken, ApiTokenId, BearerToken, JoinToken, Moment, NodeId};
+use skep_proto::pb::follower_report::Step;
+use skep_proto::pb::followers_server::Followers;
+use skep_proto::pb::{self, FollowerTask};
+use tonic::{Request, Response, Status};
+
+use super::facts::{changes_for, shown};
+use super::{FollowError, settings, steps};
+use crate::caller::{Caller, ForwardedBy};
+use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};
+use crate::sys;
+
+/// A look without news is stored after this time. Until then, only the leader knows of it.
+const STORED_LOOK_PERIOD: Duration = Duration::from_secs(120);
+
+/// The token of a step ends with its report, or after this time. A daemon gives up earlier.
+const TOKEN_LIFE: Duration = Duration::from_secs(2 * 3600);
+
+/// A call fails if other changes of its follower overtake it so often.
+const WRITES_MAX: u32 = 8;
+
+type RpcResult<T> = Result<Response<T>, Status>;
+type Planned<T> = Result<(Vec<Change>, T), FollowError>;
+
+/// Implements the gRPC service `Followers`.
+#[derive(Clone, Debug)]
+pub(crate) struct FollowService {
+    store: Store,
+    own: NodeId,
+    /// The time of the last look of each follower.
+    looks: Arc<Mutex<BTreeMap<String, u64>>>,
+}
+
+impl FollowService {
+    pub(crate) fn new(store: Store, own: NodeId) -> Self {
+        Self { store, own, looks: Arc::default() }
+    }
+
+    /// Returns the message of a call, and the manager at which it has arrived.
+    fn on_manager<T>(&self, request: Request<T>) -> Result<(T, NodeId), Status> {
+        Caller::of(request.extensions()).require_manager(&self.store.read())?;
+        let node = ForwardedBy::of(request.extensions()).map_or(self.own, |via| via.0);
+        Ok((request.into_inner(), node))
+    }
+
+    async fn write<T>(&self, plan: impl Fn(&State) -> Planned<T>) -> RpcResult<T> {
+        let mut writes = 1;
+        loop {
+            let (changes, reply) = plan(&self.store.read())?;
+            if changes.is_empty() {
+                return Ok(Response::new(reply));
+            }
+            match self.store.propose(Transaction { changes, at: sys::now() }).await {
+                Err(ProposeError::Refused(Refusal::Stale { .. })) if writes < WRITES_MAX => writes += 1,
+                Err(error) => return Err(FollowError::Write(error).into()),
+                Ok(_) => {
+                    // The barrier tells the follower's manager about the commit. If it fails, the change is still made.
+                    let _ = self.store.barrier().await;
+                    return Ok(Response::new(reply));
+                }
+            }
+        }
+    }
+}
+
+fn asked(state: &State, follower: pb::Follower) -> (Vec<Change>, pb::AskedLook) {
+    let look = pb::AskedLook { follower: follower.name.clone(), number: follower.asked, at: sys::now().0 };
+    (changes_for(state, follower), look)
+}
+
+/// Returns a token with the rights of a deployer of one stack.
+fn new_token(state: &State, spec: &pb::FollowSpec, stack: &str) -> Option<(BearerToken, ApiToken)> {
+    let join: JoinToken = state.cluster()?.worker_token.parse().ok()?;
+    let (id, created_at) = (ApiTokenId::new(sys::random_id()), sys::now());
+    let bearer = BearerToken { digest: join.digest, id, secret: sys::random_bits() };
+    let allowed = spec.allowed.iter().filter_map(|text| text.parse().ok()).collect();
+    let rights = ApiRights { stacks: vec![stack.to_owned()], allowed, ..ApiRights::of(ApiRole::Deployer) };
+    let (name, expires_at) = (format!("{TOKEN_PREFIX}{stack}"), Some(created_at + TOKEN_LIFE));
+    Some((bearer, ApiToken { id, name, hash: bearer.hash(), rights, created_at, expires_at, last_used_at: None }))
+}
+
+fn plan_report(state: &State, report: &pb::FollowerReport, node: NodeId) -> Planned<pb::FollowerOrder> {
+    let outdated = || FollowError::Refused("the follower has changed, or another manager has it".to_owned());
+    let stored = state.follower(&report.name).filter(|it| it.generation == report.generation && !it.is_paused);
+    let (stored, step) = stored.zip(report.step.as_ref()).ok_or_else(outdated)?;
+    let (mut follower, now) = (pb::Follower::clone(stored), sys::now());
+    match step {
+        _ if follower.node == node.to_string() => {}
+        // A manager that cannot look must leave the follower to one that can.
+        Step::Listed(listing) if state.is_vacant(stored) && !listing.error.is_empty() => {}
+        Step::Listed(_) if state.is_vacant(stored) => follower.node = node.to_string(),
+        _ => return Err(outdated()),
+    }
+    let mut order = steps::take(state, &mut follower, step, now).unwrap_or_default();
+    let mut created = None;
+    if matches!(order.task(), FollowerTask::Deploy | FollowerTask::Remove) {
+        let (bearer, token) = new_token(state, follower.spec(), &order.stack).ok_or_else(outdated)?;
+        (order.token, follower.token_id) = (bearer.to_string(), token.id.to_string());
+        created = Some(Change::CreateApiToken(Box::new(token)));
+    }
+    let has_news = pb::Follower { looked_at: stored.looked_at, ..follower.clone() } != **stored;
+    if !has_news && now.since(Moment(stored.looked_at)) < STORED_LOOK_PERIOD {
+        return Ok((Vec::new(), order));
+    }
+    Ok((changes_for(state, follower).into_iter().chain(created).collect(), order))
+}
+
+#[tonic::async_trait]
+impl Followers for FollowService {
+    async fn follow_stack(&self, request: Request<pb::FollowStackRequest>) -> RpcResult<pb::AskedLook> {
+        let (request, node) = self.on_manager(request)?;
+        self.write(|state| Ok(asked(state, settings::follow(state, &request, node, sys::now())?))).await
+    }
+
+    async fn look_now(&self, request: Request<pb::FollowerRef>) -> RpcResult<pb::AskedLook> {
+        let name = self.on_manager(request)?.0.name;
+        self.write(|state| Ok(asked(state, settings::look_now(state, &name)?))).await
+    }
+
+    async fn unfollow_stack(&self, request: Request<pb::FollowerRef>) -> RpcResult<pb::Follower> {
+        let name = self.on_manager(request)?.0.name;
+        self.write(|state| {
+            let follower = state.follower(&name).ok_or_else(|| FollowError::Missing(name.clone()))?;
+            let removed = pb::Follower { is_removed: true, ..pb::Follower::clone(follower) };
+            Ok((changes_for(state, removed), shown(state, follower)))
+        })
+        .await
+    }
+
+    async fn list_followers(&self, request: Request<pb::ListFollowersRequest>) -> RpcResult<pb::FollowerList> {
+        self.on_manager(request)?;
+        let (state, mut looks) = (self.store.read(), self.looks.lock());
+        looks.retain(|name, _| state.follower(name).is_some());
+        let mut followers: Vec<_> = state.followers().map(|follower| shown(&state, follower)).collect();
+        for follower in followers.iter_mut().filter(|follower| follower.looked_at != 0) {
+            follower.looked_at = follower.looked_at.max(looks.get(&follower.name).copied().unwrap_or(0));
+        }
+        Ok(Response::new(pb::FollowerList { followers }))
+    }
+
+    async fn report_follower(&self, request: Request<pb::FollowerReport>) -> RpcResult<pb::FollowerOrder> {
+        let (report, node) = self.on_manager(request)?;
+        let order = self.write(|state| plan_report(state, &report, node)).await?;
+        if matches!(report.step, Some(Step::Listed(_))) {
+            self.looks.lock().insert(report.name, sys::now().0);
+        }
+        Ok(order)
+    }
+}

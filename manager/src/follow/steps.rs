@@ -1,0 +1,217 @@
+//! Records the reports of a follower's daemon, and chooses its next order.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skep_proto::model::Moment;
+use skep_proto::pb::follower_report::Step;
+use skep_proto::pb::{self, FollowState, FollowedStack, FollowerOrder, FollowerTask, StackState};
+
+use super::facts::{has_room, is_replaced, may_deploy, newest_revision, own_revision, owns};
+use super::settings::stack_for;
+use crate::store::State;
+
+/// A preview goes after this time without a commit.
+pub(super) const PREVIEW_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// A commit that fails before it changes the stack gets so many tries, each at the next regular look.
+const TRIES_MAX: u32 = 3;
+const BUILD_DELAY: Duration = Duration::from_secs(10);
+
+/// A failed fetch or removal is repeated after this time, without end.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Exit codes of `skep`.
+const FAILED: u32 = 1;
+const ROLLED_BACK: u32 = 3;
+
+/// Records a step, and returns the next order.
+pub(super) fn take(state: &State, follower: &mut pb::Follower, step: &Step, now: Moment) -> Option<FollowerOrder> {
+    follower.token_id.clear();
+    match step {
+        Step::Listed(listing) => listed(state, follower, listing, now),
+        Step::Fetched(commit) => fetched(state, follower, commit, now),
+        Step::Ended(result) => {
+            ended(state, follower.stacks.iter_mut().find(|entry| entry.branch == result.branch)?, result, now);
+            None
+        }
+    }
+}
+
+/// Forgets the tries of an entry, and gives it a new state.
+pub(super) fn restart(entry: &mut FollowedStack, state: FollowState) {
+    (entry.tries, entry.retry_at, entry.exit_code, entry.log) = (0, 0, 0, String::new());
+    entry.set_state(state);
+    if state == FollowState::Dormant {
+        entry.preview_id.clear();
+    }
+}
+
+/// Makes the commit of an entry wait for its deploy.
+pub(super) fn queue(state: &State, entry: &mut FollowedStack) {
+    restart(entry, FollowState::Waiting);
+    entry.base_revision = newest_revision(state, &entry.stack);
+}
+
+fn note_commit(state: &State, entry: &mut FollowedStack, commit: &str, now: Moment) {
+    if entry.commit != commit {
+        (entry.commit, entry.changed_at) = (commit.to_owned(), now.0);
+        (entry.author, entry.subject) = (String::new(), String::new());
+        queue(state, entry);
+    }
+}
+
+fn fail(entry: &mut FollowedStack, log: String, now: Moment) {
+    entry.set_state(FollowState::Failed);
+    (entry.exit_code, entry.log, entry.ended_at) = (FAILED, log, now.0);
+    entry.retry_at = if entry.tries < TRIES_MAX { (now + BUILD_DELAY).0 } else { 0 };
+}
+
+fn order(task: FollowerTask, entry: &FollowedStack) -> FollowerOrder {
+    FollowerOrder { task: task.into(), stack: entry.stack.clone(), branch: entry.branch.clone(), ..Default::default() }
+}
+
+fn is_expired(entry: &FollowedStack, now: Moment) -> bool {
+    entry.changed_at != 0 && now.since(Moment(entry.changed_at)) >= PREVIEW_LIFE
+}
+
+fn listed(
+    state: &State,
+    follower: &mut pb::Follower,
+    listing: &pb::BranchListing,
+    now: Moment,
+) -> Option<FollowerOrder> {
+    (follower.looked_at, follower.error) = (now.0, listing.error.clone());
+    let mut next = None;
+    if listing.error.is_empty() {
+        note_heads(state, follower, &listing.heads, now);
+        if follower.makes_previews() {
+            retire_previews(state, follower, &listing.heads, now);
+        }
+        follower.stacks.iter_mut().for_each(|entry| resume(state, entry, now));
+        next = next_order(state, follower, now);
+    }
+    if next.is_none() {
+        follower.answered = follower.answered.max(listing.asked);
+    }
+    next
+}
+
+fn note_heads(state: &State, follower: &mut pb::Follower, heads: &BTreeMap<String, String>, now: Moment) {
+    for (branch, head) in heads {
+        if let Some(entry) = follower.stacks.iter_mut().find(|entry| entry.branch == *branch) {
+            if !matches!(entry.state(), FollowState::Deploying | FollowState::Removing) {
+                note_commit(state, entry, head, now);
+            }
+        } else if let Some(stack) = stack_for(follower, branch) {
+            let mut entry = FollowedStack { stack, branch: branch.clone(), ..Default::default() };
+            // Only its commit can tell the age of a branch that is older than the follower.
+            note_commit(state, &mut entry, head, if follower.has_listed { now } else { Moment(0) });
+            follower.stacks.push(entry);
+        }
+    }
+    follower.has_listed = true;
+}
+
+fn retire_previews(state: &State, follower: &mut pb::Follower, heads: &BTreeMap<String, String>, now: Moment) {
+    for entry in &mut follower.stacks {
+        if !owns(state, entry) {
+            entry.preview_id.clear();
+        }
+        let is_gone = !heads.contains_key(&entry.branch);
+        if is_gone {
+            entry.commit.clear();
+        }
+        let end = if entry.preview_id.is_empty() { FollowState::Dormant } else { FollowState::Removing };
+        if (is_gone || is_expired(entry, now) || entry.state() == FollowState::Removing) && entry.state() != end {
+            restart(entry, end);
+        }
+    }
+    follower.stacks.retain(|entry| entry.state() != FollowState::Dormant || heads.contains_key(&entry.branch));
+}
+
+/// Continues after an interrupted or a failed try, unless a user has changed the stack meanwhile.
+fn resume(state: &State, entry: &mut FollowedStack, now: Moment) {
+    let is_due = match entry.state() {
+        FollowState::Deploying if own_revision(state, entry).is_none() => {
+            fail(entry, "failed to deploy: the manager that ran the deploy has stopped".to_owned(), now);
+            entry.retry_at != 0
+        }
+        FollowState::Failed => (1..=now.0).contains(&entry.retry_at),
+        _ => false,
+    };
+    if is_due {
+        entry.retry_at = 0;
+        if !is_replaced(state, entry) {
+            entry.set_state(FollowState::Waiting);
+        }
+    }
+}
+
+/// Ends an interrupted deploy first, then makes room, and then serves the branch that has waited longest.
+fn next_order(state: &State, follower: &pb::Follower, now: Moment) -> Option<FollowerOrder> {
+    let task_of = |entry: &FollowedStack| match entry.state() {
+        FollowState::Deploying => Some(FollowerTask::Await),
+        FollowState::Removing if entry.retry_at <= now.0 => Some(FollowerTask::Remove),
+        FollowState::Waiting if entry.changed_at == 0 || has_room(follower, entry) => Some(FollowerTask::Fetch),
+        _ => None,
+    };
+    let due = follower.stacks.iter().filter_map(|entry| Some((task_of(entry)?, entry)));
+    let (task, entry) = due.min_by_key(|(task, entry)| (*task, entry.ended_at))?;
+    Some(FollowerOrder { revision: own_revision(state, entry).map_or(0, |own| own.number), ..order(task, entry) })
+}
+
+fn fetched(
+    state: &State,
+    follower: &mut pb::Follower,
+    commit: &pb::FetchedCommit,
+    now: Moment,
+) -> Option<FollowerOrder> {
+    let place =
+        follower.stacks.iter().position(|it| it.branch == commit.branch && it.state() == FollowState::Waiting)?;
+    let (is_preview, has_room) = (follower.makes_previews(), has_room(follower, &follower.stacks[place]));
+    let entry = &mut follower.stacks[place];
+    note_commit(state, entry, &commit.commit, now);
+    (entry.author, entry.subject) = (commit.author.clone(), commit.subject.clone());
+    if entry.changed_at == 0 {
+        entry.changed_at = commit.committed_at.min(now.0).max(1);
+    }
+    if !has_room || (is_preview && is_expired(entry, now)) {
+        return None;
+    }
+    entry.tries += 1;
+    let name = entry.stack.clone();
+    let is_of_other_branch = state.preview(&name).is_some() && entry.preview_id.is_empty();
+    if is_preview && (is_of_other_branch || !may_deploy(state, entry)) {
+        let log = format!(
+            "failed to create the preview {name}: this stack or its volumes exist, and the follower does not own them; \
+             rename the branch, or run `skep stack rm --volumes {name}`"
+        );
+        fail(entry, log, now);
+        return None;
+    }
+    entry.base_revision = newest_revision(state, &name);
+    entry.set_state(FollowState::Deploying);
+    Some(order(FollowerTask::Deploy, entry))
+}
+
+fn ended(state: &State, entry: &mut FollowedStack, result: &pb::FollowerResult, now: Moment) {
+    let own = own_revision(state, entry).map(pb::StackRevision::state);
+    let (next, retry_at) = match (entry.state(), result.task(), result.exit_code) {
+        (FollowState::Removing, FollowerTask::Remove, 0) => return restart(entry, FollowState::Dormant),
+        (FollowState::Removing, FollowerTask::Remove, _) => (FollowState::Removing, (now + RETRY_DELAY).0),
+        (FollowState::Waiting, FollowerTask::Fetch, _) => (FollowState::Failed, (now + RETRY_DELAY).0),
+        (FollowState::Deploying, FollowerTask::Deploy, FAILED) if own.is_none() => {
+            return fail(entry, result.log.clone(), now);
+        }
+        // The command may only have lost the leader. The next order waits for the verdict.
+        (FollowState::Deploying, FollowerTask::Deploy, FAILED) if own != Some(StackState::Failed) => return,
+        (FollowState::Deploying, _, 0) => (FollowState::Deployed, 0),
+        (FollowState::Deploying, _, ROLLED_BACK) => (FollowState::RolledBack, 0),
+        (FollowState::Deploying, ..) => (FollowState::Failed, 0),
+        _ => return,
+    };
+    entry.set_state(next);
+    (entry.exit_code, entry.log, entry.ended_at, entry.retry_at) =
+        (result.exit_code, result.log.clone(), now.0, retry_at);
+}

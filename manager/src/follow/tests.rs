@@ -1,0 +1,395 @@
+//! Plays the daemon of a follower against the real rules of stacks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skep_proto::model::backup_policy::POLICY_LABEL;
+use skep_proto::model::{Cluster, NodeState, ServiceName};
+use skep_proto::pb::follower_report::Step;
+use skep_proto::pb::{self, FollowState, FollowerTask};
+
+use super::facts::{changes_for, shown};
+use super::steps::PREVIEW_LIFE;
+use super::{deploys, settings, steps};
+use crate::fixture::{World, node_id, replicated};
+use crate::stack::deploy;
+use crate::store::{StateBuilder, Store};
+
+/// Something that happens between two looks.
+type Event = fn(&mut Site);
+
+const FOLLOWER: &str = "token:follow/any";
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn request(name: &str, branch: &str) -> pb::FollowStackRequest {
+    let spec = pb::FollowSpec { url: "https://git.test/shop".into(), branch: branch.into(), ..Default::default() };
+    pb::FollowStackRequest { name: name.into(), spec: Some(spec), secrets: None }
+}
+
+fn stack_request(stack: &str, image: &str) -> pb::DeployStackRequest {
+    let mut spec = replicated(1);
+    (spec.name, spec.task.container.image) = (ServiceName::new(format!("{stack}_web")).unwrap(), image.to_owned());
+    let services = vec![pb::StackService { spec: Some((&spec).into()), dependencies: Vec::new() }];
+    let spec = Some(pb::StackSpec { name: stack.to_owned(), services, objects: Vec::new() });
+    pb::DeployStackRequest { spec, ..Default::default() }
+}
+
+/// A swarm with one follower, and the branches of its repository.
+struct Site {
+    world: World,
+    name: String,
+    heads: BTreeMap<String, String>,
+    /// The age of all commits.
+    age: Duration,
+}
+
+impl Site {
+    fn new(name: &str, branch: &str) -> Self {
+        let mut world = World::new(1);
+        world.create_cluster(5);
+        world.wait(PREVIEW_LIFE * 2);
+        let mut site = Self { world, name: name.to_owned(), heads: BTreeMap::new(), age: Duration::ZERO };
+        site.follow(&request(name, branch));
+        site
+    }
+
+    fn store(&mut self, follower: pb::Follower) {
+        self.world.apply(changes_for(&self.world.state, follower));
+    }
+
+    fn follow(&mut self, request: &pb::FollowStackRequest) {
+        self.store(settings::follow(&self.world.state, request, node_id(1), self.world.now).unwrap());
+    }
+
+    fn push(&mut self, branch: &str, commit: &str) {
+        self.heads.insert(branch.to_owned(), commit.to_owned());
+    }
+
+    fn report(&mut self, step: &Step) -> pb::FollowerOrder {
+        let mut follower = pb::Follower::clone(self.world.state.follower(&self.name).unwrap());
+        let order = steps::take(&self.world.state, &mut follower, step, self.world.now);
+        self.store(follower);
+        order.unwrap_or_default()
+    }
+
+    /// Looks and fetches until the leader orders something else, or nothing.
+    fn next(&mut self) -> pb::FollowerOrder {
+        loop {
+            let order =
+                self.report(&Step::Listed(pb::BranchListing { heads: self.heads.clone(), ..Default::default() }));
+            if order.task() != FollowerTask::Fetch {
+                return order;
+            }
+            let (commit, committed_at) = (self.heads[&order.branch].clone(), (self.world.now - self.age).0);
+            let fetched = pb::FetchedCommit {
+                branch: order.branch,
+                commit,
+                author: "ann".into(),
+                subject: String::new(),
+                committed_at,
+            };
+            let order = self.report(&Step::Fetched(fetched));
+            if order.task() == FollowerTask::Deploy {
+                return order;
+            }
+        }
+    }
+
+    fn end(&mut self, order: pb::FollowerOrder, exit_code: u32) {
+        self.report(&Step::Ended(pb::FollowerResult {
+            branch: order.branch,
+            task: order.task,
+            exit_code,
+            log: String::new(),
+        }));
+    }
+
+    fn deploy(&mut self, author: &str, stack: &str, image: &str) {
+        let (mut request, seed) = (stack_request(stack, image), self.world.seed());
+        deploys::restrict(&self.world.state, author, &mut request);
+        let mut changes = deploy::deploy(&self.world.state, &request, self.world.now, seed).unwrap().changes;
+        deploys::accompany(&self.world.state, (stack, author), false, &mut changes).unwrap();
+        self.world.apply(changes);
+    }
+
+    fn remove(&mut self, author: &str, stack: &str) {
+        let seed = self.world.seed();
+        let mut changes = deploy::remove(&self.world.state, stack, seed).unwrap();
+        deploys::accompany(&self.world.state, (stack, author), true, &mut changes).unwrap();
+        self.world.apply(changes);
+    }
+
+    /// Carries out all orders with success, and returns them.
+    fn work(&mut self) -> String {
+        let mut done = Vec::new();
+        loop {
+            let order = self.next();
+            match order.task() {
+                FollowerTask::None => return done.join(", "),
+                FollowerTask::Deploy => self.deploy(FOLLOWER, &order.stack, &self.heads[&order.branch].clone()),
+                FollowerTask::Remove => self.remove(FOLLOWER, &order.stack),
+                FollowerTask::Await | FollowerTask::Fetch => {}
+            }
+            done.push(format!("{:?} {}", order.task(), order.stack));
+            self.end(order, 0);
+        }
+    }
+
+    fn states(&self) -> Vec<FollowState> {
+        let follower = shown(&self.world.state, self.world.state.follower(&self.name).unwrap());
+        follower.stacks.iter().map(pb::FollowedStack::state).collect()
+    }
+}
+
+fn deployed() -> Site {
+    let mut site = Site::new("shop", "main");
+    site.push("main", "a");
+    assert_eq!(site.work(), "Deploy shop");
+    site
+}
+
+fn with_preview() -> Site {
+    let mut site = Site::new("shop-*", "feature/*");
+    site.push("feature/x", "a");
+    assert_eq!(site.work(), "Deploy shop-x");
+    site
+}
+
+#[test]
+fn only_a_new_head_or_new_settings_cause_a_deploy() {
+    let cases: [(&str, Event, &str); 6] = [
+        ("time passes", |site| site.world.wait(PREVIEW_LIFE), ""),
+        ("the same command again", |site| site.follow(&request("shop", "main")), ""),
+        ("a look on request", |site| site.store(settings::look_now(&site.world.state, "shop").unwrap()), ""),
+        ("a change by hand", |site| site.deploy("root", "shop", "hotfix"), ""),
+        ("any other head", |site| site.push("main", "b"), "Deploy shop"),
+        (
+            "another env file",
+            |site| {
+                let secrets = Some(pb::FollowerSecrets { env_files: vec![b"A=1".to_vec()], ..Default::default() });
+                site.follow(&pb::FollowStackRequest { secrets, ..request("shop", "main") });
+            },
+            "Deploy shop",
+        ),
+    ];
+    for (what, happen, expected) in cases {
+        let mut site = deployed();
+        happen(&mut site);
+        assert_eq!(site.work(), expected, "{what}");
+    }
+}
+
+#[test]
+fn stack_that_a_user_has_changed_is_not_shown_as_deployed() {
+    let mut site = deployed();
+    site.deploy("root", "shop", "hotfix");
+    assert_eq!(site.states(), [FollowState::Replaced]);
+}
+
+#[test]
+fn five_pushes_during_a_deploy_cause_one_more() {
+    let mut site = Site::new("shop", "main");
+    site.push("main", "a");
+    let order = site.next();
+    ["b", "c", "d", "e", "f"].into_iter().for_each(|commit| site.push("main", commit));
+    site.deploy(FOLLOWER, "shop", "a");
+    site.end(order, 0);
+    assert_eq!(site.work(), "Deploy shop");
+    let revisions = &site.world.state.stack("shop").unwrap().1.revisions;
+    assert_eq!(
+        Vec::from_iter(revisions.iter().map(|it| format!("{} {}", it.commit, it.author))),
+        ["a git:ann", "f git:ann"]
+    );
+}
+
+#[test]
+fn only_a_commit_that_has_changed_nothing_is_tried_again() {
+    for (exit_code, is_changed_by_hand, expected) in [(1, false, 3), (1, true, 1), (3, false, 1), (4, false, 1)] {
+        let mut site = deployed();
+        site.push("main", "b");
+        let mut tries = 0;
+        for _ in 0..5 {
+            let order = site.next();
+            tries += u32::from(order.task() == FollowerTask::Deploy);
+            site.end(order, exit_code);
+            if is_changed_by_hand {
+                site.deploy("root", "shop", "hotfix");
+            }
+            site.world.wait(MINUTE);
+        }
+        assert_eq!(tries, expected, "{exit_code} {is_changed_by_hand}");
+    }
+}
+
+#[test]
+fn interrupted_deploy_is_repeated_only_if_the_history_has_nothing_newer() {
+    for (author, expected) in [(None, "Deploy shop"), (Some(FOLLOWER), "Await shop"), (Some("root"), "")] {
+        let mut site = deployed();
+        site.push("main", "b");
+        site.next();
+        author.into_iter().for_each(|author| site.deploy(author, "shop", "b"));
+        assert_eq!(site.work(), expected, "{author:?}");
+    }
+}
+
+#[test]
+fn follower_cannot_allow_new_data_and_its_previews_have_no_backups() {
+    let site = with_preview();
+    let mut request = pb::DeployStackRequest {
+        allow_new_data: true,
+        allow_new_data_for: vec!["web".into()],
+        allow_second_writer: true,
+        commit: "forged".into(),
+        ..stack_request("shop-x", "a")
+    };
+    let labels = |request: &mut pb::DeployStackRequest| {
+        let spec = request.spec.as_mut().unwrap().services[0].spec.as_mut().unwrap();
+        std::mem::replace(&mut spec.labels, [(format!("{POLICY_LABEL}./data"), "true".to_owned())].into())
+    };
+    labels(&mut request);
+    deploys::restrict(&site.world.state, FOLLOWER, &mut request);
+    assert_eq!(labels(&mut request), [(POLICY_LABEL.to_owned(), "false".to_owned())].into());
+    assert_eq!(
+        pb::DeployStackRequest { spec: None, ..request },
+        pb::DeployStackRequest { commit: "a".into(), ..Default::default() }
+    );
+}
+
+#[test]
+fn removal_of_a_stack_ends_its_follower() {
+    let mut site = deployed();
+    site.remove("root", "shop");
+    assert_eq!(site.world.state.followers().count(), 0);
+}
+
+#[test]
+fn preview_goes_with_its_branch_or_after_a_week() {
+    let cases: [(&str, Event, &str); 4] = [
+        ("the branch is gone", |site| site.heads.clear(), "Remove shop-x"),
+        ("almost a week", |site| site.world.wait(PREVIEW_LIFE - MINUTE), ""),
+        ("a week", |site| site.world.wait(PREVIEW_LIFE), "Remove shop-x"),
+        ("a removal by hand", |site| site.remove("root", "shop-x"), ""),
+    ];
+    for (what, happen, expected) in cases {
+        let mut site = with_preview();
+        happen(&mut site);
+        assert_eq!([site.work(), site.work()], [expected, ""], "{what}");
+    }
+}
+
+#[test]
+fn failed_listing_removes_nothing() {
+    let mut site = with_preview();
+    site.world.wait(PREVIEW_LIFE);
+    let order = site.report(&Step::Listed(pb::BranchListing { error: "refused".into(), ..Default::default() }));
+    assert_eq!((order.task(), site.states()), (FollowerTask::None, vec![FollowState::Deployed]));
+}
+
+#[test]
+fn follower_neither_deploys_nor_removes_what_it_has_not_created() {
+    let cases: [(&str, Event); 5] = [
+        ("a stack", |site| site.deploy("root", "shop-x", "own")),
+        ("volumes", |site| site.world.edit_node(1, |node| _ = node.description.data.stacks.insert("shop-x".into()))),
+        ("another follower", |site| site.follow(&request("shop-x", "main"))),
+        ("a stack that a user creates during the build", |site| {
+            site.next();
+            site.deploy("root", "shop-x", "own");
+        }),
+        ("a stack that a user creates in place of the preview", |site| {
+            site.work();
+            site.remove("root", "shop-x");
+            site.deploy("root", "shop-x", "own");
+        }),
+    ];
+    for (what, create) in cases {
+        let mut site = Site::new("shop-*", "feature/*");
+        site.push("feature/x", "a");
+        create(&mut site);
+        site.push("feature/x", "b");
+        assert_eq!((site.work().as_str(), site.states()), ("", vec![FollowState::Failed]), "{what}");
+        site.heads.clear();
+        assert_eq!(site.work(), "", "{what}");
+    }
+}
+
+#[test]
+fn eleventh_branch_waits_for_room() {
+    let mut site = Site::new("p*", "*");
+    ('a'..='k').for_each(|branch| site.push(&branch.to_string(), "a"));
+    assert_eq!((site.work().matches("Deploy").count(), site.states()[10]), (10, FollowState::NoRoom));
+    site.heads.remove("c");
+    assert_eq!(site.work(), "Remove pc, Deploy pk");
+}
+
+#[test]
+fn only_branches_that_are_older_than_the_follower_count_from_their_commit() {
+    let mut site = Site { age: PREVIEW_LIFE, ..Site::new("shop-*", "*") };
+    site.push("stale", "a");
+    assert_eq!(site.work(), "");
+    site.push("new", "a");
+    assert_eq!(site.work(), "Deploy shop-new");
+}
+
+#[test]
+fn other_address_is_refused_while_previews_exist() {
+    let site = with_preview();
+    let error = settings::follow(&site.world.state, &request("shop-*", "faeture/*"), node_id(1), site.world.now);
+    assert!(error.unwrap_err().to_string().contains("the preview shop-x is from"));
+}
+
+#[test]
+fn similar_branches_get_different_valid_names() {
+    let follower = pb::Follower { name: "shop-*".into(), spec: request("", "f/*").spec, ..Default::default() };
+    let name = |branch: &str| settings::stack_for(&follower, branch);
+    assert_eq!(["f/log-in", "f/", "main"].map(name), [Some("shop-log-in".to_owned()), None, None]);
+    let long = "x".repeat(200);
+    let parts = ["a-b", "a_b", "a/b", "a.b", "A-b", "a--b", "ä", "ö", "_", &format!("{long}1"), &format!("{long}2")];
+    let names = std::collections::BTreeSet::from(parts.map(|part| name(&format!("f/{part}")).unwrap()));
+    assert_eq!(names.len(), parts.len());
+    for name in names {
+        assert!(ServiceName::new(&name).is_ok() && name.len() <= 29 && !name.contains(['_', 'A']), "{name}");
+    }
+}
+
+#[test]
+fn wrong_settings_are_refused_without_the_login() {
+    let site = deployed();
+    for (name, url, branch, reason) in [
+        ("shop-*", "https://git.test/a", "main", "one * in the stack"),
+        ("shop", "https://git.test/a", "f/*", "one * in the stack"),
+        ("a b", "https://git.test/a", "main", "name of a stack"),
+        ("shop", "git@git.test:a.git", "main", "SSH is not possible"),
+        ("shop", "file:///srv/a.git", "main", "https://HOST"),
+        ("shop", "https://me:sesame@git.test/a", "main", "GIT_AUTH_TOKEN"),
+        ("shop", "https://git.test/a", "", "#main"),
+    ] {
+        let mut request = request(name, branch);
+        url.clone_into(&mut request.spec.as_mut().unwrap().url);
+        let error = settings::follow(&site.world.state, &request, node_id(1), site.world.now).unwrap_err().to_string();
+        assert!(error.contains(reason) && !error.contains("sesame"), "{error}");
+    }
+}
+
+#[test]
+fn follower_is_vacant_only_while_its_manager_is_down() {
+    let mut site = deployed();
+    site.world.edit_node(1, |node| node.role = skep_proto::model::NodeRole::Manager);
+    for (state, expected) in [(NodeState::Unknown, false), (NodeState::Disconnected, false), (NodeState::Down, true)] {
+        site.world.set_node_state(1, state);
+        assert_eq!(site.world.state.is_vacant(site.world.state.follower("shop").unwrap()), expected, "{state:?}");
+    }
+}
+
+#[test]
+fn restored_state_keeps_a_follower_and_a_trial_pauses_it() {
+    let (site, (store, _)) = (with_preview(), Store::new());
+    let before = site.world.state.follower("shop-*").cloned();
+    store.install(site.world.state);
+    let mut builder = StateBuilder::default();
+    store.snapshot().for_each(|chunk| builder.add(chunk.unwrap()).unwrap());
+    let mut copy = builder.finish(99);
+    assert_eq!(copy.follower("shop-*"), before.as_ref());
+    let fresh = Cluster::clone(copy.cluster().unwrap());
+    copy.separate(fresh, site.world.now).unwrap();
+    assert!(copy.follower("shop-*").unwrap().is_paused);
+}
