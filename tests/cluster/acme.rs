@@ -1,6 +1,6 @@
 //! The certificates of routes: from the real ACME server pebble, from secrets, and from the internal CA.
 
-mod pebble;
+pub(crate) mod pebble;
 
 use std::fs;
 use std::process::Command;

@@ -23,6 +23,7 @@ mod docker_tools;
 mod dual_stack;
 mod environment;
 mod feature_levels;
+mod follow;
 mod followers;
 mod image_volumes;
 mod interrupted_joins;

@@ -17,7 +17,7 @@ use crate::support::disk::Disk;
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
 
-const HOOK: &str = "http://10.99.0.1:8000/hooks/sesame";
+pub(crate) const HOOK: &str = "http://10.99.0.1:8000/hooks/sesame";
 const CREATE: &str = "service create -d --no-resolve-image --stop-grace-period 1ms";
 
 fn skep(machine: &Machine, line: &str) -> CommandResult {
@@ -32,7 +32,7 @@ fn see(machine: &Machine, words: &str) {
     });
 }
 
-fn listen(namespace: &Path, port: u16) -> TcpListener {
+pub(crate) fn listen(namespace: &Path, port: u16) -> TcpListener {
     let namespace = File::open(namespace).unwrap();
     let binding = thread::spawn(move || {
         setns(namespace, CloneFlags::CLONE_NEWNET).unwrap();
@@ -43,13 +43,13 @@ fn listen(namespace: &Path, port: u16) -> TcpListener {
 
 /// A webhook that answers with `status`, and keeps the events that it has accepted. It refuses each
 /// message with the word "poison".
-struct Webhook {
+pub(crate) struct Webhook {
     status: AtomicU16,
     events: Mutex<Vec<Value>>,
 }
 
 impl Webhook {
-    fn start(swarm: &Swarm, status: u16) -> Arc<Self> {
+    pub(crate) fn start(swarm: &Swarm, status: u16) -> Arc<Self> {
         let hook = Arc::new(Self { status: status.into(), events: Mutex::default() });
         let listener = listen(&swarm.network.namespace(), 8000);
         let weak = Arc::downgrade(&hook);
@@ -76,7 +76,7 @@ impl Webhook {
     }
 
     /// Returns the changes of the problems whose ids begin with `prefix`.
-    fn changes(&self, prefix: &str) -> Vec<Value> {
+    pub(crate) fn changes(&self, prefix: &str) -> Vec<Value> {
         let events = self.events.lock().unwrap();
         events
             .iter()

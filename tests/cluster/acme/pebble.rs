@@ -12,7 +12,7 @@ use crate::support::{CommandResult, Machine, SOON, TestNetwork, wait_for};
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// The HMAC key of the external account, which this CA demands.
-pub(super) const EXTERNAL_KEY: &str = "c2tlcC10ZXN0cy1leHRlcm5hbC1hY2NvdW50LWtleS0x";
+pub(crate) const EXTERNAL_KEY: &str = "c2tlcC10ZXN0cy1leHRlcm5hbC1hY2NvdW50LWtleS0x";
 
 /// Leads all lookups of a machine to the name server of the test.
 const USE_NAME_SERVER: &str = "echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet && nft 'add table ip lookups
@@ -21,7 +21,7 @@ const USE_NAME_SERVER: &str = "echo 1 >/proc/sys/net/ipv4/conf/all/route_localne
     add rule ip lookups out udp dport 53 dnat to 10.99.0.1
     add rule ip lookups post udp dport 53 masquerade' && ip route flush type unreachable";
 
-pub(super) struct Pebble<'a> {
+pub(crate) struct Pebble<'a> {
     network: &'a TestNetwork,
     processes: Vec<ProcessGroup>,
     folder: tempfile::TempDir,
@@ -30,7 +30,7 @@ pub(super) struct Pebble<'a> {
 impl<'a> Pebble<'a> {
     /// Starts the servers, and makes pebble the CA of the swarm. The profile `short` gives
     /// certificates of two minutes.
-    pub(super) fn start(network: &'a TestNetwork, machines: &[Machine]) -> Self {
+    pub(crate) fn start(network: &'a TestNetwork, machines: &[Machine]) -> Self {
         assert!(Command::new(format!("{ROOT}/tests/cluster/acme/prepare")).status().unwrap().success());
         let mut pebble = Self { network, processes: Vec::new(), folder: tempfile::tempdir().unwrap() };
         let server = rcgen::generate_simple_self_signed(["10.99.0.1".to_owned()]).unwrap();
@@ -62,7 +62,7 @@ impl<'a> Pebble<'a> {
     }
 
     /// Starts a program of the repository in the network.
-    pub(super) fn spawn(&mut self, program: &str, arguments: &str) {
+    pub(crate) fn spawn(&mut self, program: &str, arguments: &str) {
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
         let mut command = self.network.command(&[&format!("{ROOT}/{program}")]);
         command.args(arguments.split(' ')).current_dir(self.folder.path()).process_group(0);
@@ -70,7 +70,7 @@ impl<'a> Pebble<'a> {
         self.processes.push(ProcessGroup(command.stderr(log.try_clone().unwrap()).stdout(log).spawn().unwrap()));
     }
 
-    pub(super) fn path(&self, name: &str) -> String {
+    pub(crate) fn path(&self, name: &str) -> String {
         self.folder.path().join(name).display().to_string()
     }
 
@@ -84,21 +84,21 @@ impl<'a> Pebble<'a> {
     }
 
     /// Sends an order to the management interface of one of the servers.
-    pub(super) fn manage(&self, url: &str, body: &Value) {
+    pub(crate) fn manage(&self, url: &str, body: &Value) {
         self.call(&[url, "-d", &body.to_string()]);
     }
 
-    pub(super) fn point(&self, host: &str, address: &str) {
+    pub(crate) fn point(&self, host: &str, address: &str) {
         self.manage("http://10.99.0.1:8055/clear-a", &json!({ "host": host }));
         self.manage("http://10.99.0.1:8055/add-a", &json!({ "host": host, "addresses": [address] }));
     }
 
-    pub(super) fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 
     /// Returns the number of certificates that the CA has signed.
-    pub(super) fn issued(&self) -> usize {
+    pub(crate) fn issued(&self) -> usize {
         self.log().matches("Issued certificate serial").count()
     }
 }

@@ -9,6 +9,7 @@ mod damage;
 mod disaster;
 mod machines;
 mod mistakes;
+mod pushes;
 mod releases;
 mod sleepers;
 mod stacks;
@@ -78,6 +79,7 @@ const WORK: &[Action] = &[
     action!(release_bad_migration),
     action!(roll_back_release),
     action!(roll_back_hotfix),
+    action!(push_commits),
     action!(deploy_unrelated_stack after remove_unrelated_stack),
     action!(remove_unrelated_stack after deploy_unrelated_stack),
     action!(drain),

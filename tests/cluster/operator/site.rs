@@ -104,6 +104,10 @@ impl Site {
         self.share.path()
     }
 
+    pub(super) fn network(&self) -> &TestNetwork {
+        &self.network
+    }
+
     pub(super) fn has_available_node(&self) -> bool {
         self.hosts.iter().any(Host::is_available)
     }

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skep_proto::model::{Moment, ServiceSpec};
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::model::{Moment, ServiceName, ServiceSpec};
 use skep_proto::pb::{self, CertificateState};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::fake_ca::{FakeCa, FakeCaState, Pointing};
+use crate::certificates::records::RecordPlanner;
 use crate::certificates::run::run_with;
 use crate::certificates::{attempts, settings};
 use crate::fixture::run::trial::Trial;
@@ -338,4 +340,30 @@ async fn swarm_without_acme_sends_nothing_and_renews_with_the_internal_ca() {
     sleep(HOUR * 24 * 61).await;
     assert_eq!((first.source(), shop.ca.lock().requests), (pb::CertificateSource::Internal, 0));
     assert!(shop.status().not_after > first.not_after);
+}
+
+#[test]
+fn previews_get_twenty_certificates_a_week() {
+    let mut world = World::new(1);
+    prepare(&mut world);
+    world.wait(HOUR);
+    let entry = pb::FollowedStack { stack: "p-x".into(), preview_id: "id".into(), ..Default::default() };
+    let follower = pb::Follower { name: "p-*".into(), stacks: vec![entry], ..Default::default() };
+    world.apply(vec![Change::SetFollower(Box::new(follower))]);
+    let mut spec = ServiceSpec { name: ServiceName::new("p-x_web").unwrap(), ..replicated(0) };
+    spec.labels.insert(NAMESPACE_LABEL.to_owned(), "p-x".to_owned());
+    let preview = world.create(spec);
+    // Each commit names fifteen new hosts. The hosts of the CA include that of the shop.
+    for (commit, days, expected) in [("a", 0, 16), ("b", 1, 6), ("c", 1, 1), ("c", 5, 16)] {
+        world.wait(HOUR * 24 * days);
+        let hosts = Vec::from_iter((0..15).map(|number| format!("{commit}{number}.example.com")));
+        world.update(preview, |spec| spec.routes = routed(&Vec::from_iter(hosts.iter().map(String::as_str))).routes);
+        world.complete_update(preview);
+        for _ in 0..4 {
+            let update = RecordPlanner::new(&world.state, world.now, rcgen::KeyPair::generate).plan(DIRECTORY).unwrap();
+            world.apply(vec![Change::certificates(update)]);
+        }
+        let ordered = world.state.certificates.hosts.values().filter(|it| it.source() == pb::CertificateSource::Acme);
+        assert_eq!(ordered.count(), expected, "{commit} {days}");
+    }
 }
