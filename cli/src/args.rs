@@ -13,7 +13,7 @@ use super::build::{self, BuildFlags, BuilderCommand};
 use super::completion::{self, CompleteFlags, CompletionFlags};
 use super::connect::{Daemon, HOST_DEFAULT, docker_client};
 use super::container::{self, ContainerAction, ContainerCommand, ContainersFlags};
-use super::context::{self, ContextCommand, HostChoice};
+use super::context::{self, CommandScope, ContextCommand, HostChoice};
 use super::dashboard::{self, DashboardFlags};
 use super::deferred::Deferred;
 use super::docker::DockerClient;
@@ -296,7 +296,7 @@ fn choose_host(command: &Command, choice: &HostChoice) -> anyhow::Result<String>
         Command::System(group) if matches!(**group, SystemGroup::Check(_)) => {
             "system check examines only this machine; run it on the node"
         }
-        _ => return choice.activate(),
+        _ => return choice.activate(scope(command)),
     };
     let (host, _) = choice.resolve()?;
     match host.split_once("://") {
@@ -304,6 +304,40 @@ fn choose_host(command: &Command, choice: &HostChoice) -> anyhow::Result<String>
         Some(("tcp" | "https", _)) => Err(usage(format!("failed to use a tcp:// host: {why}, with --context default"))),
         _ => Ok(host),
     }
+}
+
+/// Returns whether a command concerns the swarm, or what only one machine has.
+fn scope(command: &Command) -> CommandScope {
+    use ContainerAction::{Attach, Cp, Exec, Logs};
+    // These can name a task. They find no other container on another manager.
+    let is_local = |action: &ContainerAction| !matches!(action, Attach(_) | Cp(_) | Exec(_) | Logs(_));
+    let is_for_machine = match command {
+        Command::Docker(DockerCommand::Action(action)) => is_local(action),
+        Command::Docker(DockerCommand::Container(command)) => match &**command {
+            ContainerCommand::Action(action) => is_local(action),
+            _ => true,
+        },
+        Command::Docker(DockerCommand::Volume(command)) => command.is_for_one_machine(),
+        Command::Client(ClientCommand::Swarm(command)) => matches!(
+            **command,
+            SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave(_) | SwarmCommand::Unlock(_)
+        ),
+        Command::Client(ClientCommand::Image(command)) => {
+            matches!(**command, ImageCommand::Prune(_) | ImageCommand::Rm(_))
+        }
+        Command::Network(group) => matches!(
+            **group,
+            NetworkGroup::Docker(NetworkCommand::Connect(_) | NetworkCommand::Disconnect(_) | NetworkCommand::Prune(_))
+        ),
+        Command::System(group) => {
+            matches!(**group, SystemGroup::Client(SystemCommand::Df(_) | SystemCommand::Prune(_)))
+        }
+        Command::Docker(DockerCommand::Ps(_))
+        | Command::Client(ClientCommand::Restore(_) | ClientCommand::Rmi(_))
+        | Command::Migrate(_) => true,
+        _ => false,
+    };
+    if is_for_machine { CommandScope::Machine } else { CommandScope::Swarm }
 }
 
 /// Runs a command on one thread. One thread is enough for a call to the daemon, and starts faster
@@ -317,7 +351,7 @@ pub fn block_on(work: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Res
     // A thread may still wait for standard input. The command is finished and must exit, so do not
     // wait for this thread.
     runtime.shutdown_background();
-    done
+    done.map_err(context::explain)
 }
 
 async fn call_docker(client: &DockerClient, host: &str, command: DockerCommand) -> anyhow::Result<Exit> {
@@ -352,7 +386,7 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
         ClientCommand::Dashboard(flags) => dashboard::run(daemon, &flags).await,
         ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
         ClientCommand::BackupTarget(command) => crate::backup_target::run(daemon, command.into_inner()).await,
-        ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await,
+        ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await.inspect(|_| context::forget_swarm()),
         ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await,
         ClientCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), &flags).await,
         ClientCommand::Images(flags) => image::list(daemon, &flags).await,

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use self::cursor::{LookupKind, completions};
 use super::args::Arguments;
 use super::connect::Daemon;
-use super::context::HostChoice;
+use super::context::{CommandScope, HostChoice};
 use super::docker::ApiRequest;
 use super::list::collect;
 use super::output::print;
@@ -88,7 +88,7 @@ pub(crate) async fn complete(flags: &CompleteFlags) -> anyhow::Result<Exit> {
     let (words, shown_from) = joined(&flags.words);
     let completions = completions(&tree, &words);
     let context = words.iter().skip_while(|word| *word != "--context").nth(1).cloned();
-    let host = HostChoice { host: completions.host.clone(), context }.activate();
+    let host = HostChoice { host: completions.host.clone(), context }.activate(CommandScope::Completion);
     let mut found = completions.words;
     if let (Some(kind), Ok(host)) = (completions.names, host) {
         let names = timeout(NAMES_TIMEOUT, names(&host, kind)).await;

@@ -3,9 +3,12 @@
 use std::error::Error;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use skep_api::channel::{CallMetadata, DaemonChannel};
 use skep_proto::model::id::SHORT_IDS_HEADER;
 use skep_proto::pb;
@@ -24,13 +27,14 @@ use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use super::context::token;
+use super::context::{ManagerChoice, token};
 use super::docker::DockerClient;
-use super::error::usage;
+use super::error::{message, usage};
 use super::host::DaemonHost;
 use super::json::id_text;
 use super::remote::dial_stdio::DaemonApi;
-use super::remote::{failover, ssh};
+use super::remote::ssh::{self, Prompts};
+use super::remote::tcp;
 
 /// Default socket of the daemon.
 pub(crate) const HOST_DEFAULT: &str = "unix:///run/skep/skep.sock";
@@ -49,34 +53,43 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Connects to the socket at the address `host`.
+    /// Connects to the daemon at the address `host`, or to another manager of its context.
     ///
     /// # Errors
     /// If `host` is not a valid address, or if no daemon answers there.
     pub async fn connect(host: &str) -> anyhow::Result<Self> {
-        Self::connect_to(DaemonHost::parse(host)?).await
+        Self::beside(&docker_client(host)?).await
     }
 
-    /// Like [`Self::connect`], for an address that is already parsed.
+    /// Connects to exactly this daemon, also if it belongs to a context.
     ///
     /// # Errors
     /// If no daemon answers.
     pub(crate) async fn connect_to(host: DaemonHost) -> anyhow::Result<Self> {
+        Self::beside(&DockerClient::new(host)).await
+    }
+
+    /// Connects to the daemon of a client of the Docker API. A context chooses its manager anew.
+    ///
+    /// # Errors
+    /// If no daemon answers.
+    pub(crate) async fn beside(docker: &DockerClient) -> anyhow::Result<Self> {
         // The first connection is opened here, because tonic would hide the cause of a failure.
-        let (mut first, place) = (Some(connect_main(&host).await?), host.clone());
+        let mut first = Some(docker.connect_grpc().await?);
+        let again = Arc::new(Reconnection { docker: docker.clone(), failure: Mutex::default() });
         let connector = service_fn(move |_| {
-            let (first, host) = (first.take(), place.clone());
+            let (first, again) = (first.take(), Arc::clone(&again));
             async move {
                 match first {
                     Some(stream) => Ok(TokioIo::new(stream)),
-                    None => connect_main(&host).await.map(TokioIo::new),
+                    None => again.connect().await.map(TokioIo::new),
                 }
             }
         });
         // tonic requires a well-formed address, but the connector ignores it.
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
         let channel = channel.map_err(|error| innermost(&error)).context("greet the skep daemon")?;
-        Ok(Self { channel: metadata().on(channel.clone()), plain: channel, docker: DockerClient::new(host) })
+        Ok(Self { channel: metadata().on(channel.clone()), plain: channel, docker: docker.at_chosen_machine() })
     }
 
     /// Returns the same connection with a further entry in the metadata of each call.
@@ -165,7 +178,31 @@ impl Daemon {
     }
 }
 
-fn metadata() -> CallMetadata {
+/// Replaces the broken connection of a channel. It never repeats a call.
+struct Reconnection {
+    docker: DockerClient,
+    /// The last failure, and the time until which it answers further attempts.
+    failure: Mutex<Option<(Instant, String)>>,
+}
+
+impl Reconnection {
+    /// A failure stays valid for as long as it took. Otherwise, a command that retries a call would wait
+    /// for a silent machine at each of its attempts.
+    async fn connect(&self) -> anyhow::Result<UnixStream> {
+        let start = Instant::now();
+        if let Some((_, why)) = self.failure.lock().as_ref().filter(|(until, _)| start < *until) {
+            bail!("{why}");
+        }
+        self.docker.connect_grpc().await.map_err(|error| {
+            let why = message(&error).replace('\n', "; ");
+            *self.failure.lock() = Some((Instant::now() + start.elapsed(), why.clone()));
+            anyhow!(why)
+        })
+    }
+}
+
+/// Returns the metadata of each call: the token, if the command has one.
+pub(crate) fn metadata() -> CallMetadata {
     token().map(|token| CallMetadata::default().with_token(token)).unwrap_or_default()
 }
 
@@ -182,7 +219,7 @@ fn innermost(error: &(dyn Error + 'static)) -> anyhow::Error {
 /// # Errors
 /// If `host` is not a valid address.
 pub(crate) fn docker_client(host: &str) -> anyhow::Result<DockerClient> {
-    Ok(DockerClient::new(DaemonHost::parse(host)?))
+    Ok(DockerClient::new(DaemonHost::parse(host)?).with_managers(ManagerChoice::of(host)))
 }
 
 /// Opens a connection to the main socket of a daemon.
@@ -192,8 +229,8 @@ pub(crate) fn docker_client(host: &str) -> anyhow::Result<DockerClient> {
 pub(crate) async fn connect_main(host: &DaemonHost) -> anyhow::Result<UnixStream> {
     match host {
         DaemonHost::Local(path) => connect_unix(path, "the skep daemon", "is it running?").await,
-        DaemonHost::Ssh(host) => ssh::connect(host, DaemonApi::Grpc).await,
-        DaemonHost::Tcp(hosts) => failover::connect(hosts).await,
+        DaemonHost::Ssh(host) => ssh::connect(host, DaemonApi::Grpc, Prompts::Allowed).await,
+        DaemonHost::Tcp(hosts) => tcp::connect(&hosts[0]).await,
     }
 }
 
@@ -220,8 +257,8 @@ pub(crate) async fn resolve_self(daemon: &Daemon, word: &str) -> anyhow::Result<
     if word != "self" {
         return Ok(word.to_owned());
     }
-    if matches!(daemon.docker.host(), DaemonHost::Tcp(hosts) if hosts.len() > 1) {
-        return Err(usage("failed to find the node self: the address names several managers; use the name of a node"));
+    if daemon.docker.is_at_other_manager() {
+        return Err(usage("failed to find the node self: one of several managers answers; use the name of a node"));
     }
     let own = daemon.local().info(pb::InfoRequest {}).await?.into_inner().node_id;
     if own.is_empty() {

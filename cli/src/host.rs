@@ -6,6 +6,9 @@ use std::path::PathBuf;
 use anyhow::{anyhow, bail};
 use percent_encoding::percent_decode_str;
 
+/// The label in which `node add` stores the address of a node.
+pub(crate) const SSH_LABEL: &str = "skep.ssh";
+
 /// The place of a daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DaemonHost {
@@ -64,7 +67,9 @@ impl DaemonHost {
         let is_for_one_machine =
             |part: &str| ["ssh://", "ssh+sudo://", "unix://", "/"].iter().any(|start| part.starts_with(start));
         if host.split(',').skip(1).any(|part| part.contains("://")) && host.split(',').any(is_for_one_machine) {
-            bail!("use several addresses: all of them must be tcp://HOST:PORT; create a context for each other one");
+            bail!(
+                "use several addresses: all of them must be tcp://HOST:PORT; for ssh://, repeat --host in `skep context create`"
+            );
         }
         if let Some((scheme @ ("ssh" | "ssh+sudo"), rest)) = host.split_once("://") {
             // The message omits the address, because it may contain a password.
@@ -82,6 +87,36 @@ impl DaemonHost {
             );
         }
         Ok(Self::Local(PathBuf::from(path)))
+    }
+
+    /// Returns one address for each machine.
+    pub(crate) fn machines(&self) -> Vec<Self> {
+        match self {
+            Self::Tcp(hosts) => hosts.iter().map(|host| Self::Tcp(vec![host.clone()])).collect(),
+            _ => vec![self.clone()],
+        }
+    }
+
+    /// Returns the same kind of address, with the same user and port, for the machine `name`.
+    pub(crate) fn at(&self, name: &str) -> Option<Self> {
+        let name = name.to_owned();
+        let other = match self {
+            Self::Local(_) => return None,
+            Self::Ssh(host) => Self::Ssh(SshHost { name, ..host.clone() }),
+            Self::Tcp(hosts) => Self::Tcp(vec![TcpHost { name, port: hosts.first()?.port }]),
+        };
+        // The name comes from a server, so it must pass the checks of an address.
+        Self::parse(&other.to_string()).ok().filter(|parsed| *parsed == other)
+    }
+}
+
+impl fmt::Display for DaemonHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Local(path) => write!(f, "unix://{}", path.display()),
+            Self::Ssh(host) => host.fmt(f),
+            Self::Tcp(hosts) => f.write_str(&hosts.iter().map(TcpHost::to_string).collect::<Vec<_>>().join(",")),
+        }
     }
 }
 
@@ -143,6 +178,11 @@ impl SshHost {
     /// Returns the name or the IP address of the machine.
     pub(crate) fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the user, unless the address leaves it to `ssh`.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.user.as_deref()
     }
 
     /// Returns this address with the user of another one.

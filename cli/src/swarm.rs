@@ -151,6 +151,9 @@ pub(crate) async fn run(daemon: &Daemon, command: SwarmCommand) -> anyhow::Resul
         SwarmCommand::Ca(flags) => ca::run(daemon, &flags).await?,
         SwarmCommand::Init(flags) => {
             let reply = daemon.local().swarm_init(flags.request()).await?.into_inner();
+            if !flags.force_new_cluster {
+                crate::context::forget_swarm();
+            }
             print(&if flags.force_new_cluster { new_cluster_message(&reply) } else { initialized(&reply) })?;
         }
         SwarmCommand::Join(flags) => {

@@ -24,7 +24,7 @@ use super::format::template::Row;
 use super::format::units::decimal_size;
 use super::format::words::labels;
 use super::list::{InspectFlags, ListFlags, NullFields};
-use super::output::print;
+use super::output::{print, print_to_stderr};
 use super::prune::{PruneAllFlags, prune_volumes};
 use crate::exit::Exit;
 
@@ -145,7 +145,11 @@ pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeComman
         VolumeCommand::Ls(flags) if flags.cluster => cluster::list(&Daemon::connect(host).await?, &flags.list).await,
         VolumeCommand::Ls(VolumeListFlags { list: flags, .. }) => {
             let filters = flags.filters(&FILTERS)?.to_json();
-            flags.show(&listing(&list(client, &filters).await?))?;
+            let volumes = list(client, &filters).await?;
+            flags.show(&listing(&volumes))?;
+            if volumes.is_empty() && flags.is_table() && cluster::has_volumes(host).await {
+                print_to_stderr("This lists one machine; `skep volume ls --cluster` lists the volumes of all nodes.")?;
+            }
             Ok(Exit::Done)
         }
         VolumeCommand::Move(flags) => moving::run(&Daemon::connect(host).await?, &flags).await,
@@ -163,6 +167,18 @@ pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeComman
         VolumeCommand::Snapshot(command) => snapshot::run(&Daemon::connect(host).await?, command).await,
         VolumeCommand::Prune(flags) => prune_volumes(client, &flags).await,
         VolumeCommand::Rm(flags) => remove(client, &flags).await,
+    }
+}
+
+impl VolumeCommand {
+    /// Returns whether the command concerns the volumes of the machine that it calls.
+    pub(crate) fn is_for_one_machine(&self) -> bool {
+        match self {
+            Self::Create(_) | Self::Inspect(_) | Self::Prune(_) => true,
+            Self::Ls(flags) => !flags.cluster,
+            Self::Restore { node, .. } | Self::Rm(VolumeRemoveFlags { node, .. }) => node.is_none(),
+            Self::Move(_) | Self::Snapshot(_) => false,
+        }
     }
 }
 

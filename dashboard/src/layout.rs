@@ -97,13 +97,18 @@ pub(crate) fn page(view: &ClusterView<'_>, path: &str, page: &Result<WebPage, St
 fn outage(view: &ClusterView<'_>) -> Markup {
     html! {
         @if let Some(status) = view.outage.get() {
+            // Only an error of the connection has a source. It says nothing about the other managers.
+            @let is_disconnected = std::error::Error::source(status).is_some();
             #outage .banner.warning {
                 strong {
-                    "The managers do not answer. "
+                    @if is_disconnected { "The dashboard cannot reach the swarm. " } @else { "The managers do not answer. " }
                     @if let Some(at) = view.stale_since() { "This data is " (duration(now_ms().saturating_sub(at))) " old." }
                 }
                 (prose(&explain(status)))
-                p.muted { "More than half of them must run and reach each other. This page reconnects by itself." }
+                p.muted {
+                    @if !is_disconnected { "More than half of them must run and reach each other. " }
+                    "This page reconnects by itself."
+                }
             }
         }
     }

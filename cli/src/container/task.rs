@@ -41,9 +41,9 @@ pub(super) async fn redirect(client: &DockerClient, action: &mut ContainerAction
         _ => return Ok(ContainerRoute::Local),
     };
     let name = argument.split(':').next().unwrap_or_default().to_owned();
-    // A token has no right to the containers of one machine, so the name can only mean a task.
-    let route = if token().is_some() {
-        ask_managers(Daemon::connect_to(client.host().clone()).await?, &name, purpose).await?
+    client.choose_manager().await?;
+    let route = if means_only_tasks(client) {
+        ask_managers(Daemon::beside(client).await?, &name, purpose).await?
     } else if let Ok(id) = name.parse::<TaskId>().map(TaskId::container_id_prefix)
         && client.call(ApiRequest::get("/containers/{}/json", &id)).await.is_ok()
     {
@@ -59,6 +59,12 @@ pub(super) async fn redirect(client: &DockerClient, action: &mut ContainerAction
     Ok(route)
 }
 
+/// Returns whether a name cannot mean a container of the machine that answers. A token has no right to
+/// these, and another manager of a context may have a namesake.
+fn means_only_tasks(client: &DockerClient) -> bool {
+    token().is_some() || client.is_at_other_manager()
+}
+
 /// Asks the managers, unless a container of this machine has the name.
 async fn prefer_local(client: &DockerClient, name: &str, purpose: &'static str) -> anyhow::Result<ContainerRoute> {
     let is_id_prefix = match client.json::<ContainerInspect>(ApiRequest::get("/containers/{}/json", name)).await {
@@ -69,7 +75,7 @@ async fn prefer_local(client: &DockerClient, name: &str, purpose: &'static str) 
     };
     // This connection can fail, because membership in the `docker` group gives no access to the
     // daemon's main socket.
-    let Ok(daemon) = Daemon::connect_to(client.host().clone()).await else { return Ok(ContainerRoute::Local) };
+    let Ok(daemon) = Daemon::beside(client).await else { return Ok(ContainerRoute::Local) };
     if is_id_prefix {
         let found = crate::service::get(&daemon, name).await;
         if !found.is_ok_and(|found| found.spec.is_some_and(|spec| spec.name == name)) {
@@ -102,10 +108,10 @@ async fn ask_managers(daemon: Daemon, name: &str, purpose: &'static str) -> anyh
         Code::OutOfRange | Code::Unavailable => Err(status.into()),
         Code::NotFound => match missing_service(&daemon, name.split('.').next().unwrap_or(name)).await {
             Some(advice) => Err(advice),
-            None if token().is_none() => Ok(ContainerRoute::Local),
+            None if !means_only_tasks(daemon.docker()) => Ok(ContainerRoute::Local),
             None => Err(anyhow!("find {name:?}: there is no such service or task; see `skep service ls`")),
         },
-        _ if token().is_none() => Ok(ContainerRoute::Local),
+        _ if !means_only_tasks(daemon.docker()) => Ok(ContainerRoute::Local),
         _ => Err(status.into()),
     }
 }

@@ -5,7 +5,8 @@ use std::sync::OnceLock;
 
 use skep_proto::model::BearerToken;
 
-use super::store::{ContextFile, DEFAULT};
+use super::failover::{CommandScope, ManagerChoice};
+use super::store::{ContextFile, DEFAULT, StoredContext};
 use crate::error::usage;
 
 /// The token of this process. One command calls only one swarm.
@@ -44,34 +45,44 @@ impl HostChoice {
         named.filter(|_| self.address().is_none()).unwrap_or_else(|| DEFAULT.to_owned())
     }
 
-    /// Returns the address of the daemon and the text of the token.
-    ///
-    /// # Errors
-    /// If the flags contradict each other, or if the context cannot be read.
-    pub(crate) fn resolve(&self) -> anyhow::Result<(String, Option<String>)> {
+    /// Returns the name of the context, if one is in use, and its content with the token that counts.
+    fn context(&self) -> anyhow::Result<(Option<String>, StoredContext)> {
         let given = variable("SKEP_TOKEN");
         match (self.address(), &self.context) {
             (Some(_), Some(_)) => {
                 Err(usage("failed to choose a daemon: -H and --context both name one; give only one"))
             }
-            (Some(host), None) => Ok((host, given)),
+            (Some(host), None) => Ok((None, StoredContext { host, token: given, ..StoredContext::default() })),
             (None, flag) => {
                 let file = ContextFile::read()?;
-                let stored = file.get(&self.context_name(&file))?;
-                Ok((stored.host, if flag.is_some() { stored.token.or(given) } else { given.or(stored.token) }))
+                let name = self.context_name(&file);
+                let stored = file.get(&name)?;
+                let token = if flag.is_some() { stored.token.or(given) } else { given.or(stored.token) };
+                Ok((Some(name), StoredContext { token, ..stored }))
             }
         }
     }
 
-    /// Returns the address of the daemon, and makes all calls carry the token.
+    /// Returns the address of the daemon and the text of the token.
+    ///
+    /// # Errors
+    /// If the flags contradict each other, or if the context cannot be read.
+    pub(crate) fn resolve(&self) -> anyhow::Result<(String, Option<String>)> {
+        self.context().map(|(_, stored)| (stored.host, stored.token))
+    }
+
+    /// Returns the address of the daemon. Makes all calls carry the token, and lets the connections to this
+    /// address use the other managers of the context, if the command concerns the swarm.
     ///
     /// # Errors
     /// Same as [`Self::resolve`], or if the token is malformed.
-    pub(crate) fn activate(&self) -> anyhow::Result<String> {
-        let (host, text) = self.resolve()?;
-        if let Some(token) = text.as_deref().map(parse_token).transpose()? {
+    pub(crate) fn activate(&self, scope: CommandScope) -> anyhow::Result<String> {
+        let (name, stored) = self.context()?;
+        if let Some(token) = stored.token.as_deref().map(parse_token).transpose()? {
             TOKEN.get_or_init(|| token);
         }
-        Ok(host)
+        // A token has no rights on a single machine.
+        ManagerChoice::activate(name, &stored, if token().is_some() { CommandScope::Swarm } else { scope });
+        Ok(stored.host)
     }
 }

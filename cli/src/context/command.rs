@@ -1,10 +1,12 @@
 //! The `context` command. It never prints a token.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::choice::{HostChoice, parse_token, variable};
+use super::failover::{CommandScope, ManagerChoice};
+use super::managers::KnownSwarm;
 use super::store::{ContextFile, DEFAULT, StoredContext};
 use crate::error::usage;
 use crate::exit::Exit;
@@ -48,6 +50,18 @@ pub(crate) enum ContextCommand {
     },
     /// Print the name of the current context
     Show,
+    /// Change the address or the description of a context
+    Update {
+        /// New address; the context then learns its swarm and its managers anew
+        #[arg(long = "host", alias = "docker", value_name = "ADDRESS")]
+        address: Vec<String>,
+        /// Description of the context
+        #[arg(long, value_name = "TEXT")]
+        description: Option<String>,
+        /// Name of a context
+        #[arg(value_name = "CONTEXT")]
+        name: String,
+    },
     /// Set the current context
     Use {
         /// Name of a context, or default
@@ -59,7 +73,7 @@ pub(crate) enum ContextCommand {
 /// Flags of `context create`.
 #[derive(Args, Debug)]
 pub(crate) struct ContextFlags {
-    /// Address of the daemon, as for -H; repeat it for the tcp:// addresses of several managers
+    /// Address of the daemon, as for -H; repeat it for several managers
     #[arg(long = "host", alias = "docker", value_name = "ADDRESS")]
     address: Vec<String>,
     /// Description of the context
@@ -88,10 +102,13 @@ pub(crate) async fn run(choice: &HostChoice, command: ContextCommand) -> anyhow:
     let file = ContextFile::read()?;
     let current = choice.context_name(&file);
     let describe = |name: &str| -> anyhow::Result<Value> {
-        let StoredContext { host, description, token } = file.get(name)?;
+        let StoredContext { host, description, token, swarm } = file.get(name)?;
         let host = choice.address().filter(|_| name == DEFAULT).unwrap_or(host);
         let id = token.and_then(|text| parse_token(&text).ok()).map(|token| token.id.to_string()).unwrap_or_default();
-        Ok(json!({"Name": name, "Description": description, "Host": host, "TokenID": id, "Current": name == current}))
+        Ok(json!({
+            "Name": name, "Description": description, "Host": host, "TokenID": id, "Current": name == current,
+            "Managers": swarm.hosts().collect::<Vec<_>>(),
+        }))
     };
     match command {
         ContextCommand::Create(flags) => create(choice, flags).await?,
@@ -116,6 +133,7 @@ pub(crate) async fn run(choice: &HostChoice, command: ContextCommand) -> anyhow:
             print(&(names.join("\n") + "\n"))?;
         }
         ContextCommand::Show => print(&format!("{current}\n"))?,
+        ContextCommand::Update { address, description, name } => update(&name, &address, description)?,
         ContextCommand::Use { name } => {
             ContextFile::change(|file| file.get(&name).map(|_| file.current = Some(name.clone())))?;
             print(&format!("{name}\n"))?;
@@ -137,23 +155,55 @@ pub(crate) fn is_free_for(name: &str, host: &str) -> anyhow::Result<bool> {
     Ok(ContextFile::read()?.get(name).ok().is_none_or(|stored| stored.host == host))
 }
 
-/// Creates a context unless it exists, and makes it the current one.
+/// Creates a context for a new swarm unless it exists, and makes it the current one.
 pub(crate) fn store_and_use(name: &str, host: &str) -> anyhow::Result<()> {
     ContextFile::change(|file| {
-        let new = StoredContext { host: host.to_owned(), description: String::new(), token: None };
-        file.contexts.entry(name.to_owned()).or_insert(new);
+        let new = StoredContext { host: host.to_owned(), ..StoredContext::default() };
+        let stored = file.contexts.entry(name.to_owned()).or_insert(new);
+        stored.swarm = KnownSwarm::default();
+        ManagerChoice::activate(Some(name.to_owned()), stored, CommandScope::Swarm);
         file.current = Some(name.to_owned());
         Ok(())
     })?;
     warn_about_variables()
 }
 
+/// Returns the address of a context and its first managers, from the values of `--host`.
+fn parse_addresses(values: &[String]) -> anyhow::Result<(String, KnownSwarm)> {
+    // Docker's form is `--docker host=ADDRESS`.
+    let given: Vec<&str> = values.iter().map(|text| text.trim_start_matches("host=")).collect();
+    let ssh = |text: &&str| DaemonHost::parse(text).ok().filter(|host| matches!(host, DaemonHost::Ssh(_)));
+    if let Some(hosts) = given.iter().map(ssh).collect::<Option<Vec<_>>>().filter(|hosts| hosts.len() > 1) {
+        return Ok((given[0].to_owned(), KnownSwarm::named(&hosts)));
+    }
+    let host = given.join(",");
+    DaemonHost::parse(&host).map(|_| (host, KnownSwarm::default()))
+}
+
+fn update(name: &str, address: &[String], description: Option<String>) -> anyhow::Result<()> {
+    ContextFile::change(|file| {
+        file.get(name)?;
+        let stored = file.contexts.get_mut(name).context("update the context default: it is built in")?;
+        if !address.is_empty() {
+            (stored.host, stored.swarm) = parse_addresses(address)?;
+            ensure!(
+                stored.token.is_some() || !matches!(DaemonHost::parse(&stored.host)?, DaemonHost::Tcp(_)),
+                "update the context {name}: tcp:// needs a token; create another context"
+            );
+        }
+        if let Some(text) = description {
+            stored.description = text.replace(char::is_control, " ");
+        }
+        Ok(())
+    })?;
+    print(&format!("{name}\n"))
+}
+
 async fn create(choice: &HostChoice, flags: ContextFlags) -> anyhow::Result<()> {
     let ContextFlags { address, description, token_stdin, name } = flags;
     let missing = || usage("failed to create the context: it needs an address; add --host tcp://HOST:PORT");
-    // Docker's form is `--docker host=ADDRESS`.
-    let given: Vec<&str> = address.iter().map(|text| text.trim_start_matches("host=")).collect();
-    let host = if given.is_empty() { choice.address().ok_or_else(missing)? } else { given.join(",") };
+    let given = if address.is_empty() { vec![choice.address().ok_or_else(missing)?] } else { address };
+    let (host, swarm) = parse_addresses(&given)?;
     let is_tcp = matches!(DaemonHost::parse(&host)?, DaemonHost::Tcp(_));
     let text = match variable("SKEP_TOKEN").filter(|_| is_tcp && !token_stdin) {
         None if is_tcp || token_stdin => Some(crate::secret::ask("Token: ", "token").await?),
@@ -163,7 +213,7 @@ async fn create(choice: &HostChoice, flags: ContextFlags) -> anyhow::Result<()> 
     let description = description.unwrap_or_default().replace(char::is_control, " ");
     ContextFile::change(|file| {
         ensure!(file.get(&name).is_err(), "create the context {name}: it exists; remove it, or choose another name");
-        file.contexts.insert(name.clone(), StoredContext { host, description, token });
+        file.contexts.insert(name.clone(), StoredContext { host, description, token, swarm });
         Ok(())
     })?;
     print(&format!("{name}\n"))

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
 use serde::{Deserialize, Serialize};
 
+use super::managers::KnownSwarm;
 use crate::connect::HOST_DEFAULT;
 
 /// The context that always exists. It means the daemon of this machine.
@@ -23,12 +24,14 @@ pub(super) struct ContextFile {
     pub contexts: BTreeMap<String, StoredContext>,
 }
 
-#[derive(Clone, Deserialize, Serialize)]
+#[derive(Clone, Default, Deserialize, Serialize)]
 pub(super) struct StoredContext {
     pub host: String,
     #[serde(default)]
     pub description: String,
     pub token: Option<String>,
+    #[serde(default)]
+    pub swarm: KnownSwarm,
 }
 
 fn directory() -> Option<PathBuf> {
@@ -64,9 +67,28 @@ impl ContextFile {
             .with_context(action)
     }
 
+    /// Stores what a command has learned about the context `name`, unless its address has changed meanwhile.
+    pub(super) fn remember(name: &str, host: &str, swarm: &KnownSwarm) {
+        // Under `sudo -E`, root would take the file from its owner.
+        let file = directory().and_then(|dir| fs::metadata(dir.join(FILE)).ok());
+        if file.is_none_or(|file| file.uid() != nix::unistd::geteuid().as_raw()) {
+            return;
+        }
+        // A command also works with a file that is read-only.
+        let _ = Self::change(|file| {
+            let stored = file.contexts.get_mut(name).filter(|stored| stored.host == host);
+            stored.into_iter().for_each(|stored| stored.swarm = swarm.clone());
+            Ok(())
+        });
+    }
+
     pub(super) fn get(&self, name: &str) -> anyhow::Result<StoredContext> {
         if name == DEFAULT {
-            return Ok(StoredContext { host: HOST_DEFAULT.into(), description: "This machine".into(), token: None });
+            return Ok(StoredContext {
+                host: HOST_DEFAULT.into(),
+                description: "This machine".into(),
+                ..StoredContext::default()
+            });
         }
         let found = self.contexts.get(name).cloned();
         found.with_context(|| format!("find the context {name:?}: it does not exist; see `skep context ls`"))

@@ -1,5 +1,7 @@
 //! Sends calls to the Docker API.
 
+use std::sync::Arc;
+
 use anyhow::{Context, anyhow};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -15,11 +17,11 @@ use super::lines::JsonLines;
 use super::output::{ProgramStream, has_frames};
 use super::request::ApiRequest;
 use super::tunnel::TaskTunnel;
-use crate::connect::connect_unix;
-use crate::context::token;
+use crate::connect::{connect_main, connect_unix};
+use crate::context::{ManagerChoice, token};
 use crate::host::DaemonHost;
 use crate::remote::dial_stdio::DaemonApi;
-use crate::remote::{failover, ssh};
+use crate::remote::ssh::{self, Prompts};
 
 /// File name of the Docker API socket, which is in the same directory as the daemon's main socket.
 const SOCKET: &str = "docker.sock";
@@ -32,6 +34,8 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 #[derive(Clone, Debug)]
 pub struct DockerClient {
     host: DaemonHost,
+    /// If set, this chooses the machine of each connection, instead of `host`.
+    managers: Option<Arc<ManagerChoice>>,
     /// If set, calls go through this tunnel to the node that runs a task, instead of to `host`.
     tunnel: Option<TaskTunnel>,
 }
@@ -39,7 +43,48 @@ pub struct DockerClient {
 impl DockerClient {
     /// Creates a client for the daemon at `host`.
     pub(crate) fn new(host: DaemonHost) -> Self {
-        Self { host, tunnel: None }
+        Self { host, managers: None, tunnel: None }
+    }
+
+    /// Returns a client that uses one of these managers.
+    pub(crate) fn with_managers(self, managers: Option<Arc<ManagerChoice>>) -> Self {
+        Self { managers, ..self }
+    }
+
+    /// Returns a client whose [`Self::host`] is the manager that is in use now.
+    pub(crate) fn at_chosen_machine(&self) -> Self {
+        let chosen = self.managers.as_ref().and_then(|managers| managers.in_use());
+        Self { host: chosen.unwrap_or_else(|| self.host.clone()), ..self.clone() }
+    }
+
+    /// Returns whether the client can choose among managers.
+    pub(crate) fn has_managers(&self) -> bool {
+        self.managers.is_some()
+    }
+
+    /// Lets a context choose its manager, unless it has done so.
+    ///
+    /// # Errors
+    /// If no manager works.
+    pub(crate) async fn choose_manager(&self) -> anyhow::Result<()> {
+        let Some(managers) = &self.managers else { return Ok(()) };
+        managers.machine().await.map(drop)
+    }
+
+    /// Returns whether the daemon that answers can be another one than the user means.
+    pub(crate) fn is_at_other_manager(&self) -> bool {
+        self.managers.as_ref().is_some_and(|managers| managers.is_at_other_manager())
+    }
+
+    /// Opens a connection to the gRPC API of the same daemon.
+    ///
+    /// # Errors
+    /// If no daemon answers.
+    pub(crate) async fn connect_grpc(&self) -> anyhow::Result<UnixStream> {
+        match &self.managers {
+            Some(managers) => managers.connect(DaemonApi::Grpc).await,
+            None => connect_main(&self.host).await,
+        }
     }
 
     /// Returns a client whose calls go through a tunnel.
@@ -57,11 +102,14 @@ impl DockerClient {
     /// # Errors
     /// If no daemon answers.
     pub(crate) async fn connect(&self) -> anyhow::Result<UnixStream> {
-        let main_socket = match (&self.tunnel, &self.host) {
-            (Some(tunnel), _) => return tunnel.connect().await,
-            (None, DaemonHost::Ssh(host)) => return ssh::connect(host, DaemonApi::Docker).await,
-            (None, DaemonHost::Tcp(hosts)) => return failover::connect(hosts).await,
-            (None, DaemonHost::Local(path)) => path,
+        let main_socket = match (&self.tunnel, &self.managers, &self.host) {
+            (Some(tunnel), ..) => return tunnel.connect().await,
+            (None, Some(managers), _) => return managers.connect(DaemonApi::Docker).await,
+            (None, None, DaemonHost::Ssh(host)) => {
+                return ssh::connect(host, DaemonApi::Docker, Prompts::Allowed).await;
+            }
+            (None, None, DaemonHost::Tcp(_)) => return connect_main(&self.host).await,
+            (None, None, DaemonHost::Local(path)) => path,
         };
         let socket = main_socket.with_file_name(SOCKET);
         match connect_unix(&socket, "the Docker API of the daemon", "is the daemon running?").await {

@@ -39,12 +39,16 @@ pub(crate) struct RoleFlags {
 /// If a change is rejected, or if a node does not have its new role in time.
 pub(super) async fn run(daemon: &Daemon, flags: &RoleFlags, role: pb::NodeRole) -> anyhow::Result<Exit> {
     let deadline = flags.wait.deadline();
-    let mut results = Vec::new();
+    let (mut daemon, mut results) = (daemon.clone(), Vec::new());
     for word in &flags.nodes {
-        results.push(change_and_wait(daemon, word, role, (&flags.wait, deadline)).await);
+        results.push(change_and_wait(&daemon, word, role, (&flags.wait, deadline)).await);
+        // A context chooses again, and so learns the new role. Its manager may also have become a worker.
+        if daemon.docker().has_managers() {
+            daemon = Daemon::beside(daemon.docker()).await.unwrap_or(daemon);
+        }
     }
     all(split_results(results).1)?;
-    warn_about_two_managers(daemon).await?;
+    warn_about_two_managers(&daemon).await?;
     Ok(Exit::Done)
 }
 

@@ -4,11 +4,11 @@
 //! does the same, so both clients share the node's side. The user's `ssh` is used instead of a
 //! library, because it knows the user's keys, agent and jump hosts.
 //!
-//! *Files*: [`ssh`] is the client's side, and [`dial_stdio`] is the node's side. [`failover`] chooses
-//! among several TLS addresses.
+//! *Files*: [`ssh`] is the client's side, and [`dial_stdio`] is the node's side. [`cleaner`] ends
+//! the processes after the command.
 
+mod cleaner;
 pub(crate) mod dial_stdio;
-pub(crate) mod failover;
 pub(crate) mod ssh;
 mod sys;
 pub(crate) mod tcp;

@@ -1,40 +1,160 @@
-//! Opens a connection to the daemon of another machine with the program `ssh`.
+//! Opens connections to the daemon of another machine with the program `ssh`.
+//!
+//! The first connection to a machine logs in, and its process is the master for all later ones. A
+//! master stays while a client is connected to its control socket. So this process keeps one
+//! connection to that socket, and the machine runs no further program.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::process::{Output, Stdio};
+use std::sync::Arc;
 
 use anyhow::{Context, anyhow};
-use tokio::io::AsyncReadExt;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::io::{AsyncReadExt, BufReader, copy_buf};
 use tokio::net::UnixStream;
-use tokio::process::Command;
-use tokio::sync::Semaphore;
+use tokio::process::{Child, Command};
+use tokio::sync::{Mutex, OnceCell, Semaphore};
+use tokio_util::sync::CancellationToken;
 
+use super::cleaner;
 use super::dial_stdio::{DaemonApi, GREETING};
-use super::sys::end_with_parent;
+use super::sys::ignore_interrupt;
 use crate::host::SshHost;
 
-/// Limits the logins in progress; further ones wait. By default, `sshd` drops logins beyond ten.
-static LOGINS: Semaphore = Semaphore::const_new(4);
+/// Options of each login. A machine that is silent for 20 seconds loses its connections.
+const OPTIONS: [&str; 7] = [
+    "-T",
+    "-x",
+    "-oConnectTimeout=15",
+    "-oServerAliveInterval=5",
+    "-oServerAliveCountMax=3",
+    "-oClearAllForwardings=yes",
+    "-oPermitLocalCommand=no",
+];
+
+/// Options that an older `ssh` refuses. Each is given only if `ssh -G` prints its name.
+const NEWER_OPTIONS: [(&str, &str); 4] =
+    [("remotecommand", "none"), ("sessiontype", "default"), ("stdinnull", "no"), ("forkafterauthentication", "no")];
+
+/// Limits the connections to one machine that begin at once; further ones wait. Without a shared
+/// login, each is a login, and `sshd` drops those beyond ten.
+const STARTS_MAX: usize = 4;
 
 /// Maximum output of the node's login scripts, in bytes. With more, the connection fails.
 const NOISE_BYTES_MAX: usize = 1 << 20;
 
+/// Size of the buffer for each direction of a connection.
+const BUFFER_BYTES: usize = 64 << 10;
+
 /// Exit code of a shell that has not found a program.
 const NOT_FOUND: i32 = 127;
+
+/// The machines of this command, by the arguments of their logins.
+static MACHINES: parking_lot::Mutex<BTreeMap<Vec<String>, Arc<SshMachine>>> = parking_lot::Mutex::new(BTreeMap::new());
+
+/// Whether `ssh` may ask the user for a password, or about a host key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Prompts {
+    Allowed,
+    Refused,
+}
+
+/// What the connections to one machine share.
+struct SshMachine {
+    number: usize,
+    /// The output of `ssh -G`: the user's configuration for this machine.
+    settings: OnceCell<String>,
+    /// The connection to the control socket. The lock is held during the login.
+    master: Mutex<Option<UnixStream>>,
+    starts: Semaphore,
+}
+
+impl SshMachine {
+    fn of(host: &SshHost) -> Arc<Self> {
+        let mut machines = MACHINES.lock();
+        let (number, starts) = (machines.len(), Semaphore::new(STARTS_MAX));
+        let new = Self { number, settings: OnceCell::new(), master: Mutex::new(None), starts };
+        Arc::clone(machines.entry(host.login()).or_insert_with(|| Arc::new(new)))
+    }
+
+    async fn settings(&self, host: &SshHost) -> &str {
+        let read = || async {
+            // The login reports a missing `ssh` or a wrong configuration.
+            let output = Command::new("ssh").arg("-G").args(host.login()).stdin(Stdio::null()).output().await;
+            output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+        };
+        self.settings.get_or_init(read).await
+    }
+
+    /// Returns the path of this command's control socket. A user's own one stays in use, because it
+    /// can spare a password or a second factor.
+    async fn socket(&self, host: &SshHost) -> Option<PathBuf> {
+        let is_shared = host.shared.is_some() || has_setting(self.settings(host).await, "controlpath");
+        cleaner::socket_path(self.number).filter(|_| !is_shared)
+    }
+}
+
+fn has_setting(settings: &str, name: &str) -> bool {
+    settings.lines().any(|line| line.split(' ').next() == Some(name))
+}
+
+/// Returns the options with which `ssh` runs one command, whatever the user's configuration forwards or runs.
+pub(crate) async fn options(host: &SshHost) -> Vec<String> {
+    let machine = SshMachine::of(host);
+    let settings = machine.settings(host).await;
+    let known = NEWER_OPTIONS.iter().filter(|(name, _)| has_setting(settings, name));
+    OPTIONS.map(str::to_owned).into_iter().chain(known.map(|(name, value)| format!("-o{name}={value}"))).collect()
+}
 
 /// Returns a connection to one API of the daemon.
 ///
 /// # Errors
 /// If the login fails, if the node has no `skep`, or if its daemon does not answer.
-pub(crate) async fn connect(host: &SshHost, api: DaemonApi) -> anyhow::Result<UnixStream> {
-    let _login = LOGINS.acquire().await?;
-    let (mut near, far) = UnixStream::pair().context("create a socket")?;
-    let child = spawn(host, api, far).context("start ssh; is an OpenSSH client installed?")?;
-    let ended = tokio::spawn(child.wait_with_output());
-    let mut seen = Vec::new();
+pub(crate) async fn connect(host: &SshHost, api: DaemonApi, prompts: Prompts) -> anyhow::Result<UnixStream> {
+    let (machine, mut options) = (SshMachine::of(host), options(host).await);
+    let _start = machine.starts.acquire().await?;
+    if prompts == Prompts::Refused {
+        options.push("-oBatchMode=yes".to_owned());
+    }
+    let Some(socket) = machine.socket(host).await else { return open(host, api, &options).await };
+    options.push(format!("-S{}", socket.display()));
+    let mut master = machine.master.lock().await;
+    if UnixStream::connect(&socket).await.is_ok() {
+        drop(master);
+        options.push("-oControlMaster=no".to_owned());
+        return open(host, api, &options).await;
+    }
+    // A master that was killed has left its socket.
+    let _ = std::fs::remove_file(&socket);
+    options.extend(["-oControlMaster=yes", "-oControlPersist=no"].map(str::to_owned));
+    let stream = open(host, api, &options).await?;
+    *master = UnixStream::connect(&socket).await.ok();
+    Ok(stream)
+}
+
+/// Starts `ssh`, and waits for the greeting. If the caller gives up before that, `ssh` ends.
+async fn open(host: &SshHost, api: DaemonApi, options: &[String]) -> anyhow::Result<UnixStream> {
+    let remote = match api {
+        DaemonApi::Docker => "system dial-stdio --api docker",
+        DaemonApi::Grpc => "system dial-stdio --api grpc",
+    };
+    let mut command = Command::new("ssh");
+    command.args(options).args(host.arguments(remote));
+    // One socket for both directions would not close with the connection, because a master keeps its input.
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    ignore_interrupt(&mut command);
+    let mut child = command.spawn().context("start ssh; is an OpenSSH client installed?")?;
+    let (mut input, output) = child.stdin.take().zip(child.stdout.take()).context("open the pipes to ssh")?;
+    let (pid, abandoned) = (child.id().context("start ssh")?, CancellationToken::new());
+    cleaner::track(pid, true);
+    let ended = tokio::spawn(supervise(child, pid, abandoned.clone()));
+    let guard = abandoned.drop_guard();
+    let (mut output, mut seen) = (BufReader::with_capacity(BUFFER_BYTES, output), Vec::new());
     while !seen.ends_with(GREETING) {
-        let reason = match near.read_u8().await {
+        let reason = match output.read_u8().await {
             Ok(byte) if seen.len() < NOISE_BYTES_MAX => {
                 seen.push(byte);
                 continue;
@@ -44,21 +164,31 @@ pub(crate) async fn connect(host: &SshHost, api: DaemonApi) -> anyhow::Result<Un
         };
         return Err(anyhow!(reason)).with_context(|| format!("reach the skep daemon at {host}"));
     }
+    let (near, far) = UnixStream::pair().context("create a socket")?;
+    let (requests, mut answers) = far.into_split();
+    tokio::spawn(async move { copy_buf(&mut BufReader::with_capacity(BUFFER_BYTES, requests), &mut input).await });
+    tokio::spawn(async move { copy_buf(&mut output, &mut answers).await });
+    guard.disarm();
     Ok(near)
 }
 
-fn spawn(host: &SshHost, api: DaemonApi, stream: UnixStream) -> io::Result<tokio::process::Child> {
-    let stream = stream.into_std()?;
-    stream.set_nonblocking(false)?;
-    let remote = match api {
-        DaemonApi::Docker => "system dial-stdio --api docker",
-        DaemonApi::Grpc => "system dial-stdio --api grpc",
+async fn supervise(child: Child, pid: u32, abandoned: CancellationToken) -> io::Result<Output> {
+    let mut ended = std::pin::pin!(child.wait_with_output());
+    let output = match abandoned.run_until_cancelled(&mut ended).await {
+        Some(output) => output,
+        None => {
+            // After SIGKILL, a prompt for a password would leave the terminal without its echo.
+            let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM);
+            ended.await
+        }
     };
-    let mut command = Command::new("ssh");
-    command.args(["-T", "-o", "ConnectTimeout=30"]).args(host.arguments(remote));
-    command.stdin(OwnedFd::from(stream.try_clone()?)).stdout(OwnedFd::from(stream)).stderr(Stdio::piped());
-    end_with_parent(&mut command);
-    command.spawn()
+    cleaner::track(pid, false);
+    output
+}
+
+/// Returns whether a login without prompts has failed with this message for the lack of one.
+pub(crate) fn needs_prompt(message: &str) -> bool {
+    ["Permission denied (", "Host key verification failed"].iter().any(|text| message.contains(text))
 }
 
 /// Returns the reason why `ssh` has ended, as one line without control characters.

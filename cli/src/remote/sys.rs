@@ -1,19 +1,29 @@
-//! Ties a child process to this process.
+//! Keeps Ctrl-C from a child process.
 #![expect(unsafe_code, reason = "only `pre_exec` can change the signals of a child")]
 
-use nix::sys::prctl::set_pdeathsig;
-use nix::sys::signal::{SigHandler, Signal, signal};
+use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use tokio::process::Command;
 
-/// Makes the child ignore Ctrl-C, and end together with the calling thread. Commands such as `run`
-/// handle Ctrl-C themselves, and need their connections for that. A process group of its own would
-/// keep the child from asking for a password.
-pub(crate) fn end_with_parent(command: &mut Command) {
+/// Makes the child ignore Ctrl-C. Commands such as `run` handle Ctrl-C themselves, and need their
+/// connections for that. A process group of its own would keep the child from asking for a password.
+pub(super) fn ignore_interrupt(command: &mut Command) {
     let prepare = || {
         // SAFETY: ignoring a signal installs no handler.
         unsafe { signal(Signal::SIGINT, SigHandler::SigIgn) }?;
-        Ok(set_pdeathsig(Signal::SIGTERM)?)
+        // On a shared login, `ssh` installs a handler also for an ignored signal.
+        Ok(SigSet::from(Signal::SIGINT).thread_block()?)
     };
     // SAFETY: the closure only makes two system calls, which are safe after `fork`.
     unsafe { command.pre_exec(prepare) };
+}
+
+/// Makes the child ignore Ctrl-C. On Linux, it also ends together with the calling thread.
+pub(crate) fn end_with_parent(command: &mut Command) {
+    ignore_interrupt(command);
+    #[cfg(target_os = "linux")]
+    {
+        let prepare = || Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?);
+        // SAFETY: the closure only makes one system call, which is safe after `fork`.
+        unsafe { command.pre_exec(prepare) };
+    }
 }

@@ -29,6 +29,18 @@ static COLUMNS: [Column; 6] = [
     Column { header: "LAST SNAPSHOT", field: "LastSnapshot" },
 ];
 
+/// Returns whether the daemon is a manager that knows volumes on other nodes. It waits only briefly for a leader.
+pub(super) async fn has_volumes(host: &str) -> bool {
+    let ask = async {
+        let daemon = Daemon::connect(host).await?;
+        let own = daemon.local().info(pb::InfoRequest {}).await?.into_inner().node_id;
+        let mut client = daemon.volumes().max_decoding_message_size(usize::MAX);
+        let reply = client.list_cluster_volumes(pb::ListClusterVolumesRequest { with_usage: false }).await?;
+        anyhow::Ok(reply.into_inner().volumes.iter().any(|volume| volume.node != own))
+    };
+    matches!(tokio::time::timeout(std::time::Duration::from_secs(2), ask).await, Ok(Ok(true)))
+}
+
 /// Prints one row for each copy of each named volume.
 ///
 /// # Errors

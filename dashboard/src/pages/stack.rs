@@ -172,7 +172,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
         .grid hidden[updates.is_empty()] { @for update in &updates { (update) } }
         @if let Some(last) = stack.revisions.last() {
             (facts(&[
-                ("Revision", html! { (last.number) ", " (time(last.created_at)) }),
+                ("Revision", html! { (last.number) ", deployed " (time(last.created_at)) }),
                 ("Author", last.author.render()),
                 ("Commit", last.commit.render()),
                 ("Message", last.note.render()),
