@@ -27,6 +27,7 @@ use super::info::{self, InfoFlags};
 use super::inspect::{self, InspectArguments};
 use super::login::{self, LoginFlags, LogoutFlags};
 use super::machines::add::{self, NodeAddFlags};
+use super::machines::{uninstall, until_interrupted};
 use super::network::{self, DoctorFlags, NetworkCommand};
 use super::node::{self, NodeCommand};
 use super::object::{self, ObjectCommand};
@@ -258,7 +259,10 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Logout(flags) => login::logout(&flags),
         Command::Version(flags) => block_on(version::run(&host, &flags)),
         Command::Node(group) => match group.into_inner() {
-            NodeGroup::Add(flags) => block_on(add::run(&host, &flags)),
+            NodeGroup::Add(flags) => block_on(until_interrupted(add::run(&host, &flags))),
+            NodeGroup::Client(NodeCommand::Rm(flags)) if flags.uninstall => {
+                block_on(until_interrupted(uninstall::run(&host, &flags)))
+            }
             NodeGroup::Client(command) => block_on(async { node::run(&Daemon::connect(&host).await?, command).await }),
         },
         Command::Network(group) => match group.into_inner() {

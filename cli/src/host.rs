@@ -9,6 +9,12 @@ use percent_encoding::percent_decode_str;
 /// The label in which `node add` stores the address of a node.
 pub(crate) const SSH_LABEL: &str = "skep.ssh";
 
+/// On some distributions, the PATH of sudo lacks /usr/local/bin. Rules of sudo on the nodes name this text.
+pub(crate) const SUDO_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/opt/bin";
+
+/// The words before a command for which sudo reads the password from the first line of its input.
+pub(crate) const SUDO_WITH_PASSWORD: &str = "sudo -k -S -p '' ";
+
 /// The place of a daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DaemonHost {
@@ -57,6 +63,30 @@ pub(crate) struct SshHost {
     pub uses_sudo: bool,
     /// The control socket of an open connection to this machine.
     pub shared: Option<PathBuf>,
+    /// The password that sudo needs. No address contains it.
+    pub password: Option<SudoPassword>,
+}
+
+/// A password of sudo, which is one line.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct SudoPassword(pub String);
+
+impl SudoPassword {
+    /// Takes the first line of a text.
+    pub(crate) fn new(text: &str) -> Self {
+        Self(text.lines().next().unwrap_or_default().to_owned())
+    }
+
+    /// Returns the input for [`SUDO_WITH_PASSWORD`].
+    pub(crate) fn line(&self) -> String {
+        format!("{}\n", self.0)
+    }
+}
+
+impl fmt::Debug for SudoPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SudoPassword")
+    }
 }
 
 impl DaemonHost {
@@ -143,6 +173,7 @@ impl SshHost {
             socket: (path.len() > 1).then(|| decode(path)),
             uses_sudo: false,
             shared: None,
+            password: None,
         };
         match &host {
             _ if !port.is_empty() && number.is_none() => Err("the port is not a number from 1 to 65535"),
@@ -160,8 +191,12 @@ impl SshHost {
     /// Returns the arguments with which `ssh` runs `skep COMMAND` for this daemon. `command` is not
     /// quoted for the remote shell.
     pub(crate) fn arguments(&self, command: &str) -> Vec<String> {
-        // On some distributions, the PATH of sudo lacks /usr/local/bin.
-        let sudo = if self.uses_sudo { "sudo -n env PATH=/usr/local/bin:/usr/bin:/bin " } else { "" };
+        let sudo = match (&self.password, self.uses_sudo) {
+            // The password was tried with `sh`. For another program, sudo may leave it in the input.
+            (Some(_), _) => format!(r#"{SUDO_WITH_PASSWORD}sh -c 'exec "$@"' sh env PATH={SUDO_PATH} "#),
+            (None, true) => format!("sudo -n env PATH={SUDO_PATH} "),
+            (None, false) => String::new(),
+        };
         let socket = self.socket.as_ref().map(|path| format!(" -H 'unix://{path}'")).unwrap_or_default();
         [self.login(), vec![format!("{sudo}skep{socket} {command}")]].concat()
     }

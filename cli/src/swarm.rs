@@ -19,7 +19,7 @@ use skep_proto::pb;
 use super::connect::Daemon;
 use super::format::units::parse_duration;
 use super::json::id_text;
-use super::machines::upgrade;
+use super::machines::{until_interrupted, upgrade};
 use super::node::{AvailabilityArg, warn_about_two_managers};
 use super::output::{print, print_to_stderr};
 use crate::exit::Exit;
@@ -175,7 +175,7 @@ pub(crate) async fn run(daemon: &Daemon, command: SwarmCommand) -> anyhow::Resul
         SwarmCommand::Unlock(_) => lock::unlock(daemon).await?,
         SwarmCommand::UnlockKey(flags) => lock::unlock_key(daemon, &flags).await?,
         SwarmCommand::Update(flags) => update::run(daemon, &flags).await?,
-        SwarmCommand::Upgrade(flags) => upgrade::run(daemon, &flags).await?,
+        SwarmCommand::Upgrade(flags) => until_interrupted(upgrade::run(daemon, &flags)).await?,
     }
     Ok(Exit::Done)
 }

@@ -16,7 +16,7 @@ use skep_proto::model::route::PEER_PORT;
 use skep_runtime::cgroup::{self, DeviceProgram, Hierarchy, Version};
 use skep_runtime::{features, kernel};
 
-use crate::address::PORT_DEFAULT;
+use crate::address::{self, PORT_DEFAULT};
 use crate::firewall::FirewallRules;
 use crate::options::DaemonOptions;
 use crate::{config, data_dir, machine_network};
@@ -67,12 +67,13 @@ pub fn examine(file: Option<&Path>) -> anyhow::Result<Vec<MachineCheck>> {
     }
     let options = config::load(file).map_err(anyhow::Error::from).and_then(|found| found.check().map(|()| found));
     let mut all = vec![("kernel", kernel_problems()), ("cgroups", cgroup_problems()), ("network", network_problems())];
+    let firewall = FirewallRules::read();
     match options {
         Ok(options) => all.extend([
             ("configuration", Vec::new()),
             ("data directory", disk_problems(&options.data_dir).context("examine the data directory")?),
-            ("addresses", address_problems(&options).context("examine the addresses")?),
-            ("edge", edge_problems()),
+            ("addresses", address_problems(&options, &firewall).context("examine the addresses")?),
+            ("edge", edge_problems(&firewall)),
         ]),
         Err(cause) => all.push(("configuration", vec![error(format!("failed to {cause:#}"))])),
     }
@@ -190,23 +191,34 @@ fn disk_problems(data_dir: &Path) -> anyhow::Result<Vec<MachineProblem>> {
     ]))
 }
 
-fn address_problems(options: &DaemonOptions) -> anyhow::Result<Vec<MachineProblem>> {
+/// Examines whether `swarm init` or `swarm join` could use these values of `--advertise-addr` and `--listen-addr`.
+#[doc(hidden)]
+#[must_use]
+pub fn examine_advertised(advertised: &str, listen: &str) -> MachineCheck {
+    let chosen =
+        address::listen(listen).and_then(|listen| address::advertise(advertised, listen, &address::candidates()?));
+    let problems = Vec::from_iter(chosen.err().map(|cause| error(format!("failed to {cause:#}"))));
+    MachineCheck { subject: "advertised address", problems }
+}
+
+fn address_problems(options: &DaemonOptions, firewall: &FirewallRules) -> anyhow::Result<Vec<MachineProblem>> {
     let is_member = data_dir::read_swarm(&options.data_dir).is_ok_and(|swarm| swarm.is_some());
     let taken = format!(
         "another program, such as a manager of Docker Swarm, uses the port {PORT_DEFAULT}/tcp; add \
          --listen-addr 0.0.0.0:2378 to `swarm init` and `swarm join`"
     );
     let overlaps = machine_network::overlaps(&options.data_dir)?.into_iter().map(warning);
-    Ok(overlaps.chain(unmet([(is_member || !is_taken(PORT_DEFAULT), warning(taken))])).collect())
+    let closed =
+        firewall.node_obstacle().map(|why| warning(format!("further nodes would not reach this one, because {why}")));
+    Ok(overlaps.chain(closed).chain(unmet([(is_member || !is_taken(PORT_DEFAULT), warning(taken))])).collect())
 }
 
 /// Examines the default ports. Only a running daemon knows the ports of its swarm.
-fn edge_problems() -> Vec<MachineProblem> {
+fn edge_problems(firewall: &FirewallRules) -> Vec<MachineProblem> {
     let has_edge = is_taken(80) && is_edge(80).unwrap_or(false);
     let taken = [80, 443].into_iter().filter(|port| !has_edge && is_taken(*port)).map(|port| {
         format!("another program uses the port {port}/tcp; stop it, or use `skep swarm update --edge-ports`")
     });
-    let firewall = FirewallRules::read();
     let closed = [80, 443, PEER_PORT].into_iter().filter_map(|port| firewall.obstacle(port));
     taken.chain(closed).map(|why| warning(format!("routes would not work, because {why}"))).collect()
 }

@@ -1,5 +1,5 @@
-//! Asks ufw and firewalld whether they let clients reach the edge. Unlike published ports, its
-//! sockets pass the chain INPUT.
+//! Asks ufw and firewalld whether they let clients reach the edge, and other nodes the daemon. Unlike
+//! published ports, these sockets pass the chain INPUT.
 //!
 //! A rule for a port counts even if it admits only some clients, because the operator has chosen them.
 
@@ -9,6 +9,9 @@ use skep_proto::model::route::PEER_PORT;
 
 /// The interface on which the edges of other nodes call.
 const PEER_INTERFACE: &str = "skep0-in";
+
+/// The ports at which other nodes call in every swarm.
+const NODE_PORTS: [(u16, &str); 3] = [(2377, "tcp"), (7946, "tcp"), (4789, "udp")];
 
 /// The rules of this machine as their programs print them. A text is empty without its program.
 #[derive(Default)]
@@ -49,6 +52,42 @@ impl FirewallRules {
         Some(format!("{program} has no rule that opens the port {port}/tcp; run `{cure}`"))
     }
 
+    /// Returns the reason and the cure if no rule opens a port of the swarm, for any client or interface.
+    pub(crate) fn node_obstacle(&self) -> Option<String> {
+        let closed = |admits: &dyn Fn(u16, &str) -> bool| {
+            let ports = NODE_PORTS.into_iter().filter(|&(port, protocol)| !admits(port, protocol));
+            Vec::from_iter(ports.map(|(port, protocol)| format!("{port}/{protocol}"))).join(", ")
+        };
+        let ufw = ("ufw", closed(&|port, protocol| self.ufw_admits_nodes(port, protocol)));
+        let firewalld = ("firewalld", closed(&|port, protocol| self.firewalld_admits_nodes(port, protocol)));
+        let (program, ports) = [ufw, firewalld].into_iter().find(|(_, ports)| !ports.is_empty())?;
+        Some(format!(
+            "{program} has no rule that opens {ports}; allow 2377/tcp, 7946-7949/tcp and 4789-4790/udp between the nodes"
+        ))
+    }
+
+    fn ufw_admits_nodes(&self, port: u16, protocol: &str) -> bool {
+        let targets =
+            self.ufw.lines().filter_map(|line| line.split_once("ALLOW IN").or_else(|| line.split_once("LIMIT IN")));
+        let opens =
+            |to: &str| to.starts_with("Anywhere") || to.split(' ').any(|word| has_port_of(word, port, protocol));
+        let mut outer = targets.map(|(to, _)| to).filter(|to| !to.contains(" on skep"));
+        !self.ufw.contains("Status: active") || self.ufw.contains("allow (incoming)") || outer.any(opens)
+    }
+
+    fn firewalld_admits_nodes(&self, port: u16, protocol: &str) -> bool {
+        let has_nodes = |zone: &&str| {
+            let members =
+                zone.lines().filter_map(|line| line.split_once("interfaces:").or_else(|| line.split_once("sources:")));
+            let is_outer = |name: &str| !["skep", "docker", "virbr"].iter().any(|start| name.starts_with(start));
+            zone.contains("(default") || members.flat_map(|(_, names)| names.split_whitespace()).any(is_outer)
+        };
+        let opens = |word: &str| has_port_of(word, port, protocol) || ["ACCEPT", "docker-swarm"].contains(&word);
+        let text = self.firewalld.replace("\n\t\n", "\n\n");
+        let zones: Vec<&str> = text.split("\n\n").filter(has_nodes).collect();
+        zones.is_empty() || zones.iter().any(|zone| zone.split([' ', '\n', '"']).any(opens))
+    }
+
     fn ufw_admits(&self, port: u16) -> bool {
         let mut rules =
             self.ufw.lines().filter_map(|line| line.split_once("ALLOW IN").or_else(|| line.split_once("LIMIT IN")));
@@ -81,8 +120,13 @@ pub(crate) fn peer_rule() -> String {
 
 /// Returns whether a word such as `80`, `80,443/tcp` or `1:1024/tcp` includes a TCP port.
 fn has_port(word: &str, port: u16) -> bool {
-    !word.ends_with("/udp")
-        && word.trim_end_matches("/tcp").split(',').any(|part| {
+    has_port_of(word, port, "tcp")
+}
+
+fn has_port_of(word: &str, port: u16, protocol: &str) -> bool {
+    let (ports, named) = word.split_once('/').unwrap_or((word, protocol));
+    named == protocol
+        && ports.split(',').any(|part| {
             let (first, last) = part.split_once([':', '-']).unwrap_or((part, part));
             first.parse::<u16>().is_ok_and(|first| first <= port) && last.parse::<u16>().is_ok_and(|last| port <= last)
         })
@@ -109,6 +153,26 @@ mod tests {
         ] {
             let ufw = format!("Status: active\nDefault: {default} (incoming), allow (outgoing)\n\n{rule}\n");
             assert_eq!(closed(&FirewallRules { ufw, ..Default::default() }), expected, "{rule}");
+        }
+    }
+
+    #[test]
+    fn ports_of_the_swarm_are_open_with_a_rule_for_any_client() {
+        let ufw = |rule| FirewallRules { ufw: format!("Status: active\n\n{rule}\n"), ..Default::default() };
+        let firewalld = |text| FirewallRules { firewalld: format!("public (default)\n{text}\n"), ..Default::default() };
+        for (rules, expected) in [
+            (FirewallRules::default(), None),
+            (ufw("22/tcp ALLOW IN Anywhere"), Some("opens 2377/tcp, 7946/tcp, 4789/udp;")),
+            (ufw("2377,4789,7946:7949/tcp ALLOW IN 10.0.0.0/24"), Some("opens 4789/udp;")),
+            (ufw("Anywhere ALLOW IN 10.0.0.0/24"), None),
+            (ufw("Anywhere on skep0-wg ALLOW IN Anywhere"), Some("ufw has no rule")),
+            (firewalld("  ports: 2377/tcp 7946-7949/tcp 4789-4790/udp"), None),
+            (firewalld("\ntrusted (active)\n  target: ACCEPT\n  sources: 10.0.0.0/24"), None),
+            (firewalld("\ntrusted (active)\n  target: ACCEPT\n  interfaces: skep0-in"), Some("firewalld has no rule")),
+        ] {
+            let found = rules.node_obstacle();
+            assert_eq!(found.is_some(), expected.is_some(), "{found:?}");
+            assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()), "{expected:?}");
         }
     }
 

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use skep_cli::Exit;
 use skep_cli::shared::{CommandError, align, print, render_objects};
-use skep_daemon::check::{MachineCheck, Severity, examine};
+use skep_daemon::check::{MachineCheck, Severity, examine, examine_advertised};
 
 /// Flags of `system check`.
 #[derive(Args, Clone, Debug)]
@@ -17,6 +17,12 @@ pub(crate) struct CheckFlags {
     /// Format the output: 'json' or a template
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
+    /// Also try this flag of `swarm init`; `node add` uses it
+    #[arg(long, hide = true)]
+    advertise_addr: Option<String>,
+    /// The listen address for --advertise-addr
+    #[arg(long, hide = true, default_value = "")]
+    listen_addr: String,
 }
 
 /// Prints one line for each problem, and for each part of the machine that has none.
@@ -24,7 +30,8 @@ pub(crate) struct CheckFlags {
 /// # Errors
 /// If a problem keeps the machine from running containers.
 pub(crate) fn run(flags: &CheckFlags) -> anyhow::Result<Exit> {
-    let checks = examine(flags.config.as_deref())?;
+    let mut checks = examine(flags.config.as_deref())?;
+    checks.extend(flags.advertise_addr.as_deref().map(|address| examine_advertised(address, &flags.listen_addr)));
     let rows: Vec<[&str; 3]> = checks.iter().flat_map(rows).collect();
     if let Some(format) = flags.format.as_deref().filter(|format| !format.is_empty()) {
         let object =

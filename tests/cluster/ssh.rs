@@ -1,6 +1,8 @@
-//! Tests `node add` and `swarm upgrade` with a real sshd, sudo and dpkg.
+//! Tests `node add`, `swarm upgrade` and `node rm --uninstall` with a real sshd, sudo and dpkg.
 
+mod laptop;
 pub(crate) mod site;
+mod uninstall;
 
 use std::path::PathBuf;
 
@@ -89,12 +91,50 @@ fn failed_check_leaves_all_machines_untouched() {
     let files =
         |server: &SshMachine| server.sh("find /usr/local /etc/skep /etc/systemd /var/lib/skep | sort | cksum").out;
     let before: Vec<String> = site.servers.iter().map(files).collect();
-    let add = "skep node add 10.99.0.11 ann@10.99.0.12 10.99.0.13 bob@10.99.0.11 10.99.0.11:23";
-    let reasons =
-        ["\"mtus\" is unknown", "for riscv64", "sudo without a password", "refused", "no machine was changed"];
-    assert_has(&site.operator.sh(add).refused(1), &reasons);
+    site.servers[0].sh("ip address add 10.98.0.1/24 dev eth0").ok();
+    for (machines, reasons) in [
+        ("10.99.0.12 bob@10.99.0.11 10.99.0.11:23", &["sudo needs a password", "refused"][..]),
+        ("10.99.0.11 10.99.0.13", &["for riscv64"]),
+        ("10.99.0.11 ann@10.99.0.12", &["it has several (10.99.0.11", "\"mtus\" is unknown"]),
+    ] {
+        let refusal = site.operator.sh(&format!("skep node add {machines}")).refused(1);
+        assert_has(&refusal, &[reasons, &["no machine was changed"]].concat());
+    }
     wait_for_value("the files", before, || site.servers.iter().map(files).collect::<Vec<_>>());
     assert_eq!(site.operator.sh("skep context show").ok(), "default\n");
+}
+
+#[test]
+fn refused_login_shows_the_answer_of_the_machine() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(1);
+    site.servers[0].sh(r#"sed -i 's/^/command="echo Please login as the user ann.; exit 142" /' /etc/ssh/keys"#).ok();
+    assert_has(&site.operator.sh("skep node add 10.99.0.11").refused(1), &["Please login as the user ann."]);
+}
+
+#[test]
+fn password_of_sudo_is_needed_only_to_add_a_machine() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(1);
+    site.servers[0].sh(r#"sed -i "s|^bob:\*|bob:$(openssl passwd -6 "it's \$x")|" /etc/shadow"#).ok();
+    site.operator.sh(r#"SKEP_SUDO_PASSWORD="it's \$x" skep node add bob@10.99.0.11"#).ok();
+    assert_eq!(site.operator.sh("skep ps -q; skep node ls --format '{{.Hostname}}'").ok(), "m1\n");
+    site.operator.sh("ssh bob@10.99.0.11 sudo -n true").refused(1);
+}
+
+#[test]
+fn machine_with_a_read_only_usr_gets_the_binary_in_opt() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(1);
+    site.servers[0].sh("mount -o remount,ro /usr/local").ok();
+    site.operator.sh("skep node add ann@10.99.0.11").ok();
+    assert_eq!(site.servers[0].sh("readlink /proc/$(cat /run/skep.pid)/exe").ok(), "/opt/bin/skep\n");
 }
 
 #[test]
@@ -193,6 +233,40 @@ fn upgrade_stops_at_a_daemon_that_does_not_start_and_restores_it() {
     site.servers[1].sh("{ cat /in/skep; echo; } | cmp - /proc/$(cat /run/skep.pid)/exe").ok();
 }
 
+#[test]
+fn manager_is_unlocked_although_the_upgrade_is_killed_during_its_restart() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(1);
+    let server = &site.servers[0];
+    install_by_hand(server, "/in/skep");
+    let old = server.sh(&format!("skep {INIT} --autolock >/dev/null; touch /run/hold; cat /run/skep.pid")).ok();
+    site.operator.sh("skep -H ssh://10.99.0.11 swarm upgrade >/run/skep.log 2>&1 & echo $! >/run/client.pid").ok();
+    wait_for_value("the end of the daemon", 1, || server.sh(&format!("test -d /proc/{old}")).code);
+    site.operator.sh("kill -KILL $(cat /run/client.pid)").ok();
+    server.sh("rm /run/hold").ok();
+    wait_for_value("the manager", 0, || server.sh("skep node ls").code);
+    assert_has(&site.operator.sh("skep -H ssh://10.99.0.11 swarm upgrade").ok(), &["m1: already runs"]);
+}
+
+#[test]
+fn upgrade_unlocks_the_manager_that_it_is_sent_to() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(3);
+    let start = "ln -s /in/skep /usr/bin; sed s,/local,, /in/skep.service >/etc/systemd/system/skep.service";
+    site.servers.iter().for_each(|server| drop(server.sh(&format!("{start}; systemctl start skep.service")).ok()));
+    site.servers[0].sh(&format!("skep {INIT} --autolock; skep swarm join-token -q manager >/in/token")).ok();
+    for server in &site.servers[1..] {
+        server.sh("skep swarm join --token $(cat /in/token) 10.99.0.11:2377").ok();
+    }
+    site.servers[2].sh("systemctl restart skep.service").ok();
+    let output = site.operator.sh("skep -H ssh://10.99.0.13 swarm upgrade").ok();
+    assert_has(&output, &["m3: is locked; unlocking", "m3: already runs"]);
+}
+
 /// Returns one machine with the package /in/1.deb. /in/2.deb is its successor.
 fn site_with_package() -> SshSite {
     let site = SshSite::new(1);
@@ -225,7 +299,7 @@ fn only_a_package_upgrades_a_package() {
         return;
     }
     let site = site_with_package();
-    assert_has(&site.operator.sh("skep swarm upgrade").refused(1), &["add --package", "no node was changed"]);
+    assert_has(&site.operator.sh("skep swarm upgrade").refused(1), &["add --package", "no node was upgraded"]);
     // On the node itself, the command needs no SSH.
     let server = &site.servers[0];
     server.sh("rm /root/.ssh/id_ed25519; skep swarm upgrade --monitor 0s --package /in/2.deb").ok();

@@ -34,6 +34,7 @@ need_other_packages() {
   need certutil libnss3-tools
   need chromedriver chromium-driver
   need prometheus prometheus
+  need psql postgresql-client
 }
 
 # Installs the tools of a tier, and tells the tests which ones they may lack. `named` is `rest`

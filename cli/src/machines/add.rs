@@ -6,21 +6,23 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use futures_util::future::join_all;
 use skep_proto::pb;
 
-use super::connections;
-use super::files::{ProgramFile, ProgramFlags, ProgramKind, choose};
+use super::files::{ProgramFlags, ProgramKind, Programs};
 use super::login::{Login, on_machine, parse_machine, with_result};
-use super::nodes::{self, SSH_LABEL, despite_election, until};
+use super::nodes::{self, despite_election, until};
+use super::swarm::ReachedSwarm;
+use super::{connections, namesakes, sudo, transfer};
 use crate::connect::{Daemon, HOST_DEFAULT};
 use crate::context::{self, context_name};
 use crate::error::{all, split_results};
 use crate::exit::Exit;
 use crate::format::units::parse_duration;
-use crate::host::{DaemonHost, SshHost};
+use crate::host::{DaemonHost, SSH_LABEL, SshHost};
 use crate::json::id_text;
 use crate::node::{AvailabilityArg, warn_about_two_managers};
-use crate::output::print;
+use crate::output::{print, print_to_stderr};
 
 /// Lifetime of the token for one join.
 const TOKEN_LIFE_MS: u64 = 600_000;
@@ -54,12 +56,12 @@ pub(crate) struct NodeAddFlags {
     /// Time for each node to become ready
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
     timeout: Duration,
-    /// The machines, as ssh://[USER@]HOST[:PORT]; the user is root, or can run sudo without a password
+    /// The machines, as ssh://[USER@]HOST[:PORT]; the user is root, or can run sudo
     #[arg(required = true, value_name = "MACHINE")]
     machines: Vec<String>,
 }
 
-/// A machine that has passed the check.
+/// A machine with an open login.
 struct CheckedMachine {
     login: Login,
     /// The kind of the uploaded file, unless the machine has Skep.
@@ -74,28 +76,79 @@ struct CheckedMachine {
 /// If a machine fails the check, does not become ready, or does not reach the other nodes.
 pub(crate) async fn run(host: &str, flags: &NodeAddFlags) -> anyhow::Result<Exit> {
     let hosts: Vec<SshHost> = flags.machines.iter().map(|text| parse_machine(text)).collect::<anyhow::Result<_>>()?;
-    let files = flags.program.read()?;
+    let programs = flags.program.read()?;
     let current = if flags.install_only || flags.new_swarm.is_some() { None } else { current_swarm(host).await? };
-    let mut results = Vec::new();
-    for host in hosts {
-        let name = host.name().to_owned();
-        results.push(check(&name, host, &files).await.map_err(|error| on_machine(&name, &error)));
-    }
-    let (mut machines, errors) = split_results(results);
-    all(errors).map_err(|error| with_result(&error, UNCHANGED))?;
-    if !flags.install_only {
-        let cluster = current.as_ref().map(|(_, id)| id.as_slice());
-        check_membership(&machines, cluster, flags).map_err(|error| with_result(&error, UNCHANGED))?;
-    }
-    for machine in &mut machines {
-        let installed = install(machine, flags).await;
+    let prepared = prepare(hosts, programs, current.as_ref(), flags).await;
+    let mut machines = prepared.map_err(|error| with_result(&error, UNCHANGED))?;
+    let is_founding = current.is_none() && !flags.install_only;
+    let uses_ssh =
+        current.as_ref().map_or(is_founding, |(swarm, _)| matches!(swarm.docker().host(), DaemonHost::Ssh(_)));
+    for (index, machine) in machines.iter_mut().enumerate() {
+        let is_manager =
+            flags.manager || (is_founding && index == 0) || machine.member.as_ref().is_some_and(|it| it.manager);
+        let installed = install(machine, uses_ssh && is_manager, flags).await;
         installed.map_err(|error| with_result(&on_machine(&machine.login.name, &error), REPEAT))?;
     }
     if !flags.install_only {
         let logins = machines.into_iter().map(|machine| machine.login).collect();
-        join_all(current.map(|(swarm, _)| swarm), logins, flags).await.map_err(|error| with_result(&error, REPEAT))?;
+        join_machines(current.map(|(swarm, _)| swarm), logins, flags)
+            .await
+            .map_err(|error| with_result(&error, REPEAT))?;
     }
     Ok(Exit::Done)
+}
+
+/// Logs in to all machines, uploads the program to those without Skep, and runs its check.
+async fn prepare(
+    hosts: Vec<SshHost>,
+    mut programs: Programs,
+    current: Option<&(Daemon, Vec<u8>)>,
+    flags: &NodeAddFlags,
+) -> anyhow::Result<Vec<CheckedMachine>> {
+    // The logins take turns, because each can ask a question.
+    let mut results = Vec::new();
+    for host in hosts {
+        let name = host.name().to_owned();
+        results.push(enter(&name, host).await.map_err(|error| on_machine(&name, &error)));
+    }
+    let (mut machines, errors) = split_results(results);
+    all(errors)?;
+    if !flags.install_only {
+        check_membership(&machines, current.map(|(_, id)| id.as_slice()), flags)?;
+    }
+    upload(&mut machines, &mut programs, current.map(|(swarm, _)| swarm)).await?;
+    let is_founding = current.is_none() && !flags.install_only;
+    let new = machines.iter_mut().enumerate().filter(|(_, machine)| machine.member.is_none());
+    let checks = new.map(|(index, CheckedMachine { login, .. })| async move {
+        let checked = login.check(&flags.for_check(index == 0, is_founding)).await;
+        checked.map_err(|error| on_machine(&login.name, &error))
+    });
+    all(split_results(join_all(checks).await).1)?;
+    Ok(machines)
+}
+
+async fn upload(
+    machines: &mut [CheckedMachine],
+    programs: &mut Programs,
+    swarm: Option<&Daemon>,
+) -> anyhow::Result<()> {
+    let bare: Vec<&mut CheckedMachine> = machines.iter_mut().filter(|it| !it.login.facts.has("unit")).collect();
+    for machine in &bare {
+        let facts = &machine.login.facts;
+        if let Some(swarm) = swarm.filter(|_| programs.bundle.is_some() && programs.choose(facts).is_err()) {
+            let swarm = ReachedSwarm::read(swarm.clone()).await?;
+            programs.files.extend(transfer::copy_from_manager(&swarm, facts.get("cpu")).await?);
+        }
+    }
+    let mut results = Vec::new();
+    for CheckedMachine { login, missing, .. } in bare {
+        let file = programs.choose(&login.facts).map_err(|error| on_machine(&login.name, &error));
+        *missing = file.as_ref().ok().map(|file| file.kind);
+        results.push(file.map(|file| (login, file)));
+    }
+    let (uploads, errors) = split_results(results);
+    all(errors)?;
+    transfer::upload_all(uploads).await
 }
 
 /// Returns a manager and the id of its swarm, or `None` if the user has no swarm. A swarm that does not
@@ -106,18 +159,16 @@ async fn current_swarm(host: &str) -> anyhow::Result<Option<(Daemon, Vec<u8>)>> 
     if is_default && is_absent(host.trim_start_matches("unix://")) && is_absent("/var/lib/skep/swarm.json") {
         return Ok(None);
     }
-    let found = async {
-        let swarm = Daemon::connect(host).await?;
-        let info = swarm.local().info(pb::InfoRequest {}).await?.into_inner();
-        if is_default && info.swarm() == pb::SwarmState::Inactive {
-            return Ok(None);
-        }
-        let cluster = swarm.control().get_cluster(pb::Empty {}).await?.into_inner().cluster.unwrap_or_default();
-        ensure!(!cluster.worker_token.is_empty(), "add nodes: this needs the role admin; use another token");
-        join_address(&swarm).await?;
-        anyhow::Ok(Some((swarm, info.cluster_id)))
-    };
-    found.await.map_err(|error| with_result(&error, "to found another swarm instead, add --new-swarm NAME"))
+    let swarm = Daemon::connect(host).await?;
+    let info = swarm.local().info(pb::InfoRequest {}).await?.into_inner();
+    if info.swarm() == pb::SwarmState::Inactive {
+        ensure!(is_default, "add nodes: {} is in no swarm; to found one, add --new-swarm NAME", info.hostname);
+        return Ok(None);
+    }
+    let cluster = swarm.control().get_cluster(pb::Empty {}).await?.into_inner().cluster.unwrap_or_default();
+    ensure!(!cluster.worker_token.is_empty(), "add nodes: this needs the role admin; use another token");
+    join_address(&swarm).await?;
+    Ok(Some((swarm, info.cluster_id)))
 }
 
 async fn join_address(swarm: &Daemon) -> anyhow::Result<String> {
@@ -130,28 +181,11 @@ async fn join_address(swarm: &Daemon) -> anyhow::Result<String> {
     Ok(address)
 }
 
-async fn check(name: &str, host: SshHost, files: &[ProgramFile]) -> anyhow::Result<CheckedMachine> {
+async fn enter(name: &str, host: SshHost) -> anyhow::Result<CheckedMachine> {
     print(&format!("{name}: checking the machine\n"))?;
-    let mut login = Login::open(name, DaemonHost::Ssh(host)).await?;
-    let info = login.info().await.ok();
-    match &info {
-        Some(info) => login.require_unit(info)?,
-        None => ensure!(
-            !login.facts.has("member"),
-            "use the machine: /var/lib/skep belongs to a node of a swarm, but no daemon answers; start its daemon first"
-        ),
-    }
-    let mut missing = None;
-    if !login.facts.has("unit") {
-        let file = choose(files, &login.facts)?;
-        login.upload(file).await?;
-        missing = Some(file.kind);
-    }
-    let member = info.filter(|info| !info.node_id.is_empty() || login.facts.has("member"));
-    if member.is_none() {
-        login.check().await?;
-    }
-    Ok(CheckedMachine { login, missing, member })
+    let login = Login::open(name, DaemonHost::Ssh(host)).await?;
+    let member = login.own_daemon().await?.filter(|info| !info.node_id.is_empty() || login.facts.has("member"));
+    Ok(CheckedMachine { login, missing: None, member })
 }
 
 /// Refuses machines of another swarm. Without a current swarm, the first machine decides.
@@ -183,7 +217,8 @@ fn check_membership(machines: &[CheckedMachine], current: Option<&[u8]>, flags: 
     Ok(())
 }
 
-async fn install(machine: &mut CheckedMachine, flags: &NodeAddFlags) -> anyhow::Result<()> {
+/// Installs and starts the daemon. `serves_context` means that later commands may log in to this machine.
+async fn install(machine: &mut CheckedMachine, serves_context: bool, flags: &NodeAddFlags) -> anyhow::Result<()> {
     if let Some(kind) = machine.missing {
         machine.login.run(&format!("install_{}", kind.word())).await.context("install Skep")?;
     }
@@ -191,12 +226,13 @@ async fn install(machine: &mut CheckedMachine, flags: &NodeAddFlags) -> anyhow::
     let login = &machine.login;
     let version = until(flags.timeout, || login.info()).await?.version;
     match machine.missing {
-        Some(_) => login.say(format!("installed Skep {version} at {}", login.address())),
-        None => login.say(format!("keeps its Skep {version}; `skep swarm upgrade` replaces it")),
+        Some(_) => login.say(format!("installed Skep {version} at {}", login.address()))?,
+        None => login.say(format!("keeps its Skep {version}; `skep swarm upgrade` replaces it"))?,
     }
+    if serves_context { sudo::allow_commands(&mut machine.login).await } else { Ok(()) }
 }
 
-async fn join_all(current: Option<Daemon>, logins: Vec<Login>, flags: &NodeAddFlags) -> anyhow::Result<()> {
+async fn join_machines(current: Option<Daemon>, logins: Vec<Login>, flags: &NodeAddFlags) -> anyhow::Result<()> {
     let swarm = match current {
         Some(swarm) => swarm,
         None => found(&logins[0], flags).await.map_err(|error| on_machine(&logins[0].name, &error))?,
@@ -206,7 +242,11 @@ async fn join_all(current: Option<Daemon>, logins: Vec<Login>, flags: &NodeAddFl
         let id =
             join(&swarm, &login, added.is_empty(), flags).await.map_err(|error| on_machine(&login.name, &error))?;
         added.push((login, id));
+        context::learn(&swarm).await;
     }
+    let nodes = until(flags.timeout, || nodes::list(&swarm)).await?;
+    let ids: Vec<&[u8]> = added.iter().map(|(_, id)| id.as_slice()).collect();
+    namesakes::warnings(&nodes, &ids).iter().try_for_each(|text| print_to_stderr(&format!("WARNING: {text}")))?;
     connections::test(&swarm, &added, flags.timeout).await?;
     warn_about_two_managers(&swarm).await
 }
@@ -242,15 +282,13 @@ async fn join(swarm: &Daemon, login: &Login, is_first: bool, flags: &NodeAddFlag
             remote,
             token: created.into_inner().token,
             listen_addr: flags.listen_addr.clone(),
-            advertise_addr: if is_first || !flags.advertises_ip() {
-                flags.advertise_addr.clone()
-            } else {
-                String::new()
-            },
+            advertise_addr: flags.advertised(is_first).to_owned(),
             availability: flags.availability.to_proto().into(),
             ..Default::default()
         };
-        id = login.daemon().await?.local().swarm_join(request).await?.into_inner().node_id;
+        let reply = login.daemon().await?.local().swarm_join(request).await?.into_inner();
+        reply.warnings.iter().try_for_each(|warning| login.warn(warning))?;
+        id = reply.node_id;
     }
     // The managers would answer for the original of a copy.
     let copy_notice = until(flags.timeout, || await_session(login)).await?;
@@ -287,8 +325,21 @@ impl NodeAddFlags {
         self.new_swarm.clone().or(hostname).unwrap_or_else(|| "swarm".to_owned())
     }
 
-    fn advertises_ip(&self) -> bool {
-        let text = &self.advertise_addr;
-        text.parse::<SocketAddr>().is_ok() || text.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok()
+    /// Returns the advertised address of a machine. Only the first one can have the given IP.
+    fn advertised(&self, is_first: bool) -> &str {
+        let text = self.advertise_addr.as_str();
+        let is_ip =
+            text.parse::<SocketAddr>().is_ok() || text.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok();
+        if is_ip && !is_first { "" } else { text }
+    }
+
+    /// Returns the flags with which `system check` tries the addresses. A machine that joins needs no
+    /// advertised address, because it takes the one from which it reaches the leader.
+    fn for_check(&self, is_first: bool, is_founding: bool) -> Vec<String> {
+        let advertised = self.advertised(is_first);
+        if advertised.is_empty() && !(is_first && is_founding) {
+            return Vec::new();
+        }
+        vec![format!("--advertise-addr={advertised}"), format!("--listen-addr={}", self.listen_addr)]
     }
 }

@@ -3,10 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -15,22 +12,18 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;
 
-use super::files::ProgramFile;
+use super::sudo::{self, RootAccess};
 use crate::connect::Daemon;
 use crate::error::{CommandError, exit, message};
-use crate::format::progress::{ProgressOutput, Screen};
-use crate::format::units::decimal_size;
-use crate::host::{DaemonHost, SshHost};
-use crate::output::{draw_progress, print, print_to_stderr, progress_output};
-use crate::remote::end_with_parent;
-use crate::remote::ssh::failure;
+use crate::exit::Exit;
+use crate::host::{DaemonHost, SshHost, SudoPassword};
+use crate::output::{print, print_to_stderr};
+use crate::remote::ssh::{self, failure};
+use crate::remote::{cleaner, ignore_interrupt};
 
 const STEPS: &str = include_str!("steps.sh");
 const DAEMON_UNIT: &str = include_str!("../../../deploy/systemd/skep.service");
 const CONTAINERS_UNIT: &str = include_str!("../../../deploy/systemd/skep-containers.service");
-
-/// Starts the shell of root. The login shell can be of any kind, so this line has simple quotes.
-const ROOT_SHELL: &str = r#"sh -c 'test "$(id -u)" = 0 && exec sh -s no; exec sudo -n sh -s yes'"#;
 
 /// Maximum output of one step, in bytes. With more, the step fails.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
@@ -59,20 +52,8 @@ impl MachineFacts {
     }
 }
 
-/// A program that waits on a machine for its installation.
-pub(super) struct UploadedProgram {
-    pub version: String,
-    pub digest: String,
-}
-
-/// A private directory for the socket of a shared SSH connection.
-struct SocketDir(PathBuf);
-
-impl Drop for SocketDir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
+/// The number of passwords that a user can type for one machine.
+const PASSWORDS_MAX: usize = 3;
 
 /// An open shell. When it is dropped, the machine removes the uploaded files.
 pub(super) struct Login {
@@ -82,57 +63,93 @@ pub(super) struct Login {
     pub name: String,
     pub facts: MachineFacts,
     /// A random word, which ends the output of each step.
-    session: String,
-    uses_sudo: bool,
+    pub session: String,
+    access: RootAccess,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
     process: Option<JoinHandle<io::Result<Output>>>,
-    _dir: SocketDir,
 }
 
 impl Login {
     /// Logs in to the machine of `host`, which is this machine for a local socket.
     pub(super) async fn open(name: &str, mut host: DaemonHost) -> anyhow::Result<Self> {
         let session = uuid::Uuid::new_v4().simple().to_string();
-        // `TMPDIR` can be too long for the path of a socket.
-        let path = PathBuf::from(format!("/tmp/skep-ssh-{session}"));
-        DirBuilder::new().mode(0o700).create(&path).context("create a directory in /tmp")?;
-        let dir = SocketDir(path);
         if let DaemonHost::Ssh(ssh) = &mut host {
-            ssh.shared = Some(dir.0.join("socket"));
+            ssh.shared = Some(cleaner::socket_path(&session[..12]).context("create a directory in /tmp")?);
+            (ssh.uses_sudo, ssh.password) = (false, None);
         }
-        let options = ["-oControlMaster=yes", "-oControlPersist=no", "-oServerAliveInterval=20"];
-        let (mut child, input) = spawn(&host, &options, ROOT_SHELL)?;
+        let (mut child, input) = spawn(&host, &["-oControlMaster=yes", "-oControlPersist=no"], "sh").await?;
         let output = BufReader::new(child.stdout.take().context("read the output of ssh")?);
         let script = format!(
             "session={session}\n{STEPS}\ndaemon_unit() {{\ncat <<'END'\n{DAEMON_UNIT}END\n}}\n\
-             containers_unit() {{\ncat <<'END'\n{CONTAINERS_UNIT}END\n}}\nstep echo sudo=$1\n"
+             containers_unit() {{\ncat <<'END'\n{CONTAINERS_UNIT}END\n}}\n"
         );
         let mut login = Self {
             host,
             name: name.to_owned(),
             facts: MachineFacts::default(),
             session,
-            uses_sudo: false,
+            access: RootAccess::Direct,
             input,
             output,
-            process: Some(tokio::spawn(child.wait_with_output())),
-            _dir: dir,
+            process: Some(tokio::spawn(end_with_command(child))),
         };
-        login.uses_sudo = login.send(&script).await.context("log in")?.ends_with("sudo=yes");
-        if let DaemonHost::Ssh(ssh) = &mut login.host {
-            ssh.uses_sudo = login.uses_sudo;
-        }
+        login.become_root(&script).await.context("log in")?;
         login.facts = MachineFacts::parse(&login.run("facts").await.context("use the machine")?);
         Ok(login)
     }
 
-    /// Runs a function of `steps.sh`, and returns its output. `call` must not contain text of users.
+    /// Loads `script` into the shell. Unless the user is root, replaces the shell with one of sudo.
+    async fn become_root(&mut self, script: &str) -> anyhow::Result<()> {
+        // The login scripts of the user can print text before the answer.
+        self.access = match self.send(&format!("{script}step access\n")).await? {
+            text if text.ends_with("root") => return Ok(()),
+            text if text.ends_with("sudo") => RootAccess::Sudo,
+            _ => RootAccess::Password(self.find_password().await?),
+        };
+        // A shell reads ahead. So each reader must announce itself before it gets its input.
+        let ready = format!("echo {} 0", self.session);
+        self.send(&format!("{ready}; exec {}sh -c '{ready}; exec sh'\n", self.access.prefix())).await?;
+        self.send(&self.access.first_input()).await?;
+        if let DaemonHost::Ssh(ssh) = &mut self.host {
+            ssh.uses_sudo = true;
+            ssh.password = self.access.password().cloned();
+        }
+        self.send(&format!("{script}{ready}\n")).await.map(drop)
+    }
+
+    async fn find_password(&mut self) -> anyhow::Result<SudoPassword> {
+        let machine = if self.address().is_empty() { self.name.clone() } else { self.address() };
+        let (mut known, mut typed) = (sudo::known_password(&machine), 0);
+        let mut why = "sudo needs a password".to_owned();
+        loop {
+            let password = match known.take() {
+                Some(password) => password,
+                None if !sudo::can_ask() => bail!("{why}; run this in a terminal, or set {}", sudo::VARIABLE),
+                None if typed == PASSWORDS_MAX => bail!("{why}"),
+                None => {
+                    typed += 1;
+                    sudo::ask(&machine, typed > 1).await?
+                }
+            };
+            match self.exchange(&format!("step try_password {}\n", quoted(&password.0))).await? {
+                Ok(_) => return Ok(sudo::remember(&machine, password)),
+                Err(text) => why = format!("sudo has refused the password ({text})"),
+            }
+        }
+    }
+
+    /// Runs a function of `steps.sh`, and returns its output. Text of users in `call` must be [`quoted`].
     pub(super) async fn run(&mut self, call: &str) -> anyhow::Result<String> {
         self.send(&format!("step {call}\n")).await
     }
 
     async fn send(&mut self, script: &str) -> anyhow::Result<String> {
+        self.exchange(script).await?.map_err(anyhow::Error::msg)
+    }
+
+    /// Returns the output of a script that has succeeded or failed. The outer error means that the shell is gone.
+    async fn exchange(&mut self, script: &str) -> anyhow::Result<Result<String, String>> {
         // If the shell has ended, its own message says more than a broken pipe.
         let _ = self.input.write_all(script.as_bytes()).await;
         let mut output = (&mut self.output).take(OUTPUT_BYTES_MAX);
@@ -141,8 +158,8 @@ impl Login {
         while output.read_until(b'\n', &mut bytes).await? > 0 {
             let line = String::from_utf8_lossy(&bytes).trim().to_owned();
             match line.strip_prefix(self.session.as_str()) {
-                Some(" 0") => return Ok(lines.join("\n")),
-                Some(_) => bail!("{}", lines.join("; ")),
+                Some(" 0") => return Ok(Ok(lines.join("\n"))),
+                Some(_) => return Ok(Err(lines.join("; "))),
                 None if line.is_empty() => {}
                 None => lines.push(line),
             }
@@ -150,48 +167,25 @@ impl Login {
         }
         ensure!(output.limit() > 0, "the machine prints text without end");
         let ended = self.process.take().context("the connection is closed")?.await??;
-        match failure(&ended) {
-            why if ended.status.code() == Some(SSH_FAILED) || self.facts.has("cpu") => bail!("{why}"),
-            why => bail!("{why}; log in as root, or as a user who can run sudo without a password"),
+        // The images of clouds name the right user in this way.
+        match lines.last().filter(|_| ended.status.code() != Some(SSH_FAILED)) {
+            Some(line) => bail!("the machine has answered: {line}"),
+            None => bail!("{}", failure(&ended)),
         }
     }
 
-    /// Copies a file to the machine, and finds out whether its program runs there.
-    pub(super) async fn upload(&mut self, file: &ProgramFile) -> anyhow::Result<UploadedProgram> {
-        self.say(format!("sending {} ({})", file.name, decimal_size(file.bytes.len() as u64)))?;
-        self.copy(file).await.with_context(|| format!("send {}", file.name))?;
-        let unpacked = self.run(&format!("unpack {} {}", file.kind.word(), file.digest)).await;
-        let text = unpacked.with_context(|| format!("use {}", file.name))?;
-        let (version, digest) = text.lines().last().and_then(|line| line.rsplit_once(' ')).unwrap_or_default();
-        Ok(UploadedProgram { version: version.to_owned(), digest: digest.to_owned() })
+    /// Starts a second shell of root with a script, which must contain no single quote.
+    pub(super) async fn start(&self, script: &str) -> anyhow::Result<(Child, ChildStdin)> {
+        let (child, mut input) = spawn(&self.host, &[], &format!("{}sh -c '{script}'", self.access.prefix())).await?;
+        input.write_all(self.access.first_input().as_bytes()).await?;
+        Ok((child, input))
     }
 
-    async fn copy(&mut self, file: &ProgramFile) -> anyhow::Result<()> {
-        let dir = self.run("make_room").await?;
-        let sudo = if self.uses_sudo { "sudo -n " } else { "" };
-        let (child, mut input) = spawn(&self.host, &[], &format!("{sudo}sh -c 'cat >{dir}/{}'", file.kind.word()))?;
-        let ended = tokio::spawn(child.wait_with_output());
-        let style = progress_output();
-        let mut screen = Screen::new(style);
-        for (percent, part) in file.bytes.chunks(file.bytes.len() / 100 + 1).enumerate() {
-            if style != ProgressOutput::Plain {
-                draw_progress(&mut screen, &[format!("{}: {percent}%", self.name)])?;
-            }
-            if input.write_all(part).await.is_err() {
-                break;
-            }
-        }
-        drop(input);
-        draw_progress(&mut screen, &[])?;
-        let ended = ended.await??;
-        ensure!(ended.status.success(), "{}", failure(&ended));
-        Ok(())
-    }
-
-    /// Runs `skep system check` on the machine, and shows its warnings.
-    pub(super) async fn check(&mut self) -> anyhow::Result<()> {
-        let warnings = self.run("check").await.context("pass the check")?;
-        warnings.lines().try_for_each(|line| print_to_stderr(&format!("WARNING: {}: {line}", self.name)))
+    /// Runs `skep system check` with these flags on the machine, and shows its warnings.
+    pub(super) async fn check(&mut self, flags: &[String]) -> anyhow::Result<()> {
+        let words: Vec<String> = flags.iter().map(|flag| quoted(flag)).collect();
+        let warnings = self.run(&format!("check {}", words.join(" "))).await.context("pass the check")?;
+        warnings.lines().try_for_each(|line| self.warn(line))
     }
 
     /// Connects to the daemon of the machine, with the rights of root.
@@ -204,11 +198,24 @@ impl Login {
         Ok(self.daemon().await?.local().info(pb::InfoRequest {}).await?.into_inner())
     }
 
+    /// Returns the answer of the daemon, or `None` if the machine is in no swarm and runs no daemon.
+    pub(super) async fn own_daemon(&self) -> anyhow::Result<Option<pb::InfoReply>> {
+        let info = self.info().await.ok();
+        match &info {
+            Some(info) => self.require_unit(info)?,
+            None => ensure!(
+                !self.facts.has("member"),
+                "use the machine: /var/lib/skep belongs to a node of a swarm, but no daemon answers; start its daemon first"
+            ),
+        }
+        Ok(info)
+    }
+
     /// Checks that the unit runs this daemon, and not a user or another supervisor.
     pub(super) fn require_unit(&self, info: &pb::InfoReply) -> anyhow::Result<()> {
         ensure!(
             self.facts.get("pid") == info.pid.to_string(),
-            "use the machine: its daemon was not started by skep.service; join or upgrade this node by hand"
+            "use the machine: its daemon was not started by skep.service; manage this node by hand"
         );
         Ok(())
     }
@@ -222,16 +229,35 @@ impl Login {
     pub(super) fn say(&self, text: impl Display) -> anyhow::Result<()> {
         print(&format!("{}: {text}\n", self.name))
     }
+
+    /// Prints a warning about the machine.
+    pub(super) fn warn(&self, text: impl Display) -> anyhow::Result<()> {
+        print_to_stderr(&format!("WARNING: {}: {text}", self.name))
+    }
 }
 
-fn spawn(host: &DaemonHost, options: &[&str], line: &str) -> anyhow::Result<(Child, ChildStdin)> {
+/// Returns a text as one word of a POSIX shell.
+pub(super) fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// Waits for a process, which the end of this command would end too.
+async fn end_with_command(child: Child) -> io::Result<Output> {
+    let pid = child.id();
+    pid.into_iter().for_each(|pid| cleaner::track(pid, true));
+    let output = child.wait_with_output().await;
+    pid.into_iter().for_each(|pid| cleaner::track(pid, false));
+    output
+}
+
+async fn spawn(host: &DaemonHost, options: &[&str], line: &str) -> anyhow::Result<(Child, ChildStdin)> {
     let mut command = Command::new(if matches!(host, DaemonHost::Ssh(_)) { "ssh" } else { "sh" });
     match host {
-        DaemonHost::Ssh(ssh) => command.args(["-T", "-oConnectTimeout=30"]).args(options).args(ssh.login()),
+        DaemonHost::Ssh(host) => command.args(options).args(ssh::options(host).await).args(host.login()),
         _ => command.arg("-c"),
     };
     command.arg(line).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    end_with_parent(&mut command);
+    ignore_interrupt(&mut command);
     let mut child = command.spawn().context("start ssh; is an OpenSSH client installed?")?;
     let input = child.stdin.take().context("write to ssh")?;
     Ok((child, input))
@@ -246,6 +272,16 @@ pub(super) fn parse_machine(text: &str) -> anyhow::Result<SshHost> {
         _ => anyhow!("use the address of a machine: write it as ssh://[USER@]HOST[:PORT]"),
     };
     Err(crate::error::usage(message(&error)))
+}
+
+/// Ends `work` at Ctrl-C. A question for a password and a drain both take over that signal for good.
+pub(crate) async fn until_interrupted<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::select! {
+        done = Box::pin(work) => done,
+        _ = tokio::signal::ctrl_c() => {
+            Err(CommandError { exit: Exit::Failed, message: "interrupted; the same command continues".to_owned() }.into())
+        }
+    }
 }
 
 /// Puts the name of a machine before an error.

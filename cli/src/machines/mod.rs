@@ -1,19 +1,27 @@
-//! Installs and upgrades Skep on machines, through SSH: `node add` and `swarm upgrade`.
+//! Installs, upgrades and removes Skep through SSH: `node add`, `swarm upgrade` and `node rm --uninstall`.
 //!
-//! Both commands store no progress. They read the state of each machine and do what is missing, so
-//! the same command continues after an interruption. Both check every machine before they change one.
+//! The commands store no progress. They read the state of each machine and do what is missing, so
+//! the same command continues after an interruption. They check every machine before they change one.
 //!
-//! A shell changes files and units. All other steps are calls to the machine's daemon, so join tokens
-//! and unlock keys appear in no command line. The managers do not send binaries to the nodes, because
+//! A shell changes files and units. All other steps are calls to the machine's daemon. Tokens, keys and
+//! passwords travel only in streams, and appear in no command line. The managers do not send binaries to the nodes, because
 //! a daemon that does not start must be repaired from outside.
 //!
-//! *Files*: [`login`] runs the functions of `steps.sh` as root. [`files`] chooses the binary or the
-//! package for a machine. [`nodes`] waits for nodes, and [`connections`] tests their ports. [`add`]
-//! and [`upgrade`] are the commands.
+//! *Files*: [`login`] runs the functions of `steps.sh` as root, through [`sudo`] if needed. [`files`] chooses
+//! the binary or the package for a machine, and [`transfer`] copies it. [`nodes`] waits for nodes, [`swarm`]
+//! finds their machines, [`connections`] tests their ports, and [`namesakes`] compares their names. [`add`],
+//! [`upgrade`] and [`uninstall`] are the commands.
 
 pub(crate) mod add;
 mod connections;
 mod files;
 mod login;
+mod namesakes;
 mod nodes;
+mod sudo;
+mod swarm;
+mod transfer;
+pub(crate) mod uninstall;
 pub(crate) mod upgrade;
+
+pub(crate) use login::until_interrupted;

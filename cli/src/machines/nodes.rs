@@ -10,16 +10,15 @@ use tonic::{Code, Status};
 use crate::connect::Daemon;
 use crate::error::{message, timed_out};
 use crate::format::units::go_duration;
+use crate::host::SSH_LABEL;
 use crate::json::id_text;
 use crate::list::collect;
 use crate::wait::retry_after_delay;
 
-/// The label in which `node add` stores the address of a node for `swarm upgrade`.
-pub(super) const SSH_LABEL: &str = "skep.ssh";
-
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the managers know about a node.
+#[derive(Clone, Default)]
 pub(super) struct KnownNode {
     pub id: Vec<u8>,
     pub name: String,

@@ -1,13 +1,17 @@
-# The steps of `node add` and `swarm upgrade` on a machine. A POSIX shell of root reads this file
-# from its input, and then one call of `step` after the other.
-export PATH="/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$PATH" LC_ALL=C
+# The steps of `node add`, `swarm upgrade` and `node rm --uninstall` on a machine. A POSIX shell reads
+# this file from its input, and then one call of `step` after the other. Only the first two steps run
+# without root.
+export PATH="/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/bin:$PATH" LC_ALL=C
 # The current context of root must not matter.
 export SKEP_HOST=unix:///run/skep/skep.sock
 umask 022
 cd /
 
+# /usr is read-only on Flatcar.
+if [ -w /usr/local ]; then prefix=/usr/local; else prefix=/opt; fi
 # /tmp and /run often forbid programs.
-work=/usr/local/.skep-$session
+work=$prefix/.skep-$session
+busy=/run/skep-upgrade.pid
 units=/etc/systemd/system
 packages=/var/cache/skep
 mark='# skep swarm upgrade replaces this file. Use systemctl edit for your own settings.'
@@ -21,19 +25,39 @@ step() {
 }
 
 fail() { echo "$*"; exit 1; }
+
+# Prints how this user becomes root.
+access() {
+  if [ "$(id -u)" = 0 ]; then echo root; return; fi
+  command -v sudo >/dev/null || fail "the machine has no sudo; log in as root"
+  if sudo -n sh -c : 2>/dev/null; then echo sudo; else echo password; fi
+}
+
+# printf is built in, so the password appears in no command line.
+try_password() { printf '%s\n' "$1" | sudo -k -S -p '' sh -c :; }
+
 daemon_pid() { systemctl show --value -p MainPID skep.service; }
 daemon_path() { readlink "/proc/$(daemon_pid)/exe" | sed 's/ (deleted)$//'; }
 digest() { sha256sum <"$1" | cut -d' ' -f1; }
+program_of() { echo "/proc/$1/exe"; }
 daemon_digest() { digest "/proc/$(daemon_pid)/exe"; }
 
 facts() {
   [ -d /run/systemd/system ] || fail "it is no Linux with systemd; install and upgrade Skep there by hand"
+  # The step of an interrupted upgrade may still run.
+  for _ in $(seq 120); do
+    [ -d "/proc/$(cat $busy 2>/dev/null || echo none)" ] || break
+    sleep 1
+  done
   echo "cpu=$(uname -m)"
   echo "hostname=$(uname -n)"
   echo "pid=$(daemon_pid)"
   if systemctl cat skep.service >/dev/null 2>&1; then echo unit=yes; fi
   if [ -e /var/lib/skep/swarm.json ]; then echo member=yes; fi
+  if grep -qsxF "$mark" $units/skep.service; then echo marked=yes; fi
+  if command -v gzip >/dev/null; then echo gzip=yes; fi
   path=$(daemon_path)
+  if [ -z "$path" ] && [ -e /usr/bin/skep ]; then path=/usr/bin/skep; fi
   for tool in 'deb dpkg-query -S' 'rpm rpm -qf'; do
     set -- $tool
     command -v "$2" >/dev/null || continue
@@ -41,7 +65,7 @@ facts() {
   done
 }
 
-make_room() { mkdir -m 700 "$work"; echo "$work"; }
+make_room() { mkdir -p $prefix; mkdir -m 700 "$work"; echo "$work"; }
 
 # Provides the program of the uploaded file as $work/binary, and prints its version and its digest.
 # Usage: unpack binary|deb|rpm DIGEST
@@ -61,12 +85,21 @@ unpack() {
 }
 
 # Prints the warnings of the uploaded program, or else of the installed one. Fails with its errors.
+# Usage: check [FLAG...]
 check() {
   program=$work/binary
   [ -e "$program" ] || program=skep
-  found=$("$program" system check --format '{{.Status}} {{.Problem}}' 2>&1) ||
+  # An older program does not know the flags.
+  "$program" system check "$@" --help >/dev/null 2>&1 || set --
+  found=$("$program" system check "$@" --format '{{.Status}} {{.Problem}}' 2>&1) ||
     fail "$(printf '%s\n' "$found" | sed -n 's/^error //p' | grep . || printf '%s\n' "$found")"
   printf '%s\n' "$found" | sed -n 's/^warning //p'
+}
+
+# A new file has the SELinux label of its directory. With that label, the daemon confines no container.
+rename() {
+  mv -f "$1" "$2"
+  if command -v restorecon >/dev/null; then restorecon "$2"; fi
 }
 
 # Replaces a file by the input, so that a loss of power leaves the old or the new one.
@@ -75,27 +108,38 @@ replace() {
   cat >"$1.new" || { rm -f "$1.new"; exit 1; }
   chmod "$2" "$1.new"
   sync "$1.new"
-  mv -f "$1.new" "$1"
+  rename "$1.new" "$1"
   sync "${1%/*}"
 }
 
 # skep.service comes last, because it marks a complete installation.
+# Usage: write_units PROGRAM
 write_units() {
-  { echo "$mark"; containers_unit; } | replace $units/skep-containers.service 644
-  { echo "$mark"; daemon_unit; } | replace $units/skep.service 644
+  { echo "$mark"; containers_unit; } | sed "s|/usr/local/bin/skep|$1|" | replace $units/skep-containers.service 644
+  { echo "$mark"; daemon_unit; } | sed "s|/usr/local/bin/skep|$1|" | replace $units/skep.service 644
   systemctl daemon-reload
 }
 
 install_binary() {
-  mkdir -p /usr/local/bin /etc/skep
-  replace /usr/local/bin/skep 755 <"$work/binary"
-  write_units
+  mkdir -p $prefix/bin /etc/skep
+  replace $prefix/bin/skep 755 <"$work/binary"
+  write_units $prefix/bin/skep
 }
 install_deb() { install_package deb; }
 install_rpm() { install_package rpm; }
 
-apply_deb() { dpkg -i "$1" >/dev/null; }
-apply_rpm() { rpm -U --oldpackage --replacepkgs --replacefiles "$1" >/dev/null; }
+# On a fresh machine, unattended-upgrades holds the lock of dpkg for minutes.
+patient_dpkg() {
+  for _ in $(seq 300); do
+    if said=$(dpkg "$@" 2>&1 >/dev/null); then return; fi
+    case $said in *'locked by another process'*) sleep 2 ;; *) break ;; esac
+  done
+  fail "$said"
+}
+
+apply_deb() { patient_dpkg -i "$1"; }
+# The digest of the file is checked. rpm 6 would also require a signature.
+apply_rpm() { rpm -U --nosignature --oldpackage --replacepkgs --replacefiles "$1" >/dev/null; }
 
 # Keeps the package under the digest of its program, so that a failed upgrade can return to it.
 # Usage: install_package deb|rpm
@@ -110,13 +154,35 @@ start() {
   systemctl start skep.service 2>/dev/null || fail "it has ended; see \`journalctl -u skep\` there"
 }
 
+# Lets the user of sudo run two commands without a password. Prints the file with the rule.
+# Usage: allow_user COMMAND COMMAND
+allow_user() {
+  printf '#%s ALL=(root) NOPASSWD: %s, %s\n' "$SUDO_UID" "$1" "$2" | replace "/etc/sudoers.d/skep-$SUDO_UID" 440
+  echo "/etc/sudoers.d/skep-$SUDO_UID"
+}
+
+# Restarts the daemon with the uploaded program. The step also unlocks a manager, because the client
+# can be gone by then.
+# Usage: upgrade binary|deb|rpm [KEY]
+upgrade() {
+  key=${2:-}
+  echo $$ >$busy
+  trap end_upgrade EXIT
+  if [ "$1" = binary ]; then upgrade_binary; else upgrade_package "$1"; fi
+}
+
+end_upgrade() {
+  [ -z "$key" ] || printf '%s\n' "$key" | skep swarm unlock >/dev/null 2>&1 || true
+  rm -f $busy
+}
+
 upgrade_binary() {
   path=$(daemon_path)
   replace "$path.previous" 755 <"/proc/$(daemon_pid)/exe"
-  if grep -qsxF "$mark" $units/skep.service; then write_units; fi
+  if grep -qsxF "$mark" $units/skep.service; then write_units "$path"; fi
   replace "$path" 755 <"$work/binary"
   if systemctl restart skep.service 2>/dev/null; then return; fi
-  mv -f "$path.previous" "$path"
+  rename "$path.previous" "$path"
   start_previous restart
 }
 
@@ -139,4 +205,25 @@ upgrade_package() {
   [ -e "$previous" ] || fail "the new daemon does not start; see \`journalctl -u skep\` there, and install the previous package"
   "apply_$1" "$previous"
   start_previous start
+}
+
+# Stops the daemon and the containers, and removes the program. Data and settings stay.
+# Usage: uninstall binary|deb|rpm
+uninstall() {
+  systemctl --quiet disable skep.service
+  systemctl stop skep.service
+  # The unit of the containers refuses `systemctl stop`, but gives way to a unit that conflicts with it.
+  systemd-run --quiet --service-type=oneshot -p Conflicts=skep-containers.service -p After=skep-containers.service true ||
+    skep halt
+  case $1 in
+    deb) patient_dpkg --purge skep ;;
+    rpm) rpm -e skep ;;
+    binary)
+      path=$(sed -n 's/^ExecStart=\([^ ]*\) daemon$/\1/p' $units/skep.service)
+      rm -f "$path" "$path.previous" $units/skep-containers.service $units/skep.service
+      ;;
+  esac
+  rm -f /etc/sudoers.d/skep-[0-9]* $packages/*.deb $packages/*.rpm
+  rmdir $packages /etc/skep 2>/dev/null || true
+  systemctl daemon-reload
 }

@@ -9,16 +9,24 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use skep_proto::pb;
 
-use super::files::{ProgramFile, ProgramFlags, ProgramKind, choose};
-use super::login::{Login, on_machine, parse_machine, with_result};
-use super::nodes::{self, KnownNode, SSH_LABEL, until};
+use super::files::{ProgramFlags, ProgramKind, Programs};
+use super::login::{Login, on_machine, parse_machine, quoted, with_result};
+use super::nodes::{self, KnownNode, until};
+use super::swarm::{NodeMachine, ReachedSwarm};
+use super::transfer;
 use crate::connect::Daemon;
-use crate::error::{all, split_results};
+use crate::error::{all, message, split_results};
 use crate::format::units::parse_duration;
 use crate::host::DaemonHost;
 use crate::json::{id_text, meta_id};
 use crate::list::collect;
-use crate::output::print;
+use crate::output::{now, print};
+
+/// The time in which a daemon that an interrupted run has restarted returns to the swarm.
+const RETURN_TIME: Duration = Duration::from_secs(30);
+
+/// A task whose predecessor has failed counts as stable after this time.
+const STABLE_AFTER_MS: u64 = 600_000;
 
 /// With a shorter grace period, a restart of a daemon can replace its tasks. The command then refuses.
 const GRACE_MS_MIN: u64 = 20_000;
@@ -39,46 +47,37 @@ pub(crate) struct SwarmUpgradeFlags {
     nodes: Vec<String>,
 }
 
-/// A machine to log in to, with the id of the node that it must be, if that is known.
-struct UpgradeTarget {
-    name: String,
-    host: DaemonHost,
-    id: Option<Vec<u8>>,
-}
-
 /// The values that all steps share.
 struct SwarmUpgrade<'a> {
-    swarm: &'a Daemon,
+    swarm: ReachedSwarm,
     flags: &'a SwarmUpgradeFlags,
-    files: Vec<ProgramFile>,
-    nodes: Vec<KnownNode>,
-    /// The manager that gets the calls.
-    contact: pb::InfoReply,
+    programs: Programs,
 }
 
 /// Checks all nodes, and then upgrades those that run another binary.
 ///
 /// # Errors
 /// At the first problem.
-pub(crate) async fn run(swarm: &Daemon, flags: &SwarmUpgradeFlags) -> anyhow::Result<()> {
-    let contact = swarm.local().info(pb::InfoRequest {}).await?.into_inner();
-    let upgrade =
-        SwarmUpgrade { swarm, flags, files: flags.program.read()?, nodes: nodes::list(swarm).await?, contact };
-    let due = upgrade.plan().await.map_err(|error| with_result(&error, "no node was changed"))?;
+pub(crate) async fn run(daemon: &Daemon, flags: &SwarmUpgradeFlags) -> anyhow::Result<()> {
+    let programs = flags.program.read()?;
+    let mut upgrade = SwarmUpgrade { swarm: ReachedSwarm::read_despite_lock(daemon).await?, flags, programs };
+    let due = upgrade.plan().await.map_err(|error| with_result(&error, "no node was upgraded"))?;
     let mut replaced = 0;
-    for (done, target) in due.iter().enumerate() {
-        let result = format!("stopped after {done} of {} nodes; the same command continues", due.len());
-        let outcome = upgrade.replace(target).await;
-        replaced += usize::from(outcome.map_err(|error| with_result(&on_machine(&target.name, &error), &result))?);
+    for target in &due {
+        upgrade.replace(target, &mut replaced).await.map_err(|error| {
+            let result = format!("upgraded {replaced} of {} nodes; the same command continues", due.len());
+            with_result(&on_machine(&target.name, &error), &result)
+        })?;
     }
-    print(&format!("Upgraded {replaced} of {} nodes.\n", upgrade.nodes.len()))
+    print(&format!("Upgraded {replaced} of {} nodes.\n", upgrade.swarm.nodes.len()))
 }
 
 impl SwarmUpgrade<'_> {
-    async fn plan(&self) -> anyhow::Result<Vec<UpgradeTarget>> {
-        require_managers(&self.nodes)?;
-        let targets: anyhow::Result<Vec<UpgradeTarget>> = match self.flags.nodes.as_slice() {
-            [] => self.nodes.iter().map(|node| self.target_of(node)).collect(),
+    async fn plan(&mut self) -> anyhow::Result<Vec<NodeMachine>> {
+        self.recover_managers().await?;
+        let nodes = &self.swarm.nodes;
+        let targets: anyhow::Result<Vec<NodeMachine>> = match self.flags.nodes.as_slice() {
+            [] => nodes.iter().map(|node| self.target_of(node)).collect(),
             words => words.iter().map(|word| self.named(word)).collect(),
         };
         let mut results = Vec::new();
@@ -88,18 +87,33 @@ impl SwarmUpgrade<'_> {
         }
         let (checked, errors) = split_results(results);
         all(errors)?;
-        let mut due: Vec<UpgradeTarget> = checked.into_iter().flatten().collect();
-        due.sort_by_key(|target| self.nodes.iter().position(|node| target.id.as_ref() == Some(&node.id)));
+        let mut due: Vec<NodeMachine> = checked.into_iter().flatten().collect();
+        due.sort_by_key(|target| nodes.iter().position(|node| target.id.as_ref() == Some(&node.id)));
         Ok(due)
     }
 
-    fn named(&self, word: &str) -> anyhow::Result<UpgradeTarget> {
+    /// Brings back the managers that are locked or still start.
+    async fn recover_managers(&mut self) -> anyhow::Result<()> {
+        for node in self.swarm.nodes.iter().filter(|node| node.manager.is_some() && !node.is_up) {
+            if let Err(error) = self.settle(&self.swarm.machine_of(node)?).await {
+                bail!(
+                    "upgrade: the manager {} is not ready ({}); start or remove it first",
+                    node.name,
+                    message(&error)
+                );
+            }
+        }
+        self.swarm.nodes = nodes::list(&self.swarm.daemon).await?;
+        Ok(())
+    }
+
+    fn named(&self, word: &str) -> anyhow::Result<NodeMachine> {
         if word.contains("://") {
             let host = parse_machine(word)?;
-            return Ok(UpgradeTarget { name: host.name().to_owned(), host: DaemonHost::Ssh(host), id: None });
+            return Ok(NodeMachine { name: host.name().to_owned(), host: DaemonHost::Ssh(host), id: None });
         }
         let is_meant = |node: &&KnownNode| node.name == word || node.ip == word || id_text(&node.id) == word;
-        let found: Vec<_> = self.nodes.iter().filter(is_meant).collect();
+        let found: Vec<_> = self.swarm.nodes.iter().filter(is_meant).collect();
         match found.as_slice() {
             [node] => self.target_of(node),
             [] => bail!("find the node {word:?}: see `skep node ls`; a file needs --binary or --package"),
@@ -109,55 +123,47 @@ impl SwarmUpgrade<'_> {
         }
     }
 
-    fn target_of(&self, node: &KnownNode) -> anyhow::Result<UpgradeTarget> {
-        let name = node.name.clone();
-        ensure!(node.is_up, "upgrade {name}: it is not ready; start or remove it, or name the other nodes");
-        let used = self.swarm.docker().host();
-        let host = match (used, &node.ssh) {
-            (DaemonHost::Ssh(_) | DaemonHost::Local(_), _) if node.id == self.contact.node_id => used.clone(),
-            (_, Some(label)) => DaemonHost::Ssh(parse_machine(label).map_err(|error| on_machine(&name, &error))?),
-            (_, None) => DaemonHost::Ssh(parse_machine(&format!("[{}]", node.ip))?.with_user_of(used)),
-        };
-        Ok(UpgradeTarget { name, host, id: Some(node.id.clone()) })
+    fn target_of(&self, node: &KnownNode) -> anyhow::Result<NodeMachine> {
+        ensure!(node.is_up, "upgrade {}: it is not ready; start or remove it, or name the other nodes", node.name);
+        self.swarm.machine_of(node)
     }
 
-    /// Logs in, and makes sure that the machine is the expected node.
-    async fn enter(&self, target: &UpgradeTarget) -> anyhow::Result<(Login, pb::InfoReply)> {
-        let login = Login::open(&target.name, target.host.clone()).await?;
+    /// Logs in, unlocks the node if it is locked, and waits until it is healthy.
+    async fn settle(&self, target: &NodeMachine) -> anyhow::Result<(Login, pb::InfoReply)> {
+        let (login, found) = self.swarm.enter(target).await?;
+        login.require_unit(&found)?;
+        if found.swarm() == pb::SwarmState::Locked {
+            login.say("is locked; unlocking it with the key from the other managers")?;
+            unlock(&login, self.unlock_key(&found).await?.as_deref()).await?;
+        }
+        until(RETURN_TIME, || nodes::examine(&self.swarm.daemon, &found.node_id)).await?;
         let info = login.info().await?;
-        ensure!(
-            info.cluster_id == self.contact.cluster_id && target.id.as_ref().is_none_or(|id| *id == info.node_id),
-            "find the node: {} is another machine; correct this address, or the label {SSH_LABEL} of the node",
-            login.address()
-        );
-        login.require_unit(&info)?;
         Ok((login, info))
     }
 
     /// Returns the target with its id, unless it runs the wanted binary.
-    async fn check(&self, target: UpgradeTarget) -> anyhow::Result<Option<UpgradeTarget>> {
-        let (mut login, info) = self.enter(&target).await?;
+    async fn check(&self, target: NodeMachine) -> anyhow::Result<Option<NodeMachine>> {
+        let (mut login, info) = self.settle(&target).await?;
         if info.manager {
             require_grace(&info)?;
         }
-        nodes::examine(self.swarm, &info.node_id).await?;
         let running = login.run("daemon_digest").await.context("read the binary")?;
-        if self.files.iter().any(|file| file.digest == running) {
+        if self.programs.files.iter().any(|file| file.digest == running) {
             return login.say(format!("already runs {}", version_of(&info))).map(|()| None);
         }
-        choose(&self.files, &login.facts)?;
-        require_grace(&self.contact)?;
+        self.programs.choose(&login.facts)?;
+        require_grace(&self.swarm.contact)?;
         login.say(format!("runs {}", version_of(&info)))?;
-        Ok(Some(UpgradeTarget { id: Some(info.node_id), ..target }))
+        Ok(Some(NodeMachine { id: Some(info.node_id), ..target }))
     }
 
-    /// Upgrades one node. Returns false if it already runs the binary of the package.
-    async fn replace(&self, target: &UpgradeTarget) -> anyhow::Result<bool> {
-        let (mut login, old) = self.enter(target).await?;
-        let file = choose(&self.files, &login.facts)?;
-        let new = login.upload(file).await?;
+    /// Upgrades one node. Counts it in `replaced` as soon as it runs the new binary.
+    async fn replace(&self, target: &NodeMachine, replaced: &mut usize) -> anyhow::Result<()> {
+        let (mut login, old) = self.settle(target).await?;
+        let file = self.programs.choose(&login.facts)?;
+        let new = transfer::upload(&mut login, file).await?;
         if login.run("daemon_digest").await.context("read the binary")? == new.digest {
-            return login.say(format!("already runs {}", version_of(&old))).map(|()| false);
+            return login.say(format!("already runs {}", version_of(&old)));
         }
         ensure!(
             numbers(&new.version) >= numbers(&old.version),
@@ -166,37 +172,42 @@ impl SwarmUpgrade<'_> {
             new.version,
             old.version
         );
-        login.check().await?;
+        login.check(&[]).await?;
         let key = self.unlock_key(&old).await?;
-        until(self.flags.timeout, || async { require_managers(&nodes::list(self.swarm).await?) }).await?;
-        let tasks = self.tasks(&old.node_id, &[pb::TaskState::Running]).await?;
+        until(self.flags.timeout, || async { require_managers(&nodes::list(&self.swarm.daemon).await?) }).await?;
+        let tasks = self.tasks(&old.node_id).await?;
 
         login.say("restarting the daemon")?;
-        let restarted = match ProgramKind::of_owner(&login.facts) {
-            Some(kind) => login.run(&format!("upgrade_package {}", kind.word())).await,
-            None => login.run("upgrade_binary").await,
-        };
-        if let Err(error) = restarted {
+        let kind = ProgramKind::of_owner(&login.facts).unwrap_or(ProgramKind::Binary);
+        let call = format!("upgrade {} {}", kind.word(), quoted(key.as_deref().unwrap_or_default()));
+        if let Err(error) = login.run(&call).await {
             // The previous daemon may run again, and wait for its key. The first error matters more.
             let _ = unlock(&login, key.as_deref()).await;
             return Err(error.context("upgrade"));
         }
+        *replaced += usize::from(login.run("daemon_digest").await.is_ok_and(|running| running == new.digest));
         let info = self.wait_until_healthy(&login, key.as_deref()).await?;
         let running = login.run("daemon_digest").await.context("read the binary")?;
         ensure!(running == new.digest, "upgrade: the unit starts another binary; see `systemctl cat skep` there");
-        self.require_tasks(&info, &tasks).await?;
-        login.say(format!("healthy with {}", version_of(&info))).map(|()| true)
+        let stopped = until(self.flags.timeout, || self.stopped_since(&info.node_id, &tasks)).await?;
+        ensure!(
+            stopped.is_empty(),
+            "keep all tasks: the node is upgraded, but has stopped {}; see `skep node ps {}`",
+            stopped.join(", "),
+            info.hostname
+        );
+        login.say(format!("healthy with {}", version_of(&info)))
     }
 
     /// Returns the key that the node needs after its restart. A worker could claim to be a locked manager,
     /// so the managers must confirm the role, and the node must know the id of the key.
     async fn unlock_key(&self, info: &pb::InfoReply) -> anyhow::Result<Option<String>> {
-        let is_manager = self.nodes.iter().any(|node| node.id == info.node_id && node.manager.is_some());
+        let is_manager = self.swarm.nodes.iter().any(|node| node.id == info.node_id && node.manager.is_some());
         if !is_manager || info.unlock_key_id.is_empty() {
             return Ok(None);
         }
         let request = pb::UnlockKeyRequest { id: info.unlock_key_id.clone() };
-        Ok(Some(self.swarm.control().get_unlock_key(request).await?.into_inner().key))
+        Ok(Some(self.swarm.daemon.control().get_unlock_key(request).await?.into_inner().key))
     }
 
     async fn wait_until_healthy(&self, login: &Login, key: Option<&str>) -> anyhow::Result<pb::InfoReply> {
@@ -207,7 +218,7 @@ impl SwarmUpgrade<'_> {
                 "return to the swarm; see `skep info` there: {}",
                 info.error
             );
-            nodes::examine(self.swarm, &info.node_id).await?;
+            nodes::examine(&self.swarm.daemon, &info.node_id).await?;
             anyhow::Ok(info)
         };
         let first = until(self.flags.timeout, healthy).await?;
@@ -220,29 +231,43 @@ impl SwarmUpgrade<'_> {
         Ok(last)
     }
 
-    /// Returns the ids of the node's tasks that have one of these states, and that no loop has stopped.
-    async fn tasks(&self, node: &[u8], states: &[pb::TaskState]) -> anyhow::Result<Vec<String>> {
-        let request = pb::ListTasksRequest { nodes: vec![id_text(node)], ..Default::default() };
-        let entries = collect(self.swarm.control().list_tasks(request).await?.into_inner()).await?;
-        let is_meant = |task: &pb::Task| {
-            let state = task.status.as_ref().map(pb::TaskStatus::state).unwrap_or_default();
-            states.contains(&state) && (state == pb::TaskState::Complete || task.desired() == pb::DesiredState::Running)
-        };
-        let tasks = entries.into_iter().filter_map(|entry| entry.task).filter(is_meant);
-        Ok(tasks.map(|task| meta_id(task.meta.as_ref())).collect())
+    /// Names the tasks of `before` that have stopped, unless their stack has fallen asleep.
+    async fn stopped_since(&self, node: &[u8], before: &[pb::TaskEntry]) -> anyhow::Result<Vec<String>> {
+        let after = self.tasks(node).await?;
+        let services = self.swarm.daemon.control().list_services(pb::ListServicesRequest::default()).await?;
+        let asleep = collect(services.into_inner()).await?.into_iter().filter(|entry| entry.is_asleep);
+        let names: Vec<String> = asleep.filter_map(|entry| Some(entry.service?.spec?.name)).collect();
+        let awake: Vec<pb::TaskEntry> =
+            before.iter().filter(|task| !names.contains(&task.service_name)).cloned().collect();
+        Ok(stopped_tasks(&awake, &after, now().0))
     }
 
-    async fn require_tasks(&self, node: &pb::InfoReply, before: &[String]) -> anyhow::Result<()> {
-        let states = [pb::TaskState::Running, pb::TaskState::Complete];
-        let after = until(self.flags.timeout, || self.tasks(&node.node_id, &states)).await?;
-        let ended = before.iter().filter(|id| !after.contains(id)).count();
-        ensure!(
-            ended == 0,
-            "keep all tasks: the node is upgraded, but {ended} of its tasks have stopped; see `skep node ps {}`",
-            node.hostname
-        );
-        Ok(())
+    async fn tasks(&self, node: &[u8]) -> anyhow::Result<Vec<pb::TaskEntry>> {
+        let request = pb::ListTasksRequest { nodes: vec![id_text(node)], ..Default::default() };
+        collect(self.swarm.daemon.control().list_tasks(request).await?.into_inner()).await
     }
+}
+
+/// Names the stable tasks of `before` that neither run nor have completed in `after`. A slot that
+/// kept failing before the restart says nothing about the new daemon.
+fn stopped_tasks(before: &[pb::TaskEntry], after: &[pb::TaskEntry], now_ms: u64) -> Vec<String> {
+    let state = |task: &pb::Task| task.status.as_ref().map(pb::TaskStatus::state).unwrap_or_default();
+    let runs = |task: &pb::Task| state(task) == pb::TaskState::Running && task.desired() == pb::DesiredState::Running;
+    let is_stable = |task: &pb::Task| {
+        let since = task.status.as_ref().map_or(0, |status| status.running_since);
+        task.failures_in_a_row == 0 || now_ms.saturating_sub(since) > STABLE_AFTER_MS
+    };
+    let well = after.iter().filter_map(|entry| entry.task.as_ref());
+    let kept: Vec<String> = well
+        .filter(|task| runs(task) || state(task) == pb::TaskState::Complete)
+        .map(|task| meta_id(task.meta.as_ref()))
+        .collect();
+    let name_if_stopped = |entry: &pb::TaskEntry| {
+        let task = entry.task.as_ref().filter(|task| runs(task) && is_stable(task))?;
+        let id = meta_id(task.meta.as_ref());
+        (!kept.contains(&id)).then(|| format!("the task {id} of {}", entry.service_name))
+    };
+    before.iter().filter_map(name_if_stopped).collect()
 }
 
 /// Unlocks the daemon if it waits for the key, and returns its state.
@@ -278,5 +303,32 @@ fn version_of(info: &pb::InfoReply) -> String {
         format!("Skep {}", info.version)
     } else {
         format!("Skep {} ({})", info.version, info.commit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_end_of_a_stable_task_fails_the_upgrade() {
+        use pb::TaskState::{Complete, Failed, Running, Starting};
+        let entry = |state: pb::TaskState, failures_in_a_row| {
+            let status = Some(pb::TaskStatus { state: state.into(), ..Default::default() });
+            let desired = pb::DesiredState::Running.into();
+            let task = pb::Task { status, desired, failures_in_a_row, ..Default::default() };
+            [pb::TaskEntry { task: Some(task), service_name: "web".into(), ..Default::default() }]
+        };
+        for (before, failures, ran_ms, after, fails) in [
+            (Running, 0, 1, Running, false),
+            (Running, 0, 1, Complete, false),
+            (Running, 0, 1, Failed, true),
+            (Starting, 0, 1, Failed, false),
+            (Running, 2, 6_000, Failed, false),
+            (Running, 2, 3_600_000, Failed, true),
+        ] {
+            let stopped = stopped_tasks(&entry(before, failures), &entry(after, failures), ran_ms);
+            assert_eq!(stopped.concat().ends_with(" of web"), fails, "{before:?} {failures} {ran_ms} {after:?}");
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! Defines the subcommands of `node`, and implements the short ones.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand, ValueEnum};
 use skep_proto::pb;
 
@@ -8,6 +10,7 @@ use super::{inspect, list, role, update};
 use crate::connect::{Daemon, resolve_self};
 use crate::error::{all, split_results};
 use crate::exit::Exit;
+use crate::format::units::parse_duration;
 use crate::output::print;
 use crate::service::tasks::{TasksFlags, run as run_tasks};
 
@@ -47,10 +50,16 @@ pub(crate) struct NodeTasksFlags {
 pub(crate) struct NodeRemoveFlags {
     /// Remove a node that will never return, even if it is a manager that is down
     #[arg(short, long)]
-    force: bool,
-    /// Names or ids of nodes
+    pub force: bool,
+    /// Drain the node, let it leave, and remove Skep from its machine through SSH; its volumes stay there
+    #[arg(long)]
+    pub uninstall: bool,
+    /// With --uninstall: time for the drain, and for each later step (default: 5m)
+    #[arg(long, requires = "uninstall", value_name = "DURATION", value_parser = parse_duration)]
+    pub timeout: Option<Duration>,
+    /// Names or ids of nodes; with --uninstall also addresses, as ssh://[USER@]HOST[:PORT]
     #[arg(required = true, value_name = "NODE")]
-    nodes: Vec<String>,
+    pub nodes: Vec<String>,
 }
 
 /// Availability of a node, as the value of a flag.

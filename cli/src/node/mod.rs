@@ -8,7 +8,7 @@ mod moving;
 mod role;
 mod update;
 
-pub(crate) use command::{AvailabilityArg, NodeCommand, run};
+pub(crate) use command::{AvailabilityArg, NodeCommand, NodeRemoveFlags, run};
 pub(crate) use inspect::node_id;
 pub(crate) use role::warn_about_two_managers;
-pub(crate) use update::RoleArg;
+pub(crate) use update::{RoleArg, retire};

@@ -1,9 +1,11 @@
 //! The `node update` command.
 
+use std::time::Duration;
+
 use anyhow::bail;
 use clap::{Args, ValueEnum};
 use skep_proto::pb;
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
 
 use super::AvailabilityArg;
@@ -94,9 +96,37 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Res
     if flags.availability.is_none() {
         return Ok(Exit::Done);
     }
+    wait_for_tasks(daemon, &id, flags, deadline).await
+}
+
+/// Drains and demotes the node `id`, and waits for both. Messages call it `name`.
+///
+/// # Errors
+/// If the change is rejected or interrupted, or takes longer than `limit`.
+pub(crate) async fn retire(daemon: &Daemon, name: &str, id: &str, limit: Duration) -> anyhow::Result<()> {
+    let by_id = NodeUpdateFlags {
+        availability: Some(AvailabilityArg::Drain),
+        label_add: Vec::new(),
+        label_rm: Vec::new(),
+        move_volumes: false,
+        role: Some(RoleArg::Worker),
+        wait: WaitFlags { detach: false, quiet: false, timeout: Some(limit) },
+        node: id.to_owned(),
+    };
+    let deadline = by_id.wait.deadline();
+    change(daemon, &by_id).await?;
+    let flags = NodeUpdateFlags { node: name.to_owned(), ..by_id };
+    wait_for_role(daemon, id, name, pb::NodeRole::Worker, (&flags.wait, deadline)).await?;
+    if wait_for_tasks(daemon, id, &flags, deadline).await? != Exit::Done {
+        bail!("wait for the drain: the command was interrupted");
+    }
+    Ok(())
+}
+
+async fn wait_for_tasks(daemon: &Daemon, id: &str, flags: &NodeUpdateFlags, deadline: Instant) -> anyhow::Result<Exit> {
     let (mut moves, mut screen) = (TaskMoves::default(), Screen::new(progress_output()));
     let done = tokio::select! {
-        done = follow(daemon, &id, &mut moves, (!flags.wait.quiet).then_some(&mut screen)) => done,
+        done = follow(daemon, id, &mut moves, (!flags.wait.quiet).then_some(&mut screen)) => done,
         () = sleep_until(deadline) => {
             let waited = go_duration(flags.wait.timeout.unwrap_or_default());
             Err(timed_out(moves.timeout_message(&flags.node, &waited)))

@@ -39,12 +39,12 @@ impl Cleaner {
 }
 
 /// Returns the path for a new socket that only this user can open, unless `/tmp` is unusable.
-pub(super) fn socket_path(number: usize) -> Option<PathBuf> {
-    Some(CLEANER.as_ref()?.lock().dir.as_ref()?.join(number.to_string()))
+pub(crate) fn socket_path(name: &str) -> Option<PathBuf> {
+    Some(CLEANER.as_ref()?.lock().dir.as_ref()?.join(name))
 }
 
 /// Records that a process has started or ended.
-pub(super) fn track(pid: u32, runs: bool) {
+pub(crate) fn track(pid: u32, runs: bool) {
     let Some(mut cleaner) = CLEANER.as_ref().map(Mutex::lock) else { return };
     _ = if runs { cleaner.pids.insert(pid) } else { cleaner.pids.remove(&pid) };
     let pids: Vec<String> = cleaner.pids.iter().map(u32::to_string).collect();

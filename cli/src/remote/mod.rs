@@ -7,10 +7,10 @@
 //! *Files*: [`ssh`] is the client's side, and [`dial_stdio`] is the node's side. [`cleaner`] ends
 //! the processes after the command.
 
-mod cleaner;
+pub(crate) mod cleaner;
 pub(crate) mod dial_stdio;
 pub(crate) mod ssh;
 mod sys;
 pub(crate) mod tcp;
 
-pub(crate) use sys::end_with_parent;
+pub(crate) use sys::ignore_interrupt;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tokio::io::{AsyncReadExt, BufReader, copy_buf};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, copy_buf};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::sync::{Mutex, OnceCell, Semaphore};
@@ -93,7 +93,7 @@ impl SshMachine {
     /// can spare a password or a second factor.
     async fn socket(&self, host: &SshHost) -> Option<PathBuf> {
         let is_shared = host.shared.is_some() || has_setting(self.settings(host).await, "controlpath");
-        cleaner::socket_path(self.number).filter(|_| !is_shared)
+        cleaner::socket_path(&self.number.to_string()).filter(|_| !is_shared)
     }
 }
 
@@ -152,6 +152,10 @@ async fn open(host: &SshHost, api: DaemonApi, options: &[String]) -> anyhow::Res
     cleaner::track(pid, true);
     let ended = tokio::spawn(supervise(child, pid, abandoned.clone()));
     let guard = abandoned.drop_guard();
+    if let Some(password) = &host.password {
+        // If `ssh` has ended, its own message says more than a broken pipe.
+        let _ = input.write_all(password.line().as_bytes()).await;
+    }
     let (mut output, mut seen) = (BufReader::with_capacity(BUFFER_BYTES, output), Vec::new());
     while !seen.ends_with(GREETING) {
         let reason = match output.read_u8().await {

@@ -6,7 +6,7 @@ use tokio::process::Command;
 
 /// Makes the child ignore Ctrl-C. Commands such as `run` handle Ctrl-C themselves, and need their
 /// connections for that. A process group of its own would keep the child from asking for a password.
-pub(super) fn ignore_interrupt(command: &mut Command) {
+pub(crate) fn ignore_interrupt(command: &mut Command) {
     let prepare = || {
         // SAFETY: ignoring a signal installs no handler.
         unsafe { signal(Signal::SIGINT, SigHandler::SigIgn) }?;
@@ -15,15 +15,4 @@ pub(super) fn ignore_interrupt(command: &mut Command) {
     };
     // SAFETY: the closure only makes two system calls, which are safe after `fork`.
     unsafe { command.pre_exec(prepare) };
-}
-
-/// Makes the child ignore Ctrl-C. On Linux, it also ends together with the calling thread.
-pub(crate) fn end_with_parent(command: &mut Command) {
-    ignore_interrupt(command);
-    #[cfg(target_os = "linux")]
-    {
-        let prepare = || Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?);
-        // SAFETY: the closure only makes one system call, which is safe after `fork`.
-        unsafe { command.pre_exec(prepare) };
-    }
 }

@@ -18,7 +18,10 @@ pub(super) fn of_quorum(nodes: &[NodeSummary]) -> Option<Finding> {
     let advice = match lost.as_slice() {
         [] if managers == 2 => "add a third manager with `skep node promote`".to_owned(),
         [] => return None,
-        lost => format!("bring {} back, or use `skep node demote` and promote another node", lost.join(", ")),
+        lost => format!(
+            "bring {} back (with autolock, it may wait for `skep swarm unlock`), or use `skep node demote` and promote another node",
+            lost.join(", ")
+        ),
     };
     let title = if reachable <= needed { "The quorum is at risk" } else { "A manager is unreachable" };
     let reason = format!("{reachable} of {managers} managers are reachable, and every change needs {needed}");

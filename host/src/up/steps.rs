@@ -36,6 +36,8 @@ pub(super) const READY_TIME_MAX: Duration = Duration::from_secs(30);
 /// Polling interval while waiting for the nodes to become ready.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
+const UNIT_DIRS: [&str; 3] = ["/etc/systemd/system", "/usr/lib/systemd/system", "/usr/local/lib/systemd/system"];
+
 const CGROUP_PARENT: &str = "skep";
 const DATA_DIR: &str = "/var/lib/skep";
 pub(super) const RUN_DIR: &str = "/run/skep";
@@ -109,7 +111,12 @@ impl NodeLocation {
         }
         if !existing.data {
             remove_dir(&self.data_dir)?;
-            report("nothing of skep is left on this machine");
+            let has_unit = UNIT_DIRS.iter().any(|dir| Path::new(dir).join("skep.service").exists());
+            report(if has_unit && self.data_dir == Path::new(DATA_DIR) {
+                "the node is gone, but skep.service can start a new one; `skep node rm --uninstall ssh://MACHINE` removes the program"
+            } else {
+                "nothing of skep is left on this machine, except for the program"
+            });
             return Ok(());
         }
         remove_dir(&self.data_dir.join("nodes"))?;

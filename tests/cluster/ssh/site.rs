@@ -19,16 +19,38 @@ pub(crate) struct SshMachine {
 impl SshMachine {
     fn boot(network: &TestNetwork, shared: &Path) -> Self {
         let machine = network.bare_machine();
+        let (process, first_pid) = Self::start(&machine, "disk", shared);
+        Self { process, first_pid, machine }
+    }
+
+    /// Returns the process that holds the machine, and the pid of the machine's first process.
+    fn start(machine: &Machine, disk: &str, shared: &Path) -> (Child, String) {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", machine.name));
         command.args(["unshare", "--mount", "--uts", "--pid", "--kill-child"]);
-        command.arg(format!("{REPOSITORY}/tests/cluster/ssh/boot")).arg(machine.scratch("disk")).arg(shared);
+        command.arg(format!("{REPOSITORY}/tests/cluster/ssh/boot")).arg(machine.scratch(disk)).arg(shared);
         command.args([&machine.hostname, &machine.name]);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let line = BufReader::new(process.stdout.take().unwrap()).lines().next();
         assert_eq!(line.expect("the machine boots").unwrap(), "up");
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", process.id())).unwrap();
-        Self { process, first_pid: children.trim().to_owned(), machine }
+        (process, children.trim().to_owned())
+    }
+
+    pub(crate) fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// Ends all processes at once.
+    pub(crate) fn power_off(&mut self) {
+        self.process.wait().unwrap();
+    }
+
+    /// Boots a machine that is off with an empty disk, at the same address and with the same hostname.
+    pub(crate) fn reinstall(&mut self, shared: &Path) {
+        (self.process, self.first_pid) = Self::start(&self.machine, "new-disk", shared);
+        // The network namespace has kept what the lost daemon has created.
+        self.sh("nft flush ruleset; for link in $(ip -o link | grep -o ' skep[^:@]*[:@]' | tr -d :@); do ip link delete $link; done").ok();
     }
 
     /// Runs a script as root.
