@@ -12,7 +12,6 @@ use skep_wire::registry::Credentials;
 
 use super::url::{is_encrypted, same_host, same_server};
 use crate::Digest;
-use crate::registry::credentials;
 
 /// Lifetime of a token if the token service does not specify one. *Source*: "Token Authentication
 /// Specification" of the distribution project.
@@ -142,7 +141,7 @@ pub(super) struct TokenKey {
     pub(super) server: String,
     /// The token's permission scopes, separated by spaces.
     pub(super) scopes: String,
-    /// The [`credentials::fingerprint`] of the credentials, if there are any.
+    /// The fingerprint of the credentials, if there are any.
     pub(super) credentials: Option<Digest>,
 }
 
@@ -183,7 +182,7 @@ mod tests {
     }
 
     fn key(scopes: &str, credentials: Option<&Credentials>) -> TokenKey {
-        let credentials = credentials.map(credentials::fingerprint);
+        let credentials = credentials.map(crate::registry::credentials::fingerprint);
         TokenKey { registry: "reg.io".into(), server: "https://reg.io:443".into(), scopes: scopes.into(), credentials }
     }
 
