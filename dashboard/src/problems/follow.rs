@@ -49,9 +49,9 @@ fn of_commit(entry: &pb::FollowedStack) -> Option<Finding> {
         FollowState::RolledBack => (format!("Commit {commit} of {stack} was rolled back"), retry.as_str()),
         _ => (format!("Commit {commit} of {stack} was not deployed"), retry.as_str()),
     };
-    let starts = entry.log.match_indices('\n').map(|(end, _)| end + 1);
+    let mut starts = entry.log.match_indices('\n').map(|(end, _)| end + 1);
     let start = [0].into_iter().chain(starts.clone()).find(|start| entry.log.len() - start <= REASON_BYTES_MAX);
-    let reason = entry.log[start.or(starts.last()).unwrap_or(0)..].replace('\n', " | ");
+    let reason = entry.log[start.or(starts.next_back()).unwrap_or(0)..].replace('\n', " | ");
     let id = format!("commit/{stack}/{commit}");
     Some(Finding::new(id, Tone::Warning, title, url("stacks", stack)).because(&reason, advice))
 }
