@@ -35,7 +35,7 @@ pub(crate) fn graph_of<'a>(state: &'a State, stack: &str) -> &'a [pb::ServiceDep
 }
 
 /// Returns the steps that can change the data of a service, and have succeeded after a snapshot of it.
-fn later_steps<'a>(state: &'a State, writer: &Service, snapshot: &pb::VolumeSnapshot) -> Vec<&'a Service> {
+pub(crate) fn later_steps<'a>(state: &'a State, writer: &Service, snapshot: &pb::VolumeSnapshot) -> Vec<&'a Service> {
     let graph = stack_of(&writer.spec.labels).map(|stack| graph_of(state, stack)).unwrap_or_default();
     let has_data = |name: &str| state.service_by_name(name).is_some_and(|it| state.has_local_data(it));
     let name = writer.spec.name.as_str();

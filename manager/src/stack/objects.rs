@@ -9,6 +9,7 @@ use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackAction};
 
 use super::draft::{StackDraft, Stage, belongs_to, services_of};
+use crate::requests::owner::OWNER_LABEL;
 use crate::requests::{ApiError, network};
 use crate::store::{Change, State};
 

@@ -8,7 +8,8 @@ use skep_proto::pb::DependencyCondition::Started;
 use super::order::{after, application, running, with};
 use super::*;
 use crate::fixture::node_id;
-use crate::stack::restored_data::{StepRepetition, later_steps, repeat, withdraw_held_tasks};
+use crate::requests::steps::later_steps;
+use crate::stack::restored_data::{StepRepetition, repeat, withdraw_held_tasks};
 use crate::store::{DataClaim, DataView};
 
 impl World {

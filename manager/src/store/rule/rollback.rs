@@ -75,7 +75,7 @@ impl ApplyContext<'_> {
         let mut message = "manually requested rollback".to_owned();
         if let Some(cause) = &rollback.cause {
             message = match cause.evidence() {
-                FailureEvidence::Requests if self.state.feature_level() >= crate::feature::RELEASE_RECORDS => {
+                FailureEvidence::Requests if self.state.feature_level() >= feature::RELEASE_RECORDS => {
                     "update rolled back due to failed requests".to_owned()
                 }
                 _ => format!("update rolled back due to failure or early termination of task {}", cause.task),
