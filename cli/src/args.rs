@@ -326,13 +326,26 @@ fn scope(command: &Command) -> CommandScope {
             **command,
             SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave(_) | SwarmCommand::Unlock(_)
         ),
-        Command::Client(ClientCommand::Image(command)) => {
-            matches!(**command, ImageCommand::Prune(_) | ImageCommand::Rm(_))
-        }
-        Command::Network(group) => matches!(
-            **group,
-            NetworkGroup::Docker(NetworkCommand::Connect(_) | NetworkCommand::Disconnect(_) | NetworkCommand::Prune(_))
-        ),
+        Command::Client(ClientCommand::Image(command)) => match **command {
+            ImageCommand::Prune(_) | ImageCommand::Rm(_) => true,
+            _ => return CommandScope::Images,
+        },
+        Command::Docker(DockerCommand::History(_) | DockerCommand::Push(_) | DockerCommand::Save(_))
+        | Command::Client(
+            ClientCommand::Images(_)
+            | ClientCommand::Import(_)
+            | ClientCommand::Load(_)
+            | ClientCommand::Pull(_)
+            | ClientCommand::Tag(_),
+        ) => return CommandScope::Images,
+        Command::Docker(DockerCommand::Builder(command)) => matches!(**command, BuilderCommand::Prune(_)),
+        Command::Network(group) => match &**group {
+            NetworkGroup::Docker(NetworkCommand::Create(flags)) => !flags.is_overlay(),
+            NetworkGroup::Docker(command) => {
+                matches!(command, NetworkCommand::Connect(_) | NetworkCommand::Disconnect(_) | NetworkCommand::Prune(_))
+            }
+            NetworkGroup::Doctor(_) => false,
+        },
         Command::System(group) => {
             matches!(**group, SystemGroup::Client(SystemCommand::Df(_) | SystemCommand::Prune(_)))
         }

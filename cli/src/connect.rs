@@ -258,7 +258,11 @@ pub(crate) async fn resolve_self(daemon: &Daemon, word: &str) -> anyhow::Result<
         return Ok(word.to_owned());
     }
     if daemon.docker.is_at_other_manager() {
-        return Err(usage("failed to find the node self: one of several managers answers; use the name of a node"));
+        let host = daemon.docker.host();
+        return Err(usage(format!(
+            "failed to find the node self: the manager at {host} answers, and may not be the machine that you mean; \
+             use the name of a node"
+        )));
     }
     let own = daemon.local().info(pb::InfoRequest {}).await?.into_inner().node_id;
     if own.is_empty() {

@@ -28,6 +28,8 @@ pub(crate) enum CommandScope {
     Machine,
     /// The swarm, so that any manager can answer.
     Swarm,
+    /// The images of the manager in use. Another manager can have an older image of the same name.
+    Images,
     /// The swarm, for the completion of a shell. It prints no warning and stores nothing.
     Completion,
 }
@@ -136,7 +138,7 @@ impl ManagerChoice {
         Ok(daemon)
     }
 
-    /// Stores the answer of a manager that works, and tells the user once of a change.
+    /// Stores the answer of a manager that works, and tells the user of a change.
     fn remember(&self, standing: &Standing, used: Option<&DaemonHost>) {
         let (Some(name), Standing::Works { id, managers }) = (&self.name, standing) else { return };
         let (old, own) = (self.known.lock().clone(), &self.given[0]);
@@ -148,15 +150,14 @@ impl ManagerChoice {
         if let Some(used) = used {
             new.last_used = used.to_string();
         }
-        if new != old && self.scope != CommandScope::Completion {
-            // The command also works if its standard error is closed.
-            let warn = |text: String| drop(print_to_stderr(&format!("WARNING: the context {name} {text}")));
-            if !old.id.is_empty() && old.id != new.id {
-                warn(format!("leads to another swarm than before, at {own}"));
-            } else if new.last_used != old.last_used && used != Some(own) {
-                warn(format!("uses the manager at {} in place of {own}", new.last_used));
+        if self.scope != CommandScope::Completion {
+            if let Some(text) = new.notice(&old, own, self.scope == CommandScope::Images) {
+                // The command also works if its standard error is closed.
+                let _ = print_to_stderr(&format!("WARNING: the context {name} {text}"));
             }
-            ContextFile::remember(name, &self.address, &new);
+            if new != old {
+                ContextFile::remember(name, &self.address, &new);
+            }
         }
         *self.known.lock() = new;
     }

@@ -63,6 +63,13 @@ pub(crate) struct NetworkCreateFlags {
 }
 
 impl NetworkCreateFlags {
+    /// Returns whether the network belongs to the swarm.
+    pub(crate) fn is_overlay(&self) -> bool {
+        self.driver == "overlay"
+    }
+}
+
+impl NetworkCreateFlags {
     /// Returns the body of the request.
     ///
     /// # Errors
