@@ -78,6 +78,9 @@ impl ApiRequest {
     }
 
     /// Sets a JSON body.
+    ///
+    /// # Panics
+    /// If the body has a map whose keys are no text.
     pub fn json(self, body: &impl Serialize) -> Self {
         let body = serde_json::to_vec(body).expect("the requests of the commands have text keys");
         let body = Full::new(body.into()).map_err(|never| match never {}).boxed_unsync();
