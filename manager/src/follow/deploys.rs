@@ -67,7 +67,7 @@ pub(crate) fn accompany(
     Ok(())
 }
 
-/// Signs a revision with the author of its commit. Returns the follower if it has created a preview.
+/// Signs a revision with the author of its commit. Returns the follower with the parts of its preview.
 fn after_own_change(state: &State, stack: &str, changes: &mut [Change]) -> Result<Option<pb::Follower>, &'static str> {
     let found =
         followed(state, stack).filter(|(follower, entry)| !follower.makes_previews() || may_deploy(state, entry));
@@ -76,8 +76,15 @@ fn after_own_change(state: &State, stack: &str, changes: &mut [Change]) -> Resul
     let Some(revision) = change.added.last_mut() else { return Ok(None) };
     revision.author = format!("git:{}", entry.author);
     let id = id.to_string();
-    let is_created = follower.makes_previews() && entry.preview_id != id;
-    Ok(is_created.then(|| edited(follower, entry, |entry| entry.preview_id = id)))
+    let created = changes.iter().filter_map(|change| match change {
+        Change::CreateService { service, .. } => Some(*service),
+        _ => None,
+    });
+    let services = state.services_of_stack(stack).map(|service| service.id).chain(created);
+    let record = |entry: &mut pb::FollowedStack| {
+        (entry.preview_id, entry.preview_services) = (id, services.map(|id| id.to_string()).collect());
+    };
+    Ok(follower.makes_previews().then(|| edited(follower, entry, record)))
 }
 
 /// Gives up a preview that a user removes or creates anew, until the next commit of its branch.

@@ -37,10 +37,11 @@ fn has_services(state: &State, stack: &str) -> bool {
 
 /// Returns whether all that has the name of a preview is from the follower. Its volumes outlast its object.
 pub(super) fn owns(state: &State, entry: &FollowedStack) -> bool {
-    match state.stack(&entry.stack) {
-        Some((object, _)) => object.id.to_string() == entry.preview_id,
-        None => !entry.preview_id.is_empty() && !has_services(state, &entry.stack),
-    }
+    // The object also outlasts `docker stack rm`, after which a user may create another stack with this name.
+    let mut services = state.services_of_stack(&entry.stack).filter(|service| !service.removing).peekable();
+    !entry.preview_id.is_empty()
+        && state.stack(&entry.stack).is_none_or(|(object, _)| object.id.to_string() == entry.preview_id)
+        && (services.peek().is_none() || services.any(|it| entry.preview_services.contains(&it.id.to_string())))
 }
 
 /// Returns whether a preview would take over nothing that its follower has not created.

@@ -287,7 +287,13 @@ fn failed_listing_removes_nothing() {
 
 #[test]
 fn follower_neither_deploys_nor_removes_what_it_has_not_created() {
-    let cases: [(&str, Event); 5] = [
+    let cases: [(&str, Event); 6] = [
+        ("a stack that `docker` creates in place of the preview", |site| {
+            site.work();
+            let service = site.world.state.services().next().unwrap().clone();
+            site.world.remove(service.id);
+            site.world.create(service.spec.clone());
+        }),
         ("a stack", |site| site.deploy("root", "shop-x", "own")),
         ("volumes", |site| site.world.edit_node(1, |node| _ = node.description.data.stacks.insert("shop-x".into()))),
         ("another follower", |site| site.follow(&request("shop-x", "main"))),
