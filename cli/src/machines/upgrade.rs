@@ -244,7 +244,7 @@ impl SwarmUpgrade<'_> {
 
     async fn tasks(&self, node: &[u8]) -> anyhow::Result<Vec<pb::TaskEntry>> {
         let request = pb::ListTasksRequest { nodes: vec![id_text(node)], ..Default::default() };
-        collect(self.swarm.daemon.control().list_tasks(request).await?.into_inner()).await
+        Ok(collect(self.swarm.daemon.control().list_tasks(request).await?.into_inner()).await?)
     }
 }
 
