@@ -22,7 +22,7 @@ pub(crate) mod service_progress;
 pub mod single_writer;
 pub(crate) mod steps;
 
-pub use error::ApiError;
+pub(crate) use error::ApiError;
 pub(crate) use handover::Handover;
 pub(crate) use handover_verdict::HandoverJudge;
 pub(crate) use room::check_room;
