@@ -77,7 +77,8 @@ struct CheckedMachine {
 pub(crate) async fn run(host: &str, flags: &NodeAddFlags) -> anyhow::Result<Exit> {
     let hosts: Vec<SshHost> = flags.machines.iter().map(|text| parse_machine(text)).collect::<anyhow::Result<_>>()?;
     let programs = flags.program.read()?;
-    let current = if flags.install_only || flags.new_swarm.is_some() { None } else { current_swarm(host).await? };
+    let current =
+        if flags.install_only || flags.new_swarm.is_some() { None } else { current_swarm(host, &hosts).await? };
     let prepared = prepare(hosts, programs, current.as_ref(), flags).await;
     let mut machines = prepared.map_err(|error| with_result(&error, UNCHANGED))?;
     let is_founding = current.is_none() && !flags.install_only;
@@ -153,13 +154,18 @@ async fn upload(
 
 /// Returns a manager and the id of its swarm, or `None` if the user has no swarm. A swarm that does not
 /// answer is an error, because a second one must not replace it by surprise.
-async fn current_swarm(host: &str) -> anyhow::Result<Option<(Daemon, Vec<u8>)>> {
+async fn current_swarm(host: &str, added: &[SshHost]) -> anyhow::Result<Option<(Daemon, Vec<u8>)>> {
     let is_absent = |path: &str| Path::new(path).try_exists().is_ok_and(|exists| !exists);
     let is_default = host == HOST_DEFAULT;
     if is_default && is_absent(host.trim_start_matches("unix://")) && is_absent("/var/lib/skep/swarm.json") {
         return Ok(None);
     }
-    let swarm = Daemon::connect(host).await?;
+    let is_added =
+        matches!(DaemonHost::parse(host), Ok(DaemonHost::Ssh(own)) if added.iter().any(|it| it.name() == own.name()));
+    let advice =
+        "if all managers are lost, add --install-only and restore a backup, or --new-swarm NAME for an empty swarm";
+    let swarm =
+        Daemon::connect(host).await.map_err(|error| if is_added { with_result(&error, advice) } else { error })?;
     let info = swarm.local().info(pb::InfoRequest {}).await?.into_inner();
     if info.swarm() == pb::SwarmState::Inactive {
         ensure!(is_default, "add nodes: {} is in no swarm; to found one, add --new-swarm NAME", info.hostname);
