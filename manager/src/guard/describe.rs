@@ -72,6 +72,7 @@ fn about(object: String, stack: Option<&str>, detail: impl Into<String>) -> Audi
     AuditRecord { object, stack: stack.unwrap_or_default().to_owned(), detail: detail.into(), ..Default::default() }
 }
 
+#[expect(clippy::too_many_lines, reason = "one table, with an arm for each kind of change")]
 fn part(state: &State, change: &Change) -> Option<AuditRecord> {
     let of_spec = |it: &ServiceSpec, detail: &str| about(format!("service {}", it.name), stack_of(&it.labels), detail);
     let service = |id, detail: &str| Some(of_spec(&state.service(id)?.spec, detail));
