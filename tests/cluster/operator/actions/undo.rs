@@ -2,11 +2,13 @@
 
 use super::Outcome;
 use crate::operator::knowledge::{Operator, Storage};
+use crate::operator::reports::mentions;
 use crate::operator::site::Client::Skep;
+use crate::operator::site::MANAGER;
 
-/// Returns the commands that the safety snapshots have printed, without the name of the program.
-fn undo_commands(printed: &str) -> impl Iterator<Item = &str> {
-    let notices = printed.lines().filter(|line| line.contains("back as before"));
+/// Returns the printed commands that bring a volume back, without the name of the program.
+fn undo_commands<'a>(printed: &'a str, volume: &'a str) -> impl Iterator<Item = &'a str> {
+    let notices = printed.lines().filter(move |line| line.contains("back as before") && mentions(line, volume));
     notices.filter_map(|line| line.split('`').nth(1)?.strip_prefix("skep "))
 }
 
@@ -25,9 +27,13 @@ impl Operator {
         for node in copies.lines().filter_map(|line| line.strip_prefix(&format!("{volume}="))) {
             printed += &self.harmless(Skep, &format!("volume rm --node {node} {volume}")).err;
         }
-        let own = self.site.ask(&format!("volume snapshot ls -q --from {home} {volume}"));
-        let is_own = |line: &&str| own.lines().any(|id| line.ends_with(id));
-        let command = undo_commands(&printed).find(is_own);
+        // One command can bring several volumes of a node back. It names only the first one.
+        let is_own = |line: &&str| {
+            let named = line.rsplit(' ').nth(1).unwrap();
+            let own = self.site.run(MANAGER, &format!("volume snapshot ls -q --from {home} {named}")).out;
+            own.lines().any(|id| line.ends_with(id))
+        };
+        let command = undo_commands(&printed, volume).find(is_own);
         self.harmless(Skep, command.unwrap_or_else(|| panic!("seed {}: no way back in: {printed}", self.seed)));
         self.harmless(Skep, &self.deploy(&project, "-d"));
         self.databases[project.database].abandoned = None;
@@ -39,7 +45,7 @@ impl Operator {
         let project = self.project(|it, service| it.snapshot.is_some() && it.runs && service.replicas == 1)?;
         let (id, _) = self.databases[project.database].snapshot.clone()?;
         let printed = self.harmless(Skep, &format!("volume snapshot restore {} {id}", project.volume)).err;
-        let command = undo_commands(&printed).next();
+        let command = undo_commands(&printed, &project.volume).next();
         self.harmless(Skep, command.unwrap_or_else(|| panic!("seed {}: no way back in: {printed}", self.seed)));
         self.settle_after_undo()
     }
