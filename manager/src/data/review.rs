@@ -168,6 +168,7 @@ impl<'a> DataReviewer<'a> {
                 }
                 (Some(_), Err(reason)) => reason,
                 (None, Ok(permit)) if !permit.is_empty() && stack_of(&spec.labels).is_some() => {
+                    self.found.claims.extend(permit.into_iter().filter(DataClaim::only_waits));
                     return self.notice(spec, &format!("would get {message}, so it waits"));
                 }
                 (cure, permit) => {
@@ -186,8 +187,9 @@ impl<'a> DataReviewer<'a> {
     /// Returns the data that no service of a stack would mount any more.
     fn dropped_data(&self, stack: &str) -> Vec<DroppedData<'a>> {
         let (state, change) = (self.state, self.change);
+        let all = state.claims().iter().map(|it| &**it);
         let claims: Vec<&DataClaim> =
-            state.claims().iter().map(|it| &**it).filter(|it| it.stack.eq_ignore_ascii_case(stack)).collect();
+            all.filter(|it| it.stack.eq_ignore_ascii_case(stack) && !it.only_waits()).collect();
         let is_whole = change.origin == SpecOrigin::Files;
         let is_removed = state.services_of_stack(stack).all(|it| it.removing);
         let last_removal = claims.iter().map(|it| it.left).max();
@@ -226,7 +228,7 @@ impl<'a> DataReviewer<'a> {
         if story.live().is_some() || story.task.placement.volume_move_after.is_some() {
             return None;
         }
-        let own = || self.state.claims().of_service(&story.spec.name.folded());
+        let own = || self.state.claims().of_service(&story.spec.name.folded()).filter(|it| !it.only_waits());
         let counts = |old: &&DroppedData<'a>| {
             !self.change.new_data.contains(&old.claim.service) && own().all(|it| old.has_outlived(it))
         };
@@ -240,7 +242,10 @@ impl<'a> DataReviewer<'a> {
             let is_older = self.state.claims().on_source(&source).any(DataClaim::is_filled);
             if source.is_empty() || !(is_older || self.was_running(&old.stack)) {
                 let message = format!("{what}; the data of the removed service {} stays in {place}", old.service);
-                return Some(DataLoss::new(message, None));
+                // Docker prints no warning for a new service, so the task waits for the former one.
+                let claim = story.view.new_claim(&source, &old.target, FIRST, DataClaim::ANY_NODE);
+                let hold = (!source.is_empty()).then(|| DataClaim { rival: old.service.clone(), ..claim });
+                return Some(DataLoss { message, cure: None, permit: Ok(Vec::from_iter(hold)) });
             }
             cure = format!("deploy with `skep stack deploy` if the files still have that service, or {cure}");
         }
@@ -302,6 +307,9 @@ impl<'a> DataReviewer<'a> {
                 other.is_some_and(|(_, other)| change.allows_second_writer || is_declared(other))
             };
             self.found.claims.extend(holds().filter(is_released).map(|hold| state.released(hold)));
+            if change.new_data.contains(&name) && view.awaited_data(&mount).is_some() {
+                self.found.claims.push(view.new_claim(&source, target, FIRST, DataClaim::ANY_NODE));
+            }
             let is_held = holds().any(|it| it.service == name);
             let is_writer = story.live().is_some_and(|live| {
                 let view = DataView::of(state, live, live.current());

@@ -93,6 +93,11 @@ impl DataClaim {
         self.mark.content != DataContent::Empty
     }
 
+    /// Returns whether the claim names a rival, and no copy.
+    pub(crate) fn only_waits(&self) -> bool {
+        !self.rival.is_empty() && self.node == Self::ANY_NODE
+    }
+
     /// Returns whether the service was removed before it wrote a file. Such a claim counts only if
     /// the last report of its node still shows files.
     pub(crate) fn is_void(&self) -> bool {

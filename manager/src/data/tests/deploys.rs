@@ -335,3 +335,21 @@ fn plan_does_not_say_that_replicas_on_several_nodes_share_the_only_filled_copy()
     let warnings = crate::data::warnings::data_warnings(&swarm.world.state, (service, &web(3)), &[]).concat();
     assert!(warnings.contains("volume media") && !warnings.contains("so they run there"), "{warnings}");
 }
+
+#[test]
+fn database_that_docker_sends_in_place_of_a_removed_one_waits_for_a_decision() {
+    for has_flag in [false, true] {
+        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "a_data")]);
+        for _ in 0..2 {
+            swarm.remove_stack("a");
+            let service = swarm.send(in_stack("a", "pg", "a_pg"), &[]);
+            assert!(swarm.reason(service).contains("its data is in volume a_data"), "{}", swarm.reason(service));
+        }
+        if has_flag {
+            swarm.deploy(&[in_stack("a", "pg", "a_pg")], allowing("pg")).unwrap();
+        } else {
+            swarm.choose("a_pg", DataChoice::StartEmpty, "").unwrap();
+        }
+        assert_eq!(swarm.copies(swarm.named("a_pg")).len(), 1);
+    }
+}
