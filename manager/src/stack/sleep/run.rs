@@ -12,7 +12,7 @@ use skep_proto::pb;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::plan::{SleepClock, SleepStep};
-use crate::store::{ProposeError, Store, Topics, Transaction};
+use crate::store::{Change, ProposeError, Store, Topics, Transaction};
 use crate::sys;
 
 /// The longest time between two checks of all stacks.
@@ -49,7 +49,7 @@ pub(in crate::stack) async fn run(store: &Store) {
         resume_at: began,
         unserved: BTreeSet::new(),
     };
-    let mut subscription = store.subscribe_to(Topics { services: true, nodes: true, cluster: true, ..Topics::NONE });
+    let mut subscription = store.subscribe_to(Topics { assignments: false, scheduling: false, ..Topics::ALL });
     let mut questions = FuturesUnordered::new();
     loop {
         let (resume_at, wait) = (own.resume_at, own.due.since(own.now()));
@@ -75,6 +75,11 @@ pub(in crate::stack) async fn run(store: &Store) {
 
 async fn ask(store: &Store, now: Moment) -> (Moment, EdgeAnswers) {
     (now, store.ask_edges(|_| pb::EdgeQuestion { asks_visits: true, ..Default::default() }).await)
+}
+
+fn asleep_after(change: &Change) -> usize {
+    let Change::ChangeStack { change, .. } = change else { return 0 };
+    change.rollout.as_ref().map_or(0, |rollout| rollout.asleep.len())
 }
 
 impl SleepLoop<'_> {
@@ -124,7 +129,11 @@ impl SleepLoop<'_> {
                 SleepStep::Nothing => {}
                 SleepStep::Due(at) if at <= now => asks = true,
                 SleepStep::Due(at) => due = due.min(at),
-                SleepStep::Propose(changes) => transactions.push(Transaction { changes, at: sys::now() }),
+                SleepStep::Propose(changes) => {
+                    let asleep = changes.iter().map(asleep_after).sum::<usize>();
+                    tracing::info!(stack.name = name, services.asleep = asleep, "a stack sleeps or wakes");
+                    transactions.push(Transaction { changes, at: sys::now() });
+                }
             }
         }
         self.clock.asked_at = None;
