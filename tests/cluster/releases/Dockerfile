@@ -12,6 +12,7 @@ http {
     include /etc/nginx/conf.d/*.conf;
 }
 END
+EXPOSE 80
 STOPSIGNAL SIGQUIT
 CMD ["nginx", "-g", "daemon off;"]
 
