@@ -158,6 +158,7 @@ pub(crate) async fn run(daemon: &Daemon, command: SwarmCommand) -> anyhow::Resul
         }
         SwarmCommand::Join(flags) => {
             let reply = daemon.local().swarm_join(flags.request()).await?.into_inner();
+            crate::context::forget_other_swarm(daemon).await;
             print(&joined(&reply))?;
             reply.warnings.iter().try_for_each(|warning| print_to_stderr(&format!("WARNING: {warning}")))?;
             if reply.role() == pb::NodeRole::Manager && !reply.already_member {

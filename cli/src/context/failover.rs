@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use parking_lot::Mutex;
+use skep_proto::pb;
 use skep_proto::reason::Reason;
 use tokio::net::UnixStream;
 use tonic::{Code, Status};
@@ -14,6 +15,7 @@ use super::store::{ContextFile, StoredContext};
 use crate::connect::Daemon;
 use crate::error::{CommandError, all, exit, message};
 use crate::host::DaemonHost;
+use crate::json::id_text;
 use crate::output::print_to_stderr;
 use crate::remote::dial_stdio::DaemonApi;
 use crate::remote::ssh::Prompts;
@@ -203,6 +205,17 @@ pub(crate) async fn learn(swarm: &Daemon) {
 pub(crate) fn forget_swarm() {
     if let Some(ManagerChoice { name: Some(name), address, .. }) = active().as_deref() {
         ContextFile::remember(name, address, &KnownSwarm::default());
+    }
+}
+
+/// Like [`forget_swarm`], if the machine has joined another swarm. Later commands would change the old one.
+pub(crate) async fn forget_other_swarm(machine: &Daemon) {
+    let known = active().map(|choice| choice.known.lock().id.clone()).unwrap_or_default();
+    if !known.is_empty()
+        && let Ok(info) = machine.local().info(pb::InfoRequest {}).await
+        && id_text(&info.get_ref().cluster_id) != known
+    {
+        forget_swarm();
     }
 }
 

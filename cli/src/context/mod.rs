@@ -21,4 +21,4 @@ mod store;
 
 pub(crate) use choice::{HostChoice, token};
 pub(crate) use command::{ContextCommand, context_name, is_free_for, run, store_and_use};
-pub(crate) use failover::{CommandScope, ManagerChoice, explain, forget_swarm, learn};
+pub(crate) use failover::{CommandScope, ManagerChoice, explain, forget_other_swarm, forget_swarm, learn};
