@@ -2,9 +2,12 @@
 
 use std::error::Error;
 use std::io::ErrorKind;
+use std::net::Shutdown;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream as StdUnixStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
 use hyper_util::rt::TokioIo;
@@ -23,11 +26,14 @@ use skep_proto::pb::routes_client::RoutesClient;
 use skep_proto::pb::secret_import_client::SecretImportClient;
 use skep_proto::pb::tunnels_client::TunnelsClient;
 use skep_proto::pb::volumes_client::VolumesClient;
+use skep_proto::reason::Reason;
 use tokio::net::UnixStream;
+use tokio::time::sleep;
+use tonic::Response;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use super::context::{ManagerChoice, token};
+use super::context::{ManagerChoice, learn, token};
 use super::docker::DockerClient;
 use super::error::{message, usage};
 use super::host::DaemonHost;
@@ -43,6 +49,9 @@ pub(crate) const HOST_DEFAULT: &str = "unix:///run/skep/skep.sock";
 /// same object at the same time. If the last attempt fails too, the command reports an error.
 pub(crate) const TRIES_MAX: u32 = 100;
 
+/// A command that runs without end asks this often whether its daemon is still a manager.
+const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// A connection to the daemon.
 #[derive(Clone, Debug)]
 pub struct Daemon {
@@ -50,6 +59,7 @@ pub struct Daemon {
     /// The same connection, without the token.
     plain: Channel,
     docker: DockerClient,
+    reconnection: Arc<Reconnection>,
 }
 
 impl Daemon {
@@ -76,20 +86,52 @@ impl Daemon {
     pub(crate) async fn beside(docker: &DockerClient) -> anyhow::Result<Self> {
         // The first connection is opened here, because tonic would hide the cause of a failure.
         let mut first = Some(docker.connect_grpc().await?);
-        let again = Arc::new(Reconnection { docker: docker.clone(), failure: Mutex::default() });
+        let (failure, socket) = Default::default();
+        let reconnection = Arc::new(Reconnection { docker: docker.clone(), failure, socket });
+        let again = Arc::clone(&reconnection);
         let connector = service_fn(move |_| {
             let (first, again) = (first.take(), Arc::clone(&again));
             async move {
                 match first {
-                    Some(stream) => Ok(TokioIo::new(stream)),
-                    None => again.connect().await.map(TokioIo::new),
+                    Some(stream) => Ok(again.adopt(stream)),
+                    None => again.connect().await.map(|stream| again.adopt(stream)),
                 }
             }
         });
         // tonic requires a well-formed address, but the connector ignores it.
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
         let channel = channel.map_err(|error| innermost(&error)).context("greet the skep daemon")?;
-        Ok(Self { channel: metadata().on(channel.clone()), plain: channel, docker: docker.at_chosen_machine() })
+        Ok(Self {
+            channel: metadata().on(channel.clone()),
+            plain: channel,
+            docker: docker.at_chosen_machine(),
+            reconnection,
+        })
+    }
+
+    /// Lets a command that runs without end learn of new managers, and leave one that is demoted. A demotion
+    /// breaks no connection, so the context would not choose again.
+    pub(crate) fn follow_managers(&self) {
+        if self.docker.has_managers() {
+            tokio::spawn(self.clone().watch_role());
+        }
+    }
+
+    async fn watch_role(self) {
+        let mut managers: Vec<String> = Vec::new();
+        loop {
+            sleep(ROLE_CHECK_INTERVAL).await;
+            let answer = self.local().info(pb::InfoRequest {}).await.map(Response::into_inner);
+            match answer {
+                Ok(info) if !info.manager => self.reconnection.hang_up(),
+                Ok(info) if info.managers != managers => {
+                    managers = info.managers;
+                    learn(&self).await;
+                }
+                Err(status) if Reason::of(&status) == Some(Reason::NotAManager) => self.reconnection.hang_up(),
+                _ => {}
+            }
+        }
     }
 
     /// Returns the same connection with a further entry in the metadata of each call.
@@ -179,13 +221,31 @@ impl Daemon {
 }
 
 /// Replaces the broken connection of a channel. It never repeats a call.
+#[derive(Debug)]
 struct Reconnection {
     docker: DockerClient,
     /// The last failure, and the time until which it answers further attempts.
     failure: Mutex<Option<(Instant, String)>>,
+    /// A second handle of the connection in use, if a context can choose another manager.
+    socket: Mutex<Option<StdUnixStream>>,
 }
 
 impl Reconnection {
+    fn adopt(&self, stream: UnixStream) -> TokioIo<UnixStream> {
+        if self.docker.has_managers() {
+            *self.socket.lock() = stream.as_fd().try_clone_to_owned().ok().map(StdUnixStream::from);
+        }
+        TokioIo::new(stream)
+    }
+
+    /// Breaks the connection, so that the next call chooses a manager again.
+    fn hang_up(&self) {
+        if let Some(socket) = self.socket.lock().take() {
+            // It may have broken already.
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+
     /// A failure stays valid for as long as it took. Otherwise, a command that retries a call would wait
     /// for a silent machine at each of its attempts.
     async fn connect(&self) -> anyhow::Result<UnixStream> {

@@ -53,6 +53,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &DashboardFlags) -> anyhow::Resu
         .await
         .with_context(|| format!("listen on {}; choose another port with --listen", addresses[0]))?;
     let address = listener.local_addr().context("read the address of the dashboard")?;
+    daemon.follow_managers();
     let (channel, authorization) = daemon.parts();
     let authorization = authorization.as_deref().map(str::parse).transpose()?;
     let (dashboard, mut codes) = Dashboard::with_codes(channel, spec_or_null, authorization);

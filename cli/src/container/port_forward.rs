@@ -74,6 +74,7 @@ pub(crate) async fn port_forward(daemon: &Daemon, flags: &PortForwardFlags) -> a
     })?;
     let address = listener.local_addr().context("read the local port")?;
     print(&format!("Forwarding {address} to port {remote} of {service}; press Ctrl-C to end.\n"))?;
+    daemon.follow_managers();
     let mut connections = JoinSet::new();
     loop {
         if connections.len() >= CONNECTIONS_MAX {
