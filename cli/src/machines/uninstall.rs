@@ -117,8 +117,10 @@ impl Uninstallation<'_> {
         let login = login.map_err(|error| with_result(&error, advice))?;
         let info = login.own_daemon().await?;
         let has_left = |info: &pb::InfoReply| info.node_id.is_empty() && info.hostname == node.name && !node.is_up;
+        // The address of a lost node can belong to another machine by now.
+        let has_stopped = !node.is_up && (!login.facts.has("unit") || login.facts.get("hostname") == node.name);
         ensure!(
-            info.as_ref().map_or(!node.is_up, |info| info.node_id == node.id || has_left(info)),
+            info.as_ref().map_or(has_stopped, |info| info.node_id == node.id || has_left(info)),
             "find the node: {} is another machine; {advice}",
             login.address()
         );
