@@ -45,6 +45,10 @@ use super::remote::tcp;
 /// Default socket of the daemon.
 pub(crate) const HOST_DEFAULT: &str = "unix:///run/skep/skep.sock";
 
+/// The HTTP/2 window of the connection in bytes. Calls whose replies nobody reads, such as forwarded
+/// connections, must not fill it.
+const CONNECTION_WINDOW: u32 = 1 << 30;
+
 /// Maximum number of attempts to apply a change. The client retries if another user has changed the
 /// same object at the same time. If the last attempt fails too, the command reports an error.
 pub(crate) const TRIES_MAX: u32 = 100;
@@ -99,7 +103,8 @@ impl Daemon {
             }
         });
         // tonic requires a well-formed address, but the connector ignores it.
-        let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
+        let endpoint = Endpoint::from_static("http://skep").initial_connection_window_size(CONNECTION_WINDOW);
+        let channel = endpoint.connect_with_connector(connector).await;
         let channel = channel.map_err(|error| innermost(&error)).context("greet the skep daemon")?;
         Ok(Self {
             channel: metadata().on(channel.clone()),

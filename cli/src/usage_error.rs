@@ -84,8 +84,9 @@ fn path(tree: &Command, words: &[OsString]) -> String {
 }
 
 /// Returns the name of a flag. Removes the value placeholder that clap appends, such as `<NAME>`.
+/// A positional argument has only its placeholder.
 fn flag(arg: &str) -> &str {
-    arg.split([' ', '=', '[']).next().unwrap_or(arg)
+    arg.split([' ', '=', '[']).next().filter(|_| arg.starts_with('-')).unwrap_or(arg)
 }
 
 fn meant(suggestion: &str) -> String {

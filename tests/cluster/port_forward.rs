@@ -72,6 +72,26 @@ fn loopback_port_of_a_task_on_another_node_is_reached_across_its_replacement() {
 }
 
 #[test]
+fn unread_downloads_block_no_other_one() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 0);
+    let manager = &swarm.machines[0];
+    manager.import_busybox("box");
+    skep(manager, &format!("{CREATE} --name zeros box nc -ll -p 7 -e cat /dev/zero")).ok();
+    let forwarder = Forwarder::start(manager, "zeros", 7);
+    let open = || {
+        let mut stream = TcpStream::connect(&forwarder.address).ok()?;
+        stream.set_read_timeout(Some(SOON)).ok()?;
+        stream.read_exact(&mut [0]).ok().map(|()| stream)
+    };
+    let _unread: Vec<_> = (0..4).map(|_| wait_for("a connection", SOON, open)).collect();
+    // Meanwhile, the other connections fill all their buffers.
+    assert_eq!(io::copy(&mut open().unwrap().take(16 << 20), &mut io::sink()).unwrap(), 16 << 20);
+}
+
+#[test]
 fn closed_port_fails_only_its_connection_and_is_audited() {
     if !can_run() {
         return;

@@ -26,8 +26,8 @@ use crate::error::message;
 use crate::exit::Exit;
 use crate::output::{print, print_to_stderr};
 
-/// Further connections wait. The limit leaves half of the swarm's tunnels to other commands.
-const CONNECTIONS_MAX: usize = 64;
+/// Further connections wait. The limit leaves half of a token's tunnels to other commands.
+const CONNECTIONS_MAX: usize = 32;
 
 const PATH: &str = "/containers/{}/forward";
 

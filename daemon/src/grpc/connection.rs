@@ -46,6 +46,8 @@ async fn serve_connection(stream: UnixStream, origin: Origin, router: Router, st
     // Do not limit the number of HTTP/2 streams. Only administrators can connect, and the Docker API shares
     // one connection among all its clients.
     builder.max_concurrent_streams(None).max_local_error_reset_streams(None).auto_date_header(false);
+    // A tunnel to a program that does not read must not block the other calls.
+    builder.initial_connection_window_size(skep_manager::limits::CONNECTION_WINDOW);
     let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
     let result = tokio::select! {
         result = connection.as_mut() => result,
