@@ -31,6 +31,8 @@ pub struct LimitedClient {
     token: Option<BearerToken>,
     /// Without a source, the calls go to the daemon's own socket.
     pub(crate) source: Option<ChannelSource>,
+    /// The client may read, build and send files, but changes nothing in the swarm.
+    pub(crate) only_builds: bool,
 }
 
 impl LimitedClient {
@@ -38,14 +40,22 @@ impl LimitedClient {
     #[must_use]
     pub fn read_only(source: ChannelSource, metadata: CallMetadata) -> Self {
         let actor = format!("task:{}", metadata.get(TASK_HEADER));
-        Self { rights: ApiRights::of(ApiRole::Viewer), actor, metadata, token: None, source: Some(source) }
+        let rights = ApiRights::of(ApiRole::Viewer);
+        Self { rights, actor, metadata, token: None, source: Some(source), only_builds: false }
     }
 
     /// Describes the user of a token that the caller has authenticated.
     #[must_use]
     pub fn with_token(token: BearerToken, stored: &ApiToken, metadata: CallMetadata) -> Self {
         let (rights, metadata) = (stored.rights.clone(), metadata.with_token(&token));
-        Self { rights, actor: stored.actor(), metadata, token: Some(token), source: None }
+        Self { rights, actor: stored.actor(), metadata, token: Some(token), source: None, only_builds: false }
+    }
+
+    /// Takes away all calls that change the swarm. Reads, builds and the sending of files stay.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn only_for_builds(self) -> Self {
+        Self { only_builds: true, ..self }
     }
 }
 

@@ -46,6 +46,11 @@ impl Route {
         RULES.iter().find(|(_, routes)| routes.split(", ").any(fits)).map(|(rule, _)| *rule)
     }
 
+    /// Returns whether the route asks the leader for a change.
+    pub(crate) fn changes_swarm(&self) -> bool {
+        self.method.as_str() != "GET" && matches!(self.rule(), Some(RouteRule::Leader))
+    }
+
     /// Returns the method and the pattern, for messages.
     pub(crate) fn title(&self) -> String {
         format!("{} {}", self.method, self.pattern.replace("{}", "NAME"))

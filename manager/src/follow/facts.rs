@@ -1,7 +1,7 @@
 //! Reads from the state what has become of a followed stack, and whom it belongs to.
 
-use skep_proto::model::ObjectKind;
 use skep_proto::model::stack::stack_of;
+use skep_proto::model::{DataKind, NodeData, ObjectKind};
 use skep_proto::pb::{self, FollowState, FollowedStack, StackOrigin, StackState};
 
 use crate::store::{Change, State};
@@ -49,7 +49,13 @@ pub(super) fn may_deploy(state: &State, entry: &FollowedStack) -> bool {
     let name = entry.stack.as_str();
     let mut objects = ObjectKind::ALL.into_iter().flat_map(|kind| state.objects(kind));
     let with_objects = objects.any(|it| stack_of(&it.spec.labels).is_some_and(|it| it.eq_ignore_ascii_case(name)));
-    let with_volumes = state.nodes().any(|node| node.description.data.stacks.contains(name));
+    // The token of a stack may mount each volume with its prefix, such as one of `docker compose`.
+    let prefix = format!("{name}_");
+    let has_volumes = |data: &NodeData| {
+        data.stacks.contains(name)
+            || data.volumes.iter().any(|(volume, kind)| volume.starts_with(&prefix) && *kind != DataKind::Missing)
+    };
+    let with_volumes = state.nodes().any(|node| has_volumes(&node.description.data));
     let is_planned = state.follower(name).is_some();
     let exists = state.stack(name).is_some() || has_services(state, name);
     owns(state, entry) || !(exists || with_objects || with_volumes || is_planned)

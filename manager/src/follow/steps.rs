@@ -185,7 +185,7 @@ fn fetched(
     if is_preview && (is_of_other_branch || !may_deploy(state, entry)) {
         let log = format!(
             "failed to create the preview {name}: this stack or its volumes exist, and the follower does not own them; \
-             rename the branch, or run `skep stack rm --volumes {name}`"
+             rename the branch, or run `skep stack rm --volumes {name}` and remove other volumes named {name}_*"
         );
         fail(entry, log, now);
         return None;

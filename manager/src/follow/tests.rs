@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::model::backup_policy::POLICY_LABEL;
-use skep_proto::model::{Cluster, NodeState, ServiceName};
+use skep_proto::model::{Cluster, DataKind, NodeState, ServiceName};
 use skep_proto::pb::follower_report::Step;
 use skep_proto::pb::{self, FollowState, FollowerTask};
 
@@ -287,7 +287,10 @@ fn failed_listing_removes_nothing() {
 
 #[test]
 fn follower_neither_deploys_nor_removes_what_it_has_not_created() {
-    let cases: [(&str, Event); 6] = [
+    let cases: [(&str, Event); 7] = [
+        ("a volume without a label", |site| {
+            site.world.edit_node(1, |node| _ = node.description.data.volumes.insert("shop-x_db".into(), DataKind::Local));
+        }),
         ("a stack that `docker` creates in place of the preview", |site| {
             site.work();
             let service = site.world.state.services().next().unwrap().clone();
