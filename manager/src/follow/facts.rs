@@ -46,7 +46,11 @@ pub(super) fn owns(state: &State, entry: &FollowedStack) -> bool {
 
 /// Returns whether a preview would take over nothing that its follower has not created.
 pub(super) fn may_deploy(state: &State, entry: &FollowedStack) -> bool {
-    let name = entry.stack.as_str();
+    owns(state, entry) || (is_unused(state, &entry.stack) && state.follower(&entry.stack).is_none())
+}
+
+/// Returns whether nothing has the name of a stack, by the last reports of all nodes.
+pub(super) fn is_unused(state: &State, name: &str) -> bool {
     let mut objects = ObjectKind::ALL.into_iter().flat_map(|kind| state.objects(kind));
     let with_objects = objects.any(|it| stack_of(&it.spec.labels).is_some_and(|it| it.eq_ignore_ascii_case(name)));
     // The token of a stack may mount each volume with its prefix, such as one of `docker compose`.
@@ -56,9 +60,8 @@ pub(super) fn may_deploy(state: &State, entry: &FollowedStack) -> bool {
             || data.volumes.iter().any(|(volume, kind)| volume.starts_with(&prefix) && *kind != DataKind::Missing)
     };
     let with_volumes = state.nodes().any(|node| has_volumes(&node.description.data));
-    let is_planned = state.follower(name).is_some();
     let exists = state.stack(name).is_some() || has_services(state, name);
-    owns(state, entry) || !(exists || with_objects || with_volumes || is_planned)
+    !(exists || with_objects || with_volumes)
 }
 
 /// Returns whether a stack may be deployed without exceeding the number of previews.

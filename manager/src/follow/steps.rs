@@ -7,7 +7,7 @@ use skep_proto::model::Moment;
 use skep_proto::pb::follower_report::Step;
 use skep_proto::pb::{self, FollowState, FollowedStack, FollowerOrder, FollowerTask, StackState};
 
-use super::facts::{has_room, is_replaced, may_deploy, newest_revision, own_revision, owns};
+use super::facts::{has_room, is_replaced, is_unused, may_deploy, newest_revision, own_revision, owns};
 use super::settings::stack_for;
 use crate::store::State;
 
@@ -198,7 +198,10 @@ fn fetched(
 fn ended(state: &State, entry: &mut FollowedStack, result: &pb::FollowerResult, now: Moment) {
     let own = own_revision(state, entry).map(pb::StackRevision::state);
     let (next, retry_at) = match (entry.state(), result.task(), result.exit_code) {
-        (FollowState::Removing, FollowerTask::Remove, 0) => return restart(entry, FollowState::Dormant),
+        // The command also fails for a silent node that has never had a volume of the preview.
+        (FollowState::Removing, FollowerTask::Remove, code) if code == 0 || is_unused(state, &entry.stack) => {
+            return restart(entry, FollowState::Dormant);
+        }
         (FollowState::Removing, FollowerTask::Remove, _) => (FollowState::Removing, (now + RETRY_DELAY).0),
         (FollowState::Waiting, FollowerTask::Fetch, _) => (FollowState::Failed, (now + RETRY_DELAY).0),
         (FollowState::Deploying, FollowerTask::Deploy, FAILED) if own.is_none() => {

@@ -289,7 +289,8 @@ fn failed_listing_removes_nothing() {
 fn follower_neither_deploys_nor_removes_what_it_has_not_created() {
     let cases: [(&str, Event); 7] = [
         ("a volume without a label", |site| {
-            site.world.edit_node(1, |node| _ = node.description.data.volumes.insert("shop-x_db".into(), DataKind::Local));
+            site.world
+                .edit_node(1, |node| _ = node.description.data.volumes.insert("shop-x_db".into(), DataKind::Local));
         }),
         ("a stack that `docker` creates in place of the preview", |site| {
             site.work();
