@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::model::backup_policy::POLICY_LABEL;
-use skep_proto::model::{Cluster, DataKind, NodeState, ServiceName};
+use skep_proto::model::{Cluster, DataKind, Node, NodeRole, NodeState, ServiceName};
 use skep_proto::pb::follower_report::Step;
 use skep_proto::pb::{self, FollowState, FollowerTask};
 
@@ -13,7 +13,7 @@ use super::steps::PREVIEW_LIFE;
 use super::{deploys, settings, steps};
 use crate::fixture::{World, node_id, replicated};
 use crate::stack::deploy;
-use crate::store::{StateBuilder, Store};
+use crate::store::{Change, StateBuilder, Store};
 
 /// Something that happens between two looks.
 type Event = fn(&mut Site);
@@ -299,7 +299,15 @@ fn follower_neither_deploys_nor_removes_what_it_has_not_created() {
             site.world.create(service.spec.clone());
         }),
         ("a stack", |site| site.deploy("root", "shop-x", "own")),
-        ("volumes", |site| site.world.edit_node(1, |node| _ = node.description.data.stacks.insert("shop-x".into()))),
+        ("volumes", |site| {
+            let Node { id, status, mut description, .. } = Node::clone(site.world.state.node(node_id(1)).unwrap());
+            description.data.stacks.insert("shop-x".into());
+            site.world.apply(vec![Change::SetNodeStatus {
+                node: id,
+                status,
+                description: Some(Box::new(description)),
+            }]);
+        }),
         ("another follower", |site| site.follow(&request("shop-x", "main"))),
         ("a stack that a user creates during the build", |site| {
             site.next();
@@ -383,7 +391,7 @@ fn wrong_settings_are_refused_without_the_login() {
 #[test]
 fn follower_is_vacant_only_while_its_manager_is_down() {
     let mut site = deployed();
-    site.world.edit_node(1, |node| node.role = skep_proto::model::NodeRole::Manager);
+    site.world.edit_node(1, |node| node.role = NodeRole::Manager);
     for (state, expected) in [(NodeState::Unknown, false), (NodeState::Disconnected, false), (NodeState::Down, true)] {
         site.world.set_node_state(1, state);
         assert_eq!(site.world.state.is_vacant(site.world.state.follower("shop").unwrap()), expected, "{state:?}");

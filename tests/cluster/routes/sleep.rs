@@ -187,7 +187,6 @@ fn two_hundred_cycles_of_sleep_lose_no_request_and_no_row() {
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/examples/notes/compose.yaml");
     let mut command = manager.skep_command(&["stack", "deploy", "--build", "-c", example, "-c"]);
     command.arg(&settings).arg("notes").env("DB_PASSWORD", "password").env("SIGNING_KEY", "key");
-    // The stand-in for nginx exposes no port.
     command.env("DOMAIN", "notes.localhost:80");
     CommandResult::of(command.output().unwrap()).ok();
 
