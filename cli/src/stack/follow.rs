@@ -97,7 +97,9 @@ impl FollowFlags {
                 "GIT_AUTH_TOKEN" => &mut secrets.git_token,
                 "GIT_AUTH_HEADER" => &mut secrets.git_header,
                 _ => {
-                    return Err(usage("failed to use --secret: write id=GIT_AUTH_TOKEN, and give others in --env-file"));
+                    return Err(usage(
+                        "failed to use --secret: write id=GIT_AUTH_TOKEN, and give others in --env-file",
+                    ));
                 }
             };
             String::from_utf8_lossy(&read_secret(&id, &source)?).trim().clone_into(place);
@@ -164,9 +166,10 @@ pub(super) async fn follow(daemon: &Daemon, flags: &FollowFlags) -> anyhow::Resu
         print(&format!("{}\n", entry.log))?;
     }
     let is_pattern = flags.stack.contains('*');
+    let is_ending = |entry: &pb::FollowedStack| matches!(entry.state(), FollowState::Dormant | FollowState::Removing);
     let (waiting, judged): (Vec<_>, Vec<_>) = entries
         .into_iter()
-        .filter(|entry| !is_pattern || entry.state() != FollowState::Dormant)
+        .filter(|entry| !is_pattern || entry.has_failed() || !is_ending(entry))
         .partition(|entry| is_pattern && entry.state() == FollowState::NoRoom);
     if !waiting.is_empty() {
         let branches = Vec::from_iter(waiting.iter().map(|entry| entry.branch.as_str())).join(", ");
@@ -226,7 +229,7 @@ fn failure(entry: &pb::FollowedStack) -> Option<anyhow::Error> {
     };
     match entry.state() {
         _ if entry.has_failed() => Some(CommandError { exit, message: entry.log.clone() }.into()),
-        FollowState::Deployed | FollowState::Removing => None,
+        FollowState::Deployed => None,
         FollowState::Replaced => Some(anyhow!(
             "deploy commit {commit} of stack {stack}: a user has changed the stack after it, and this stays until the \
              next commit; see `skep stack history {stack}`"

@@ -40,6 +40,17 @@ pub(crate) fn restrict(state: &State, author: &str, request: &mut pb::DeployStac
     }
 }
 
+/// Returns the warning for a user who deploys into a preview, with the name of a service that can carry it.
+pub(crate) fn warning(state: &State, author: &str, request: &pb::DeployStackRequest) -> Option<(String, String)> {
+    let stack = request.spec.as_ref().filter(|_| !is_follower(author))?;
+    let (follower, entry) = state.preview(&stack.name).filter(|(_, entry)| !entry.preview_id.is_empty())?;
+    let text = format!(
+        "no data is safe: the stack is a preview of {}, and goes with its volumes when the branch {} ends",
+        follower.name, entry.branch
+    );
+    Some((stack.services.first()?.name().to_owned(), text))
+}
+
 /// Returns whether the removal of this stack ends a follower, also if nothing was deployed yet.
 pub(crate) fn has_follower(state: &State, stack: &str) -> bool {
     state.follower(stack).is_some_and(|follower| follower.name == stack && !follower.makes_previews())

@@ -5,6 +5,7 @@ use skep_proto::model::{Allowance, Moment, NodeId, ServiceName};
 use skep_proto::pb::{self, FollowState};
 
 use super::FollowError;
+use super::facts::is_replaced;
 use super::steps::queue;
 use crate::store::State;
 
@@ -129,7 +130,7 @@ fn ask(state: &State, mut follower: pb::Follower, name: &str) -> pb::Follower {
     let means_all = follower.name.eq_ignore_ascii_case(name);
     for entry in follower.stacks.iter_mut().filter(|entry| means_all || entry.stack == name) {
         match entry.state() {
-            FollowState::Failed | FollowState::RolledBack => queue(state, entry),
+            FollowState::Failed | FollowState::RolledBack if !is_replaced(state, entry) => queue(state, entry),
             _ => entry.retry_at = 0,
         }
     }

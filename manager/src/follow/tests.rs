@@ -187,6 +187,21 @@ fn stack_that_a_user_has_changed_is_not_shown_as_deployed() {
 }
 
 #[test]
+fn look_on_request_repeats_a_failed_commit_unless_a_user_has_replaced_it() {
+    for (has_hotfix, expected) in [(false, "Deploy shop"), (true, "")] {
+        let mut site = deployed();
+        site.push("main", "b");
+        let order = site.next();
+        site.end(order, 3);
+        if has_hotfix {
+            site.deploy("root", "shop", "hotfix");
+        }
+        site.store(settings::look_now(&site.world.state, "shop").unwrap());
+        assert_eq!(site.work(), expected);
+    }
+}
+
+#[test]
 fn five_pushes_during_a_deploy_cause_one_more() {
     let mut site = Site::new("shop", "main");
     site.push("main", "a");
@@ -288,10 +303,7 @@ fn failed_listing_removes_nothing() {
 #[test]
 fn follower_neither_deploys_nor_removes_what_it_has_not_created() {
     let cases: [(&str, Event); 7] = [
-        ("a volume without a label", |site| {
-            site.world
-                .edit_node(1, |node| _ = node.description.data.volumes.insert("shop-x_db".into(), DataKind::Local));
-        }),
+        ("a volume without a label", |site| site.world.report_data(1, &[("shop-x_db", DataKind::Local)])),
         ("a stack that `docker` creates in place of the preview", |site| {
             site.work();
             let service = site.world.state.services().next().unwrap().clone();

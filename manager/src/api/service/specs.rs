@@ -29,7 +29,7 @@ pub(super) fn complete_stack(store: &Store, request: &mut pb::DeployStackRequest
     let author = author().unwrap_or_default();
     deploys::restrict(&store.read(), &author, request);
     let asked = request.zeros();
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(deploys::warning(&store.read(), &author, request));
     for spec in request.spec.iter_mut().flat_map(|stack| &mut stack.services).flat_map(|it| &mut it.spec) {
         let zeros = if asked == Zeros::Unspecified && spec.is_complete() { Zeros::Literal } else { asked };
         let texts = complete_update(store, spec, zeros)?;

@@ -11,13 +11,12 @@ use crate::operator::site::Client::Skep;
 use crate::support::{SOON, wait_for};
 
 impl Operator {
-    /// Pushes a new revision of a database with this volume, and returns the revision.
-    fn push(&mut self, repository: &Repository, stack: &str, volume: &str) -> u64 {
+    /// Writes a new revision of a database with this volume, and returns the revision.
+    fn write_commit(&mut self, repository: &Repository, stack: &str, volume: &str) -> u64 {
         let revision = self.number();
         let mut database = database_service(&Engine::File.script(), stack, revision);
         database["volumes"] = json!([format!("{volume}:/data")]);
         repository.write("compose.yaml", &json!({"services": {"db": database}, "volumes": {volume: {}}}).to_string());
-        repository.push("main");
         revision
     }
 
@@ -38,12 +37,18 @@ impl Operator {
             return None;
         }
         let (repository, stack) = (Repository::start(self.site.network()), format!("git{}", self.number()));
-        let (first, look) = (self.push(&repository, &stack, "data"), format!("stack follow {stack}"));
+        let (first, look) = (self.write_commit(&repository, &stack, "data"), format!("stack follow {stack}"));
+        repository.push("main");
         self.harmless(Skep, &format!("{look} {URL}#main {}", repository.secret()));
         self.add_row(&stack, first);
-        self.push(&repository, &stack, "typo");
+        // The managers learn of the rows with the next report of the node. A follower might look before.
+        let plan = format!("stack plan --resolve-image never -c {} {stack}", repository.path("compose.yaml").display());
+        self.write_commit(&repository, &stack, "typo");
+        wait_for("the plan to miss the rows", SOON, || (self.run(Skep, &plan).code != 0).then_some(()));
+        repository.push("main");
         self.must_be_refused(&look);
-        let second = self.push(&repository, &stack, "data");
+        let second = self.write_commit(&repository, &stack, "data");
+        repository.push("main");
         self.harmless(Skep, &look);
         assert_eq!(self.add_row(&stack, second), [first], "seed {}", self.seed);
         // `docker stack rm` removes only the services.
