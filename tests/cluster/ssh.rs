@@ -243,7 +243,9 @@ fn manager_is_unlocked_although_the_upgrade_is_killed_during_its_restart() {
     install_by_hand(server, "/in/skep");
     let old = server.sh(&format!("skep {INIT} --autolock >/dev/null; touch /run/hold; cat /run/skep.pid")).ok();
     site.operator.sh("skep -H ssh://10.99.0.11 swarm upgrade >/run/skep.log 2>&1 & echo $! >/run/client.pid").ok();
-    wait_for_value("the end of the daemon", 1, || server.sh(&format!("test -d /proc/{old}")).code);
+    wait_for("the end of the daemon", SOON * 5, || {
+        (server.sh(&format!("test -d /proc/{old}")).code == 1).then_some(())
+    });
     site.operator.sh("kill -KILL $(cat /run/client.pid)").ok();
     server.sh("rm /run/hold").ok();
     wait_for_value("the manager", 0, || server.sh("skep node ls").code);

@@ -55,6 +55,7 @@ facts() {
   if systemctl cat skep.service >/dev/null 2>&1; then echo unit=yes; fi
   if [ -e /var/lib/skep/swarm.json ]; then echo member=yes; fi
   if grep -qsxF "$mark" $units/skep.service; then echo marked=yes; fi
+  if systemctl --quiet is-active skep-containers.service 2>/dev/null; then echo containers=yes; fi
   if command -v gzip >/dev/null; then echo gzip=yes; fi
   path=$(daemon_path)
   if [ -z "$path" ] && [ -e /usr/bin/skep ]; then path=/usr/bin/skep; fi

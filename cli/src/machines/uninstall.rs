@@ -20,9 +20,12 @@ use crate::exit::Exit;
 use crate::host::DaemonHost;
 use crate::json::id_text;
 use crate::list::collect;
-use crate::node::{NodeRemoveFlags, retire, warn_about_two_managers};
+use crate::node::{NodeRemoveFlags, pause, retire, warn_about_two_managers};
 
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
+
+const FORCED: &str =
+    "the node has left by force; if it kept snapshots of the target `nodes`, the swarm cannot restore them";
 
 /// The time for each step, unless the user gives another one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
@@ -51,6 +54,10 @@ struct Uninstallation<'a> {
 pub(crate) async fn run(host: &str, flags: &NodeRemoveFlags) -> anyhow::Result<Exit> {
     let mut work = Uninstallation { host, flags, swarm: OnceCell::new() };
     let mut machines = work.plan().await.map_err(|error| with_result(&error, "no machine was changed"))?;
+    // Tasks must not move from one of these nodes to another one.
+    for node in machines.iter().skip(1).filter_map(|machine| machine.node.as_ref()) {
+        pause(&work.swarm().await?.daemon, &id_text(&node.id)).await?;
+    }
     for machine in &mut machines {
         work.remove(machine).await.map_err(|error| {
             let word = machine.node.as_ref().map_or_else(|| machine.login.address(), |node| id_text(&node.id));
@@ -147,10 +154,15 @@ impl Uninstallation<'_> {
             ensure!(
                 data.is_empty(),
                 "remove the node: only it has {data}; move the volumes with `skep node update --availability drain \
-                 --move-volumes {}`, or add --force, after which these services wait",
+                 --move-volumes {}`, or add --force, after which these services wait, and snapshots that the node keeps \
+                 for others are out of reach",
                 node.name
             );
         }
+        ensure!(
+            info.is_some() || !login.facts.has("containers"),
+            "uninstall: the daemon is stopped, but its containers may run; start it, or add --force"
+        );
         if info.is_some() {
             let request = pb::ListContainersRequest { all: false };
             let running = collect(login.daemon().await?.local().list_containers(request).await?.into_inner()).await?;
@@ -164,13 +176,26 @@ impl Uninstallation<'_> {
         Ok(())
     }
 
+    /// Returns the warnings. A node refuses until it has passed on the snapshots of other nodes, so
+    /// `--force` applies only where waiting does not help.
+    async fn leave_swarm(&self, login: &Login, node: &KnownNode, limit: Duration) -> anyhow::Result<String> {
+        let has_data = !entry(&self.swarm().await?.daemon, id_text(&node.id)).await?.bound_data.is_empty();
+        if !(has_data && self.flags.force) {
+            let left = until(limit, || leave(login, false)).await;
+            if left.is_ok() || !self.flags.force {
+                return left;
+            }
+        }
+        let warnings = until(limit, || leave(login, true)).await?;
+        Ok(format!("{FORCED}\n{warnings}"))
+    }
+
     async fn remove(&self, LeavingMachine { login, info, node }: &mut LeavingMachine) -> anyhow::Result<()> {
         let limit = self.flags.timeout.unwrap_or(TIMEOUT_DEFAULT);
         if let Some(node) = node.as_ref().filter(|_| info.as_ref().is_some_and(|info| !info.node_id.is_empty())) {
             login.say("moving its tasks, and leaving the swarm")?;
             retire(&self.swarm().await?.daemon, &node.name, &id_text(&node.id), limit).await?;
-            // The node refuses until it has passed on the snapshots of other nodes.
-            let warnings = until(limit, || leave(login, self.flags.force)).await?;
+            let warnings = self.leave_swarm(login, node, limit).await?;
             warnings.lines().try_for_each(|line| login.warn(line))?;
         }
         if login.facts.has("unit") {

@@ -11,4 +11,4 @@ mod update;
 pub(crate) use command::{AvailabilityArg, NodeCommand, NodeRemoveFlags, run};
 pub(crate) use inspect::node_id;
 pub(crate) use role::warn_about_two_managers;
-pub(crate) use update::{RoleArg, retire};
+pub(crate) use update::{RoleArg, pause, retire};

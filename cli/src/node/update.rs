@@ -99,20 +99,26 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Res
     wait_for_tasks(daemon, &id, flags, deadline).await
 }
 
+/// Keeps new tasks from the node `id`.
+///
+/// # Errors
+/// If the change is rejected.
+pub(crate) async fn pause(daemon: &Daemon, id: &str) -> anyhow::Result<()> {
+    let spec = get(daemon, id).await?.node.unwrap_or_default().spec.unwrap_or_default();
+    if spec.availability() == pb::Availability::Active {
+        change(daemon, &NodeUpdateFlags::setting(id, AvailabilityArg::Pause)).await?;
+    }
+    Ok(())
+}
+
 /// Drains and demotes the node `id`, and waits for both. Messages call it `name`.
 ///
 /// # Errors
 /// If the change is rejected or interrupted, or takes longer than `limit`.
 pub(crate) async fn retire(daemon: &Daemon, name: &str, id: &str, limit: Duration) -> anyhow::Result<()> {
-    let by_id = NodeUpdateFlags {
-        availability: Some(AvailabilityArg::Drain),
-        label_add: Vec::new(),
-        label_rm: Vec::new(),
-        move_volumes: false,
-        role: Some(RoleArg::Worker),
-        wait: WaitFlags { detach: false, quiet: false, timeout: Some(limit) },
-        node: id.to_owned(),
-    };
+    let wait = WaitFlags { detach: false, quiet: false, timeout: Some(limit) };
+    let by_id =
+        NodeUpdateFlags { role: Some(RoleArg::Worker), wait, ..NodeUpdateFlags::setting(id, AvailabilityArg::Drain) };
     let deadline = by_id.wait.deadline();
     change(daemon, &by_id).await?;
     let flags = NodeUpdateFlags { node: name.to_owned(), ..by_id };
@@ -211,6 +217,18 @@ async fn change(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<Stri
 }
 
 impl NodeUpdateFlags {
+    fn setting(id: &str, availability: AvailabilityArg) -> Self {
+        Self {
+            availability: Some(availability),
+            label_add: Vec::new(),
+            label_rm: Vec::new(),
+            move_volumes: false,
+            role: None,
+            wait: WaitFlags { detach: false, quiet: false, timeout: None },
+            node: id.to_owned(),
+        }
+    }
+
     /// Applies the flags to the spec. As in Docker, it is an error to remove a node label that does
     /// not exist. (For service labels, this is allowed.)
     fn edit(&self, mut spec: pb::NodeSpec) -> anyhow::Result<pb::NodeSpec> {
