@@ -23,7 +23,7 @@ impl<'a> Laptop<'a> {
         .ok();
         let script = "install -D /in/client /opt/skep/bin/skep; ln -sf /opt/skep/bin/skep /usr/local/sbin/skep
             sed -i '/^ann:/s,::/:,::/home/ann:,' /etc/passwd; mkdir -p /home/ann; cp -r /root/.ssh /home/ann
-            echo 'User root' >>/home/ann/.ssh/config; chown -R ann /home/ann; chmod 1777 /tmp";
+            echo 'User root' >>/home/ann/.ssh/config; chown -R ann /home/ann";
         site.operator.sh(script).ok();
         Self(&site.operator)
     }
