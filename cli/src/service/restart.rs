@@ -35,6 +35,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &RestartFlags) -> anyhow::Result
         ids.push(id(&service));
     }
     for (word, id) in flags.services.iter().zip(ids) {
+        // An update may have paused while an earlier service restarted.
+        check(&get(daemon, &id).await?)?;
         let service = accepted(daemon.control().restart_service(pb::RefRequest { r#ref: id }).await?.into_inner())?;
         print(&format!("{word}\n"))?;
         let exit = converge(daemon, &service, &flags.wait).await?;
