@@ -211,8 +211,14 @@ fn two_hundred_cycles_of_sleep_lose_no_request_and_no_row() {
             ended - begun
         );
         // The next requests arrive shortly before the stop, during each of its steps, or after it.
-        let pause = Duration::from_millis(900 + notes * 193 % 1_500);
-        thread::sleep(pause.saturating_sub(ended.elapsed()));
+        let jitter = Duration::from_millis(notes * 193 % 400);
+        if let Some(service) = ["notes_nginx", "notes_web", "notes_db"].get(usize::try_from(notes % 4).unwrap()) {
+            let replicas = || manager.column(&["service", "ls", "-f", &format!("name={service}")], "{{.Replicas}}");
+            wait_for_value(service, ["0/0 (asleep)"], replicas);
+            thread::sleep(jitter);
+        } else {
+            thread::sleep((Duration::from_millis(800) + jitter).saturating_sub(ended.elapsed()));
+        }
     }
     let totals: serde_json::Value = get(&swarm, 0, "https://notes.localhost/notes").parse().unwrap();
     assert_eq!(totals["notes"], notes);
