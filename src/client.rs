@@ -4,5 +4,5 @@ use std::process::ExitCode;
 
 pub(crate) fn main() -> ExitCode {
     skep_api::COMMIT.get_or_init(|| env!("SKEP_BUILT_COMMIT").to_owned());
-    skep_cli::main()
+    skep_client::main()
 }

@@ -24,7 +24,7 @@ pub(crate) fn main() -> ExitCode {
         Some(HELLO_WORD) => hello::main(),
         _ => {
             skep_api::COMMIT.get_or_init(|| env!("SKEP_BUILT_COMMIT").to_owned());
-            skep_host::main()
+            skep_cli::main()
         }
     }
 }

@@ -1,158 +1,84 @@
-//! The command line of `skep`. It has the commands of Docker, and calls the daemon through a local
-//! socket, SSH or TLS ([`host`], [`context`], [`remote`]).
+//! The whole command line of `skep` on Linux.
 //!
-//! Each of these files and folders contains a group of commands: [`service`], [`node`], [`swarm`],
-//! [`object`] (for configs and secrets), [`image`], [`container`], [`volume`], [`system`],
-//! [`stack`], [`prune`], [`login`], [`info`], [`version`], [`inspect`], [`backup`], [`completion`]. A command
-//! converts its flags to a request and calls the daemon: through [`connect`] for the cluster, and
-//! through [`docker`] for the containers and volumes of this machine. Then it passes plain values
-//! to [`mod@format`], which creates the output. Each command returns an [`Exit`], which becomes the
-//! exit code of the program. Errors are printed only in this file, as one sentence on standard
-//! error.
-//!
-//! The crate uses no crate of a node, and also runs on macOS. `skep-host` adds the commands that work
-//! on the machine of a node ([`host_commands`]).
-//!
-//! *Shared code*: [`flags`] parses the values of flags. [`json`] converts objects to the JSON of
-//! Docker's API. [`list`] contains the common flags of all listings. [`log`] contains the flags of
-//! all commands that print logs. [`usage_error`] describes errors in the command line. [`wait`] waits
-//! until a service has converged, and [`convergence`] interprets its progress. Only [`output`] uses
-//! the terminal and the clock.
-//!
-//! *Code without I/O*: [`flags`], [`json`], [`mod@format`], [`names`], [`usage_error`] and
-//! [`convergence`] do no I/O, and have unit tests. In the other files, only `run` and the async
-//! functions do I/O. To test these functions, `tests/cli` runs the program with a fake daemon.
-//!
-//! *Where to read next*: [`args`] for the command tree, [`help`] for its groups, then [`service`].
+//! This crate has the commands that work on the machine of a node: [`up`] and `down`, `daemon`,
+//! [`halt`], [`migrate`] and `system` [`check`]. `skep-client` has all other commands, and runs on any
+//! laptop. It has only the names of these commands, and this crate adds their flags and their work.
 
-pub(crate) mod args;
-mod audit;
-pub(crate) mod backup;
-mod backup_target;
-pub(crate) mod build;
-pub(crate) mod completion;
-pub(crate) mod connect;
-pub(crate) mod container;
-mod context;
-pub(crate) mod convergence;
-pub(crate) mod dashboard;
-mod deferred;
-pub(crate) mod docker;
-pub(crate) mod error;
-mod exit;
-pub(crate) mod flags;
-pub(crate) mod format;
-mod help;
-pub(crate) mod host;
-mod host_commands;
-pub(crate) mod image;
-pub(crate) mod info;
-pub(crate) mod inspect;
-pub(crate) mod key_file;
-mod last_lines;
-mod list;
-pub(crate) mod log;
-pub(crate) mod login;
-mod machines;
-mod manual;
-pub(crate) mod names;
-pub(crate) mod network;
-pub(crate) mod node;
-pub(crate) mod object;
-mod outcome;
-pub(crate) mod output;
-mod problems;
-pub(crate) mod prune;
-mod registry;
-mod remote;
-mod route;
-pub(crate) mod secret;
-pub(crate) mod service;
-#[doc(hidden)]
-pub mod shared;
-pub(crate) mod stack;
-pub(crate) mod swarm;
-pub(crate) mod system;
-mod token;
-pub(crate) mod usage_error;
-pub(crate) mod version;
-pub(crate) mod volume;
-pub(crate) mod wait;
+mod check;
+mod halt;
+mod migrate;
+mod up;
 
-use std::env;
-use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches};
-pub(crate) use skep_api::json;
+use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
+pub use skep_client::Exit;
+use skep_client::shared::{HostCommand, add_host_commands, block_on, usage};
+use skep_daemon::config::DaemonFlags;
+use skep_proto::chain::chain;
 
-pub use crate::exit::Exit;
+use crate::check::CheckFlags;
+use crate::halt::HaltFlags;
+use crate::migrate::MigrateCommand;
+use crate::up::steps::{self, DownOptions, UpOptions};
 
-/// Parses the command line, runs the command, and prints any error. Returns the exit code. The
-/// commands of a host, such as `daemon`, need `skep_host::main`.
+static COMMANDS: [HostCommand; 6] = [
+    HostCommand { name: "daemon", define: DaemonFlags::augment_args, run: run_daemon },
+    HostCommand {
+        name: "up",
+        define: UpOptions::augment_args,
+        run: |_, flags| block_on(steps::up(&UpOptions::from_arg_matches(flags)?)),
+    },
+    HostCommand {
+        name: "down",
+        define: DownOptions::augment_args,
+        run: |_, flags| block_on(steps::down(&DownOptions::from_arg_matches(flags)?)),
+    },
+    HostCommand {
+        name: "halt",
+        define: HaltFlags::augment_args,
+        run: |_, flags| halt::run(&HaltFlags::from_arg_matches(flags)?),
+    },
+    HostCommand {
+        name: "check",
+        define: CheckFlags::augment_args,
+        run: |_, flags| check::run(&CheckFlags::from_arg_matches(flags)?),
+    },
+    HostCommand {
+        name: "migrate",
+        define: |group| {
+            MigrateCommand::augment_subcommands(group).subcommand_required(true).arg_required_else_help(true)
+        },
+        run: |host, flags| block_on(migrate::run(host, MigrateCommand::from_arg_matches(flags)?)),
+    },
+];
+
+/// Parses the command line, runs the command, and prints any error. Returns the exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let matches = parser().try_get_matches();
-    let arguments = match matches.and_then(|mut found| args::Arguments::from_arg_matches_mut(&mut found)) {
-        Ok(arguments) => arguments,
-        Err(error) => return usage(&error, &env::args_os().skip(1).collect::<Vec<OsString>>()).into(),
-    };
-    match args::run(arguments) {
-        Ok(exit) => exit.into(),
-        Err(error) => {
-            // If a command has several arguments, the message has one line for each argument that
-            // failed.
-            error::message(&error).lines().for_each(report);
-            error::exit(&error).into()
-        }
-    }
+    add_host_commands(&COMMANDS);
+    skep_client::main()
 }
 
 /// Returns the definitions of all commands, for tools that describe them.
 #[must_use]
-pub fn definitions() -> clap::Command {
-    args::Arguments::command()
+pub fn definitions() -> Command {
+    add_host_commands(&COMMANDS);
+    skep_client::definitions()
 }
 
-fn parser() -> clap::Command {
-    usage_error::allow_hyphen_values(help::with_groups(args::Arguments::command()))
+fn run_daemon(_: &str, flags: &ArgMatches) -> anyhow::Result<Exit> {
+    let wrong_usage = |cause| usage(format!("failed to {}", chain(&cause)));
+    let options = DaemonFlags::from_arg_matches(flags)?.load().map_err(wrong_usage)?;
+    skep_daemon::lifecycle::main(&options).map(|()| Exit::Done)
 }
 
-fn report(line: &str) {
-    // There is nowhere to report that standard error is closed.
-    let _ = output::print_to_stderr(&format!("skep: {line}"));
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Prints the help of a command. Ignores the words after a command that has no subcommands.
-fn show_help(words: &[String]) -> Exit {
-    let (mut tree, mut path) = (args::Arguments::command(), Vec::<OsString>::new());
-    tree.build();
-    let mut command = Some(&tree);
-    for word in words {
-        let Some(group) = command.filter(|command| command.has_subcommands()) else { break };
-        path.push(word.into());
-        command = group.find_subcommand(word);
+    #[test]
+    fn all_command_definitions_are_valid() {
+        definitions().debug_assert();
     }
-    let line = ["skep".into()].into_iter().chain(path.clone()).chain(["--help".into()]);
-    parser().try_get_matches_from(line).map_or_else(|page| usage(&page, &path), |_| Exit::Usage)
-}
-
-/// Prints the help, the version, or an error message about wrong usage. A group of commands, such
-/// as `skep node`, prints its help if the subcommand is missing.
-fn usage(error: &clap::Error, words: &[OsString]) -> Exit {
-    use clap::error::ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand, DisplayVersion};
-    match error.kind() {
-        DisplayHelp | DisplayVersion | DisplayHelpOnMissingArgumentOrSubcommand => {
-            // Ignore errors. Printing fails only if the output is closed, and then there is nowhere
-            // to report the failure.
-            let _ = error.print();
-        }
-        _ => {
-            let mut tree = args::Arguments::command();
-            tree.build();
-            report(&usage_error::message(error, &tree, words));
-            return usage_error::exit(&tree, words);
-        }
-    }
-    if error.use_stderr() { Exit::Usage } else { Exit::Done }
 }

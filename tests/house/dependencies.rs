@@ -94,7 +94,7 @@ fn client_uses_no_crate_of_a_node() {
     let of_binary = on_all_systems.lines().filter_map(|line| line.strip_prefix("skep-")?.split(['.', ' ']).next());
     let of_crates = CRATES.into_iter().filter(|(name, _)| CLIENT.contains(name)).flat_map(|(_, allowed)| allowed);
     let used: BTreeSet<&str> = of_binary.chain(of_crates.copied()).collect();
-    assert!(used.contains("cli"), "Cargo.toml has another format");
+    assert!(used.contains("client"), "Cargo.toml has another format");
     let foreign = used.iter().filter(|name| !CLIENT.contains(name));
     report(&foreign.map(|name| format!("the client must not use {name}")).collect::<Vec<_>>());
 }

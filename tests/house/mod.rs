@@ -47,9 +47,9 @@ const CRATES: [(&str, &[&str]); 20] = [
             "dashboard",
         ],
     ),
-    ("cli", &["proto", "api", "compose", "dashboard"]),
+    ("client", &["proto", "api", "compose", "dashboard"]),
     (
-        "host",
+        "cli",
         &[
             "proto",
             "api",
@@ -66,13 +66,13 @@ const CRATES: [(&str, &[&str]); 20] = [
             "docker",
             "dashboard",
             "daemon",
-            "cli",
+            "client",
         ],
     ),
 ];
 
 /// The crates of the client, which also runs on macOS.
-const CLIENT: [&str; 8] = ["api", "cli", "common", "compose", "dashboard", "image/reference", "proto", "wire"];
+const CLIENT: [&str; 8] = ["api", "client", "common", "compose", "dashboard", "image/reference", "proto", "wire"];
 
 /// The crates whose decisions the simulator runs.
 const SIMULATED: [&str; 3] = ["proto", "manager", "agent"];
@@ -228,7 +228,7 @@ fn manager_components_do_not_depend_on_each_other() {
 #[test]
 fn commands_read_no_file_of_the_linux_kernel() {
     let mut problems = Vec::new();
-    for path in ["api", "cli", "wire"].into_iter().flat_map(crate_files) {
+    for path in ["api", "client", "wire"].into_iter().flat_map(crate_files) {
         let text = product_code(&path);
         let named = code_lines(&text).filter(|(_, line)| line.contains("\"/proc/") || line.contains("\"/sys/"));
         problems.extend(named.map(|(number, _)| format!("{}:{number}: only Linux has this file", path.display())));

@@ -13,7 +13,7 @@ const HEAD: &str = "# Commands\n\n`skep COMMAND --help` shows the same texts. [C
 const REPEATED_LEN_MAX: usize = 2000;
 
 pub(super) fn page() -> String {
-    let mut skep = skep_host::definitions();
+    let mut skep = skep_cli::definitions();
     skep.build();
     format!("{HEAD}{}", section("skep", &skep, &mut BTreeMap::new()))
 }

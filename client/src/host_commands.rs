@@ -1,5 +1,5 @@
 //! The commands that work on the machine of a node, such as `up`. This crate has only their names.
-//! The crate `skep-host` adds their flags and their work. Without it, they refuse with advice.
+//! The crate `skep-cli` adds their flags and their work. Without it, they refuse with advice.
 
 use std::sync::OnceLock;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use skep_cli::Exit;
-use skep_cli::shared::{Daemon, collect, get_service, wait_until_running};
+use skep_client::Exit;
+use skep_client::shared::{Daemon, collect, get_service, wait_until_running};
 use skep_common::terminal::quote;
 use skep_daemon::data_dir;
 use skep_daemon::lifecycle::purge_node;

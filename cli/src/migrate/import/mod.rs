@@ -14,7 +14,7 @@ mod volumes;
 use std::fs;
 
 use anyhow::{Context, bail};
-use skep_cli::shared::Daemon;
+use skep_client::shared::Daemon;
 
 use self::progress::ImportLog;
 use super::source::DockerSource;

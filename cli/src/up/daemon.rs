@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep_cli::shared::Daemon;
+use skep_client::shared::Daemon;
 use skep_daemon::data_dir;
 use tokio::time::{Instant, sleep};
 

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use skep_cli::Exit;
-use skep_cli::shared::{Daemon, print};
+use skep_client::Exit;
+use skep_client::shared::{Daemon, print};
 
 use super::export::Export;
 use super::source::DockerSource;

@@ -15,7 +15,7 @@ use anyhow::{Context, bail};
 use hyper::StatusCode;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use skep_cli::shared::{ApiRequest, DockerClient, archive_body, status};
+use skep_client::shared::{ApiRequest, DockerClient, archive_body, status};
 use skep_engine::volume::{ANONYMOUS, PLACEHOLDER};
 use skep_runtime::files::{OwnerRanges, TransferMeter, measure_tree, send_tree_of};
 

@@ -14,7 +14,7 @@ use anyhow::{Context, bail};
 use futures_util::TryStreamExt;
 use prost::Message;
 use serde_json::Value;
-use skep_cli::shared::Daemon;
+use skep_client::shared::Daemon;
 use skep_manager::access::secret_import::PERMIT_LABEL;
 use skep_proto::pb;
 use skep_proto::pb::ObjectKind;

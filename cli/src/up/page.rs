@@ -117,5 +117,5 @@ pub(super) fn hello_spec(published: u16) -> pb::ServiceSpec {
 /// Prints a line. Ignores a broken pipe, so that a command such as `skep down | head -1` still
 /// finishes its cleanup.
 pub(super) fn report(line: &str) {
-    let _ = skep_cli::shared::print(&format!("{line}\n"));
+    let _ = skep_client::shared::print(&format!("{line}\n"));
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use serde_json::{Map, Value};
-use skep_cli::shared::{decimal_size, short_id};
+use skep_client::shared::{decimal_size, short_id};
 use skep_common::terminal::escape_line;
 
 use super::export::Export;

@@ -13,7 +13,9 @@ use http_body_util::BodyExt;
 use hyper::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_cli::shared::{ApiRequest, Daemon, DockerClient, credentials_for, message, short_id, show_progress, status};
+use skep_client::shared::{
+    ApiRequest, Daemon, DockerClient, credentials_for, message, short_id, show_progress, status,
+};
 use skep_proto::pb;
 use skep_wire::registry::parse_reference;
 

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::{Value, json};
-use skep_cli::Exit;
-use skep_cli::shared::{CommandError, align, print, render_objects};
+use skep_client::Exit;
+use skep_client::shared::{CommandError, align, print, render_objects};
 use skep_daemon::check::{MachineCheck, Severity, examine, examine_advertised};
 
 /// Flags of `system check`.

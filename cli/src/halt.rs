@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use skep_cli::Exit;
-use skep_cli::shared::print;
+use skep_client::Exit;
+use skep_client::shared::print;
 
 /// Flags of `halt`.
 #[derive(Args, Clone, Debug)]

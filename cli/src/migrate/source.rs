@@ -16,7 +16,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skep_api::json::without_nulls;
-use skep_cli::shared::{DockerError, usage};
+use skep_client::shared::{DockerError, usage};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 

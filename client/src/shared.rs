@@ -1,4 +1,4 @@
-//! The parts of this crate that `skep-host` uses. They are no interface for other programs.
+//! The parts of this crate that `skep-cli` uses. They are no interface for other programs.
 
 use serde_json::Value;
 

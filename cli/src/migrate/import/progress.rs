@@ -3,8 +3,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use skep_cli::Exit;
-use skep_cli::shared::{
+use skep_client::Exit;
+use skep_client::shared::{
     CommandError, ProgressOutput, Screen, all_errors, decimal_size, draw_progress, message, print, progress_output,
     transfer_bar,
 };
