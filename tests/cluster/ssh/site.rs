@@ -50,7 +50,10 @@ impl SshMachine {
     pub(crate) fn reinstall(&mut self, shared: &Path) {
         (self.process, self.first_pid) = Self::start(&self.machine, "new-disk", shared);
         // The network namespace has kept what the lost daemon has created.
-        self.sh("nft flush ruleset; for link in $(ip -o link | grep -o ' skep[^:@]*[:@]' | tr -d :@); do ip link delete $link; done").ok();
+        self.sh(
+            "nft flush ruleset; for link in $(ip -br link | grep -o '^skep[^ @]*'); do ip link delete $link || :; done",
+        )
+        .ok();
     }
 
     /// Runs a script as root.

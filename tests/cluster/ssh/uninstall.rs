@@ -40,5 +40,5 @@ fn last_manager_is_uninstalled_only_after_it_has_left() {
     let site = super::site_with_package();
     assert_has(&site.operator.sh("skep node rm --uninstall --force m1").refused(1), &["the last manager"]);
     site.operator.sh("skep swarm leave --force; skep node rm --uninstall ssh://ann@10.99.0.11").ok();
-    site.servers[0].sh("test -e /usr/bin/skep").refused(1);
+    site.servers[0].sh("test ! -e /usr/bin/skep").ok();
 }
