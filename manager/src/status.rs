@@ -245,7 +245,7 @@ impl From<FollowError> for Status {
         let code = match error {
             FollowError::Write(error) => return ApiError::Write(error).into(),
             FollowError::Invalid(_) => Code::InvalidArgument,
-            FollowError::Missing(_) => Code::NotFound,
+            FollowError::Missing(_) | FollowError::Preview { .. } => Code::NotFound,
             FollowError::Refused(_) => Code::FailedPrecondition,
         };
         status(code, &error)

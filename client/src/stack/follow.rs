@@ -228,8 +228,19 @@ fn failure(entry: &pb::FollowedStack) -> Option<anyhow::Error> {
         _ => Exit::Failed,
     };
     match entry.state() {
-        _ if entry.has_failed() => Some(CommandError { exit, message: entry.log.clone() }.into()),
+        _ if entry.has_failed() => {
+            // Each line gets this prefix again.
+            let lines: Vec<&str> = entry.log.lines().map(|line| line.trim_start_matches("skep: ")).collect();
+            Some(CommandError { exit, message: lines.join("\n") }.into())
+        }
         FollowState::Deployed => None,
+        FollowState::Replaced if entry.exit_code == 0 => {
+            let message = format!(
+                "commit {commit} was deployed, but a user has changed stack {stack} after it, and this stays until \
+                 the next commit; see `skep stack history {stack}`"
+            );
+            Some(CommandError { exit, message }.into())
+        }
         FollowState::Replaced => Some(anyhow!(
             "deploy commit {commit} of stack {stack}: a user has changed the stack after it, and this stays until the \
              next commit; see `skep stack history {stack}`"
@@ -248,7 +259,8 @@ pub(super) async fn unfollow(daemon: &Daemon, flags: &UnfollowFlags) -> anyhow::
     if !previews.is_empty() {
         let names = previews.join(" ");
         print_to_stderr(&format!(
-            "NOTICE: the previews stay, without backups; `skep stack rm --volumes {names}` removes them"
+            "NOTICE: the previews stay as ordinary stacks, without backups, and no follower takes them back; their \
+             branches get new previews only after `skep stack rm --volumes {names}`"
         ))?;
     }
     Ok(Exit::Done)

@@ -212,7 +212,11 @@ impl FollowerRound<'_> {
             return Ok(());
         }
         let arguments = workspace.prepare_deploy(self.follower, &order.stack);
-        let end = workspace.run(self.socket(&order).await?, arguments).await;
+        let mut end = workspace.run(self.socket(&order).await?, arguments).await;
+        let names_option = end.log.contains("--allow-new-data") || end.log.contains("--allow-second-writer");
+        if end.exit_code == 1 && names_option {
+            end.log.push_str("\nskep: a follower cannot take this option; it needs one `skep stack deploy` by hand");
+        }
         self.end(&order, end).await
     }
 

@@ -8,8 +8,11 @@ use crate::html::{Tone, now_ms, url};
 /// A follower without a manager is a problem after this time.
 const UNSEEN_MS: u64 = 5 * 60 * 1_000;
 
-/// A reason has the last lines of a log that fit into this size, and at least one.
+/// After the error, a reason has the last lines of a log that fit into this size.
 const REASON_BYTES_MAX: usize = 900;
+
+/// A command begins each line of its error with this text.
+const ERROR_PREFIX: &str = "skep: ";
 
 /// Adds the problems of a follower. That of a commit replaces that of its deploy, which has no log.
 pub(crate) fn add_follower(found: &mut Vec<Finding>, follower: &pb::Follower) {
@@ -49,16 +52,32 @@ fn of_commit(entry: &pb::FollowedStack) -> Option<Finding> {
         FollowState::RolledBack => (format!("Commit {commit} of {stack} was rolled back"), retry.as_str()),
         _ => (format!("Commit {commit} of {stack} was not deployed"), retry.as_str()),
     };
-    let mut starts = entry.log.match_indices('\n').map(|(end, _)| end + 1);
-    let start = [0].into_iter().chain(starts.clone()).find(|start| entry.log.len() - start <= REASON_BYTES_MAX);
-    let reason = entry.log[start.or(starts.next_back()).unwrap_or(0)..].replace('\n', " | ");
     let id = format!("commit/{stack}/{commit}");
-    Some(Finding::new(id, Tone::Warning, title, url("stacks", stack)).because(&reason, advice))
+    Some(Finding::new(id, Tone::Warning, title, url("stacks", stack)).because(&reason_of(&entry.log), advice))
+}
+
+/// Returns the error of a command, and then the end of its other output.
+fn reason_of(log: &str) -> String {
+    let mut parts: Vec<&str> = log.lines().filter_map(|line| line.strip_prefix(ERROR_PREFIX)).collect();
+    let (place, mut size) = (parts.len(), 0);
+    for line in log.lines().rev().filter(|line| !line.is_empty() && !line.starts_with(ERROR_PREFIX)) {
+        size += line.len() + 1;
+        if size > REASON_BYTES_MAX && !parts.is_empty() {
+            break;
+        }
+        parts.insert(place, line);
+    }
+    parts.join(" | ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reason_begins_with_the_cause() {
+        assert_eq!(reason_of("one\n\ntwo\nskep: failed\nskep: why"), "failed | why | one | two");
+    }
 
     #[test]
     fn follower_has_a_problem_only_if_a_push_would_not_go_live() {

@@ -23,6 +23,8 @@ pub(crate) struct BuildRights {
     pub(crate) published: BTreeSet<String>,
     /// Whether the leader is new enough to withhold the images of other stacks.
     pub(crate) leader_withholds: bool,
+    /// Whether the token is that of a follower, whose stack can have its name from a branch.
+    pub(crate) is_follower: bool,
     pub(crate) store: ImageStore,
 }
 
@@ -35,11 +37,20 @@ impl BuildRights {
         repository_stack(repository, |name| self.is_stack(name))
     }
 
+    /// Returns whether a follower asks, and `docker compose build` gives this name to an image of another stack.
+    fn is_contested(&self, repository: &str) -> bool {
+        let is_own = |name: &str| self.rights.covers(Some(name));
+        self.is_follower
+            && !repository.contains('/')
+            && repository_stack(repository, is_own).is_none_or(|stack| stack == repository)
+            && node_image_stack(repository, true, |name| self.is_stack(name) && !is_own(name)).is_some()
+    }
+
     fn allows_name(&self, name: &ImageReference, is_loaded: bool) -> bool {
         let repository = name.repository();
         match node_image_stack(&repository, is_loaded, |name| self.is_stack(name)) {
             None => is_loaded || !(self.published.contains(&repository) || self.published.contains(&name.familiar())),
-            stack => self.rights.covers(stack),
+            stack => self.rights.covers(stack) && !self.is_contested(&repository),
         }
     }
 

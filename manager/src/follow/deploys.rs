@@ -5,7 +5,7 @@ use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::follow::TOKEN_PREFIX;
 use skep_proto::pb::{self, FollowState};
 
-use super::facts::{changes_for, may_deploy};
+use super::facts::{changes_for, may_deploy, owns};
 use super::steps::restart;
 use crate::store::{Change, State};
 
@@ -67,9 +67,10 @@ pub(crate) fn accompany(
         after_own_change(state, stack, changes)?
     } else if let Some(follower) = state.follower(stack).filter(|_| is_removal) {
         Some(pb::Follower { is_removed: true, ..pb::Follower::clone(follower) })
+    } else if is_removal || state.stack(stack).is_none_or(|(_, content)| content.rollout.removing) {
+        state.preview(stack).map(|(follower, entry)| without_preview(follower, entry))
     } else {
-        let is_new = state.stack(stack).is_none_or(|(_, content)| content.rollout.removing);
-        state.preview(stack).filter(|_| is_removal || is_new).map(|(follower, entry)| without_preview(follower, entry))
+        with_new_services(state, stack, changes)
     };
     if let Some(follower) = next {
         // The change of the stack stays the last one.
@@ -87,15 +88,36 @@ fn after_own_change(state: &State, stack: &str, changes: &mut [Change]) -> Resul
     let Some(revision) = change.added.last_mut() else { return Ok(None) };
     revision.author = format!("git:{}", entry.author);
     let id = id.to_string();
+    let services = services_after(state, stack, changes);
+    let record = |entry: &mut pb::FollowedStack| {
+        (entry.preview_id, entry.preview_services) = (id, services);
+    };
+    Ok(follower.makes_previews().then(|| edited(follower, entry, record)))
+}
+
+/// Returns the ids of the services that a stack has, and of those that the changes create.
+fn services_after(state: &State, stack: &str, changes: &[Change]) -> Vec<String> {
     let created = changes.iter().filter_map(|change| match change {
         Change::CreateService { service, .. } => Some(*service),
         _ => None,
     });
-    let services = state.services_of_stack(stack).map(|service| service.id).chain(created);
-    let record = |entry: &mut pb::FollowedStack| {
-        (entry.preview_id, entry.preview_services) = (id, services.map(|id| id.to_string()).collect());
-    };
-    Ok(follower.makes_previews().then(|| edited(follower, entry, record)))
+    state.services_of_stack(stack).map(|service| service.id).chain(created).map(|id| id.to_string()).collect()
+}
+
+/// Adds to an automatic rollback what it means for a follower.
+pub(crate) fn with_follower(state: &State, stack: &str, changes: Vec<Change>) -> Vec<Change> {
+    let follower = with_new_services(state, stack, &changes);
+    follower.into_iter().flat_map(|follower| changes_for(state, follower)).chain(changes).collect()
+}
+
+/// Keeps a preview with its follower when a rollback, or a deploy by hand, creates services.
+fn with_new_services(state: &State, stack: &str, changes: &[Change]) -> Option<pb::Follower> {
+    let (follower, entry) = state.preview(stack).filter(|(_, entry)| owns(state, entry))?;
+    let creates = changes.iter().any(|change| matches!(change, Change::CreateService { .. }));
+    // After `docker stack rm`, a user's deploy begins another stack.
+    let is_live = state.services_of_stack(stack).any(|service| !service.removing);
+    let services = services_after(state, stack, changes);
+    (creates && is_live).then(|| edited(follower, entry, |own| own.preview_services = services))
 }
 
 /// Gives up a preview that a user removes or creates anew, until the next commit of its branch.

@@ -32,6 +32,8 @@ pub(crate) enum FollowError {
     Invalid(String),
     #[error("find the follower {0}; see `skep stack ls`, or give an address to `skep stack follow`")]
     Missing(String),
+    #[error("find the follower {stack}: it is a preview of the follower '{follower}'; name that, or remove the stack")]
+    Preview { stack: String, follower: String },
     #[error("follow a branch: {0}")]
     Refused(String),
     #[error(transparent)]

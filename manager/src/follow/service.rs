@@ -76,6 +76,14 @@ fn asked(state: &State, follower: pb::Follower) -> (Vec<Change>, pb::AskedLook) 
     (changes_for(state, follower), look)
 }
 
+/// Returns the error for a name that no follower has.
+fn missing(state: &State, name: &str) -> FollowError {
+    match state.followers().find(|it| it.live_stacks().any(|entry| entry.stack == name)) {
+        Some(follower) => FollowError::Preview { stack: name.to_owned(), follower: follower.name.clone() },
+        None => FollowError::Missing(name.to_owned()),
+    }
+}
+
 /// Returns a token with the rights of a deployer of one stack.
 fn new_token(state: &State, spec: &pb::FollowSpec, stack: &str) -> Option<(BearerToken, ApiToken)> {
     let join: JoinToken = state.cluster()?.worker_token.parse().ok()?;
@@ -128,7 +136,7 @@ impl Followers for FollowService {
     async fn unfollow_stack(&self, request: Request<pb::FollowerRef>) -> RpcResult<pb::Follower> {
         let name = self.on_manager(request)?.0.name;
         self.write(|state| {
-            let follower = state.follower(&name).ok_or_else(|| FollowError::Missing(name.clone()))?;
+            let follower = state.follower(&name).ok_or_else(|| missing(state, &name))?;
             let removed = pb::Follower { is_removed: true, ..pb::Follower::clone(follower) };
             Ok((changes_for(state, removed), shown(state, follower)))
         })

@@ -82,9 +82,19 @@ impl<'a> ImageUser<'a> {
         self.stacks.iter().flat_map(|stack| self.state.services_of_stack(stack)).map(|it| &it.spec.task.container)
     }
 
+    /// Returns whether the caller has a preview, and `docker compose build` gives this name to an image of another
+    /// stack. A branch chooses the name of a preview, so the name alone gives no right.
+    fn is_contested(self, repository: &str) -> bool {
+        self.stacks.iter().any(|own| self.state.preview(own).is_some())
+            && !repository.contains('/')
+            && repository_stack(repository, |stack| self.covers(stack)).is_none_or(|stack| stack == repository)
+            && node_image_stack(repository, true, |stack| self.is_stack(stack) && !self.covers(stack)).is_some()
+    }
+
     /// Returns whether the caller may use an image that a node has in this repository.
     pub(crate) fn may_use_of_node(self, repository: &str, is_loaded: bool) -> bool {
-        node_image_stack(repository, is_loaded, |stack| self.is_stack(stack)).is_none_or(|stack| self.covers(stack))
+        let owner = node_image_stack(repository, is_loaded, |stack| self.is_stack(stack));
+        owner.is_none_or(|stack| self.covers(stack)) && !self.is_contested(repository)
     }
 
     /// Returns whether the caller may run a stored image, or build on it.
@@ -93,8 +103,9 @@ impl<'a> ImageUser<'a> {
             "" => !is_published(origin(name)) && self.may_use_of_node(&image.repository, name.is_loaded),
             stack => self.covers(stack),
         };
+        let is_own = self.repository_stack(&image.repository).is_some_and(|stack| self.covers(stack));
         !self.is_limited()
-            || self.repository_stack(&image.repository).is_some_and(|stack| self.covers(stack))
+            || (is_own && !self.is_contested(&image.repository))
             || (!image.is_published && self.may_use_of_node(&image.repository, false))
             || names(self.state, image).iter().any(opens)
             || self.containers().flat_map(keys_in).any(|used| keys_of(image).any(|key| key == used))
