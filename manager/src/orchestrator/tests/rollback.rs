@@ -134,8 +134,8 @@ fn scaling_does_not_push_older_specs_out_of_the_history() {
         world.update(service, |spec| spec.mode = Mode::Replicated { replicas });
     }
     assert_eq!(versions(&world, service), [1, 2, 13, 14, 15, 16, 17, 18, 19, 20, 21]);
-    for _ in 0..20 {
-        world.update(service, |spec| spec.task.force_update += 1);
+    for number in 0..20 {
+        world.update(service, |spec| spec.task.container.env = vec![format!("A={number}")]);
     }
     assert_eq!(versions(&world, service), [1, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41], "version 1 has worked");
     let message = skep_proto::pb::Service::from(world.service(service));
