@@ -253,7 +253,7 @@ mod tests {
         ]) {
             let silent_peers = Vec::from_iter(silent_port.map(|port| pb::SilentPeer { number, port }));
             let own = pb::DeadPaths { deaf_ports, ..Default::default() };
-            for (sender, paths) in [(1, own), (0, pb::DeadPaths { silent_peers, ..Default::default() })] {
+            for (sender, paths) in [(1, own), (2, pb::DeadPaths { silent_peers, ..Default::default() })] {
                 let report = pb::LoadReport { paths: Some(paths), ..Default::default() };
                 load.record(&world.state, node_id(sender), &report, Moment(second * 1_000));
             }

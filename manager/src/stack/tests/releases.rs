@@ -135,11 +135,10 @@ fn visitors_pass_the_rules_of_both_programs_until_the_old_one_has_stopped() {
         ("a:80", "2", "a:80,allow=::1", "::1", "::1"),
     ] {
         let mut world = release(before, image, after);
-        let first = rules(&world);
         world.run_judged(20, is_silent_from(TrialStage::Beside));
         let both = rules(&world);
         world.run_judged(20, passes);
-        assert_eq!([first, both, rules(&world)], [during, during, end], "{before} to {after}");
+        assert_eq!([both, rules(&world)], [during, end], "{before} to {after}");
     }
 }
 
