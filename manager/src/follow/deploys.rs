@@ -104,12 +104,6 @@ fn services_after(state: &State, stack: &str, changes: &[Change]) -> Vec<String>
     state.services_of_stack(stack).map(|service| service.id).chain(created).map(|id| id.to_string()).collect()
 }
 
-/// Adds to an automatic rollback what it means for a follower.
-pub(crate) fn with_follower(state: &State, stack: &str, changes: Vec<Change>) -> Vec<Change> {
-    let follower = with_new_services(state, stack, &changes);
-    follower.into_iter().flat_map(|follower| changes_for(state, follower)).chain(changes).collect()
-}
-
 /// Keeps a preview with its follower when a rollback, or a deploy by hand, creates services.
 fn with_new_services(state: &State, stack: &str, changes: &[Change]) -> Option<pb::Follower> {
     let (follower, entry) = state.preview(stack).filter(|(_, entry)| owns(state, entry))?;

@@ -16,7 +16,6 @@ use super::revision::without_counters;
 use super::rollback::{mark_as_rollback, restore};
 use super::stall::stall;
 use super::steps::has_running_step;
-use crate::follow::deploys::with_follower;
 use crate::images::rollback::restore_names;
 use crate::store::{Change, ReleaseGate, State};
 
@@ -207,10 +206,7 @@ fn handle_failure(
     rollback.sign(state, "leader");
     match rollback.plan.problems.first() {
         Some(problem) => StackAdvance::of(fail(object, stack, without_rollback(&message, &problem.message))),
-        None => {
-            let changes = with_follower(state, &object.spec.name, rollback.changes);
-            StackAdvance { cleanup: Vec::new(), changes, failure: Some(message) }
-        }
+        None => StackAdvance { cleanup: Vec::new(), changes: rollback.changes, failure: Some(message) },
     }
 }
 
