@@ -15,6 +15,7 @@ use super::order::changed_service;
 use super::progress::pause_notice;
 use super::revision::with_specs;
 use super::volumes::changed_volumes;
+use crate::feature;
 use crate::requests::network::refused_port;
 use crate::requests::service_progress::spec_warnings;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
@@ -34,7 +35,7 @@ pub struct StackTransaction {
 impl StackTransaction {
     /// Names the author of the new revision, if the feature level can store it.
     pub(crate) fn sign(&mut self, state: &State, author: &str) {
-        if state.feature_level() >= crate::feature::ORDERED_RELEASES
+        if state.feature_level() >= feature::ORDERED_RELEASES
             && let Some(Change::ChangeStack { change, .. }) = self.changes.last_mut()
             && let Some(revision) = change.added.last_mut()
         {
@@ -364,6 +365,10 @@ impl<'a> StackDraft<'a> {
             ..with_specs(revision, self.wanted.values().map(|(_, spec)| spec))
         };
         own.objects.extend(self.route_secrets().into_iter().map(|id| id.to_bytes()));
+        if self.state.feature_level() >= feature::RELEASE_RECORDS {
+            let orphans = self.plan.steps.iter().filter(|step| step.action() == StackAction::Orphan);
+            own.orphans = orphans.map(|step| step.name.clone()).collect();
+        }
         let mut added: Vec<pb::StackRevision> = self.found(Moment(own.created_at)).into_iter().chain([own]).collect();
         for revision in &mut added {
             self.plan.revision += 1;

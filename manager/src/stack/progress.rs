@@ -7,6 +7,8 @@ use prost::Message;
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{self, Service, ServiceSpec};
 use skep_proto::pb::{self, DependencyCondition, UpdateState};
+use skep_proto::verdict::Verdict;
+use skep_proto::verdict::stack::verdict;
 
 use super::draft::{keep_scaled_replicas, services_of};
 use crate::requests::service_progress::service_progress;
@@ -58,6 +60,17 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
     // A stack from `docker stack deploy` gets an object without revisions when it sleeps.
     let recorded = stack.filter(|stack| !stack.revisions.is_empty() || stack.rollout.removing);
     pb::StackProgress { stack: recorded.map(StackContent::without_snapshots), services, snapshots }
+}
+
+/// Returns the number of the newest revision, and the verdict of its deploy. Like the client of that deploy,
+/// it ignores the services that were not in the files.
+pub(crate) fn newest_verdict(progress: &pb::StackProgress) -> (u64, Verdict) {
+    let newest = progress.stack.as_ref().and_then(|it| it.revisions.last());
+    let number = newest.map_or(0, |it| it.number);
+    let Some(newest) = newest.filter(|it| !it.orphans.is_empty()) else { return (number, verdict(progress, number)) };
+    let mut own = progress.clone();
+    own.services.retain(|it| !newest.orphans.contains(&it.name));
+    (number, verdict(&own, number))
 }
 
 /// Computes the progress of a service. Uses only the replicated state.

@@ -46,6 +46,9 @@ impl Change {
         {
             return Some(feature::SLEEP);
         }
+        if level < feature::RELEASE_RECORDS && self.has_orphans() {
+            return Some(feature::RELEASE_RECORDS);
+        }
         if let Self::SetBackupRecord(change) = self
             && level < feature::UNDO
             && has_undo_fields(change)
@@ -71,6 +74,10 @@ impl Change {
             return Some(feature::DAMAGE_RECORDS);
         }
         Some(self.first_level()).filter(|needed| *needed > level)
+    }
+
+    fn has_orphans(&self) -> bool {
+        matches!(self, Self::ChangeStack { change, .. } if change.added.iter().any(|it| !it.orphans.is_empty()))
     }
 
     fn has_target_settings(&self) -> bool {

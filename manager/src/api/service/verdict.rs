@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::api::late_verdict::{service_change, service_verdict, stack_change};
 use crate::api::service_progress::{follows_failure, service_progress, watch_restarts};
 use crate::routes::RouteListing;
-use crate::stack::progress::{failure, stack_progress};
+use crate::stack::progress::{failure, newest_verdict, stack_progress};
 use crate::store::run::review::unreviewed;
 use crate::store::{Change, State, Store, Transaction};
 use crate::sys;
@@ -96,8 +96,7 @@ impl ProgressWatch {
 
     /// Gives the verdict in the progress of a stack to its history.
     pub(super) async fn record_stack(&mut self, name: &str, progress: &pb::StackProgress) {
-        let number = progress.stack.as_ref().and_then(|it| it.revisions.last()).map_or(0, |it| it.number);
-        let verdict = skep_proto::verdict::stack::verdict(progress, number);
+        let (number, verdict) = newest_verdict(progress);
         self.record(verdict, |state, failure| stack_change(state, (name, number), failure)).await;
     }
 

@@ -5,7 +5,7 @@ use skep_proto::verdict::Verdict;
 use skep_proto::verdict::stack::deploy_verdict;
 
 use super::*;
-use crate::stack::progress::stack_progress;
+use crate::stack::progress::{newest_verdict, stack_progress};
 
 /// Number of random orders in which the leader's loops and the agents take their turns.
 const ORDERS: u128 = 30;
@@ -79,4 +79,14 @@ fn failed_service_counts_only_while_the_files_have_it() {
     let without = pb::DeployStackRequest { prune: false, ..files(None) };
     assert_eq!(first_verdict(&mut world, &without, 0), Verdict::Done);
     assert!(matches!(first_verdict(&mut world, &failing, 0), Verdict::Failed(_)));
+}
+
+#[test]
+fn failed_service_that_is_not_in_the_files_does_not_fail_a_later_revision() {
+    let mut world = world();
+    world.deploy(&files(app("bad", 1, pb::RestartCondition::None)));
+    world.deploy(&pb::DeployStackRequest { prune: false, ..request(vec![service("web", "v2")]) });
+    let progress = stack_progress(&world.state, &LeaderState::default(), "shop");
+    assert!(progress.services.iter().any(|it| !it.failure.is_empty()), "{progress:?}");
+    assert_eq!(newest_verdict(&progress), (2, Verdict::Done));
 }
