@@ -188,6 +188,26 @@ fn restore_without_an_id_skips_the_data_that_an_earlier_one_has_replaced() {
     assert_eq!(job.volumes[0].repositories[0].snapshot, "01");
 }
 
+#[test]
+fn snapshot_before_a_restore_is_recognized_without_its_tag() {
+    let mut world = restoring();
+    let restore = restore_job(&mut world);
+    let during = save(&mut world)[0].counter;
+    let done = world.state.backup_job(&restore.id).unwrap().in_phase(Phase::Done);
+    world.apply(jobs::put(done));
+    let manual = |(backup, counter): (&str, u64)| pb::VolumeSnapshot {
+        backup: backup.to_owned(),
+        epoch: restore.epoch,
+        counter,
+        cause: Cause::User.into(),
+        ..Default::default()
+    };
+    let mut listed =
+        [(NAMES[0], restore.counter), (NAMES[0], during), ("other", during), (NAMES[0], world.state.index())].map(manual);
+    safety::recognize_before_restore(&world.state, &mut listed);
+    assert_eq!(listed.map(|it| it.cause()), [Cause::User, Cause::Restore, Cause::User, Cause::User]);
+}
+
 /// Deploys the database in a stack with a job. Another service awaits the job with this condition.
 fn deploy_migration(world: &mut World, condition: pb::DependencyCondition) -> ServiceId {
     let id = only_service(world);
