@@ -339,7 +339,7 @@ impl<'a> DataReviewer<'a> {
             SpecOrigin::Files | SpecOrigin::PartOfFiles => (is_second || is_same_stack) && !change.allows_second_writer,
             SpecOrigin::Command => is_second && is_database(spec, other.target) && !spec.mode.is_job(),
             SpecOrigin::Rollback | SpecOrigin::AutomaticRollback => {
-                (is_server || (is_foreign && view.is_succeeded_by(other))) && !view.are_partners(other.service)
+                (is_server || view.is_succeeded_by(other)) && !view.are_partners(other.service)
             }
         };
         if !is_undeclared {

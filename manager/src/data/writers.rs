@@ -73,13 +73,14 @@ impl<'a> DataView<'a> {
         self.is_twin(target, other) || (is_same_path(&other.target, target) && is_database(self.spec, target))
     }
 
-    /// Returns whether another writer has taken this service's place. A removed service keeps its claim while
-    /// the writers beside it go on, but loses it to one that begins later.
+    /// Returns whether a writer of another stack has taken this service's place. A removed service keeps its
+    /// claim while the writers beside it go on, but loses it to one that begins later.
     pub(super) fn is_succeeded_by(&self, other: &OtherWriter<'_>) -> bool {
+        let is_foreign = stack_of(&self.spec.labels) != stack_of(&other.service.spec.labels);
         let name = self.spec.name.folded();
         let has_kept_claim =
             self.state.claims().on_source(&other.claim.source).any(|it| it.service == name && it.left > 0);
-        other.claim.is_filled() && is_same_path(&other.claim.target, other.target) && !has_kept_claim
+        is_foreign && other.claim.is_filled() && is_same_path(&other.claim.target, other.target) && !has_kept_claim
     }
 
     /// Returns whether a claim records that this service may write beside another one.
@@ -165,7 +166,10 @@ impl<'a> DataView<'a> {
                 continue;
             }
             let mut others = self.other_writers(&source, target, mount.is_per_slot);
-            others.retain(|it| self.is_same_server(target, &it.claim) && !self.is_declared_beside(service, it.service));
+            let returns = service.history.restores.is_some()
+                && state.claims().on_source(&source).any(|it| it.service == name && it.is_abandoned);
+            others.retain(|it| self.is_same_server(target, &it.claim) || (returns && self.is_succeeded_by(it)));
+            others.retain(|it| !self.is_declared_beside(service, it.service));
             let stored = state.claims().get(&source, FIRST, &name);
             let other = others.iter().find(|it| self.comes_after(service, it.service, &source));
             holds.extend(

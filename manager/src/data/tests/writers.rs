@@ -157,11 +157,13 @@ fn only_one_of_two_servers_that_are_created_at_once_starts() {
 
 #[test]
 fn service_that_returns_to_data_which_another_has_taken_waits() {
-    for stack in ["a", "b"] {
+    for (stack, registry) in [("a", ""), ("b", ""), ("b", "own/")] {
         let (mut swarm, old, copy) = Swarm::with(in_stack("a", "db", "pg"));
         swarm.world.update(old, |spec| spec.task.container.mounts.clear());
         swarm.settle();
-        let new = swarm.start(in_stack(stack, "pg", "pg"));
+        let mut successor = in_stack(stack, "pg", "pg");
+        successor.task.container.image.insert_str(0, registry);
+        let new = swarm.start(successor);
         let change = swarm.service_rollback(old);
         let refusal = admit_rollback(&swarm.world.state, swarm.world.service(old), &change).unwrap_err().to_string();
         assert!(refusal.contains(&format!("beside service {stack}_pg")), "{refusal}");
