@@ -10,7 +10,7 @@ use skep_proto::model::{DataKind, Mount, MountKind, Slot};
 use skep_proto::pb::DataChoice;
 
 use super::explain::{DataStory, name_of, place_of};
-use super::overlap::is_database;
+use super::overlap::holds_state;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, TieCause};
 use crate::store::State;
@@ -89,9 +89,7 @@ impl<'a> DataStory<'a> {
 
     /// Returns whether a claim is on a path with files of the user, at a place that is not meant for a program's state.
     fn may_be_settings(&self, old: &DataClaim, target: &str) -> bool {
-        let path = Path::new(target);
-        let is_state = path.parent() == Some(Path::new("/var/lib")) || path == Path::new("/data/db");
-        is_provided_path(self.state, old) && !is_state && !is_database(self.spec, target)
+        is_provided_path(self.state, old) && !holds_state(self.spec, target)
     }
 
     /// Returns the mounts of the service before the change.
@@ -107,9 +105,7 @@ impl<'a> DataStory<'a> {
 
     /// Returns the volumes on file servers that the service writes, and would lose. They have no claims.
     pub(super) fn left_servers(&self) -> Vec<DataLoss> {
-        let has_files =
-            |source: &str| self.state.data_holders(source).any(|(node, _)| self.view.has_files(node, source));
-        let is_storage = |it: &Mount| is_on_server(it) || is_path(&it.source) || has_files(&it.source);
+        let is_storage = |it: &Mount| is_on_server(it) || is_path(&it.source) || self.view.is_filled(&it.source);
         let mounts = &self.task.container.mounts;
         let is_kept = |old: &Mount| mounts.iter().any(|it| is_same_path(&it.target, &old.target) && is_storage(it));
         let loss = |old: &Mount| {
@@ -229,7 +225,7 @@ impl<'a> DataStory<'a> {
             it.is_filled()
                 && (it.service == old.service || (it.stack == old.stack && it.left > 0 && it.since < old.since))
         };
-        let has_files = state.data_holders(&source).any(|(node, _)| view.has_files(node, &source));
+        let has_files = view.is_filled(&source);
         let is_used = state.claims().on_source(&source).any(is_earlier);
         // A deploy that was rolled back can leave a copy on which no task has run.
         let mut earlier_specs = self.live().into_iter().flat_map(|live| &live.history.past);

@@ -4,6 +4,8 @@
 //! PostgreSQL's lock does not work across containers, and Redis and some others have none. They start,
 //! and lose data.
 
+use std::path::Path;
+
 use skep_proto::model::data::source_text;
 use skep_proto::model::{Mode, ServiceSpec};
 
@@ -20,12 +22,18 @@ const IMAGES: &str = "redis redis-stack redis-stack-server valkey valkey-bundle 
 
 /// Returns whether a mount holds the files of a database without a working lock.
 pub(crate) fn is_database(spec: &ServiceSpec, target: &str) -> bool {
-    let target = std::path::Path::new(target);
+    let target = Path::new(target);
     let image = repository_of(spec).rsplit('/').next().unwrap_or_default();
     let mut own = spec.task.container.env.iter().filter_map(|entry| entry.strip_prefix("PGDATA="));
     DIRECTORIES.split(' ').any(|directory| target.starts_with(directory))
-        || own.any(|directory| std::path::Path::new(directory).starts_with(target))
-        || (IMAGES.split(' ').any(|known| known == image) && target == std::path::Path::new("/data"))
+        || own.any(|directory| Path::new(directory).starts_with(target))
+        || (IMAGES.split(' ').any(|known| known == image) && target == Path::new("/data"))
+}
+
+/// Returns whether a path in a container is meant for the state of a program, and not for settings or code.
+pub(crate) fn holds_state(spec: &ServiceSpec, target: &str) -> bool {
+    let path = Path::new(target);
+    path.parent() == Some(Path::new("/var/lib")) || path == Path::new("/data/db") || is_database(spec, target)
 }
 
 fn overlap(spec: &ServiceSpec) -> Option<String> {

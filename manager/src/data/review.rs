@@ -8,19 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
-use skep_proto::model::{Mount, Service, ServiceId, ServiceSpec, Slot};
+use skep_proto::model::{Mount, Service, ServiceId, ServiceSpec};
 
 use super::explain::{DataStory, place_of};
 use super::losses::{DataLoss, is_provided_path, whereabouts};
 use super::overlap::{is_database, new_overlap};
 use super::record::stack_shape;
 use super::tie::{is_same_path, short_name};
-use super::writers::OtherWriter;
+use super::writers::{FIRST, OtherWriter};
 use super::{DataClaim, DataView};
 use crate::feature;
 use crate::store::State;
-
-const FIRST: Slot = Slot::Replica(1);
 
 /// Says where new specs come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -273,7 +271,7 @@ impl<'a> DataReviewer<'a> {
                 _ if state.data_users(&source).any(|it| !it.removing) => continue,
                 Some(_) if !is_in_place => continue,
                 Some(_) => filled.all(|it| dropped.has_outlived(it)).then_some("the older data of"),
-                None if state.data_holders(&source).any(|(node, _)| view.has_files(node, &source)) => continue,
+                None if view.is_filled(&source) => continue,
                 None if is_path(&source) => is_in_place.then_some("a new, perhaps empty"),
                 // An earlier task of the stack has created this volume, so it has stood beside the dropped one.
                 None if !is_certain && is_created && !mount.is_external(story.spec) => continue,

@@ -198,12 +198,11 @@ impl<'a> DataView<'a> {
     /// service in a claim if it may still follow in the same `docker stack deploy`.
     pub(super) fn awaited_data(&self, mount: &DataMount) -> Option<&'a DataClaim> {
         let own = self.own_claim(mount, Slot::Replica(1)).filter(|it| it.only_waits())?;
-        let has_files = self.state.data_holders(&own.source).any(|(node, _)| self.has_files(node, &own.source));
         let is_replaced = |old: &&DataClaim| {
             old.is_filled() && !old.is_abandoned && old.source != own.source && is_same_path(&old.target, &own.target)
         };
         let old = self.state.claims().of_service(&own.rival).find(is_replaced);
-        old.filter(|_| !has_files && self.state.service_by_name(&own.rival).is_none())
+        old.filter(|_| !self.is_filled(&own.source) && self.state.service_by_name(&own.rival).is_none())
     }
 
     /// Returns the claim of another service whose data a new slot uses: that of a single replica
@@ -247,6 +246,11 @@ impl<'a> DataView<'a> {
         let mark = self.state.node(node).and_then(|node| mark_on(node, source));
         let exists = self.kind(node, source).is_some_and(|kind| kind.is_local() || kind == DataKind::Shared);
         exists && mark.is_none_or(|mark| mark.content != DataContent::Empty)
+    }
+
+    /// Returns whether any node has files under this name.
+    pub(super) fn is_filled(&self, source: &str) -> bool {
+        self.state.data_holders(source).any(|(node, _)| self.has_files(node, source))
     }
 
     /// Returns a node with an old copy of a volume, if the newer copy is on no node and was not deleted.

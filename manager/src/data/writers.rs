@@ -16,7 +16,7 @@ use crate::feature;
 use crate::store::State;
 
 /// The slot whose claim holds a whole service.
-const FIRST: Slot = Slot::Replica(1);
+pub(super) const FIRST: Slot = Slot::Replica(1);
 
 /// Another service writes the data of a mount.
 pub(super) struct OtherWriter<'a> {

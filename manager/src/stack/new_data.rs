@@ -11,7 +11,7 @@ use skep_proto::pb;
 
 use super::draft::StackDraft;
 use super::progress::stored_progress;
-use crate::data::overlap::is_database;
+use crate::data::overlap::holds_state;
 use crate::requests::steps::{all_dependencies, step_names};
 use crate::store::{DataClaim, State};
 
@@ -101,7 +101,7 @@ impl StackDraft<'_> {
         let Some(live) = self.live.get(&spec.name.folded()) else { return is_awaited && !next.is_empty() };
         let leaves_data = written(&live.spec).into_iter().any(|(target, source)| {
             let is_dropped = spec.task.data_mounts().all(|mount| mount.source != source);
-            let is_data = !is_path(&source) || is_database(&live.spec, target);
+            let is_data = !is_path(&source) || holds_state(&live.spec, target);
             is_dropped && (is_data || next.is_empty() || next.contains_key(target))
         });
         leaves_data || has_other_data(self.state, live, step, is_awaited)

@@ -11,7 +11,7 @@ use skep_proto::model::{HealthTest, Mode, Mount, PublishMode, Service, ServiceSp
 use skep_proto::pb;
 
 use super::draft::StackDraft;
-use crate::data::overlap::is_database;
+use crate::data::overlap::holds_state;
 use crate::store::State;
 
 const START_FIRST: &str = "`deploy: {update_config: {order: start-first}}`";
@@ -73,8 +73,7 @@ fn conflict(spec: &ServiceSpec) -> Option<StopFirstReason<'_>> {
     if spec.mode.is_job() || task.is_single_writer() {
         Some(StopFirstReason::SingleTask)
     } else if let Some(mount) = task.writable_mounts().find(|mount| !is_harmless(mount)) {
-        let is_state = ["/var/lib", "/data/db", "/bitnami"].iter().any(|it| Path::new(&mount.target).starts_with(it));
-        let is_server = (is_state && !is_system_path(Path::new(&mount.source))) || is_database(spec, &mount.target);
+        let is_server = holds_state(spec, &mount.target) && !is_system_path(Path::new(&mount.source));
         Some(if is_server { StopFirstReason::Database(&mount.target) } else { StopFirstReason::Data(&mount.target) })
     } else if shares_network || spec.ports.iter().any(|port| port.mode == PublishMode::Host) {
         Some(StopFirstReason::HostPort)

@@ -203,7 +203,8 @@ fn snapshot_before_a_restore_is_recognized_without_its_tag() {
         ..Default::default()
     };
     let mut listed =
-        [(NAMES[0], restore.counter), (NAMES[0], during), ("other", during), (NAMES[0], world.state.index())].map(manual);
+        [(NAMES[0], restore.counter), (NAMES[0], during), ("other", during), (NAMES[0], world.state.index())]
+            .map(manual);
     safety::recognize_before_restore(&world.state, &mut listed);
     assert_eq!(listed.map(|it| it.cause()), [Cause::User, Cause::Restore, Cause::User, Cause::User]);
 }
