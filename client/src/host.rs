@@ -10,7 +10,10 @@ use percent_encoding::percent_decode_str;
 pub(crate) const SSH_LABEL: &str = "skep.ssh";
 
 /// On some distributions, the PATH of sudo lacks /usr/local/bin. Rules of sudo on the nodes name this text.
-pub(crate) const SUDO_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/opt/bin";
+pub(crate) const SUDO_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+
+/// The PATH of a second attempt, for a machine whose /usr is read-only.
+pub(crate) const SUDO_PATH_WITH_OPT: &str = "/usr/local/bin:/usr/bin:/bin:/opt/bin";
 
 /// The words before a command for which sudo reads the password from the first line of its input.
 pub(crate) const SUDO_WITH_PASSWORD: &str = "sudo -k -S -p '' ";
@@ -189,12 +192,12 @@ impl SshHost {
     }
 
     /// Returns the arguments with which `ssh` runs `skep COMMAND` for this daemon. `command` is not
-    /// quoted for the remote shell.
-    pub(crate) fn arguments(&self, command: &str) -> Vec<String> {
+    /// quoted for the remote shell. Only sudo gets `path`.
+    pub(crate) fn arguments(&self, command: &str, path: &str) -> Vec<String> {
         let sudo = match (&self.password, self.uses_sudo) {
             // The password was tried with `sh`. For another program, sudo may leave it in the input.
-            (Some(_), _) => format!(r#"{SUDO_WITH_PASSWORD}sh -c 'exec "$@"' sh env PATH={SUDO_PATH} "#),
-            (None, true) => format!("sudo -n env PATH={SUDO_PATH} "),
+            (Some(_), _) => format!(r#"{SUDO_WITH_PASSWORD}sh -c 'exec "$@"' sh env PATH={path} "#),
+            (None, true) => format!("sudo -n env PATH={path} "),
             (None, false) => String::new(),
         };
         let socket = self.socket.as_ref().map(|path| format!(" -H 'unix://{path}'")).unwrap_or_default();
@@ -268,8 +271,14 @@ mod tests {
             ("ann@corp.test@node:2222/", "-l|ann@corp.test|-p|2222|--|node|skep info"),
             ("[fd00::1]:22/run/a%20b/$(id);.sock", "-p|22|--|fd00::1|skep -H 'unix:///run/a b/$(id);.sock' info"),
         ] {
-            assert_eq!(SshHost::parse(text).unwrap().arguments("info").join("|"), arguments);
+            assert_eq!(SshHost::parse(text).unwrap().arguments("info", SUDO_PATH).join("|"), arguments);
         }
+    }
+
+    #[test]
+    fn sudo_gets_the_command_of_the_releases() {
+        let host = SshHost { uses_sudo: true, ..SshHost::parse("node").unwrap() };
+        assert_eq!(host.arguments("info", SUDO_PATH)[2], "sudo -n env PATH=/usr/local/bin:/usr/bin:/bin skep info");
     }
 
     #[test]

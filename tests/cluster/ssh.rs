@@ -135,6 +135,7 @@ fn machine_with_a_read_only_usr_gets_the_binary_in_opt() {
     site.servers[0].sh("mount -o remount,ro /usr/local").ok();
     site.operator.sh("skep node add ann@10.99.0.11").ok();
     assert_eq!(site.servers[0].sh("readlink /proc/$(cat /run/skep.pid)/exe").ok(), "/opt/bin/skep\n");
+    site.operator.sh("skep node ls; skep ps").ok();
 }
 
 #[test]

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::cleaner;
 use super::dial_stdio::{DaemonApi, GREETING};
 use super::sys::ignore_interrupt;
-use crate::host::SshHost;
+use crate::host::{SUDO_PATH, SUDO_PATH_WITH_OPT, SshHost};
 
 /// Options of each login. A machine that is silent for 20 seconds loses its connections.
 const OPTIONS: [&str; 7] = [
@@ -61,6 +61,11 @@ pub(crate) enum Prompts {
     Allowed,
     Refused,
 }
+
+/// The machine has not found `skep`. The text is its answer.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; install skep on this node, in a directory of its PATH")]
+struct MissingProgram(String);
 
 /// What the connections to one machine share.
 struct SshMachine {
@@ -135,14 +140,23 @@ pub(crate) async fn connect(host: &SshHost, api: DaemonApi, prompts: Prompts) ->
     Ok(stream)
 }
 
-/// Starts `ssh`, and waits for the greeting. If the caller gives up before that, `ssh` ends.
 async fn open(host: &SshHost, api: DaemonApi, options: &[String]) -> anyhow::Result<UnixStream> {
+    match start(host, api, options, SUDO_PATH).await {
+        Err(error) if host.uses_sudo && error.is::<MissingProgram>() => {
+            start(host, api, options, SUDO_PATH_WITH_OPT).await
+        }
+        opened => opened,
+    }
+}
+
+/// Starts `ssh`, and waits for the greeting. If the caller gives up before that, `ssh` ends.
+async fn start(host: &SshHost, api: DaemonApi, options: &[String], path: &str) -> anyhow::Result<UnixStream> {
     let remote = match api {
         DaemonApi::Docker => "system dial-stdio --api docker",
         DaemonApi::Grpc => "system dial-stdio --api grpc",
     };
     let mut command = Command::new("ssh");
-    command.args(options).args(host.arguments(remote));
+    command.args(options).args(host.arguments(remote, path));
     // One socket for both directions would not close with the connection, because a master keeps its input.
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     ignore_interrupt(&mut command);
@@ -163,10 +177,10 @@ async fn open(host: &SshHost, api: DaemonApi, options: &[String]) -> anyhow::Res
                 seen.push(byte);
                 continue;
             }
-            Ok(_) => "the login prints text without end".to_owned(),
+            Ok(_) => anyhow!("the login prints text without end"),
             Err(_) => failure_with_advice(&ended.await??),
         };
-        return Err(anyhow!(reason)).with_context(|| format!("reach the skep daemon at {host}"));
+        return Err(reason).with_context(|| format!("reach the skep daemon at {host}"));
     }
     let (near, far) = UnixStream::pair().context("create a socket")?;
     let (requests, mut answers) = far.into_split();
@@ -202,10 +216,10 @@ pub(crate) fn failure(output: &Output) -> String {
     last.map_or_else(|| format!("ssh has ended with {}", output.status), |line| line.replace(char::is_control, " "))
 }
 
-fn failure_with_advice(output: &Output) -> String {
+fn failure_with_advice(output: &Output) -> anyhow::Error {
     let reason = failure(output);
     match output.status.code() {
-        Some(NOT_FOUND) => format!("{reason}; install skep on this node, in a directory of its PATH"),
-        _ => reason,
+        Some(NOT_FOUND) => MissingProgram(reason).into(),
+        _ => anyhow!(reason),
     }
 }
