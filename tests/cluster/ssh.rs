@@ -115,15 +115,22 @@ fn refused_login_shows_the_answer_of_the_machine() {
 }
 
 #[test]
-fn password_of_sudo_is_needed_only_to_add_a_machine() {
+fn rule_that_spares_the_password_of_sudo_exists_only_by_consent() {
     if !can_run() {
         return;
     }
     let site = SshSite::new(1);
     site.servers[0].sh(r#"sed -i "s|^bob:\*|bob:$(openssl passwd -6 "it's \$x")|" /etc/shadow"#).ok();
-    site.operator.sh(r#"SKEP_SUDO_PASSWORD="it's \$x" skep node add bob@10.99.0.11"#).ok();
+    let skep = |line: &str| site.operator.sh(&format!(r#"SKEP_SUDO_PASSWORD="it's \$x" skep {line}"#));
+    let rules = || site.servers[0].sh("find /etc/sudoers.d -name 'skep*'").ok();
+    assert_has(&skep("node add bob@10.99.0.11").refused(1), &["--sudo-rule", "no machine was changed"]);
+    assert_eq!(rules(), "");
+    skep("node add --sudo-rule bob@10.99.0.11").ok();
     assert_eq!(site.operator.sh("skep ps -q; skep node ls --format '{{.Hostname}}'").ok(), "m1\n");
     site.operator.sh("ssh bob@10.99.0.11 sudo -n true").refused(1);
+    skep("swarm leave --force").ok();
+    skep("node rm --uninstall ssh://bob@10.99.0.11").ok();
+    assert_eq!(rules(), "");
 }
 
 #[test]

@@ -51,6 +51,9 @@ pub(crate) struct NodeAddFlags {
     /// Availability of the nodes
     #[arg(long, value_enum, default_value = "active")]
     availability: AvailabilityArg,
+    /// If sudo needs a password, let the user reach the daemon without one, which gives the rights of root (default: ask)
+    #[arg(long)]
+    sudo_rule: bool,
     #[command(flatten)]
     program: ProgramFlags,
     /// Time for each node to become ready
@@ -81,13 +84,10 @@ pub(crate) async fn run(host: &str, flags: &NodeAddFlags) -> anyhow::Result<Exit
         if flags.install_only || flags.new_swarm.is_some() { None } else { current_swarm(host, &hosts).await? };
     let prepared = prepare(hosts, programs, current.as_ref(), flags).await;
     let mut machines = prepared.map_err(|error| with_result(&error, UNCHANGED))?;
-    let is_founding = current.is_none() && !flags.install_only;
-    let uses_ssh =
-        current.as_ref().map_or(is_founding, |(swarm, _)| matches!(swarm.docker().host(), DaemonHost::Ssh(_)));
-    for (index, machine) in machines.iter_mut().enumerate() {
-        let is_manager =
-            flags.manager || (is_founding && index == 0) || machine.member.as_ref().is_some_and(|it| it.manager);
-        let installed = install(machine, uses_ssh && is_manager, flags).await;
+    let swarm = current.as_ref().map(|(swarm, _)| swarm);
+    let gets_rule = decide_on_rule(&machines, swarm, flags).await.map_err(|error| with_result(&error, UNCHANGED))?;
+    for machine in &mut machines {
+        let installed = install(machine, gets_rule, flags).await;
         installed.map_err(|error| with_result(&on_machine(&machine.login.name, &error), REPEAT))?;
     }
     if !flags.install_only {
@@ -223,8 +223,31 @@ fn check_membership(machines: &[CheckedMachine], current: Option<&[u8]>, flags: 
     Ok(())
 }
 
-/// Installs and starts the daemon. `serves_context` means that later commands may log in to this machine.
-async fn install(machine: &mut CheckedMachine, serves_context: bool, flags: &NodeAddFlags) -> anyhow::Result<()> {
+/// Returns whether the user wants the rule of sudo. It is the same for workers, because roles change.
+async fn decide_on_rule(
+    machines: &[CheckedMachine],
+    swarm: Option<&Daemon>,
+    flags: &NodeAddFlags,
+) -> anyhow::Result<bool> {
+    if flags.sudo_rule || swarm.is_some_and(|swarm| !matches!(swarm.docker().host(), DaemonHost::Ssh(_))) {
+        return Ok(flags.sudo_rule);
+    }
+    let needs = join_all(machines.iter().map(|machine| sudo::needs_rule(&machine.login))).await;
+    let needy = machines.iter().zip(&needs).filter(|(_, needs)| **needs);
+    let names = Vec::from_iter(needy.map(|(machine, _)| machine.login.name.as_str())).join(", ");
+    if names.is_empty() {
+        return Ok(false);
+    }
+    if sudo::agrees_to_rule(&names).await? {
+        return Ok(true);
+    }
+    let why = format!("later commands cannot use {names}, because sudo needs a password; with --sudo-rule, {}", sudo::RULE);
+    ensure!(swarm.is_some() || flags.install_only || !needs[0], "found the swarm: {why}");
+    print_to_stderr(&format!("WARNING: {why}")).map(|()| false)
+}
+
+/// Installs and starts the daemon.
+async fn install(machine: &mut CheckedMachine, gets_rule: bool, flags: &NodeAddFlags) -> anyhow::Result<()> {
     if let Some(kind) = machine.missing {
         machine.login.run(&format!("install_{}", kind.word())).await.context("install Skep")?;
     }
@@ -235,7 +258,7 @@ async fn install(machine: &mut CheckedMachine, serves_context: bool, flags: &Nod
         Some(_) => login.say(format!("installed Skep {version} at {}", login.address()))?,
         None => login.say(format!("keeps its Skep {version}; `skep swarm upgrade` replaces it"))?,
     }
-    if serves_context { sudo::allow_commands(&mut machine.login).await } else { Ok(()) }
+    if gets_rule { sudo::write_rule(&mut machine.login).await } else { Ok(()) }
 }
 
 async fn join_machines(current: Option<Daemon>, logins: Vec<Login>, flags: &NodeAddFlags) -> anyhow::Result<()> {

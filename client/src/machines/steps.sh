@@ -155,12 +155,14 @@ start() {
   systemctl start skep.service 2>/dev/null || fail "it has ended; see \`journalctl -u skep\` there"
 }
 
-# Lets the user of sudo run two commands without a password. Prints the file with the rule.
-# Usage: allow_user COMMAND COMMAND
+# Lets the user of sudo run some commands without a password. Prints the file with the rule.
+# Usage: allow_user COMMANDS
 allow_user() {
-  printf '#%s ALL=(root) NOPASSWD: %s, %s\n' "$SUDO_UID" "$1" "$2" | replace "/etc/sudoers.d/skep-$SUDO_UID" 440
+  printf '#%s ALL=(root) NOPASSWD: %s\n' "$SUDO_UID" "$1" | replace "/etc/sudoers.d/skep-$SUDO_UID" 440
   echo "/etc/sudoers.d/skep-$SUDO_UID"
 }
+
+remove_rules() { rm -f /etc/sudoers.d/skep-[0-9]*; }
 
 # Restarts the daemon with the uploaded program. The step also unlocks a manager, because the client
 # can be gone by then.
@@ -224,7 +226,7 @@ uninstall() {
       rm -f "$path" "$path.previous" $units/skep-containers.service $units/skep.service
       ;;
   esac
-  rm -f /etc/sudoers.d/skep-[0-9]* $packages/*.deb $packages/*.rpm
+  rm -f $packages/*.deb $packages/*.rpm
   rmdir $packages /etc/skep 2>/dev/null || true
   systemctl daemon-reload
 }

@@ -3,16 +3,20 @@
 use std::io::{self, IsTerminal};
 use std::sync::{Mutex, PoisonError};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 use super::login::{Login, quoted};
 use crate::connect::Daemon;
-use crate::host::{DaemonHost, SUDO_PATH, SUDO_WITH_PASSWORD, SudoPassword};
+use crate::host::{DaemonHost, SUDO_PATH, SUDO_PATH_WITH_OPT, SUDO_WITH_PASSWORD, SudoPassword};
 use crate::output::client_variable;
+use crate::prune::agrees;
 use crate::secret;
 
 /// The variable with the password, for scripts.
 pub(super) const VARIABLE: &str = "SKEP_SUDO_PASSWORD";
+
+/// What the user must know before [`write_rule`].
+pub(super) const RULE: &str = "a rule in /etc/sudoers.d lets your user reach the daemon without a password, which gives the rights of root";
 
 /// The passwords that sudo has accepted during this command, each with its machine.
 static ACCEPTED: Mutex<Vec<(String, SudoPassword)>> = Mutex::new(Vec::new());
@@ -71,23 +75,31 @@ pub(super) async fn ask(machine: &str, is_repeated: bool) -> anyhow::Result<Sudo
     Ok(SudoPassword::new(&secret::ask(&format!("{start}Password of sudo at {machine}: "), "password").await?))
 }
 
-/// Lets later commands reach the daemon, because they cannot ask for a password. Does nothing if they can.
-pub(super) async fn allow_commands(login: &mut Login) -> anyhow::Result<()> {
-    let DaemonHost::Ssh(mut ssh) = login.host.clone() else { return Ok(()) };
-    if ssh.password.take().is_none() {
+/// Returns whether sudo keeps later commands from the daemon, because they cannot ask for a password.
+pub(super) async fn needs_rule(login: &Login) -> bool {
+    let DaemonHost::Ssh(mut ssh) = login.host.clone() else { return false };
+    ssh.password.take().is_some() && Daemon::connect_to(DaemonHost::Ssh(ssh)).await.is_err()
+}
+
+/// Asks on the terminal whether these machines may get the rule. Without a terminal, the answer is no.
+pub(super) async fn agrees_to_rule(machines: &str) -> anyhow::Result<bool> {
+    let question = format!(
+        "Later commands cannot ask for the password of sudo at {machines}.\nFor them, {RULE}.\nWrite this rule? [y/N] "
+    );
+    Ok(can_ask() && agrees(&question).await?)
+}
+
+/// Lets later commands reach the daemon. Does nothing if they can.
+pub(super) async fn write_rule(login: &mut Login) -> anyhow::Result<()> {
+    if !needs_rule(login).await {
         return Ok(());
     }
-    let host = DaemonHost::Ssh(ssh);
-    if Daemon::connect_to(host.clone()).await.is_ok() {
-        return Ok(());
-    }
-    let path = SUDO_PATH.replace(':', r"\:");
-    let commands =
-        ["grpc", "docker"].map(|api| quoted(&format!(r"/usr/bin/env PATH\={path} skep system dial-stdio --api {api}")));
-    let file = login.run(&format!("allow_user {}", commands.join(" "))).await.context("write a rule for sudo")?;
-    Daemon::connect_to(host).await.with_context(|| format!("use the rule in {file}"))?;
-    login.warn(format!(
-        "so that later commands work, {file} lets this user reach the daemon without a password, which gives the \
-         rights of root; with a token, you can delete the file"
-    ))
+    let commands = [SUDO_PATH, SUDO_PATH_WITH_OPT].map(|path| {
+        let start = format!(r"/usr/bin/env PATH\={} skep system dial-stdio", path.replace(':', r"\:"));
+        format!("{start} --api grpc, {start} --api docker")
+    });
+    let call = format!("allow_user {}", quoted(&commands.join(", ")));
+    let file = login.run(&call).await.context("write a rule for sudo")?;
+    ensure!(!needs_rule(login).await, "use the rule in {file}: sudo ignores it; check /etc/sudoers");
+    login.say(format!("wrote the rule {file}"))
 }

@@ -206,6 +206,7 @@ impl Uninstallation<'_> {
         } else {
             login.say("has no Skep")?;
         }
+        login.run("remove_rules").await.context("remove the rules of sudo")?;
         let Some(node) = node else { return Ok(()) };
         let (daemon, id) = (&self.swarm().await?.daemon, id_text(&node.id));
         until(limit, || require_down(daemon, &id)).await?;
