@@ -24,9 +24,6 @@ use crate::node::{NodeRemoveFlags, pause, retire, warn_about_two_managers};
 
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
-const FORCED: &str =
-    "the node has left by force; if it kept snapshots of the target `nodes`, the swarm cannot restore them";
-
 /// The time for each step, unless the user gives another one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 
@@ -146,6 +143,14 @@ impl Uninstallation<'_> {
                 "uninstall: the node is locked or has an error; see `skep info` there"
             );
         }
+        if let Some(node) = node.as_ref().filter(|_| info.as_ref().is_some_and(|info| !info.node_id.is_empty())) {
+            let nodes = &self.swarm().await?.nodes;
+            let is_stuck = |volume: &pb::VolumeBackup, status: &pb::RepositoryStatus| {
+                let can_follow = |other: &KnownNode| other.is_up && other.id != node.id && other.id != volume.node;
+                status.holder == node.id && (status.wanted_since == 0 || !nodes.iter().any(can_follow))
+            };
+            self.refuse_snapshots(is_stuck).await?;
+        }
         if self.flags.force {
             return Ok(());
         }
@@ -154,8 +159,7 @@ impl Uninstallation<'_> {
             ensure!(
                 data.is_empty(),
                 "remove the node: only it has {data}; move the volumes with `skep node update --availability drain \
-                 --move-volumes {}`, or add --force, after which these services wait, and snapshots that the node keeps \
-                 for others are out of reach",
+                 --move-volumes {}`, or add --force, after which these services wait",
                 node.name
             );
         }
@@ -176,26 +180,38 @@ impl Uninstallation<'_> {
         Ok(())
     }
 
-    /// Returns the warnings. A node refuses until it has passed on the snapshots of other nodes, so
-    /// `--force` applies only where waiting does not help.
-    async fn leave_swarm(&self, login: &Login, node: &KnownNode, limit: Duration) -> anyhow::Result<String> {
-        let has_data = !entry(&self.swarm().await?.daemon, id_text(&node.id)).await?.bound_data.is_empty();
-        if !(has_data && self.flags.force) {
-            let left = until(limit, || leave(login, false)).await;
-            if left.is_ok() || !self.flags.force {
-                return left;
-            }
-        }
-        let warnings = until(limit, || leave(login, true)).await?;
-        Ok(format!("{FORCED}\n{warnings}"))
+    /// Fails with the volumes whose snapshots the node still keeps. `--force` has other reasons, and must
+    /// not cost these.
+    async fn refuse_snapshots(
+        &self,
+        is_kept: impl Fn(&pb::VolumeBackup, &pb::RepositoryStatus) -> bool,
+    ) -> anyhow::Result<()> {
+        let mut client = self.swarm().await?.daemon.backups();
+        let volumes = match client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await {
+            // The leader is too old to have snapshots.
+            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+            reply => reply?.into_inner().volumes,
+        };
+        let kept = volumes.iter().filter(|volume| volume.repositories.iter().any(|status| is_kept(volume, status)));
+        let names = Vec::from_iter(kept.map(|volume| volume.volume.as_str())).join(", ");
+        ensure!(
+            names.is_empty(),
+            "remove the node: only it keeps snapshots of {names}, and no other node has taken them; add a node, or \
+             give them up with `skep swarm leave --force` on the machine"
+        );
+        Ok(())
     }
 
     async fn remove(&self, LeavingMachine { login, info, node }: &mut LeavingMachine) -> anyhow::Result<()> {
         let limit = self.flags.timeout.unwrap_or(TIMEOUT_DEFAULT);
         if let Some(node) = node.as_ref().filter(|_| info.as_ref().is_some_and(|info| !info.node_id.is_empty())) {
-            login.say("moving its tasks, and leaving the swarm")?;
+            login.say("moving its tasks and snapshots, and leaving the swarm")?;
             retire(&self.swarm().await?.daemon, &node.name, &id_text(&node.id), limit).await?;
-            let warnings = self.leave_swarm(login, node, limit).await?;
+            let is_kept = |_: &pb::VolumeBackup, status: &pb::RepositoryStatus| {
+                status.holder == node.id || status.former_holders.contains(&node.id)
+            };
+            until(limit, || self.refuse_snapshots(is_kept)).await?;
+            let warnings = until(limit, || leave(login, self.flags.force)).await?;
             warnings.lines().try_for_each(|line| login.warn(line))?;
         }
         if login.facts.has("unit") {
@@ -237,9 +253,11 @@ async fn entry(daemon: &Daemon, word: String) -> anyhow::Result<pb::NodeEntry> {
 
 /// Makes the machine leave its swarm, and returns the warnings.
 async fn leave(login: &Login, force: bool) -> anyhow::Result<String> {
-    if login.info().await?.swarm() == pb::SwarmState::Inactive {
+    let info = login.info().await?;
+    if info.swarm() == pb::SwarmState::Inactive {
         return Ok(String::new());
     }
+    ensure!(!info.manager, "leave the swarm: the node has not become a worker; see `skep info` there");
     Ok(login.daemon().await?.local().swarm_leave(pb::SwarmLeaveRequest { force }).await?.into_inner().warning)
 }
 

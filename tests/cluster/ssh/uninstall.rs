@@ -15,7 +15,7 @@ fn node_with_data_is_uninstalled_only_with_force_and_keeps_its_files() {
     site.servers[0].sh(&format!("skep {INIT}")).ok();
     site.operator.sh("skep node add 10.99.0.11 ann@10.99.0.12").ok();
     let worker = &site.servers[1];
-    worker.sh("skep import /in/box.tar box").ok();
+    site.servers.iter().for_each(|server| drop(server.sh("skep import /in/box.tar box").ok()));
     let create =
         "skep service create --no-resolve-image --update-monitor 1ms --name db --init --constraint node.role==worker";
     site.operator.sh(&format!("{create} --mount src=rows,dst=/v box sh -c 'echo row >/v/file; exec sleep 1000'")).ok();
@@ -26,7 +26,13 @@ fn node_with_data_is_uninstalled_only_with_force_and_keeps_its_files() {
         &site.operator.sh("skep node rm --uninstall m2").refused(1),
         &["rows of service db", "no machine was changed"],
     );
-    site.operator.sh("skep node rm --uninstall --force m2").ok();
+    let save = "skep backup-target add peers nodes; skep volume snapshot create shared";
+    let on_manager = "--name notes --init --constraint node.role==manager --mount src=shared,dst=/v";
+    let writer = "box sh -c 'echo note >/v/file; exec sleep 1000'";
+    site.operator.sh(&format!("skep service create --no-resolve-image --update-monitor 1ms {on_manager} {writer}")).ok();
+    site.operator.sh(save).ok();
+    assert_has(&site.operator.sh("skep node rm --uninstall --force m2").refused(1), &["snapshots of shared"]);
+    site.operator.sh("skep backup-target rm peers; skep node rm --uninstall --force m2").ok();
     assert_eq!(site.operator.sh("skep node ls --format '{{.Hostname}}'").ok(), "m1\n");
     assert_eq!(worker.sh("find /usr/local /etc/systemd/system -name '*skep*'").ok(), "");
     assert_eq!(worker.sh(rows).ok(), "row\n");
