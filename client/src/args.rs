@@ -326,32 +326,35 @@ fn scope(command: &Command) -> CommandScope {
             **command,
             SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave(_) | SwarmCommand::Unlock(_)
         ),
-        Command::Client(ClientCommand::Image(command)) => match **command {
-            ImageCommand::Prune(_) | ImageCommand::Rm(_) => true,
-            _ => return CommandScope::Images,
-        },
-        Command::Docker(DockerCommand::History(_) | DockerCommand::Push(_) | DockerCommand::Save(_))
+        Command::Docker(
+            DockerCommand::Build(_)
+            | DockerCommand::Builder(_)
+            | DockerCommand::History(_)
+            | DockerCommand::Push(_)
+            | DockerCommand::Save(_),
+        )
         | Command::Client(
-            ClientCommand::Images(_)
+            ClientCommand::Image(_)
+            | ClientCommand::Images(_)
             | ClientCommand::Import(_)
             | ClientCommand::Load(_)
             | ClientCommand::Pull(_)
+            | ClientCommand::Rmi(_)
             | ClientCommand::Tag(_),
         ) => return CommandScope::Images,
-        Command::Docker(DockerCommand::Builder(command)) => matches!(**command, BuilderCommand::Prune(_)),
         Command::Network(group) => match &**group {
             NetworkGroup::Docker(NetworkCommand::Create(flags)) => !flags.is_overlay(),
             NetworkGroup::Docker(command) => {
                 matches!(command, NetworkCommand::Connect(_) | NetworkCommand::Disconnect(_) | NetworkCommand::Prune(_))
             }
-            NetworkGroup::Doctor(_) => false,
+            NetworkGroup::Doctor(flags) => flags.is_for_one_machine(),
         },
         Command::System(group) => {
             matches!(**group, SystemGroup::Client(SystemCommand::Df(_) | SystemCommand::Prune(_)))
         }
-        Command::Docker(DockerCommand::Ps(_))
-        | Command::Client(ClientCommand::Restore(_) | ClientCommand::Rmi(_))
-        | Command::Migrate(_) => true,
+        Command::Docker(DockerCommand::Ps(_)) | Command::Client(ClientCommand::Restore(_)) | Command::Migrate(_) => {
+            true
+        }
         _ => false,
     };
     if is_for_machine { CommandScope::Machine } else { CommandScope::Swarm }

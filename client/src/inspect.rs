@@ -9,7 +9,6 @@ use skep_proto::pb;
 use tonic::{Code, Status};
 
 use super::connect::{Daemon, resolve_self};
-use super::docker::ApiRequest;
 use super::docker::error::status;
 use super::list::{InspectFlags, NullFields};
 use super::{container, error, image, json, object, volume};
@@ -46,6 +45,9 @@ enum InspectType {
     Secret,
 }
 
+/// The kinds of which the swarm has no objects.
+const OF_MACHINE: [InspectType; 3] = [InspectType::Container, InspectType::Image, InspectType::Volume];
+
 /// Prints the objects with these names.
 ///
 /// # Errors
@@ -73,8 +75,7 @@ async fn find(daemon: &Daemon, name: &str, flags: &InspectArguments) -> anyhow::
         return get(daemon, name, kind, flags.size).await;
     }
     let mut unavailable = None;
-    let of_machine = [InspectType::Container, InspectType::Image, InspectType::Volume];
-    let may_ask = |kind: &&InspectType| crate::context::token().is_none() || !of_machine.contains(kind);
+    let may_ask = |kind: &&InspectType| crate::context::token().is_none() || !OF_MACHINE.contains(kind);
     for kind in InspectType::value_variants().iter().filter(may_ask) {
         match get(daemon, name, *kind, flags.size).await.map_err(miss) {
             Ok(found) => return Ok(found),
@@ -117,10 +118,13 @@ fn not_found_error(name: &str, unavailable: Option<&anyhow::Error>) -> anyhow::E
 
 async fn get(daemon: &Daemon, name: &str, kind: InspectType, has_size: bool) -> anyhow::Result<(Value, NullFields)> {
     let docker = daemon.docker();
+    if OF_MACHINE.contains(&kind) {
+        docker.require_own_machine("search the containers, images and volumes")?;
+    }
     let found = match kind {
         InspectType::Container => container::inspect(docker, name, has_size).await?,
         InspectType::Image => image::inspect(docker, name).await?,
-        InspectType::Network => docker.json(ApiRequest::get("/networks/{}", name)).await?,
+        InspectType::Network => crate::network::inspect(docker, name, false).await?,
         InspectType::Volume => volume::inspect(docker, name).await?,
         _ => return Ok((get_from_swarm(daemon, name, kind).await?, NullFields::Drop)),
     };

@@ -62,7 +62,8 @@ fn context_follows_its_swarm_and_changes_no_other_machine() {
     }
     let site = site(2);
     let (first, second, operator) = (&site.servers[0], &site.servers[1], &site.operator);
-    second.sh("skep volume create rows").ok();
+    busybox_tar(&site.shared.path().join("box.tar"));
+    second.sh("skep volume create rows; skep network create lan; skep import /in/box.tar box").ok();
     first.sh("skep node demote m1").ok();
     wait_for_machine(operator, |name| name == "m2");
     assert_eq!(operator.sh(&format!("skep {MANAGERS}")).ok().trim(), "[ssh://10.99.0.12]");
@@ -70,8 +71,11 @@ fn context_follows_its_swarm_and_changes_no_other_machine() {
     wait_for("the worker to leave", SOON, || (operator.sh("skep swarm leave").code == 0).then_some(()));
     first.sh("skep swarm init").ok();
     assert_eq!(operator.sh("skep node ls -f role=manager --format {{.Hostname}}").ok(), "m2\n");
-    operator.sh("skep volume rm rows").refused(1);
-    assert_eq!(second.sh("skep volume ls -q").ok(), "rows\n");
+    for line in ["volume rm rows", "inspect rows", "network rm -f lan", "tag box other", "service create -d box true"] {
+        operator.sh(&format!("skep {line}")).refused(1);
+    }
+    operator.sh("skep network create -d overlay wide; skep network rm wide").ok();
+    assert_eq!(second.sh("skep volume ls -q; skep network inspect -f {{.Name}} lan").ok(), "rows\nlan\n");
 
     second.sh("systemctl stop skep.service").ok();
     let refusal = operator.sh("skep service ls").refused(1);

@@ -81,8 +81,7 @@ impl HostChoice {
         if let Some(token) = stored.token.as_deref().map(parse_token).transpose()? {
             TOKEN.get_or_init(|| token);
         }
-        // A token has no rights on a single machine.
-        ManagerChoice::activate(name, &stored, if token().is_some() { CommandScope::Swarm } else { scope });
+        ManagerChoice::activate(name, &stored, scope);
         Ok(stored.host)
     }
 }

@@ -9,6 +9,7 @@ use skep_proto::reason::Reason;
 use tokio::net::UnixStream;
 use tonic::{Code, Status};
 
+use super::choice::token;
 use super::managers::KnownSwarm;
 use super::probe::{ManagerRace, ProbedDaemon, Standing, ask, open, probe};
 use super::store::{ContextFile, StoredContext};
@@ -30,7 +31,7 @@ pub(crate) enum CommandScope {
     Machine,
     /// The swarm, so that any manager can answer.
     Swarm,
-    /// The images of the manager in use. Another manager can have an older image of the same name.
+    /// The images of the context's own machine. Unlike its other objects, they are open to a token.
     Images,
     /// The swarm, for the completion of a shell. It prints no warning and stores nothing.
     Completion,
@@ -60,6 +61,13 @@ impl ManagerChoice {
         // The first connection reports a wrong address.
         let Ok(host) = DaemonHost::parse(&stored.host) else { return };
         let given = host.machines();
+        let scope = match scope {
+            // A token has no rights on a single machine, and a list names its machines as equals.
+            CommandScope::Machine if token().is_some() => CommandScope::Swarm,
+            CommandScope::Images if given.len() > 1 => CommandScope::Swarm,
+            CommandScope::Images => CommandScope::Machine,
+            scope => scope,
+        };
         let has_choice = !matches!(host, DaemonHost::Local(_)) && (name.is_some() || given.len() > 1);
         let (address, known) = (stored.host.clone(), Mutex::new(stored.swarm.clone()));
         let (in_use, faults, fresh) = Default::default();
@@ -80,6 +88,15 @@ impl ManagerChoice {
     /// Returns whether the manager in use can be another machine than the user means.
     pub(crate) fn is_at_other_manager(&self) -> bool {
         self.given.len() > 1 || self.in_use().is_some_and(|host| host != self.given[0])
+    }
+
+    /// Returns why the manager in use may not answer for a machine, if the user has not named it.
+    pub(crate) fn substitution(&self) -> Option<String> {
+        let used = self.in_use().filter(|host| !self.given.contains(host))?;
+        Some(format!(
+            "the manager at {used} answers in place of {}, and only for the swarm; name a machine with -H",
+            self.given[0]
+        ))
     }
 
     /// Opens a connection. Each new one for gRPC chooses the manager again, because the last one has broken.
@@ -153,7 +170,7 @@ impl ManagerChoice {
             new.last_used = used.to_string();
         }
         if self.scope != CommandScope::Completion {
-            if let Some(text) = new.notice(&old, own, self.scope == CommandScope::Images) {
+            if let Some(text) = new.notice(&old, own) {
                 // The command also works if its standard error is closed.
                 let _ = print_to_stderr(&format!("WARNING: the context {name} {text}"));
             }

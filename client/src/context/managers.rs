@@ -102,9 +102,8 @@ impl KnownSwarm {
         self.managers = managers;
     }
 
-    /// Returns what the user must know about the change from `old`. A command that `uses_images` also gets
-    /// the notice without a change, for as long as the context can return to its own machine.
-    pub(super) fn notice(&self, old: &Self, own: &DaemonHost, uses_images: bool) -> Option<String> {
+    /// Returns what the user must know about the change from `old`.
+    pub(super) fn notice(&self, old: &Self, own: &DaemonHost) -> Option<String> {
         let (own, used) = (own.to_string(), &self.last_used);
         let has_moved = *used != old.last_used;
         if !old.id.is_empty() && old.id != self.id {
@@ -112,8 +111,7 @@ impl KnownSwarm {
         } else if *used == own || used.is_empty() {
             (has_moved && !old.last_used.is_empty()).then(|| format!("uses {own} again, in place of {}", old.last_used))
         } else {
-            let is_due = has_moved || (uses_images && self.hosts().any(|host| host == own));
-            is_due.then(|| format!("uses the manager at {used} in place of {own}"))
+            has_moved.then(|| format!("uses the manager at {used} in place of {own}"))
         }
     }
 
@@ -193,22 +191,20 @@ mod tests {
     }
 
     #[test]
-    fn user_hears_of_each_move_once_and_of_foreign_images_each_time() {
-        let swarm = |id: &str, used: &str, managers: &str| KnownSwarm {
+    fn user_hears_of_each_move_once() {
+        let swarm = |id: &str, used: &str| KnownSwarm {
             id: id.to_owned(),
             last_used: if used.is_empty() { String::new() } else { format!("ssh://{used}") },
-            ..KnownSwarm::named(&managers.chars().map(|name| host(&format!("ssh://{name}"))).collect::<Vec<_>>())
+            ..KnownSwarm::default()
         };
-        for (old, new, uses_images, wanted) in [
-            (swarm("", "", ""), swarm("1", "a", "ab"), true, ""),
-            (swarm("1", "a", "ab"), swarm("1", "b", "ab"), false, "uses the manager at ssh://b in place of ssh://a"),
-            (swarm("1", "b", "ab"), swarm("1", "b", "ab"), false, ""),
-            (swarm("1", "b", "ab"), swarm("1", "b", "ab"), true, "uses the manager at ssh://b in place of ssh://a"),
-            (swarm("1", "b", "b"), swarm("1", "b", "b"), true, ""),
-            (swarm("1", "b", "ab"), swarm("1", "a", "ab"), false, "uses ssh://a again, in place of ssh://b"),
-            (swarm("1", "a", "a"), swarm("2", "a", "a"), false, "leads to another swarm than before, at ssh://a"),
+        for (old, new, wanted) in [
+            (swarm("", ""), swarm("1", "a"), ""),
+            (swarm("1", "a"), swarm("1", "b"), "uses the manager at ssh://b in place of ssh://a"),
+            (swarm("1", "b"), swarm("1", "b"), ""),
+            (swarm("1", "b"), swarm("1", "a"), "uses ssh://a again, in place of ssh://b"),
+            (swarm("1", "a"), swarm("2", "a"), "leads to another swarm than before, at ssh://a"),
         ] {
-            assert_eq!(new.notice(&old, &host("ssh://a"), uses_images).unwrap_or_default(), wanted);
+            assert_eq!(new.notice(&old, &host("ssh://a")).unwrap_or_default(), wanted);
         }
     }
 

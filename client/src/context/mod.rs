@@ -1,9 +1,9 @@
 //! Contexts: the stored addresses and tokens of several swarms.
 //!
 //! A context has one address of its own, and learns the other managers from each command. Its own
-//! machine is used whenever it works, because images, the build cache and `self` belong to a machine.
-//! Otherwise, one other manager takes over the commands about the swarm. A command about one machine,
-//! such as `volume rm` or `swarm leave`, never moves, because it would change the wrong one.
+//! machine is used whenever it works. Otherwise, another manager answers, but only for the swarm: its own
+//! containers, volumes, bridges and images can be namesakes of those that the user means. So a command about
+//! one machine never moves, and a command that can name both kinds checks what it has found.
 //!
 //! A manager is chosen for a connection, before that carries a request of the command. So no change is
 //! repeated: a call whose connection breaks fails, and the next call chooses again.

@@ -76,6 +76,15 @@ impl DockerClient {
         self.managers.as_ref().is_some_and(|managers| managers.is_at_other_manager())
     }
 
+    /// Checks that the objects of the machine that answers are those that the user means.
+    ///
+    /// # Errors
+    /// If a context has chosen another manager. `action` completes "failed to".
+    pub(crate) fn require_own_machine(&self, action: &str) -> anyhow::Result<()> {
+        let why = self.managers.as_ref().and_then(|managers| managers.substitution());
+        why.map_or(Ok(()), |why| Err(anyhow!("{action}: {why}")))
+    }
+
     /// Opens a connection to the gRPC API of the same daemon.
     ///
     /// # Errors

@@ -241,7 +241,8 @@ async fn decide_on_rule(
     if sudo::agrees_to_rule(&names).await? {
         return Ok(true);
     }
-    let why = format!("later commands cannot use {names}, because sudo needs a password; with --sudo-rule, {}", sudo::RULE);
+    let why =
+        format!("later commands cannot use {names}, because sudo needs a password; with --sudo-rule, {}", sudo::RULE);
     ensure!(swarm.is_some() || flags.install_only || !needs[0], "found the swarm: {why}");
     print_to_stderr(&format!("WARNING: {why}")).map(|()| false)
 }

@@ -16,7 +16,8 @@ use crate::secret;
 pub(super) const VARIABLE: &str = "SKEP_SUDO_PASSWORD";
 
 /// What the user must know before [`write_rule`].
-pub(super) const RULE: &str = "a rule in /etc/sudoers.d lets your user reach the daemon without a password, which gives the rights of root";
+pub(super) const RULE: &str =
+    "a rule in /etc/sudoers.d lets your user reach the daemon without a password, which gives the rights of root";
 
 /// The passwords that sudo has accepted during this command, each with its machine.
 static ACCEPTED: Mutex<Vec<(String, SudoPassword)>> = Mutex::new(Vec::new());

@@ -4,13 +4,13 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use skep_wire::bodies::{ConnectBody, EndpointAddresses, EndpointConfig, NetworkCreated, NetworkResource};
 
 use super::create::NetworkCreateFlags;
 use crate::docker::error::status;
 use crate::docker::{ApiRequest, DockerClient};
-use crate::error::all;
+use crate::error::{all, message};
 use crate::exit::Exit;
 use crate::flags::labels::labels as parse_labels;
 use crate::format::table::{Column, Listing};
@@ -18,7 +18,7 @@ use crate::format::template::Row;
 use crate::format::units::{natural_cmp, short_id};
 use crate::format::words::labels;
 use crate::list::{InspectFlags, ListFlags, NullFields};
-use crate::output::print;
+use crate::output::{print, print_to_stderr};
 use crate::prune::{PruneFlags, prune_networks};
 
 /// Manage networks
@@ -119,6 +119,8 @@ pub(crate) struct NetworkRemoveFlags {
     networks: Vec<String>,
 }
 
+const SWARM_SCOPE: &str = "swarm";
+
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
 
 const COLUMNS: [Column; 4] = [
@@ -148,13 +150,16 @@ pub(crate) async fn run(client: &DockerClient, command: NetworkCommand) -> anyho
         NetworkCommand::Inspect(flags) => {
             let mut found = Vec::new();
             for name in &flags.networks {
-                found
-                    .push(client.json(ApiRequest::get("/networks/{}", name).with_flag("verbose", flags.verbose)).await);
+                found.push(inspect(client, name, flags.verbose).await);
             }
             flags.inspect.show(found, NullFields::Keep)?;
         }
         NetworkCommand::Ls(flags) => {
-            let networks = list(client, &flags.list.filters(&FILTERS)?.to_json()).await?;
+            let mut networks = list(client, &flags.list.filters(&FILTERS)?.to_json()).await?;
+            if let Err(error) = client.require_own_machine("list the local networks") {
+                networks.retain(|network| network.scope == SWARM_SCOPE);
+                print_to_stderr(&format!("WARNING: {}", message(&error)))?;
+            }
             flags.list.show(&listing(&networks, flags.no_trunc))?;
         }
         NetworkCommand::Prune(flags) => return prune_networks(client, &flags).await,
@@ -179,6 +184,22 @@ impl NetworkConnectFlags {
         };
         Ok(ConnectBody { container: self.container.clone(), endpoint_config })
     }
+}
+
+/// Returns the daemon's description of a network.
+///
+/// # Errors
+/// If the network does not exist, or is not the swarm's while another manager answers for a context.
+pub(crate) async fn inspect(client: &DockerClient, name: &str, is_verbose: bool) -> anyhow::Result<Value> {
+    let found = client.json::<Value>(ApiRequest::get("/networks/{}", name).with_flag("verbose", is_verbose)).await;
+    let is_local = match &found {
+        Ok(network) => network["Scope"] != SWARM_SCOPE,
+        Err(error) => status(error) == Some(hyper::StatusCode::NOT_FOUND),
+    };
+    if is_local {
+        client.require_own_machine(&format!("find the network {name}"))?;
+    }
+    found
 }
 
 /// Returns the names of all networks.
@@ -217,8 +238,15 @@ fn listing(networks: &[NetworkResource], has_whole_ids: bool) -> Listing {
 
 async fn remove(client: &DockerClient, flags: &NetworkRemoveFlags) -> anyhow::Result<()> {
     let mut errors = Vec::new();
+    client.choose_manager().await?;
     for name in &flags.networks {
-        match client.call(ApiRequest::new(Method::DELETE, "/networks/{}", name)).await {
+        let removal = async {
+            if client.is_at_other_manager() {
+                inspect(client, name, false).await?;
+            }
+            client.call(ApiRequest::new(Method::DELETE, "/networks/{}", name)).await
+        };
+        match removal.await {
             Ok(()) => print(&format!("{name}\n"))?,
             Err(error) if flags.force && status(&error) == Some(hyper::StatusCode::NOT_FOUND) => {}
             Err(error) => errors.push(error),

@@ -35,6 +35,13 @@ pub(crate) struct DoctorFlags {
     nodes: Vec<String>,
 }
 
+impl DoctorFlags {
+    /// Returns whether the command examines the machine that it calls.
+    pub(crate) fn is_for_one_machine(&self) -> bool {
+        !self.all && self.nodes.is_empty()
+    }
+}
+
 /// A node's hostname, and either its report or an error message.
 type NodeReport = (String, Result<pb::NetworkReport, String>);
 
@@ -45,11 +52,11 @@ type NodeReport = (String, Result<pb::NetworkReport, String>);
 pub(crate) async fn doctor(host: &str, flags: &DoctorFlags) -> anyhow::Result<Exit> {
     let format = InspectFormat::parse(flags.format.as_deref())?;
     let daemon = Daemon::connect(host).await?.for_reading();
-    let (text, objects, faults) = if flags.all || !flags.nodes.is_empty() {
-        summary(&examine_nodes(&daemon, flags.nodes.clone()).await?, now())
-    } else {
+    let (text, objects, faults) = if flags.is_for_one_machine() {
         let report = daemon.local().examine_network(pb::Empty {}).await?.into_inner();
         (page(&report, now()), vec![object(&report)], faults(&report))
+    } else {
+        summary(&examine_nodes(&daemon, flags.nodes.clone()).await?, now())
     };
     if format == InspectFormat::Array { print(&text) } else { print_exact(&render(&objects, &format)?) }?;
     if faults.is_empty() {

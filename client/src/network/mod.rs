@@ -9,5 +9,5 @@ mod command;
 mod create;
 mod doctor;
 
-pub(crate) use command::{NetworkCommand, names, run};
+pub(crate) use command::{NetworkCommand, inspect, names, run};
 pub(crate) use doctor::{DoctorFlags, doctor, faults};

@@ -50,7 +50,17 @@ impl RegistryFlags {
         if !request.local_only {
             request.credentials = credentials_for(name.registry())?;
         }
-        resolve(daemon, request).await
+        let reply = resolve(daemon, request).await?;
+        // The context's own machine can have a newer image with this name.
+        if daemon.docker().is_at_other_manager()
+            && reply.is_shared
+            && name.digest().is_none()
+            && is_named_on_machine(&stored_images(daemon, &name).await?, name.tag(), &reply.content)
+        {
+            let action = format!("tell whether {0}@{1} is the newest {0}", name.familiar(), reply.content);
+            daemon.docker().require_own_machine(&action)?;
+        }
+        Ok(reply)
     }
 
     /// Stores the current digests of images in a spec, because their names may later mean other images.
@@ -80,6 +90,13 @@ impl RegistryFlags {
         };
         Ok(Some(pb::RegistryLogin { username, password, identity_token }))
     }
+}
+
+/// Returns whether an image has got its tag on a machine, and not by a push or by the build of a stack.
+fn is_named_on_machine(stored: &[pb::ImageContent], tag: &str, digest: &str) -> bool {
+    let names = stored.iter().filter(|image| image.pins().any(|pin| pin == digest)).flat_map(|image| &image.names);
+    let origin = names.filter(|name| name.tag == tag).map(|name| name.source.unwrap_or_default().origin()).max();
+    matches!(origin, Some(pb::ImageOrigin::Worker | pb::ImageOrigin::Manager))
 }
 
 /// Returns the digest or id that a name has for a stack with a `build` for it, without a registry.

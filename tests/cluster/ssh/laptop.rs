@@ -76,11 +76,12 @@ fn laptop_replaces_its_first_machine_upgrades_and_opens_a_database_with_one_cont
     let laptop = Laptop(&site.operator);
     let nodes = "skep node ls --format '{{.Hostname}} {{.Status}}'";
     wait_for_value("the loss", "m1 Down\nm2 Ready\nm3 Ready\n", || laptop.sh(nodes).out);
-    site.servers[1].sh("skep import /in/postgres.tar database").ok();
+    let id = site.servers[1].sh("skep import /in/postgres.tar database").ok();
+    let image = format!("database@{}", id.trim());
     let start = "su postgres -c \"initdb --no-sync -A trust /tmp/db; echo host all all all trust >>/tmp/db/pg_hba.conf; \
                  exec postgres -D /tmp/db -h 0.0.0.0 -k /tmp\"";
     let create = "skep service create --no-resolve-image --name db --constraint node.hostname==m2";
-    laptop.sh(&format!("{create} --health-cmd 'pg_isready -h 127.0.0.1' --health-interval 2s --health-start-period 2m database sh -c '{start}'")).ok();
+    laptop.sh(&format!("{create} --health-cmd 'pg_isready -h 127.0.0.1' --health-interval 2s --health-start-period 2m {image} sh -c '{start}'")).ok();
 
     site.servers[0].reinstall(site.shared.path());
     site.network.cable(site.servers[0].machine(), true);

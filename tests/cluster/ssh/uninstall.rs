@@ -2,7 +2,7 @@
 
 use super::site::SshSite;
 use super::{INIT, assert_has};
-use crate::support::{busybox_tar, can_run, wait_for_value};
+use crate::support::{SOON, busybox_tar, can_run, wait_for, wait_for_value};
 
 #[test]
 fn node_with_data_is_uninstalled_only_with_force_and_keeps_its_files() {
@@ -26,13 +26,16 @@ fn node_with_data_is_uninstalled_only_with_force_and_keeps_its_files() {
         &site.operator.sh("skep node rm --uninstall m2").refused(1),
         &["rows of service db", "no machine was changed"],
     );
-    let save = "skep backup-target add peers nodes; skep volume snapshot create shared";
     let on_manager = "--name notes --init --constraint node.role==manager --mount src=shared,dst=/v";
     let writer = "box sh -c 'echo note >/v/file; exec sleep 1000'";
-    site.operator.sh(&format!("skep service create --no-resolve-image --update-monitor 1ms {on_manager} {writer}")).ok();
-    site.operator.sh(save).ok();
+    site.operator
+        .sh(&format!("skep service create --no-resolve-image --update-monitor 1ms {on_manager} {writer}"))
+        .ok();
+    site.operator.sh("skep backup-target add peers nodes").ok();
+    let early = ["once a service has files in it", "no service has files", "try again"];
+    wait_for("a snapshot", SOON, || site.operator.sh("skep volume snapshot create shared").ok_unless(&early));
     assert_has(&site.operator.sh("skep node rm --uninstall --force m2").refused(1), &["snapshots of shared"]);
-    site.operator.sh("skep backup-target rm peers; skep node rm --uninstall --force m2").ok();
+    site.operator.sh("skep backup-target rm --force peers; skep node rm --uninstall --force m2").ok();
     assert_eq!(site.operator.sh("skep node ls --format '{{.Hostname}}'").ok(), "m1\n");
     assert_eq!(worker.sh("find /usr/local /etc/systemd/system -name '*skep*'").ok(), "");
     assert_eq!(worker.sh(rows).ok(), "row\n");
