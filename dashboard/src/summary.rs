@@ -8,7 +8,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::{self, Availability, NodeState, RunState, StackState, TaskState, UpdateState};
 
-use crate::html::{Badge, Tone, url};
+use crate::html::{Badge, Tone, now_ms, url};
 
 /// A disk counts as almost full from this percentage.
 const DISK_PERCENT_MAX: u64 = 90;
@@ -34,6 +34,9 @@ pub(crate) fn word(value: impl Debug) -> String {
 pub(crate) fn task_name(service: &str, slot: u32) -> String {
     if slot == 0 { service.to_owned() } else { format!("{service}.{slot}") }
 }
+
+/// An update that leaves a service without a task is a problem after this time.
+const STOP_FIRST_MS: u64 = 60_000;
 
 pub(crate) struct ServiceSummary {
     pub spec: pb::ServiceSpec,
@@ -108,6 +111,14 @@ impl ServiceSummary {
         self.update.replaces && matches!(self.update.state(), UpdateState::Updating | UpdateState::RollbackStarted)
     }
 
+    /// Returns whether an update has just stopped the tasks that were running, as its order demands.
+    fn is_between_versions(&self) -> bool {
+        self.is_updating()
+            && self.update.state() == UpdateState::Updating
+            && self.update.running > 0
+            && now_ms() < self.update.started_at + STOP_FIRST_MS
+    }
+
     pub(crate) fn is_paused(&self) -> bool {
         self.update.replaces && matches!(self.update.state(), UpdateState::Paused | UpdateState::RollbackPaused)
     }
@@ -118,7 +129,7 @@ impl ServiceSummary {
             _ if self.is_asleep => Badge(Tone::Idle, "Asleep"),
             _ if self.is_done => Badge(Tone::Good, if self.ready == 0 { "Complete" } else { "Running" }),
             0 if self.desired == 0 => Badge(Tone::Idle, "Stopped"),
-            0 => Badge(Tone::Bad, "Not running"),
+            0 if !self.is_between_versions() => Badge(Tone::Bad, "Not running"),
             _ if self.is_paused() => Badge(Tone::Warning, "Update paused"),
             _ if self.is_updating() => Badge(Tone::Busy, "Updating"),
             ready if ready < self.desired => Badge(Tone::Warning, "Degraded"),

@@ -31,7 +31,7 @@ fn of_route(entry: &pb::RouteEntry) -> Option<Finding> {
     let (tone, what) = match entry.state() {
         RouteState::Failed => (Tone::Bad, "does not work"),
         // Without a task, the service has the problem.
-        RouteState::Pending if entry.ready_tasks > 0 => (Tone::Warning, "is not ready"),
+        RouteState::Pending if entry.ready_tasks > 0 && !entry.is_asleep => (Tone::Warning, "is not ready"),
         _ => return None,
     };
     let id = format!("route/{}{}", route.host, encode(&route.path));
