@@ -179,13 +179,16 @@ pub(super) fn is_stopped(service: &Service) -> bool {
     service.spec.mode == Mode::Replicated { replicas: 0 }
 }
 
-/// Returns a target with the listed tasks of a service, or with all others.
+/// Returns a target with the listed tasks of a service, or with all others. That of a sleeping stack has no
+/// task, so each request waits until the stack wakes.
 pub(super) fn target(
     state: &State,
     service: &Service,
     (key, port): (String, pb::TaskPort),
-    (listed, only_listed): (BTreeSet<String>, bool),
+    chosen: (BTreeSet<String>, bool),
 ) -> pb::RouteTarget {
+    let is_asleep = state.is_in_sleeping_stack(service) && !is_stopped(service);
+    let (listed, only_listed) = if is_asleep { (BTreeSet::new(), true) } else { chosen };
     let mut nodes = BTreeMap::new();
     for (task, node) in serving_tasks(state, service) {
         if only_listed == (!listed.is_empty() && listed.contains(&task.id.to_string())) {
@@ -199,7 +202,7 @@ pub(super) fn target(
         earlier_ports: BTreeMap::new(),
         nodes,
         is_stopped: is_stopped(service),
-        is_asleep: state.is_in_sleeping_stack(service) && !is_stopped(service),
+        is_asleep,
         listed_tasks: listed.into_iter().collect(),
         only_listed,
     }

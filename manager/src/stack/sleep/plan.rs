@@ -77,11 +77,22 @@ impl SleepClock {
             return draft.wake(rollout);
         };
         let due = *self.idle_since.entry(name.to_owned()).or_insert(now) + time;
-        if rollout.asleep.is_empty() && self.asked_at.is_none_or(|at| at < due) {
-            return SleepStep::Due(due);
+        let is_idle = self.asked_at.is_some_and(|at| at >= due);
+        let is_closing = draft.live.values().any(|service| state.is_asleep(service) && has_tasks(state, service));
+        match self.asked_at {
+            _ if is_idle => draft.stop_next(rollout, now),
+            _ if rollout.asleep.is_empty() => SleepStep::Due(due),
+            _ if !is_closing => draft.stop_next(rollout, now),
+            // A request may have reached a task before the routes were closed.
+            None => SleepStep::Due(now),
+            Some(_) => draft.wake(rollout),
         }
-        draft.stop_next(rollout, now)
     }
+}
+
+/// Returns whether a service has tasks that are not told to stop.
+fn has_tasks(state: &State, service: &Service) -> bool {
+    state.tasks_of(service.id).any(|task| task.desired.is_live())
 }
 
 impl<'a> StackDraft<'a> {
@@ -93,7 +104,6 @@ impl<'a> StackDraft<'a> {
             None if state.is_stranded(service) => false,
             None if state.is_asleep(service) => {
                 service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Completed)
-                    && !state.tasks_of(service.id).any(Task::is_live)
             }
             None => stored_progress(state, service).converged,
         };
@@ -132,14 +142,15 @@ impl<'a> StackDraft<'a> {
         order
     }
 
-    /// Stops the services that no running service needs.
+    /// Stops the services that no running service needs. The first step only lists them, which closes the routes.
     fn stop_next(mut self, mut rollout: pb::StackRollout, now: Moment) -> SleepStep {
         let state = self.state;
         let order = self.start_order();
-        let has_stopped = |service: &Service| state.is_asleep(service) && stored_progress(state, service).leftover == 0;
+        let is_stopping = |service: &Service| state.is_asleep(service) && !has_tasks(state, service);
+        let has_stopped = |service: &Service| !has_tasks(state, service) && stored_progress(state, service).leftover == 0;
         let running = order.iter().filter(|(service, _)| !has_stopped(service));
         let needed: BTreeSet<&str> = running.flat_map(|(_, own)| own).map(|it| it.service.as_str()).collect();
-        let is_next = |service: &&Service| !state.is_asleep(service) && !needed.contains(service.spec.name.as_str());
+        let is_next = |service: &&Service| !is_stopping(service) && !needed.contains(service.spec.name.as_str());
         let next: Vec<&Service> = order.iter().map(|(service, _)| *service).filter(is_next).collect();
         if next.is_empty() {
             return SleepStep::Nothing;
@@ -150,9 +161,10 @@ impl<'a> StackDraft<'a> {
         {
             return SleepStep::Due(now + SNAPSHOT_CHECK_INTERVAL);
         }
-        rollout.asleep.extend(next.iter().map(|service| service.id.to_bytes()));
-        // The tasks stop in the same transaction, so a wake never takes one of them for a running dependency.
-        let tasks = next.iter().flat_map(|service| state.tasks_of(service.id)).filter(|task| task.desired.is_live());
+        let is_closed = !rollout.asleep.is_empty();
+        rollout.asleep.extend(next.iter().filter(|it| !state.is_asleep(it)).map(|service| service.id.to_bytes()));
+        // The tasks stop in a transaction of this loop, so a wake never takes a stopping one for a running dependency.
+        let tasks = next.iter().flat_map(|it| state.tasks_of(it.id)).filter(|task| is_closed && task.desired.is_live());
         let stop = |it: &Task| Change::SetDesired {
             task: it.id,
             if_version: it.meta.version,

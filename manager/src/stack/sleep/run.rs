@@ -21,6 +21,9 @@ const CHECK_PERIOD: Duration = Duration::from_secs(30);
 /// Delay after a proposal that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// If an edge lacks the route table after this time, no stack counts as idle.
+const TABLE_WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// After a check of all stacks, the next one waits for its processor time multiplied by this factor.
 const PAUSE_FACTOR: u32 = 10;
 
@@ -73,7 +76,12 @@ pub(in crate::stack) async fn run(store: &Store) {
     }
 }
 
+/// Asks when all edges know which routes are closed, so that no request can reach a task after the answer.
 async fn ask(store: &Store, now: Moment) -> (Moment, EdgeAnswers) {
+    let index = store.read().index();
+    if timeout(TABLE_WAIT_MAX, store.until_all_edges_have(index)).await.is_err() {
+        return (Moment(0), Vec::new());
+    }
     (now, store.ask_edges(|_| pb::EdgeQuestion { asks_visits: true, ..Default::default() }).await)
 }
 

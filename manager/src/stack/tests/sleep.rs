@@ -55,14 +55,14 @@ impl World {
 fn asleep(services: Vec<pb::StackService>) -> World {
     let mut world = world();
     world.deploy(&request(services));
-    assert_eq!(world.run_sleep(false, 5).last().unwrap(), "");
+    assert_eq!(world.run_sleep(false, 6).last().unwrap(), "");
     world
 }
 
 #[test]
 fn stack_stops_and_starts_in_its_order_without_its_migration() {
     let mut world = running(notes("v1"));
-    assert_eq!(world.run_sleep(false, 5), ["db=v1 web=v1", "db=v1", ""]);
+    assert_eq!(world.run_sleep(false, 6), ["db=v1 web=v1", "db=v1", ""]);
     assert_eq!(world.visit(), ["", "db=v1", "db=v1 web=v1"]);
     assert_eq!((world.migration_runs(), world.named("web").spec_version), (1, 1));
     assert_eq!(world.stack_states(), [StackState::Completed]);
@@ -77,7 +77,7 @@ fn site_without_dependencies_starts_after_the_other_services() {
 #[test]
 fn request_during_the_stop_keeps_the_database() {
     let mut world = running(notes("v1"));
-    assert_eq!(world.run_sleep(false, 1), ["db=v1 web=v1", "db=v1"]);
+    assert_eq!(world.run_sleep(false, 2), ["db=v1 web=v1", "db=v1"]);
     assert_eq!(world.visit(), ["db=v1", "db=v1 web=v1"]);
 }
 
@@ -93,6 +93,35 @@ fn sleep_needs_an_answer_of_the_edges_after_the_idle_time() {
     assert_eq!(step(&mut clock, 60_001), SleepStep::Due(Moment(5) + minute));
     clock.asked_at = Some(Moment(60_005));
     assert!(matches!(step(&mut clock, 60_005), SleepStep::Propose(_)));
+}
+
+#[test]
+fn tasks_stop_only_if_the_edges_confirm_that_the_closed_routes_are_idle() {
+    for (visited_at, expected) in [(0, vec!["db=v1"]), (60_001, vec!["db=v1", "web=v1"])] {
+        let mut world = running(notes("v1"));
+        let (mut clock, seed) = (SleepClock::default(), world.seed());
+        let mut step = |(now, is_answer): (u64, bool), visited_at| {
+            clock.asked_at = is_answer.then_some(Moment(now));
+            clock.visit("shop", Moment(visited_at));
+            let SleepStep::Propose(changes) = clock.step(&world.state, ("shop", false), Moment(now), seed) else {
+                return false;
+            };
+            world.apply(changes);
+            true
+        };
+        let before = [(0, false), (60_000, true), (60_001, false)].map(|time| step(time, 0));
+        assert_eq!((before, step((60_002, true), visited_at)), ([false, true, false], true));
+        world.run_stack(2);
+        assert_eq!(world.running_images(), expected);
+    }
+}
+
+#[test]
+fn node_of_an_earlier_release_is_named_as_the_reason_for_no_sleep() {
+    let mut world = running(notes("v1"));
+    assert_eq!(world.state.sleep_warning(&world.named("web").spec), None);
+    world.edit_node(1, |node| "0.2.0".clone_into(&mut node.description.engine_version));
+    assert!(world.state.sleep_warning(&world.named("web").spec).unwrap().contains("its version 0.2.0"));
 }
 
 #[test]

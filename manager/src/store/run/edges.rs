@@ -114,4 +114,12 @@ impl Store {
         };
         drop(board.reports.subscribe().wait_for(have_all).await);
     }
+
+    /// Like [`Self::until_edges_have`], and also waits for the edges that get requests only from other edges.
+    pub(crate) async fn until_all_edges_have(&self, index: u64) {
+        self.until_edges_have(index).await;
+        let generation = self.edges().table.borrow().as_ref().map_or(0, |table| table.generation);
+        let have_all = |reports: &EdgeReports| reports.values().all(|report| report.generation >= generation);
+        drop(self.edges().reports.subscribe().wait_for(have_all).await);
+    }
 }
