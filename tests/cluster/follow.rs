@@ -154,21 +154,35 @@ volumes: {shared: {external: true}}\nnetworks: {shared: {external: true}}";
     for branch in ["main", "feature/one", "feature/own", "feature/two"] {
         repository.push(branch);
     }
+    skep(manager, &format!("build -t shop-named_web {}", repository.path("").display())).ok();
+    repository.write("Dockerfile", "FROM box\nCOPY --from=shop-named_web /version /\n");
+    repository.push("feature/named");
     let follow =
         format!("stack follow shop-* {URL}#feature/* --allow volume=shared,network=shared {}", repository.secret());
-    assert_has(&skep(manager, &follow).refused(1), "failed to create the preview shop-own");
+    let refusal = skep(manager, &follow).refused(1);
+    assert_has(&refusal, "failed to create the preview shop-own");
+    assert_has(&refusal, "outside the stacks of this token");
     assert_eq!(["shop-one", "shop-two"].map(|stack| starts(manager, stack)), ["1", "1"]);
 
+    let deploy = format!("stack deploy -c {} shop-two", repository.path("compose.yaml").display());
+    let by_hand = skep(manager, &deploy);
+    assert_has(&format!("{}{}", by_hand.out, by_hand.err), "ends a preview of shop-*");
+    by_hand.ok();
+
     swarm.machines[0].stop();
-    repository.delete("feature/one");
-    repository.delete("feature/own");
+    for branch in ["feature/named", "feature/one", "feature/own", "feature/two"] {
+        repository.delete(branch);
+    }
     swarm.machines[0].start();
     let manager = &swarm.machines[0];
     let names = || manager.skep_during_election(&["stack", "ls", "--format", "{{.Name}}"]).ok();
     wait_for_value("the stacks", "shop-*\nshop-own\nshop-two\n", names);
+    assert_eq!(listed(manager, "shop-two").trim(), "", "the follower has given it up");
     let volumes = skep(manager, "volume ls -q").ok();
     assert_eq!(Vec::from_iter(volumes.lines().filter_map(|name| name.split('_').next())), ["shared", "shop-two"]);
     skep(manager, "network inspect shared").ok();
+    let images = manager.column(&["image", "ls"], "{{.Repository}}").join(" ");
+    assert!(images.contains("shop-two") && !images.contains("shop-one"), "{images}");
 }
 
 #[test]

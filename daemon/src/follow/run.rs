@@ -9,6 +9,7 @@ use skep_builder::remote::{GitAccess, checkout_branch, list_branches};
 use skep_dashboard::ApiLink;
 use skep_docker::DockerApi;
 use skep_manager::store::Topics;
+use skep_proto::model::image::{TOKEN_BUILD_PREFIX, digest_in, is_of_stack};
 use skep_proto::model::moment::millis;
 use skep_proto::model::text::shorten;
 use skep_proto::pb::automation_client::AutomationClient;
@@ -18,6 +19,7 @@ use skep_proto::pb::{self, FollowerOrder, FollowerTask};
 use skep_proto::reason::Reason;
 use skep_proto::sys::essential;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
@@ -123,11 +125,7 @@ impl FollowerRound<'_> {
             FollowerTask::None | FollowerTask::Deploy => {}
             FollowerTask::Await => self.end(&order, self.await_verdict(&order).await?).await?,
             FollowerTask::Fetch => self.deploy(&order).await?,
-            FollowerTask::Remove => {
-                let arguments = ["stack", "rm", "--volumes", "--timeout=5m", order.stack.as_str()].map(str::to_owned);
-                let end = Workspace::new(self.router).run(self.socket(&order).await?, arguments.to_vec()).await;
-                self.end(&order, end).await?;
-            }
+            FollowerTask::Remove => self.remove(&order).await?,
         }
         Ok(order.task())
     }
@@ -215,9 +213,40 @@ impl FollowerRound<'_> {
         let mut end = workspace.run(self.socket(&order).await?, arguments).await;
         let names_option = end.log.contains("--allow-new-data") || end.log.contains("--allow-second-writer");
         if end.exit_code == 1 && names_option {
-            end.log.push_str("\nskep: a follower cannot take this option; it needs one `skep stack deploy` by hand");
+            end.log.push_str("\nskep: a follower cannot take this option; ");
+            end.log.push_str(match self.follower.makes_previews() {
+                true => "after `skep stack rm --volumes`, the next commit creates the preview anew",
+                false => "it needs one `skep stack deploy` by hand",
+            });
         }
         self.end(&order, end).await
+    }
+
+    /// Removes a preview with its volumes, and the builds that its services run.
+    async fn remove(&self, order: &FollowerOrder) -> Result<(), Status> {
+        let local = &self.router.local;
+        let pins = local.membership.read_manager(|manager| {
+            let state = manager.store().read();
+            let containers = state.services_of_stack(&order.stack).map(|it| &it.spec.task.container);
+            Vec::from_iter(containers.map(|it| digest_in(&it.image).unwrap_or(&it.image_digest).to_owned()))
+        });
+        let pins = pins.await.unwrap_or_default();
+        let arguments = ["stack", "rm", "--volumes", "--timeout=5m", order.stack.as_str()].map(str::to_owned);
+        let end = Workspace::new(self.router).run(self.socket(order).await?, arguments.to_vec()).await;
+        if end.exit_code == 0 {
+            let (images, stack) = (local.runtime.images().clone(), order.stack.clone());
+            let is_own = move |name: &String| {
+                let build = name.strip_prefix(TOKEN_BUILD_PREFIX).and_then(|build| build.split(':').next());
+                build.is_some_and(|repository| is_of_stack(repository, &stack))
+            };
+            // An image that stays is left to a prune.
+            let removing = spawn_blocking(move || {
+                let names = pins.iter().filter_map(|pin| images.get(pin).ok()).flat_map(|image| image.references);
+                names.filter(is_own).for_each(|name| drop(images.remove(&name, true)));
+            });
+            drop(removing.await);
+        }
+        self.end(order, end).await
     }
 
     /// Waits until this manager knows the token of an order.

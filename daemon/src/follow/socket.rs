@@ -72,7 +72,7 @@ impl StepSocket {
     async fn serve(self: Arc<Self>, stream: UnixStream) {
         if !speaks_http2(&stream).await {
             let client = LimitedClient::with_token(self.token, &self.stored, origin().metadata());
-            return self.api.serve_limited(stream, client.only_for_builds()).await;
+            return self.api.serve_limited(stream, client.for_follower(self.follower.makes_previews())).await;
         }
         let answer = move |request: Request<Incoming>| {
             let socket = Arc::clone(&self);

@@ -6,7 +6,7 @@ use skep_builder::BuildLimits;
 use skep_image::{Digest, Image, ImageStore, parse_reference};
 use skep_image_reference::ImageReference;
 use skep_proto::model::danger::DangerousOption;
-use skep_proto::model::image::{TOKEN_BUILD_PREFIX, node_image_stack, repository_stack};
+use skep_proto::model::image::{TOKEN_BUILD_PREFIX, TokenAudience, node_image_stack, repository_stack};
 use skep_proto::model::{Allowance, ApiRights};
 
 use super::{BuildOutput, NativeBuild};
@@ -23,8 +23,7 @@ pub(crate) struct BuildRights {
     pub(crate) published: BTreeSet<String>,
     /// Whether the leader is new enough to withhold the images of other stacks.
     pub(crate) leader_withholds: bool,
-    /// Whether the token is that of a follower, whose stack can have its name from a branch.
-    pub(crate) is_follower: bool,
+    pub(crate) audience: TokenAudience,
     pub(crate) store: ImageStore,
 }
 
@@ -37,21 +36,17 @@ impl BuildRights {
         repository_stack(repository, |name| self.is_stack(name))
     }
 
-    /// Returns whether a follower asks, and `docker compose build` gives this name to an image of another stack.
-    fn is_contested(&self, repository: &str) -> bool {
-        let is_own = |name: &str| self.rights.covers(Some(name));
-        self.is_follower
-            && !repository.contains('/')
-            && repository_stack(repository, is_own).is_none_or(|stack| stack == repository)
-            && node_image_stack(repository, true, |name| self.is_stack(name) && !is_own(name)).is_some()
+    /// Returns whether the token may treat a name of its stack as its own, if it lacks the prefix of builds.
+    fn has_plain_names(&self) -> bool {
+        self.audience != TokenAudience::PreviewCommitters
     }
 
     fn allows_name(&self, name: &ImageReference, is_loaded: bool) -> bool {
         let repository = name.repository();
-        match node_image_stack(&repository, is_loaded, |name| self.is_stack(name)) {
-            None => is_loaded || !(self.published.contains(&repository) || self.published.contains(&name.familiar())),
-            stack => self.rights.covers(stack) && !self.is_contested(&repository),
-        }
+        let is_stack = |name: &str| self.is_stack(name);
+        let is_published = self.published.contains(&repository) || self.published.contains(&name.familiar());
+        self.audience.may_use_of_node((&repository, is_loaded), is_stack, |name| self.rights.covers(Some(name)))
+            && (is_loaded || !is_published || node_image_stack(&repository, is_loaded, is_stack).is_some())
     }
 
     /// Returns whether the token may read the image that the leader has chosen for a name.
@@ -73,7 +68,7 @@ impl BuildRights {
         let mut names = Vec::new();
         for name in tags.iter().filter_map(|tag| parse_reference(tag).ok()) {
             let repository = name.repository();
-            let is_private = !repository.contains('/') && !self.is_stack(&repository);
+            let is_private = self.has_plain_names() && !repository.contains('/') && !self.is_stack(&repository);
             if is_private && !self.store.get(&name.familiar()).is_ok_and(|image| self.is_loaded(&image)) {
                 names.push(name.familiar());
             }
@@ -128,7 +123,8 @@ impl BuildLimits for BuildRights {
     }
 
     fn owns_name(&self, name: &str) -> bool {
-        self.check_name(name.trim_start_matches(TOKEN_BUILD_PREFIX)).is_ok()
+        (self.has_plain_names() || name.starts_with(TOKEN_BUILD_PREFIX))
+            && self.check_name(name.trim_start_matches(TOKEN_BUILD_PREFIX)).is_ok()
     }
 
     fn allows_host_network(&self) -> bool {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_engine::event::{Event, EventKind};
+use skep_proto::model::image::TokenAudience;
 use skep_proto::model::rights::{PEER_HEADER, TASK_HEADER, USER_HEADER};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ApiRights, ApiRole, ApiToken, BearerToken};
@@ -31,8 +32,8 @@ pub struct LimitedClient {
     token: Option<BearerToken>,
     /// Without a source, the calls go to the daemon's own socket.
     pub(crate) source: Option<ChannelSource>,
-    /// The client may read, build and send files, but changes nothing in the swarm.
-    pub(crate) only_builds: bool,
+    /// Committers may read, build and send files, but change nothing in the swarm.
+    pub(crate) audience: TokenAudience,
 }
 
 impl LimitedClient {
@@ -41,21 +42,33 @@ impl LimitedClient {
     pub fn read_only(source: ChannelSource, metadata: CallMetadata) -> Self {
         let actor = format!("task:{}", metadata.get(TASK_HEADER));
         let rights = ApiRights::of(ApiRole::Viewer);
-        Self { rights, actor, metadata, token: None, source: Some(source), only_builds: false }
+        Self { rights, actor, metadata, token: None, source: Some(source), audience: TokenAudience::Deployers }
     }
 
     /// Describes the user of a token that the caller has authenticated.
     #[must_use]
     pub fn with_token(token: BearerToken, stored: &ApiToken, metadata: CallMetadata) -> Self {
         let (rights, metadata) = (stored.rights.clone(), metadata.with_token(&token));
-        Self { rights, actor: stored.actor(), metadata, token: Some(token), source: None, only_builds: false }
+        Self {
+            rights,
+            actor: stored.actor(),
+            metadata,
+            token: Some(token),
+            source: None,
+            audience: TokenAudience::Deployers,
+        }
     }
 
-    /// Takes away all calls that change the swarm. Reads, builds and the sending of files stay.
+    /// Takes away all calls that change the swarm, and the images that are not for committers.
     #[doc(hidden)]
     #[must_use]
-    pub fn only_for_builds(self) -> Self {
-        Self { only_builds: true, ..self }
+    pub fn for_follower(self, makes_previews: bool) -> Self {
+        let audience = if makes_previews { TokenAudience::PreviewCommitters } else { TokenAudience::Committers };
+        Self { audience, ..self }
+    }
+
+    pub(crate) fn is_follower(&self) -> bool {
+        self.audience != TokenAudience::Deployers
     }
 }
 

@@ -79,7 +79,7 @@ fn admit(api: &ApiState, route: &Route, headers: &HeaderMap, client: &mut Client
         let stored = api.config.node.authenticate(&token)?;
         *client = LimitedClient::with_token(token, &stored, client.metadata.clone()).into();
     }
-    if client.limited.as_ref().is_some_and(|limited| limited.only_builds) && route.changes_swarm() {
+    if client.limited.as_ref().is_some_and(LimitedClient::is_follower) && route.changes_swarm() {
         return Err(HttpError::forbidden(format!("failed to call {}: this client can only build", route.title())));
     }
     client.limited.as_ref().map_or(Ok(()), |limited| route.admit(limited.rights.role))

@@ -3,9 +3,9 @@
 use skep_image_reference::ImageReference;
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::follow::TOKEN_PREFIX;
-use skep_proto::pb::{self, FollowState};
+use skep_proto::pb::{self, FollowState, StackOrigin};
 
-use super::facts::{changes_for, may_deploy, owns};
+use super::facts::{PREVIEW_LABEL, changes_for, may_deploy};
 use super::steps::restart;
 use crate::store::{Change, State};
 
@@ -32,6 +32,7 @@ pub(crate) fn restrict(state: &State, author: &str, request: &mut pb::DeployStac
         if follower.makes_previews() {
             spec.labels.retain(|key, _| !key.starts_with(POLICY_LABEL));
             spec.labels.insert(POLICY_LABEL.to_owned(), false.to_string());
+            spec.labels.insert(PREVIEW_LABEL.to_owned(), follower.name.clone());
         }
         let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
         let image = container.and_then(|container| ImageReference::parse(&container.image).ok());
@@ -45,7 +46,7 @@ pub(crate) fn warning(state: &State, author: &str, request: &pb::DeployStackRequ
     let stack = request.spec.as_ref().filter(|_| !is_follower(author))?;
     let (follower, entry) = state.preview(&stack.name).filter(|(_, entry)| !entry.preview_id.is_empty())?;
     let text = format!(
-        "no data is safe: the stack is a preview of {}, and goes with its volumes when the branch {} ends",
+        "the deploy ends a preview of {}: the stack gets no commits of {}, and stays until you remove it",
         follower.name, entry.branch
     );
     Some((stack.services.first()?.name().to_owned(), text))
@@ -67,10 +68,10 @@ pub(crate) fn accompany(
         after_own_change(state, stack, changes)?
     } else if let Some(follower) = state.follower(stack).filter(|_| is_removal) {
         Some(pb::Follower { is_removed: true, ..pb::Follower::clone(follower) })
-    } else if is_removal || state.stack(stack).is_none_or(|(_, content)| content.rollout.removing) {
+    } else if is_removal || changes.iter().any(is_deploy) {
         state.preview(stack).map(|(follower, entry)| without_preview(follower, entry))
     } else {
-        with_new_services(state, stack, changes)
+        None
     };
     if let Some(follower) = next {
         // The change of the stack stays the last one.
@@ -79,7 +80,11 @@ pub(crate) fn accompany(
     Ok(())
 }
 
-/// Signs a revision with the author of its commit. Returns the follower with the parts of its preview.
+fn is_deploy(change: &Change) -> bool {
+    matches!(change, Change::ChangeStack { change, .. } if change.added.iter().any(|it| it.origin() == StackOrigin::Deploy))
+}
+
+/// Signs a revision with the author of its commit. Returns the follower with the id of its preview.
 fn after_own_change(state: &State, stack: &str, changes: &mut [Change]) -> Result<Option<pb::Follower>, &'static str> {
     let found =
         followed(state, stack).filter(|(follower, entry)| !follower.makes_previews() || may_deploy(state, entry));
@@ -87,34 +92,10 @@ fn after_own_change(state: &State, stack: &str, changes: &mut [Change]) -> Resul
     let Some(Change::ChangeStack { id, change, .. }) = changes.last_mut() else { return Ok(None) };
     let Some(revision) = change.added.last_mut() else { return Ok(None) };
     revision.author = format!("git:{}", entry.author);
-    let id = id.to_string();
-    let services = services_after(state, stack, changes);
-    let record = |entry: &mut pb::FollowedStack| {
-        (entry.preview_id, entry.preview_services) = (id, services);
-    };
-    Ok(follower.makes_previews().then(|| edited(follower, entry, record)))
+    Ok(follower.makes_previews().then(|| edited(follower, entry, |own| own.preview_id = id.to_string())))
 }
 
-/// Returns the ids of the services that a stack has, and of those that the changes create.
-fn services_after(state: &State, stack: &str, changes: &[Change]) -> Vec<String> {
-    let created = changes.iter().filter_map(|change| match change {
-        Change::CreateService { service, .. } => Some(*service),
-        _ => None,
-    });
-    state.services_of_stack(stack).map(|service| service.id).chain(created).map(|id| id.to_string()).collect()
-}
-
-/// Keeps a preview with its follower when a rollback, or a deploy by hand, creates services.
-fn with_new_services(state: &State, stack: &str, changes: &[Change]) -> Option<pb::Follower> {
-    let (follower, entry) = state.preview(stack).filter(|(_, entry)| owns(state, entry))?;
-    let creates = changes.iter().any(|change| matches!(change, Change::CreateService { .. }));
-    // After `docker stack rm`, a user's deploy begins another stack.
-    let is_live = state.services_of_stack(stack).any(|service| !service.removing);
-    let services = services_after(state, stack, changes);
-    (creates && is_live).then(|| edited(follower, entry, |own| own.preview_services = services))
-}
-
-/// Gives up a preview that a user removes or creates anew, until the next commit of its branch.
+/// Gives up a preview that a user removes or deploys. It returns with a commit that finds its name unused.
 fn without_preview(follower: &pb::Follower, entry: &pb::FollowedStack) -> pb::Follower {
     let mut next = edited(follower, entry, |entry| restart(entry, FollowState::Dormant));
     if matches!(entry.state(), FollowState::Deploying | FollowState::Removing) {

@@ -6,6 +6,9 @@ use skep_proto::pb::{self, FollowState, FollowedStack, StackOrigin, StackState};
 
 use crate::store::{Change, State};
 
+/// The label of each service that a follower has deployed as a preview. A rollback restores it with the spec.
+pub(super) const PREVIEW_LABEL: &str = "skep.stack.preview-of";
+
 fn revisions<'a>(state: &'a State, stack: &str) -> &'a [pb::StackRevision] {
     state.stack(stack).map_or(&[][..], |(_, content)| &content.revisions)
 }
@@ -38,10 +41,10 @@ fn has_services(state: &State, stack: &str) -> bool {
 /// Returns whether all that has the name of a preview is from the follower. Its volumes outlast its object.
 pub(super) fn owns(state: &State, entry: &FollowedStack) -> bool {
     // The object also outlasts `docker stack rm`, after which a user may create another stack with this name.
-    let mut services = state.services_of_stack(&entry.stack).filter(|service| !service.removing).peekable();
+    let mut services = state.services_of_stack(&entry.stack).filter(|service| !service.removing);
     !entry.preview_id.is_empty()
         && state.stack(&entry.stack).is_none_or(|(object, _)| object.id.to_string() == entry.preview_id)
-        && (services.peek().is_none() || services.any(|it| entry.preview_services.contains(&it.id.to_string())))
+        && services.all(|service| service.spec.labels.contains_key(PREVIEW_LABEL))
 }
 
 /// Returns whether a preview would take over nothing that its follower has not created.

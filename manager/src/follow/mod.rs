@@ -5,7 +5,7 @@
 //!   (`steps`). Its deploy is an ordinary call with that token, which `deploys` restricts and signs.
 //! - **Invariants.** Only a new head, new settings or a user's request causes a deploy. Each report ends the
 //!   token of the previous step, so one step runs at a time. A preview becomes the follower's in the
-//!   transaction that creates it, and nothing else is removed.
+//!   transaction that creates it, stops being so with a user's deploy, and nothing else is removed.
 //! - **Crash and leader change.** A listing during a deploy shows that the deploy was interrupted. The
 //!   history of the stack then says whether to wait for it or to repeat it.
 //! - **Why not always the leader's daemon?** A build on another node has no cache, and so replaces all

@@ -8,7 +8,7 @@ use skep_proto::model::{Cluster, DataKind, Node, NodeRole, NodeState, ServiceNam
 use skep_proto::pb::follower_report::Step;
 use skep_proto::pb::{self, FollowState, FollowerTask};
 
-use super::facts::{changes_for, shown};
+use super::facts::{PREVIEW_LABEL, changes_for, shown};
 use super::steps::PREVIEW_LIFE;
 use super::{deploys, settings, steps};
 use crate::fixture::{World, node_id, replicated};
@@ -263,7 +263,8 @@ fn follower_cannot_allow_new_data_and_its_previews_have_no_backups() {
     };
     labels(&mut request);
     deploys::restrict(&site.world.state, FOLLOWER, &mut request);
-    assert_eq!(labels(&mut request), [(POLICY_LABEL.to_owned(), "false".to_owned())].into());
+    let expected = [(POLICY_LABEL, "false"), (PREVIEW_LABEL, "shop-*")];
+    assert_eq!(labels(&mut request), expected.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
     assert_eq!(
         pb::DeployStackRequest { spec: None, ..request },
         pb::DeployStackRequest { commit: "a".into(), ..Default::default() }
@@ -279,8 +280,18 @@ fn removal_of_a_stack_ends_its_follower() {
 
 #[test]
 fn preview_goes_with_its_branch_or_after_a_week() {
-    let cases: [(&str, Event, &str); 4] = [
+    let cases: [(&str, Event, &str); 5] = [
         ("the branch is gone", |site| site.heads.clear(), "Remove shop-x"),
+        (
+            "the branch is gone after the leader has created all services again, as in a rollback",
+            |site| {
+                let service = site.world.state.services().next().unwrap().clone();
+                site.world.remove(service.id);
+                site.world.create(service.spec.clone());
+                site.heads.clear();
+            },
+            "Remove shop-x",
+        ),
         ("almost a week", |site| site.world.wait(PREVIEW_LIFE - MINUTE), ""),
         ("a week", |site| site.world.wait(PREVIEW_LIFE), "Remove shop-x"),
         ("a removal by hand", |site| site.remove("root", "shop-x"), ""),
@@ -302,13 +313,26 @@ fn failed_listing_removes_nothing() {
 
 #[test]
 fn follower_neither_deploys_nor_removes_what_it_has_not_created() {
-    let cases: [(&str, Event); 7] = [
+    let cases: [(&str, Event); 9] = [
+        ("a deploy by hand into the preview", |site| {
+            site.work();
+            site.deploy("root", "shop-x", "own");
+        }),
+        ("a service that a user adds to the preview", |site| {
+            site.work();
+            let mut spec = site.world.state.services().next().unwrap().spec.clone();
+            spec.name = ServiceName::new("shop-x_own").unwrap();
+            spec.labels.remove(PREVIEW_LABEL);
+            site.world.create(spec);
+        }),
         ("a volume without a label", |site| site.world.report_data(1, &[("shop-x_db", DataKind::Local)])),
         ("a stack that `docker` creates in place of the preview", |site| {
             site.work();
             let service = site.world.state.services().next().unwrap().clone();
             site.world.remove(service.id);
-            site.world.create(service.spec.clone());
+            let mut spec = service.spec.clone();
+            spec.labels.remove(PREVIEW_LABEL);
+            site.world.create(spec);
         }),
         ("a stack", |site| site.deploy("root", "shop-x", "own")),
         ("volumes", |site| {

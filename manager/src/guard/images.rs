@@ -38,6 +38,8 @@ impl Scope<'_> {
             };
             if let Some(image) = withheld {
                 self.require_repository(&image.repository)?;
+                // The image has the name of a preview, but is from someone else.
+                return self.require_stack(None, "image", name);
             }
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use skep_image_reference::is_hex;
 use skep_proto::model::ContainerSpec;
-use skep_proto::model::image::{node_image_stack, repository_stack};
+use skep_proto::model::image::{TokenAudience, repository_stack};
 use skep_proto::pb::{self, ImageOrigin};
 
 use super::records;
@@ -82,30 +82,29 @@ impl<'a> ImageUser<'a> {
         self.stacks.iter().flat_map(|stack| self.state.services_of_stack(stack)).map(|it| &it.spec.task.container)
     }
 
-    /// Returns whether the caller has a preview, and `docker compose build` gives this name to an image of another
-    /// stack. A branch chooses the name of a preview, so the name alone gives no right.
-    fn is_contested(self, repository: &str) -> bool {
-        self.stacks.iter().any(|own| self.state.preview(own).is_some())
-            && !repository.contains('/')
-            && repository_stack(repository, |stack| self.covers(stack)).is_none_or(|stack| stack == repository)
-            && node_image_stack(repository, true, |stack| self.is_stack(stack) && !self.covers(stack)).is_some()
+    fn audience(self) -> TokenAudience {
+        match self.stacks {
+            [stack] if self.state.preview(stack).is_some() => TokenAudience::PreviewCommitters,
+            [stack] if self.state.follower(stack).is_some() => TokenAudience::Committers,
+            _ => TokenAudience::Deployers,
+        }
     }
 
     /// Returns whether the caller may use an image that a node has in this repository.
     pub(crate) fn may_use_of_node(self, repository: &str, is_loaded: bool) -> bool {
-        let owner = node_image_stack(repository, is_loaded, |stack| self.is_stack(stack));
-        owner.is_none_or(|stack| self.covers(stack)) && !self.is_contested(repository)
+        self.audience().may_use_of_node((repository, is_loaded), |it| self.is_stack(it), |it| self.covers(it))
     }
 
     /// Returns whether the caller may run a stored image, or build on it.
     pub(crate) fn may_use(self, image: &pb::ImageContent) -> bool {
+        let name_counts = self.audience() != TokenAudience::PreviewCommitters;
         let opens = |name: &pb::ImageName| match name.stack.as_str() {
             "" => !is_published(origin(name)) && self.may_use_of_node(&image.repository, name.is_loaded),
-            stack => self.covers(stack),
+            stack => self.covers(stack) && (name.by_token || name_counts),
         };
         let is_own = self.repository_stack(&image.repository).is_some_and(|stack| self.covers(stack));
         !self.is_limited()
-            || (is_own && !self.is_contested(&image.repository))
+            || (is_own && name_counts)
             || (!image.is_published && self.may_use_of_node(&image.repository, false))
             || names(self.state, image).iter().any(opens)
             || self.containers().flat_map(keys_in).any(|used| keys_of(image).any(|key| key == used))

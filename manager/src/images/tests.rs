@@ -157,6 +157,37 @@ fn image_of_a_node_is_open_unless_it_is_named_after_a_stack() {
 }
 
 #[test]
+fn branch_reaches_only_its_own_builds_and_the_images_from_outside() {
+    let mut world = cluster();
+    let preview =
+        |stack: &str| pb::FollowedStack { stack: stack.into(), preview_id: "id".into(), ..Default::default() };
+    for (name, stacks) in [("shop", Vec::new()), ("*", vec![preview("bank"), preview("redis-api")])] {
+        let follower = pb::Follower { name: name.into(), stacks, ..Default::default() };
+        world.apply(vec![Change::SetFollower(Box::new(follower))]);
+    }
+    publish(&mut world, "admin", ImageOrigin::Push, "bank/pushed", 1);
+    publish(&mut world, "admin bank", ImageOrigin::Build, "bank_earlier", 2);
+    publish(&mut world, "token bank", ImageOrigin::Build, "bank_own", 3);
+    publish(&mut world, "admin", ImageOrigin::Push, "shop/pushed", 4);
+    for (who, name, is_loaded, expected) in [
+        ("token shop", "tool", Some(true), "7"),
+        ("token shop", "project-web", Some(false), "refused"),
+        ("token shop", "shop_base", Some(false), "7"),
+        ("token shop", "shop/pushed", None, "4"),
+        ("token bank", "tool", Some(true), "7"),
+        ("token bank", "bank_web", Some(false), "refused"),
+        ("token bank", "bank/web", Some(false), "refused"),
+        ("token bank", "bank/pushed", None, "refused"),
+        ("token bank", "bank_earlier", None, "refused"),
+        ("token bank", "bank_own", None, "3"),
+        ("token redis-api", "redis-api", Some(true), "refused"),
+    ] {
+        let local = is_loaded.map(|is_loaded| pb::NodeImage { id: digest(7), named_at: 0, is_loaded });
+        assert_eq!(meaning(&world, who, name, local)[1], expected, "{who}: {name}");
+    }
+}
+
+#[test]
 fn copy_of_a_public_image_stays_only_for_services_that_need_the_copy() {
     let id = digest(1);
     for (stack, image, pin, is_needed) in [

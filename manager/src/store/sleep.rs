@@ -121,7 +121,8 @@ impl State {
     fn old_edge(&self) -> Option<SleepObstacle> {
         let settings = self.edge_settings();
         let is_old = |node: &Node| ["0.1.", "0.2."].iter().any(|it| node.description.engine_version.starts_with(it));
-        let node = self.nodes().find(|it| is_old(it) && it.status.state != NodeState::Down && settings.is_public(it))?;
+        let node =
+            self.nodes().find(|it| is_old(it) && it.status.state != NodeState::Down && settings.is_public(it))?;
         Some(SleepObstacle::OldEdge(node.description.hostname.clone(), node.description.engine_version.clone()))
     }
 

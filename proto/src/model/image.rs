@@ -65,6 +65,34 @@ pub fn node_image_stack(repository: &str, is_loaded: bool, is_stack: impl Fn(&st
     }
 }
 
+/// The persons who decide what a limited token builds and runs.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TokenAudience {
+    /// An admin has given them the token.
+    Deployers,
+    /// They can push to the branch that the stack follows.
+    Committers,
+    /// They also choose the name of the stack, so this name gives no right.
+    PreviewCommitters,
+}
+
+impl TokenAudience {
+    /// Returns whether the token may use an image that a node has in this repository.
+    pub fn may_use_of_node(
+        self,
+        (repository, is_loaded): (&str, bool),
+        is_stack: impl Fn(&str) -> bool,
+        is_own: impl Fn(&str) -> bool,
+    ) -> bool {
+        let name_counts = self != Self::PreviewCommitters || repository.starts_with(TOKEN_BUILD_PREFIX);
+        match node_image_stack(repository, is_loaded, |stack| is_stack(stack) && (name_counts || !is_own(stack))) {
+            Some(stack) => is_own(stack),
+            None => is_loaded || self == Self::Deployers,
+        }
+    }
+}
+
 fn longest_stack<'a>(repository: &'a str, separators: &[char], is_stack: impl Fn(&str) -> bool) -> Option<&'a str> {
     let first = repository.split('/').next()?;
     let shorter = first.rmatch_indices(separators).map(|(end, _)| &first[..end]);

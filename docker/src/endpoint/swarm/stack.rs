@@ -99,7 +99,7 @@ pub(crate) async fn build_rights(call: &Call) -> Result<Option<BuildRights>, Htt
         stacks,
         published,
         leader_withholds,
-        is_follower: client.only_builds,
+        audience: client.audience,
         store: call.api.config.images.store().clone(),
     }))
 }

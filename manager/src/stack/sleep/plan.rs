@@ -147,7 +147,8 @@ impl<'a> StackDraft<'a> {
         let state = self.state;
         let order = self.start_order();
         let is_stopping = |service: &Service| state.is_asleep(service) && !has_tasks(state, service);
-        let has_stopped = |service: &Service| !has_tasks(state, service) && stored_progress(state, service).leftover == 0;
+        let has_stopped =
+            |service: &Service| !has_tasks(state, service) && stored_progress(state, service).leftover == 0;
         let running = order.iter().filter(|(service, _)| !has_stopped(service));
         let needed: BTreeSet<&str> = running.flat_map(|(_, own)| own).map(|it| it.service.as_str()).collect();
         let is_next = |service: &&Service| !is_stopping(service) && !needed.contains(service.spec.name.as_str());
