@@ -9,7 +9,7 @@ use crate::ssh::site::SshSite;
 use crate::support::{CommandResult, can_run, client_only_program};
 
 #[test]
-#[ignore = "takes several minutes"]
+#[ignore = "takes about 5 minutes"]
 fn commands_of_the_tutorial_print_what_it_shows() {
     if !can_run() {
         return;

@@ -57,7 +57,7 @@ fn client_without_a_binary_for_the_machine_copies_that_of_a_manager() {
 }
 
 #[test]
-#[ignore = "takes several minutes"]
+#[ignore = "takes about 5 minutes"]
 fn laptop_replaces_its_first_machine_upgrades_and_opens_a_database_with_one_context() {
     if !can_run() {
         return;
