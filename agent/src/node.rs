@@ -338,7 +338,7 @@ impl NodeMachine {
 
     fn hello(&mut self) -> pb::Hello {
         self.sent_description.clone_from(&self.description);
-        // The driver adds the time, the machine and the credentials when it sends the message.
+        // The driver adds the time, the machine, the credentials and the networks when it sends the message.
         pb::Hello {
             description: Some((&self.description).into()),
             address: self.address.clone(),
@@ -346,6 +346,7 @@ impl NodeMachine {
             measures_usage: true,
             is_copy: self.copy_notice.is_some(),
             managers: self.session.managers().to_vec(),
+            running_tasks: self.worker.running().map(|task| task.to_bytes()).collect(),
             ..pb::Hello::default()
         }
     }

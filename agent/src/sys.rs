@@ -97,6 +97,13 @@ pub trait Executor: Send + Sync + 'static {
     /// block.
     fn update_networks(&self, _page: pb::NetworkUpdate) {}
 
+    /// Returns the digests of the view that these pages have built. The next update may omit those
+    /// parts. Must not block.
+    #[doc(hidden)]
+    fn network_digests(&self) -> skep_proto::model::digest::PartDigests {
+        Default::default()
+    }
+
     /// Waits until a started task has ended. Stops the task if it becomes unhealthy. Returns
     /// immediately if the task has already ended.
     async fn wait(&self, task: TaskId) -> Exited;

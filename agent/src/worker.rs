@@ -172,6 +172,13 @@ impl Worker {
         self.contact.begin_session();
     }
 
+    /// Returns the tasks whose templates the next session need not send. After a restart there are none,
+    /// because an older daemon may have stored only a part of a template.
+    pub(crate) fn running(&self) -> impl Iterator<Item = TaskId> {
+        let runs = |held: &WorkerTask| held.machine.state() == TaskState::Running && !held.machine.is_forgetting();
+        self.tasks.iter().filter(move |(_, held)| !self.is_unconfirmed && runs(held)).map(|(id, _)| *id)
+    }
+
     /// Handles a message with assignments.
     pub fn receive(&mut self, now: Moment, assignments: Assignments) -> Vec<WorkerEffect> {
         for (key, body) in assignments.templates {

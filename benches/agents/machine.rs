@@ -1,20 +1,24 @@
-//! A simulated machine that also has volumes, follows the routes, and reports snapshots.
+//! A simulated machine that also has volumes, follows the networks and the routes, and reports snapshots.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use skep_agent::network::NetworkView;
 use skep_agent::order::{Exited, Recovered, Started, TaskOrder};
 use skep_agent::sim::{SimConfig, SimExecutor};
 use skep_agent::sys::{ExecError, Executor, LogOptions, LogStream};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
+use skep_proto::model::digest::{KNOWN_ROUTES_HEADER, PartDigests, item_digest};
 use skep_proto::model::{DataKind, NodeData, NodeDescription, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::backup_agent_client::BackupAgentClient;
 use skep_proto::pb::edge_agent_client::EdgeAgentClient;
 use tokio::sync::{Notify, watch};
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
-use tonic::Status;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 /// Delay before a stream to the leader is opened again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -24,6 +28,8 @@ pub(crate) struct SimMachine {
     containers: SimExecutor,
     data: Mutex<NodeData>,
     new_volume: Notify,
+    networks: Mutex<NetworkView>,
+    routes: Mutex<pb::KnownRoutes>,
 }
 
 impl SimMachine {
@@ -31,16 +37,12 @@ impl SimMachine {
     pub(crate) fn new(hostname: String) -> Self {
         let containers = SimExecutor::new(SimConfig { hostname, ..SimConfig::default() });
         let data = Mutex::new(NodeData { is_complete: true, ..NodeData::default() });
-        Self { containers, data, new_volume: Notify::new() }
-    }
-
-    fn data(&self) -> MutexGuard<'_, NodeData> {
-        self.data.lock().unwrap_or_else(PoisonError::into_inner)
+        Self { containers, data, new_volume: Notify::new(), networks: Mutex::default(), routes: Mutex::default() }
     }
 
     fn create_volume(&self, name: &str) {
         let id = DataId::new(uuid::Uuid::new_v4().as_u64_pair().0);
-        let mut data = self.data();
+        let mut data = lock(&self.data);
         data.volumes.insert(name.to_owned(), DataKind::Local);
         data.marks.sources.entry(name.to_owned()).or_insert(DataMark {
             id,
@@ -51,11 +53,24 @@ impl SimMachine {
     }
 }
 
-/// Receives each route table, and reports that it is in force.
-async fn follow_routes(channel: Channel) -> Result<(), Status> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Receives each route table, and reports that it is in force. Keeps only the digests of the items.
+async fn follow_routes(channel: Channel, known: &Mutex<pb::KnownRoutes>) -> Result<(), Status> {
+    let first = pb::EdgeReply { known: Some(lock(known).clone()), ..Default::default() };
     let (reports, replies) = watch::channel(pb::EdgeReply::default());
-    let mut orders = EdgeAgentClient::new(channel).follow_routes(WatchStream::new(replies)).await?.into_inner();
-    while let Some(pb::EdgeOrder { generation, .. }) = orders.message().await? {
+    let mut request = Request::new(tokio_stream::once(first).chain(WatchStream::from_changes(replies)));
+    request.metadata_mut().insert(KNOWN_ROUTES_HEADER, MetadataValue::from_static("1"));
+    let mut orders = EdgeAgentClient::new(channel).follow_routes(request).await?.into_inner();
+    while let Some(pb::EdgeOrder { generation, items, .. }) = orders.message().await? {
+        for (key, pb::EdgeItem { item }) in items {
+            match item {
+                Some(item) => lock(known).digests.insert(key, item_digest(&item)),
+                None => lock(known).digests.remove(&key),
+            };
+        }
         if generation != 0 {
             let report = Some(pb::EdgeReport { generation, faults: Vec::new(), has_site_options: true });
             reports.send_replace(pb::EdgeReply { report, ..Default::default() });
@@ -92,7 +107,7 @@ async fn repeat<F: Future>(work: impl Fn() -> F) {
 impl Executor for SimMachine {
     async fn describe(&self) -> Result<NodeDescription, ExecError> {
         let description = self.containers.describe().await?;
-        Ok(NodeDescription { data: self.data().clone(), ..description })
+        Ok(NodeDescription { data: lock(&self.data).clone(), ..description })
     }
 
     async fn data_changed(&self) {
@@ -113,7 +128,16 @@ impl Executor for SimMachine {
     }
 
     async fn serve_session(&self, channel: Channel) {
-        tokio::join!(repeat(|| follow_routes(channel.clone())), repeat(|| take_snapshots(channel.clone())));
+        let routes = repeat(|| follow_routes(channel.clone(), &self.routes));
+        tokio::join!(routes, repeat(|| take_snapshots(channel.clone())));
+    }
+
+    fn update_networks(&self, page: pb::NetworkUpdate) {
+        lock(&self.networks).receive(page);
+    }
+
+    fn network_digests(&self) -> PartDigests {
+        lock(&self.networks).digests()
     }
 
     async fn wait(&self, task: TaskId) -> Exited {

@@ -11,6 +11,7 @@
 //!
 //! For each node, one service writes to a volume of its own, which has an identity and gets a
 //! snapshot. 100 services with 5 tasks each have a route with a certificate, which all nodes follow.
+//! The first of them exists before the nodes join.
 //! At the end, two further managers join in the first process, and the leader resigns.
 //!
 //! The program runs as two processes, so that the memory and CPU time of the manager can be

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use skep_manager::net::meter::sent_bytes;
 use skep_manager::run::Manager;
 use skep_manager::store::State;
 use skep_proto::model::{NodeState, TaskState, UpdateConfig};
@@ -39,6 +40,8 @@ struct Bench {
     size: Size,
     manager: Manager,
     nodes: Child,
+    /// The bytes that the managers had sent when the current step began.
+    sent: usize,
 }
 
 /// Measures the time until all nodes have joined, and the time until all tasks have started. Also
@@ -47,14 +50,19 @@ pub(crate) async fn run(size: Size) -> anyhow::Result<()> {
     // Use a real disk, because the default temporary directory may be in memory.
     let dir = tempfile::tempdir_in("/var/tmp").context("make a directory for the state")?;
     let manager = managers::create(dir.path()).await?;
+    services::create_objects(&manager).await?;
+    services::create_first_site(&manager).await?;
     let begun = Instant::now();
     let nodes = spawn(&manager, size).await?;
-    let mut bench = Bench { size, manager, nodes };
+    let mut bench = Bench { size, manager, nodes, sent: 0 };
     bench.wait_until(ready, size.agents).await?;
     let took = begun.elapsed().as_secs_f64();
     println!("{} agents joined and Ready in {took:.1} s ({:.0}/s)", size.agents, count(size.agents) / took);
-    services::create_objects(&bench.manager).await?;
+    settle().await;
+    bench.print_sent("the joins");
     bench.measure_tasks().await?;
+    settle().await;
+    bench.print_sent("the start of the tasks");
     bench.measure_idle().await?;
     bench.measure_list().await?;
     let follower = bench.measure_new_leader(dir.path()).await?;
@@ -64,6 +72,11 @@ pub(crate) async fn run(size: Size) -> anyhow::Result<()> {
     follower.shutdown().await;
     bench.manager.shutdown().await;
     Ok(())
+}
+
+/// Waits for the update monitoring period, the last acknowledgements and delayed writes.
+async fn settle() {
+    tokio::time::sleep(UpdateConfig::default().monitor + Duration::from_secs(3)).await;
 }
 
 /// Starts the process of the agents and waits until all of them have joined.
@@ -83,6 +96,12 @@ async fn spawn(manager: &Manager, size: Size) -> anyhow::Result<Child> {
 }
 
 impl Bench {
+    /// Prints the bytes that the managers have sent for a step, and begins the next one.
+    fn print_sent(&mut self, step: &str) {
+        let before = std::mem::replace(&mut self.sent, sent_bytes());
+        println!("the managers have sent {} bytes for {step}", self.sent - before);
+    }
+
     /// Polls the function `number` until it returns at least `wanted`.
     async fn wait_until(&self, number: fn(&State) -> usize, wanted: usize) -> anyhow::Result<()> {
         let (mut most, mut grew) = (0, Instant::now());
@@ -154,6 +173,7 @@ impl Bench {
         let leader = std::mem::replace(&mut self.manager, second);
         self.wait_until(State::task_count, tasks).await?;
 
+        self.sent = sent_bytes();
         let begun = Instant::now();
         leader.shutdown().await;
         while !self.manager.leads() {
@@ -169,13 +189,13 @@ impl Bench {
         let replaced = self.manager.store().read().task_count().saturating_sub(tasks + self.size.agents);
         println!("new leader: first write after {written:.2} s, a new task on each node after {started:.1} s");
         println!("{replaced} tasks were replaced");
+        settle().await;
+        self.print_sent("the change of leader");
         Ok(third)
     }
 
     /// Measures the cost of heartbeats and sessions in an idle cluster.
     async fn measure_idle(&self) -> anyhow::Result<()> {
-        // Wait for the update monitoring period, the last acknowledgements and delayed writes.
-        tokio::time::sleep(UpdateConfig::default().monitor + Duration::from_secs(3)).await;
         let before = self.sample()?;
         tokio::time::sleep(Duration::from_secs(self.size.idle_s)).await;
         let took = self.sample()?.since(before);

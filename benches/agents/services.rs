@@ -65,14 +65,20 @@ pub(crate) async fn create_objects(manager: &Manager) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates services with all tasks of this size. Returns the number of databases.
+/// Creates the first service with a route.
+pub(crate) async fn create_first_site(manager: &Manager) -> anyhow::Result<()> {
+    let mode = Mode::Replicated { replicas: u32::try_from(Workload::Site.replicas_max())? };
+    create(manager, &spec(0, Workload::Site, mode)?).await
+}
+
+/// Creates services with all further tasks of this size. Returns the number of databases.
 pub(crate) async fn create_all(manager: &Manager, size: Size) -> anyhow::Result<usize> {
-    let mut left = size.agents * size.tasks_each;
+    let mut left = (size.agents * size.tasks_each).saturating_sub(Workload::Site.replicas_max());
     let databases = size.agents.min(left);
-    let mut number = 0;
+    let mut number = 1;
     for (workload, tasks) in [
         (Workload::Database, databases),
-        (Workload::Site, OBJECTS * Workload::Site.replicas_max()),
+        (Workload::Site, (OBJECTS - 1) * Workload::Site.replicas_max()),
         (Workload::Connected, size.connected),
         (Workload::Plain, left),
     ] {

@@ -10,7 +10,7 @@
 mod churn;
 mod faults;
 mod lab;
-mod probe;
+pub(crate) mod probe;
 mod updates;
 
 use std::time::Instant;

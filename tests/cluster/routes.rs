@@ -2,6 +2,7 @@
 
 mod clients;
 pub(crate) mod judged;
+mod large;
 mod load;
 mod pause;
 pub(crate) mod site;

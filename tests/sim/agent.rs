@@ -186,7 +186,8 @@ impl SimAgent {
         for effect in effects {
             let Some(daemon) = &mut self.daemon else { return };
             match effect {
-                NodeEffect::Connect(address, hello) => {
+                NodeEffect::Connect(address, mut hello) => {
+                    hello.network_parts = daemon.networks.digests();
                     let old = daemon.conn.take();
                     old.into_iter().for_each(|conn| ctx.close_conn(conn, Side::Agent, true));
                     let manager = address.strip_prefix('m').and_then(|number| number.parse().ok());

@@ -54,6 +54,8 @@ pub(crate) struct SimContext {
     pub(crate) event_log: EventLog,
     pub(crate) faults: FaultSettings,
     pub(crate) scenarios: Scenarios,
+    /// Up to this number of nodes, the swarm counts as small, and its nodes get further peers.
+    pub(crate) small_swarm_max: usize,
     /// The first violation of an invariant. It ends the run.
     pub(crate) violation: Option<Violation>,
 }

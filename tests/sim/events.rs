@@ -151,6 +151,7 @@ impl Simulation {
                     self.check_network_changes(agent, &packet);
                     let observations = self.agents[agent].receive_packet(&mut self.ctx, id, packet);
                     self.check_observations(agent, observations);
+                    self.check_peers(agent, manager, id);
                 } else if self.managers[manager].daemon.is_none() {
                     self.refuse_stream(id);
                 } else {
@@ -176,8 +177,22 @@ impl Simulation {
         let Packet::FromManager(message) = packet else { return };
         if let Some(FromManager::Assignments(pb::Assignments { networks: Some(page), .. })) = &message.message {
             self.ctx.scenarios.count("network changes sent");
+            self.ctx.scenarios.count_if(page.kept_parts.len() > 1, "peers kept in a new session");
             let verdict =
                 self.checker.networks.invariant_networks_never_reach_each_other(self.agents[agent].node, page);
+            self.record_verdict(verdict);
+        }
+    }
+
+    /// Checks the peers of an agent that has received all messages of its session.
+    fn check_peers(&mut self, agent: usize, manager: usize, conn: ConnId) {
+        let Some(daemon) = self.agents[agent].daemon.as_ref().filter(|daemon| daemon.conn == Some(conn)) else {
+            return;
+        };
+        if self.ctx.net.in_flight(conn, Side::Agent) == 0
+            && let Some(needed) = self.managers[manager].take_needed_peers(conn)
+        {
+            let verdict = super::check::invariant_node_has_the_peers_that_it_needs(&daemon.networks, &needed);
             self.record_verdict(verdict);
         }
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 /// The situations that must occur in the default seeds.
-pub(crate) const REQUIRED: [&str; 41] = [
+pub(crate) const REQUIRED: [&str; 42] = [
     "autoscaler steps",
     "autoscaler steps down",
     "backups restored",
@@ -23,6 +23,7 @@ pub(crate) const REQUIRED: [&str; 41] = [
     "machines joined again",
     "moves without an attempt",
     "network changes sent",
+    "peers kept in a new session",
     "placements with an anti-affinity",
     "preemptions",
     "programs started on their data",

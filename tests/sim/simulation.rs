@@ -103,6 +103,11 @@ impl Simulation {
             event_log,
             faults,
             scenarios: Scenarios::default(),
+            small_swarm_max: match seed % 4 {
+                0 => 64,
+                1 => 4,
+                _ => 0,
+            },
             violation: None,
         };
         let mut simulation = Self {

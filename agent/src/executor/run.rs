@@ -383,6 +383,10 @@ impl Executor for RuntimeExecutor {
         self.networks.receive(page);
     }
 
+    fn network_digests(&self) -> skep_proto::model::digest::PartDigests {
+        self.networks.digests()
+    }
+
     fn keep_contact(&self, contact: Duration) -> Result<(), ExecError> {
         self.runtime.refresh_watchdog(contact).map_err(|error| failed("store the last contact with the leader", error))
     }

@@ -10,6 +10,7 @@ use skep_edge::{
     AccessRules, AuthService, ChallengeAnswer, CompressionScope, EdgeConfig, EdgeOptions, EdgePause, EdgeRoute,
     PeerTls, PemIdentity, PortRole, RouteOptions, RouteVersion, SecretText, Upstream, UpstreamTask,
 };
+use skep_proto::model::digest::item_digest;
 use skep_proto::model::route::PEER_PORT;
 use skep_proto::model::route::passwords::PasswordFile;
 use skep_proto::model::{ServiceId, TaskId};
@@ -103,6 +104,11 @@ pub(super) fn wrong_port(port: u16, listening: &BTreeSet<u16>) -> String {
 }
 
 impl ReceivedRoutes {
+    /// Returns the digests by which a new stream recognizes the items that it need not send.
+    pub(super) fn digests(&self) -> pb::KnownRoutes {
+        pb::KnownRoutes { digests: self.items.iter().map(|(key, item)| (key.clone(), item_digest(item))).collect() }
+    }
+
     /// Returns the targets of all routes, each with its service.
     pub(super) fn targets(&self) -> impl Iterator<Item = (ServiceId, &pb::RouteTarget)> {
         self.items.values().filter_map(|item| match &**item {

@@ -33,7 +33,8 @@ pub(super) struct JournalWrite {
 impl ViewJournal {
     /// Records an update page before it is applied to the view.
     pub(super) fn record(&mut self, page: &pb::NetworkUpdate) {
-        self.room = self.room.and_then(|room| room.checked_sub(page.changes.len().max(1)));
+        // A new session begins with a snapshot, because a daemon of 0.2.0 cannot replay kept parts.
+        self.room = self.room.filter(|_| !page.complete).and_then(|room| room.checked_sub(page.changes.len().max(1)));
         match self.room {
             Some(_) => self.waiting.push(page.clone()),
             None => self.waiting.clear(),
@@ -90,7 +91,7 @@ mod tests {
         fn add_peer(&mut self, number: u32, more: bool) {
             let peer = pb::NetworkPeer { number, address: "192.0.2.1".into(), ..Default::default() };
             let changes = vec![pb::NetworkChange { change: Some(Change::Peer(peer)) }];
-            let page = pb::NetworkUpdate { changes, more, complete: false };
+            let page = pb::NetworkUpdate { changes, more, ..Default::default() };
             self.journal.record(&page);
             self.view.receive(page);
             let write = self.journal.next_write(&self.view);

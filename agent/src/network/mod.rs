@@ -11,7 +11,7 @@
 //!   task. `names.rs` has the rules for starting tasks. A virtual address works in all local
 //!   containers before a name leads to it.
 //!   An update with several pages (messages) is applied atomically. So
-//!   traffic is not interrupted while a new session resends the whole view.
+//!   traffic is not interrupted while a new session replaces the view.
 //! - **Local tasks.** The node itself decides which of its tasks get connections from ingress
 //!   ports. So a crashed task stops getting connections even while there is no leader.
 //! - **Draining.** When a task must stop, the managers tell the task's node. At the same time, they

@@ -204,6 +204,7 @@ impl NetworkView {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use skep_proto::model::digest::part_of;
     use skep_proto::model::{Meta, Object, ObjectContent, ObjectSpec, PublishMode};
     use skep_proto::pb::network_change::Change;
 
@@ -315,6 +316,17 @@ pub(super) mod tests {
         assert!(view.receive(page(Vec::new())));
         assert!(!view.leads_to(WEB) && view.is_up(1));
         assert_eq!(view.take_changed().services, [(NETWORK, WEB)].into());
+    }
+
+    #[test]
+    fn kept_parts_stay_in_the_view_of_a_new_session() {
+        let mut view = view();
+        let before = view.to_update();
+        let (first, others): (Vec<_>, _) = before.changes.iter().cloned().partition(|change| part_of(change) == 0);
+        for (changes, kept) in [(first, 1), (others, 0)] {
+            view.receive(pb::NetworkUpdate { complete: true, more: false, changes, kept_parts: vec![kept] });
+            assert_eq!(view.to_update(), before);
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use skep_proto::model::digest::{PartDigests, part_digests, part_of};
 use skep_proto::model::{Object, ObjectId, PortConfig, ServiceId, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::network_change::Change;
@@ -54,13 +55,18 @@ impl NetworkView {
     /// then returns `true`. Skips changes that this version of Skep cannot read.
     pub fn receive(&mut self, page: pb::NetworkUpdate) -> bool {
         if page.complete {
-            self.unfinished = pb::NetworkUpdate { complete: true, ..pb::NetworkUpdate::default() };
+            self.unfinished = pb::NetworkUpdate { complete: true, kept_parts: page.kept_parts, ..Default::default() };
         }
         self.unfinished.changes.extend(page.changes);
         if page.more {
             return false;
         }
-        let update = std::mem::take(&mut self.unfinished);
+        let mut update = std::mem::take(&mut self.unfinished);
+        if !update.kept_parts.is_empty() {
+            let own = self.to_update().changes.into_iter();
+            update.changes.extend(own.filter(|change| update.kept_parts.contains(&part_of(change))));
+            update.changes.sort_by_key(part_of);
+        }
         if update.complete {
             self.forget_peers();
             self.networks.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.forget_network(id));
@@ -89,7 +95,14 @@ impl NetworkView {
             changes.extend(network.endpoints.values().flat_map(BTreeMap::values).cloned().map(Change::Endpoint));
         }
         let changes = changes.into_iter().map(|change| pb::NetworkChange { change: Some(change) }).collect();
-        pb::NetworkUpdate { complete: true, more: false, changes }
+        pb::NetworkUpdate { complete: true, changes, ..Default::default() }
+    }
+
+    /// Returns the digests by which the next leader recognizes the parts that it need not send.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn digests(&self) -> PartDigests {
+        part_digests(&self.to_update().changes)
     }
 
     /// Returns whether this node knows a DNS name or an ingress port of a service.

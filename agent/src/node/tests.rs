@@ -42,7 +42,8 @@ fn node_resends_its_description_if_the_data_path_changes() {
     let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), Moment(0));
     let mut sends = |complete| {
         let change = Some(pb::network_change::Change::DataPath(pb::DataPath::default()));
-        let networks = pb::NetworkUpdate { complete, more: false, changes: vec![pb::NetworkChange { change }] };
+        let networks =
+            pb::NetworkUpdate { complete, changes: vec![pb::NetworkChange { change }], ..Default::default() };
         let message = pb::Assignments { networks: Some(networks), ..pb::Assignments::default() };
         sends_description(&machine.receive(Moment(0), FromManager::Assignments(message)))
     };

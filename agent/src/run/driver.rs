@@ -348,6 +348,7 @@ impl Driver {
                 NodeEffect::Connect(address, mut hello) => {
                     self.sent_credentials = self.renewal.credentials();
                     hello.credentials = Some(self.sent_credentials.clone());
+                    hello.network_parts = self.executor.network_digests();
                     self.link.connect(address, *hello, self.machine.session().extra_connect_time());
                 }
                 NodeEffect::Send(message) => self.link.send(self.link.with_time(message)),

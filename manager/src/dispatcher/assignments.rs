@@ -29,6 +29,8 @@ pub struct SentAssignments {
     templates: BTreeSet<(ServiceId, u64)>,
     /// Whether the session has sent the complete set of assignments.
     complete: bool,
+    /// The tasks whose specs the agent has from an earlier session. Only the complete set uses them.
+    pub(super) running: BTreeSet<TaskId>,
 }
 
 /// The instruction to the agent for one task.
@@ -75,6 +77,7 @@ impl SentAssignments {
             self.drop_task(id, &mut pages);
         }
         self.complete = true;
+        self.running.clear();
         self.forget_templates(state);
         pages.finish()
     }
@@ -144,7 +147,7 @@ impl SentAssignments {
             TaskInstruction::Run(desired) => {
                 if self.tasks.insert(task.id, desired) != Some(desired) {
                     let key = (task.service, task.spec_version);
-                    let fresh = self.templates.insert(key);
+                    let fresh = !self.running.contains(&task.id) && self.templates.insert(key);
                     let template = fresh.then(|| state.service(key.0).and_then(|s| template(s, key.1))).flatten();
                     pages.task(assignment(task, desired), template);
                 }

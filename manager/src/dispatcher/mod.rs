@@ -12,7 +12,7 @@
 //! - **Copies of a disk.** A second machine with the key of a node gets no session while the first
 //!   one goes on sending (`machine.rs`). It then calls only to keep the problem visible.
 //! - **Networks.** The assignments also carry the changes of the node's overlay networks and of the
-//!   ingress ports ([`networks`]).
+//!   ingress ports ([`networks`]), and the peers that the node needs (`peers.rs`).
 //! - **Reports.** A node may report only on its own tasks. The leader acknowledges a report only
 //!   after the report is committed. Until then, the agent repeats the report in each new session.
 //!   The task state RUNNING and the final states are committed through Raft. The states before
@@ -45,7 +45,8 @@
 //! - **Followers** serve no agent. They redirect agents to the leader ([`admission`]). While there
 //!   is no leader, they keep an agent's stream open for a few seconds and wait for the election.
 //! - **Crash and leader change.** The dispatcher has no persistent state of its own. Agents find
-//!   the new leader, send their node descriptions and report every task again. Until then, the new
+//!   the new leader, send their node descriptions and report every task again. They also say which
+//!   specs and networks they have, and the leader omits those. Until then, the new
 //!   leader keeps the stored node states, so that nodes do not switch to "down" and back. All
 //!   agents connect at once, which can mean thousands of TLS handshakes. The leader allows time for
 //!   these handshakes before it marks a node as down.
@@ -72,6 +73,7 @@ mod machine;
 pub mod networks;
 pub mod node_monitor;
 mod paths;
+mod peers;
 pub mod rate_limiter;
 pub mod registry;
 pub mod run;

@@ -3,7 +3,7 @@
 //!
 //! A node gets the configuration of an overlay network only if the node has a live task or an
 //! attached container on that network. The node also gets the addresses of the other nodes (peers)
-//! that it needs, see [`PeerScope`].
+//! that it needs, see `peers.rs`.
 //!
 //! The store's change journals record which keys have changed, but not their values. The session
 //! looks up the current values and sends them.
@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
+use skep_proto::model::digest::{PartDigests, part_digests, part_of};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::template::{Piece, Placeholder, pieces};
 use skep_proto::model::{
@@ -19,7 +20,8 @@ use skep_proto::model::{
 use skep_proto::pb;
 use skep_proto::pb::network_change::Change;
 
-use crate::store::{NetworkMember, SharedSetting, State, is_ready};
+use super::peers::{NodeOverlays, SentPeers};
+use crate::store::{NetworkMember, State, is_ready};
 
 /// Maximum size of one update message (a page), in bytes. Once a page reaches this size, further
 /// changes go into the next page.
@@ -32,39 +34,10 @@ pub struct SentNetworks {
     /// update.
     position: Option<u64>,
     networks: BTreeSet<ObjectId>,
-    peers: PeerScope,
+    pub(super) peers: SentPeers,
     data_path: Option<pb::DataPath>,
-}
-
-/// Which peers a node needs. The relation must be symmetric, because a node blocks the forged
-/// packets of its containers only towards known peers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum PeerScope {
-    /// No peers, because the node uses no overlay network and no service has an ingress port.
-    #[default]
-    None,
-    /// The nodes that share an overlay network with the node.
-    Shared,
-    /// Like `Shared`, and the keys of all other nodes. A node on an encrypted network must know a
-    /// key before the first handshake, because WireGuard repeats a handshake only after five seconds.
-    SharedAndKeys,
-    /// All nodes, and the ingress ports. Every node may forward the connections of an ingress port.
-    All,
-}
-
-impl PeerScope {
-    fn of(state: &State, networks: &BTreeSet<ObjectId>) -> Self {
-        let content = |id: &ObjectId| state.object(ObjectKind::Network, *id)?.spec.content.network();
-        if state.networks().has_ingress() {
-            Self::All
-        } else if networks.is_empty() {
-            Self::None
-        } else if networks.iter().filter_map(content).any(NetworkContent::is_encrypted) {
-            Self::SharedAndKeys
-        } else {
-            Self::Shared
-        }
-    }
+    /// The view that the node has from an earlier session. Only the first update uses it.
+    pub(super) earlier: PartDigests,
 }
 
 impl SentNetworks {
@@ -93,74 +66,39 @@ impl SentNetworks {
             return Vec::new();
         }
         let networks: BTreeSet<ObjectId> = index.networks_on(node).collect();
-        let scope = PeerScope::of(state, &networks);
+        let peers = self.peers.update(state, node, NodeOverlays { before: &self.networks, now: &networks }, seen);
         let mut changes = Vec::new();
-        let data_path = data_path(state, node).filter(|_| scope != PeerScope::None);
+        let data_path = data_path(state, node).filter(|_| self.peers.is_connected());
         if data_path.is_some() && data_path != self.data_path {
             changes.extend(data_path.clone().map(Change::DataPath));
             self.data_path = data_path;
         }
-        let old_scope = std::mem::replace(&mut self.peers, scope);
-        let is_same = old_scope == scope && (scope == PeerScope::All || networks == self.networks);
-        match seen.filter(|_| is_same).and_then(|seen| changed_facts(state, scope, &networks, seen)) {
-            Some(changed) => changes.extend(changed),
-            None => {
-                changes.extend((old_scope != PeerScope::None).then_some(Change::AllPeers(pb::AllPeers {})));
-                add_all_facts(state, scope, &networks, &mut changes);
-            }
-        }
+        changes.extend(peers);
         changes.extend(self.networks.difference(&networks).map(|id| Change::NetworkLeft(id.to_bytes())));
         for &id in &networks {
             add_network(state, id, seen.filter(|_| self.networks.contains(&id)), &mut changes);
         }
         self.networks = networks;
-        paged(changes, seen.is_none())
+        let mut changes = changes.into_iter().map(|change| pb::NetworkChange { change: Some(change) }).collect();
+        let kept_parts = omit_parts(&mut changes, &std::mem::take(&mut self.earlier));
+        let mut pages = paged(changes, seen.is_none());
+        if let Some(first) = pages.first_mut() {
+            first.kept_parts = kept_parts;
+        }
+        pages
     }
 }
 
-/// Adds all peers and ingress ports that a node on `networks` needs.
-fn add_all_facts(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>, changes: &mut Vec<Change>) {
-    let index = state.networks();
-    let keys: BTreeSet<SharedSetting> = match scope {
-        PeerScope::All | PeerScope::SharedAndKeys => index.facts().collect(),
-        PeerScope::Shared | PeerScope::None => {
-            let nodes = networks.iter().flat_map(|id| index.nodes(*id));
-            nodes.filter_map(|node| index.number(node)).map(SharedSetting::Peer).collect()
-        }
-    };
-    changes.reserve(keys.len());
-    changes.extend(keys.into_iter().filter_map(|key| scoped_fact(state, scope, networks, key)));
-}
-
-/// Returns the changes to [`add_all_facts`] since the journal position `seen`. Returns `None` if the
-/// journals cannot provide these changes.
-fn changed_facts(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>, seen: u64) -> Option<Vec<Change>> {
-    let index = state.networks();
-    let mut changed = if scope == PeerScope::None { BTreeSet::new() } else { index.settings_since(seen)? };
-    for &id in networks.iter().filter(|_| scope != PeerScope::All) {
-        let nodes = index.nodes_since(id, seen)?;
-        changed.extend(nodes.into_iter().filter_map(|node| index.number(node)).map(SharedSetting::Peer));
+/// Removes from a whole view the parts that the node has. Returns these parts.
+fn omit_parts(view: &mut Vec<pb::NetworkChange>, known: &PartDigests) -> Vec<u32> {
+    if known.is_empty() {
+        return Vec::new();
     }
-    Some(changed.into_iter().filter_map(|key| scoped_fact(state, scope, networks, key)).collect())
-}
-
-/// Returns a [`fact`] in the form that a node on `networks` gets.
-fn scoped_fact(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>, key: SharedSetting) -> Option<Change> {
-    let index = state.networks();
-    let is_shared =
-        |number| index.peer(number).is_some_and(|it| index.networks_on(it).any(|id| networks.contains(&id)));
-    match (scope, key) {
-        (PeerScope::All, _) => Some(fact(state, key)),
-        (_, SharedSetting::Peer(number)) if is_shared(number) => Some(fact(state, key)),
-        (PeerScope::SharedAndKeys, SharedSetting::Peer(number)) => {
-            Some(Change::Peer(pb::NetworkPeer { key_only: true, ..index.described_peer(number) }))
-        }
-        // A peer without an address tells the agent to forget this peer.
-        (_, SharedSetting::Peer(number)) => {
-            Some(Change::Peer(pb::NetworkPeer { number: number.into(), ..Default::default() }))
-        }
-        (_, SharedSetting::Ports(_) | SharedSetting::Target(..)) => None,
-    }
+    let mut kept = part_digests(view);
+    kept.retain(|part, digest| known.get(part) == Some(digest));
+    view.retain(|change| !kept.contains_key(&part_of(change)));
+    view.shrink_to_fit();
+    kept.into_keys().collect()
 }
 
 /// Adds the changes to one network since the journal position `seen`. If the journal cannot provide
@@ -195,22 +133,6 @@ fn data_path(state: &State, node: NodeId) -> Option<pb::DataPath> {
         address: state.node(node)?.data_path_address()?.to_string(),
         port: state.cluster()?.spec.overlay.data_path_port.into(),
     })
-}
-
-fn fact(state: &State, key: SharedSetting) -> Change {
-    match key {
-        SharedSetting::Peer(number) => Change::Peer(state.networks().described_peer(number)),
-        SharedSetting::Ports(id) => {
-            let ports = state.service(id).map(|service| service.ingress_ports()).unwrap_or_default();
-            let ports = ports.iter().map(Into::into).collect();
-            let http_ports = state.service(id).map(|service| service.http_ports()).unwrap_or_default();
-            Change::Ingress(pb::IngressService { service_id: id.to_bytes(), ports, http_ports })
-        }
-        SharedSetting::Target(id, number) => {
-            let tasks = state.networks().ready_tasks(id, number);
-            Change::Target(pb::IngressTarget { service_id: id.to_bytes(), peer: number.into(), tasks })
-        }
-    }
 }
 
 fn endpoint(state: &State, network: ObjectId, id: TaskId) -> pb::NetworkEndpoint {
@@ -296,23 +218,22 @@ fn texts(addresses: &[NetworkAddress], network: ObjectId) -> Vec<String> {
 }
 
 /// Splits the changes from the end, so that the first page needs no copy. Usually it is the only one.
-fn paged(changes: Vec<Change>, complete: bool) -> Vec<pb::NetworkUpdate> {
-    let mut changes: Vec<_> = changes.into_iter().map(|change| pb::NetworkChange { change: Some(change) }).collect();
+fn paged(mut changes: Vec<pb::NetworkChange>, complete: bool) -> Vec<pb::NetworkUpdate> {
     let mut pages = Vec::new();
     let mut bytes = 0;
     for start in (1..changes.len()).rev() {
         bytes += changes[start].encoded_len();
         if bytes >= PAGE_BYTES {
             pages.push(pb::NetworkUpdate {
-                complete: false,
                 more: !pages.is_empty(),
                 changes: changes.split_off(start),
+                ..Default::default()
             });
             bytes = 0;
         }
     }
     if complete || !changes.is_empty() {
-        pages.push(pb::NetworkUpdate { complete, more: !pages.is_empty(), changes });
+        pages.push(pb::NetworkUpdate { complete, more: !pages.is_empty(), changes, ..Default::default() });
     }
     pages.reverse();
     pages

@@ -215,7 +215,7 @@ impl AgentStream {
     async fn serve(
         &self,
         handle: &Arc<SessionHandle>,
-        Arrival { hello, price, .. }: Arrival,
+        Arrival { hello, earlier, price, .. }: Arrival,
         inbound: Streaming<pb::AgentMessage>,
         out: Outgoing,
     ) -> SessionEnd {
@@ -235,7 +235,7 @@ impl AgentStream {
         }
         self.report_start(&hello).await;
         tracing::debug!(node.id = %self.node, session = %handle.session, "session opened");
-        OpenSession::new(self, Arc::clone(handle), (inbound, out), hello).run().await
+        OpenSession::new(self, Arc::clone(handle), (inbound, out), hello, earlier).run().await
     }
 
     /// Waits if the node has exceeded its rate limit (see [`super::rate_limiter`]).

@@ -1,8 +1,11 @@
 //! The state machine of one node's session. It turns messages from the agent into effects. It also
 //! turns changes of the cluster state into messages to the agent.
 
+use std::collections::BTreeSet;
+
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
+use skep_proto::model::digest::PartDigests;
 use skep_proto::model::{NodeDescription, NodeId, NodeRole, NodeState, TaskId, TaskState, TaskStatus};
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
@@ -42,6 +45,22 @@ pub struct NodeSession {
     storing_seq: u64,
     /// Sequence number of the newest report whose statuses are all committed.
     stored_seq: u64,
+}
+
+/// What an agent has from its earlier sessions, according to its `Hello` message.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct EarlierSession {
+    network_parts: PartDigests,
+    running_tasks: BTreeSet<TaskId>,
+}
+
+impl EarlierSession {
+    /// Takes these fields out of the message.
+    pub fn take(hello: &mut pb::Hello) -> Self {
+        let running_tasks = hello.running_tasks.drain(..).filter_map(|id| TaskId::from_bytes(&id).ok()).collect();
+        Self { network_parts: std::mem::take(&mut hello.network_parts), running_tasks }
+    }
 }
 
 /// An action that the caller must take after a message.
@@ -103,6 +122,16 @@ impl NodeSession {
             storing_seq: 0,
             stored_seq: 0,
         }
+    }
+
+    /// Lets the first update omit what the agent has.
+    pub(super) fn continue_from(&mut self, earlier: EarlierSession) {
+        self.networks.earlier = earlier.network_parts;
+        self.sent.running = earlier.running_tasks;
+    }
+
+    pub(super) fn set_small_swarm_max(&mut self, nodes: usize) {
+        self.networks.peers.small_swarm_max = nodes;
     }
 
     /// Sets the root certificates that the agent must trust. The next update sends them if the

@@ -16,7 +16,7 @@ use super::batch::{PendingWrite, ReportId};
 use super::error::DispatchError;
 use super::heartbeat::jittered_period;
 use super::node_monitor::SessionEnd;
-use super::session::{NodeSession, SessionEffect, say};
+use super::session::{EarlierSession, NodeSession, SessionEffect, say};
 use super::settings::SessionSettings;
 use crate::store::{ChangedTasks, NodeCredentials, State, UsageRound};
 
@@ -89,6 +89,18 @@ impl SessionQueue {
             usage_round: None,
             sent_settings: settings.clone(),
         }
+    }
+
+    /// Lets the first update omit what the agent has. Call this before that update.
+    #[doc(hidden)]
+    pub fn continue_from(&mut self, earlier: EarlierSession) {
+        self.machine.continue_from(earlier);
+    }
+
+    /// Lowers the size up to which a swarm is small, so that a few simulated nodes can form a large one.
+    #[doc(hidden)]
+    pub fn set_small_swarm_max(&mut self, nodes: usize) {
+        self.machine.set_small_swarm_max(nodes);
     }
 
     /// Returns whether all messages were sent. Only then may the caller request new messages.

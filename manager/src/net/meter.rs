@@ -2,13 +2,28 @@
 //!
 //! For each connection, the TLS library buffers up to 64 KB of an unfinished handshake message. A
 //! normal handshake needs much less. So this module sets a lower limit, which saves memory during
-//! an attack.
+//! an attack. It also counts the bytes that the managers send.
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+static SENT_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// Returns how many bytes the managers of this process have sent to their callers, TLS included.
+#[doc(hidden)]
+#[must_use]
+pub fn sent_bytes() -> usize {
+    SENT_BYTES.load(Ordering::Relaxed)
+}
+
+fn count_sent(bytes: usize) -> usize {
+    SENT_BYTES.fetch_add(bytes, Ordering::Relaxed);
+    bytes
+}
 
 /// A connection that fails when its client has sent more bytes than allowed.
 #[derive(Debug)]
@@ -53,7 +68,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
+        Pin::new(&mut self.stream).poll_write(cx, buf).map_ok(count_sent)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -69,7 +84,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs).map_ok(count_sent)
     }
 
     fn is_write_vectored(&self) -> bool {

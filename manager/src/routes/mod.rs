@@ -7,7 +7,8 @@
 //! - **Invariants.** An update is applied as a whole, so a route never lacks its secret. Only nodes that
 //!   accept clients get the keys and passwords of sites.
 //! - **Pauses** are stored apart from the specs, by stack and host. `pause.rs` adds them to the table.
-//! - **Crash and leader change.** The edges keep serving their last table. A new leader sends a whole one.
+//! - **Crash and leader change.** The edges keep serving their last table. A node tells a new leader
+//!   the digests of its items, and gets only the others.
 //! - **Why not the stream of assignments?** Thousands of certificates would delay its heartbeats, and
 //!   agents store its network updates in a file. It only says which services have routes.
 //!

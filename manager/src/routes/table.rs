@@ -261,7 +261,7 @@ pub(super) fn successor(state: &State, old: Option<&RouteTable>, items: BTreeMap
     let settings = state.edge_settings();
     let nodes = state.nodes().take_while(|_| !items.is_empty()).filter(|node| settings.is_public(node));
     let public = nodes.map(|node| node.id).collect();
-    let mut table = RouteTable { generation: state.index().max(1), items: BTreeMap::new(), public };
+    let mut table = RouteTable { generation: state.index().max(1), public, ..RouteTable::default() };
     let mut is_changed = old.is_none_or(|old| old.items.len() != items.len() || old.public != table.public);
     for (key, item) in items {
         let same = old.and_then(|old| old.items.get(&key)).filter(|(_, known)| *known == item);

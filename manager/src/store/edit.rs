@@ -68,6 +68,7 @@ impl State {
             Some(service) => self.add_to_indexes(service, before.as_deref()),
             None => drop(self.services.remove(&id)),
         }
+        self.update_exposure(id, before.as_deref());
         before
     }
 
@@ -139,6 +140,7 @@ impl State {
     /// Adds a new task. The task's service must exist.
     pub(super) fn insert_task(&mut self, task: Task) -> Handle {
         self.preserve(self.tasks.next_handle());
+        self.update_host(task.service, None, task.node);
         let handle = self.tasks.insert(task);
         let task = self.tasks.get(handle);
         self.networks.update_task(None, TaskTraffic::of(task).as_ref());
@@ -166,6 +168,7 @@ impl State {
         entry.unlink(&mut self.tasks, handle);
         let removed = self.tasks.remove(handle);
         self.update_job_index(job_slot(&removed));
+        self.update_host(service, removed.node, None);
         removed
     }
 
@@ -178,9 +181,13 @@ impl State {
         let before = Footprint::of(task);
         let traffic = TaskTraffic::of(task);
         let counted = CountedState::of(task);
+        let old_node = task.node;
         edit(task);
         self.networks.update_task(traffic.as_ref(), TaskTraffic::of(task).as_ref());
         let (after, slot) = (Footprint::of(task), job_slot(task));
+        let service = task.service;
+        let new_node = task.node;
+        self.update_host(service, old_node, new_node);
         self.update_indexes(handle, before, after);
         self.update_counts(handle, Some(counted), Some(CountedState::of(self.tasks.get(handle))));
         self.update_job_index(slot);

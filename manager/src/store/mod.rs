@@ -77,6 +77,7 @@ mod fit;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod freeze;
+mod hosts;
 mod index;
 mod job_index;
 mod journal;
@@ -125,6 +126,7 @@ pub use index::{NodeCapacity, NodeUsage};
 pub use job_index::JobIndex;
 pub use leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGroup};
 pub use load::{ClusterLoad, MeasuredLoad};
+pub(crate) use network_index::SMALL_SWARM_MAX;
 pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
 pub use read_guard::ReadGuard;
 pub(crate) use releases::ReleaseFact;

@@ -19,9 +19,13 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
+use super::hosts::HostIndex;
 use super::index::{count_down, set};
 use super::journal::Journal;
 use super::network_entry::NetworkEntry;
+
+/// Up to this number of nodes, each node gets more peers than it needs. See `dispatcher/peers.rs`.
+pub(crate) const SMALL_SWARM_MAX: usize = 64;
 
 /// A service, task or container that uses an overlay network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,6 +94,9 @@ pub struct NetworkIndex {
     /// The services that have ingress ports or routes. For each service, the map has the number of ready
     /// tasks on each node.
     ingress: BTreeMap<ServiceId, BTreeMap<NodeId, u32>>,
+    /// The services of `ingress` that have ingress ports. The targets of routes are in the route table.
+    with_ports: BTreeSet<ServiceId>,
+    pub(super) hosts: HostIndex,
     shared: Journal<SharedSetting>,
     /// Total number of changes so far. It is the current position in the journals.
     position: u64,
@@ -100,8 +107,9 @@ pub struct NetworkIndex {
 #[derive(Clone, Debug, Default)]
 struct NodesToNotify {
     is_everybody: bool,
+    has_hosts: bool,
     networks: BTreeSet<ObjectId>,
-    /// The nodes that have left a network.
+    /// The nodes that have left a network, or have changed themselves.
     nodes: BTreeSet<NodeId>,
 }
 
@@ -175,12 +183,41 @@ impl NetworkIndex {
 
     /// Returns all [`SharedSetting`]s.
     pub fn facts(&self) -> impl Iterator<Item = SharedSetting> {
-        let services = self.ingress.iter().flat_map(move |(&service, nodes)| {
-            let targets =
-                nodes.keys().filter_map(move |node| Some(SharedSetting::Target(service, self.number(*node)?)));
-            [SharedSetting::Ports(service)].into_iter().chain(targets)
-        });
-        self.peers.keys().copied().map(SharedSetting::Peer).chain(services)
+        self.peers.keys().copied().map(SharedSetting::Peer).chain(self.port_facts())
+    }
+
+    /// Returns all [`SharedSetting`]s except the peers.
+    pub(crate) fn port_facts(&self) -> impl Iterator<Item = SharedSetting> {
+        let ports = self.ingress.keys().copied().map(SharedSetting::Ports);
+        ports.chain(self.with_ports.iter().flat_map(|service| self.targets(*service)))
+    }
+
+    fn targets(&self, service: ServiceId) -> impl Iterator<Item = SharedSetting> {
+        let nodes = self.ingress.get(&service).filter(|_| self.with_ports.contains(&service));
+        let numbers = nodes.into_iter().flat_map(BTreeMap::keys).filter_map(|node| self.number(*node));
+        numbers.map(move |number| SharedSetting::Target(service, number))
+    }
+
+    /// Returns the number of nodes that have a node number.
+    pub(crate) fn peer_count(&self) -> usize {
+        self.peers.len()
+    }
+
+    /// Returns the nodes to which any other node may pass a client's traffic.
+    pub(crate) fn hosts(&self) -> impl Iterator<Item = NodeId> {
+        self.hosts.tasks.keys().copied()
+    }
+
+    /// Returns whether a node is one of [`Self::hosts`].
+    pub(crate) fn is_host(&self, node: NodeId) -> bool {
+        self.hosts.tasks.contains_key(&node)
+    }
+
+    /// Records that a node has begun or ceased to be a host.
+    pub(super) fn record_host(&mut self, node: NodeId) {
+        if let Some(number) = self.number(node) {
+            self.record_fact(SharedSetting::Peer(number));
+        }
     }
 
     /// Returns the [`SharedSetting`]s that changed after `position`, or `None` if the journal has
@@ -241,11 +278,12 @@ impl NetworkIndex {
 
     /// Returns the nodes that must be told about the changes since the last call.
     pub(super) fn take_nodes_to_notify(&mut self) -> BTreeSet<NodeId> {
-        let NodesToNotify { is_everybody, networks, nodes } = std::mem::take(&mut self.audience);
+        let NodesToNotify { is_everybody, has_hosts, networks, nodes } = std::mem::take(&mut self.audience);
         if is_everybody {
             return self.numbers.keys().copied().collect();
         }
-        networks.into_iter().flat_map(|id| self.nodes(id)).chain(nodes).collect()
+        let hosts = self.hosts().take_while(|_| has_hosts);
+        networks.into_iter().flat_map(|id| self.nodes(id)).chain(nodes).chain(hosts).collect()
     }
 
     /// Updates the indexes after a node was added, changed or removed.
@@ -264,10 +302,16 @@ impl NetworkIndex {
             self.numbers.insert(node.id, node.status.number);
         }
         let Some(node) = after.or(before) else { return };
-        self.record_fact(SharedSetting::Peer(node.status.number));
+        self.add_to_journal(SharedSetting::Peer(node.status.number));
+        // The swarm may have just ceased to be small.
+        let is_known_to_all = self.is_host(node.id) || self.peers.len() <= SMALL_SWARM_MAX + 1;
+        self.audience.is_everybody |= is_known_to_all && self.has_ingress();
+        self.audience.has_hosts |= self.has_ingress();
+        self.audience.nodes.extend(after.filter(|_| self.has_ingress()).map(|node| node.id));
         if before.is_none() || after.is_none() {
-            let services = self.ingress.iter().filter(|(_, nodes)| nodes.contains_key(&node.id));
-            let targets: Vec<_> = services.map(|(id, _)| SharedSetting::Target(*id, node.status.number)).collect();
+            let has_target = |id: &&ServiceId| self.ingress.get(*id).is_some_and(|nodes| nodes.contains_key(&node.id));
+            let services = self.with_ports.iter().filter(has_target);
+            let targets: Vec<_> = services.map(|id| SharedSetting::Target(*id, node.status.number)).collect();
             targets.into_iter().for_each(|target| self.record_fact(target));
         }
         self.audience.networks.extend(self.networks.keys());
@@ -294,13 +338,16 @@ impl NetworkIndex {
         }
         self.audience.is_everybody = true;
         self.record_fact(SharedSetting::Ports(id));
+        let mut targets: BTreeSet<_> = self.targets(id).collect();
         if has.is_none() {
-            let nodes = self.ingress.remove(&id).unwrap_or_default();
-            nodes.into_keys().for_each(|node| self.record_target(id, node));
+            self.ingress.remove(&id);
         } else if had.is_none() {
             self.ingress.insert(id, BTreeMap::new());
             tasks().iter().for_each(|task| self.set_target(task, true));
         }
+        set(&mut self.with_ports, id, has.is_some_and(|(ports, _)| !ports.is_empty()));
+        targets.extend(self.targets(id));
+        targets.into_iter().for_each(|target| self.record_fact(target));
     }
 
     /// Updates the indexes after a task was added, changed or removed.
@@ -375,18 +422,19 @@ impl NetworkIndex {
         } else {
             count_down(nodes, task.node);
         }
-        self.record_target(task.service, task.node);
-    }
-
-    fn record_target(&mut self, service: ServiceId, node: NodeId) {
-        if let Some(number) = self.number(node) {
-            self.record_fact(SharedSetting::Target(service, number));
+        if let Some(number) = self.number(task.node).filter(|_| self.with_ports.contains(&task.service)) {
+            self.record_fact(SharedSetting::Target(task.service, number));
         }
     }
 
+    /// Records a change that concerns all nodes, if there is an ingress port or a route.
     fn record_fact(&mut self, fact: SharedSetting) {
-        self.position += 1;
         self.audience.is_everybody |= self.has_ingress();
+        self.add_to_journal(fact);
+    }
+
+    fn add_to_journal(&mut self, fact: SharedSetting) {
+        self.position += 1;
         self.shared.add(self.position, fact, self.peers.len() + self.ingress.len());
     }
 

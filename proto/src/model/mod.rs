@@ -40,6 +40,8 @@ pub mod danger;
 pub mod data;
 #[doc(hidden)]
 pub mod data_mark;
+#[doc(hidden)]
+pub mod digest;
 pub mod disconnect;
 pub mod file;
 pub mod file_template;

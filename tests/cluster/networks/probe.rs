@@ -33,7 +33,7 @@ pub(super) fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T>) ->
 }
 
 /// Runs `work` in a network namespace. Sockets and threads that it creates stay in this namespace.
-pub(super) fn inside<T: Send>(namespace: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub(crate) fn inside<T: Send>(namespace: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let file = File::open(namespace).with_context(|| format!("open {}", namespace.display()))?;
     let enter = || {
         setns(&file, CloneFlags::CLONE_NEWNET)?;

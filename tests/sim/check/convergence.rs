@@ -10,7 +10,7 @@ use skep_proto::model::{
 
 use super::super::agent::SimAgent;
 use super::super::executor::Phase;
-use super::{Verdict, jobs, levels, networks, placement, secrets, stacks, violated};
+use super::{Verdict, jobs, levels, networks, peers, placement, secrets, stacks, violated};
 
 /// The final status of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +48,7 @@ pub(crate) fn check_converged(agents: &[SimAgent], store: &Store, now: Moment) -
         invariant_every_report_is_acknowledged(agent)?;
         networks::invariant_names_answer_only_with_ready_tasks(agent, &state)?;
         networks::invariant_node_keeps_only_its_own_networks(agent, &state)?;
+        peers::invariant_nodes_know_each_other_or_neither(agent, agents, &state)?;
         secrets::invariant_following_task_gets_the_newest_version(agent, &state)?;
     }
     invariant_history_is_limited(&state)

@@ -1,7 +1,8 @@
 //! The invariants. Each one is a function `invariant_*` whose comment explains why it must hold.
 //!
 //! [`checker`] checks the stored state after each applied log entry, with the invariants in
-//! [`tasks`], [`updates`], [`rollouts`], [`nodes`], [`networks`] and [`levels`].
+//! [`tasks`], [`updates`], [`rollouts`], [`nodes`], [`networks`] and [`levels`]. [`peers`] checks which
+//! nodes know each other.
 //! It also remembers earlier states, because some
 //! invariants compare the old and the new state. [`containers`] compares the stored state with the
 //! running programs. [`consistency`] checks what the API has answered. [`convergence`] checks the
@@ -19,6 +20,7 @@ mod jobs;
 mod levels;
 mod networks;
 mod nodes;
+mod peers;
 mod placement;
 mod plans;
 mod rollouts;
@@ -39,6 +41,7 @@ pub(crate) use containers::{
 };
 pub(crate) use convergence::check_converged;
 pub(crate) use data::DataChecker;
+pub(crate) use peers::{invariant_node_has_the_peers_that_it_needs, needed_peers};
 pub(crate) use placement::check_schedule;
 pub(crate) use plans::{check_plan, invariant_autoscaler_scales_down_only_after_the_quiet_period};
 pub(crate) use secrets::{

@@ -29,7 +29,7 @@ use super::super::user::{create_networks, random_object};
 use super::networks::{self, NetworkChecker};
 use super::placement::{self, VolumeChecker};
 use super::stacks::{self, StackChecker};
-use super::{Verdict, check_plan, check_schedule, check_stack_step, containers, jobs, plans, secrets};
+use super::{Verdict, check_plan, check_schedule, check_stack_step, containers, jobs, peers, plans, secrets};
 
 const NOW: Moment = Moment(1_000_000);
 const NODES: [NodeId; 2] = [NodeId::new(1), NodeId::new(2)];
@@ -505,6 +505,14 @@ fn checker_detects_a_node_with_stale_network_state() {
     assert_violates(verdict, "names_answer_only_with_ready_tasks");
     let verdict = networks::invariant_node_keeps_only_its_own_networks(&simulation.agents[0], &cluster.0);
     assert_violates(verdict, "node_keeps_only_its_own_networks");
+}
+
+#[test]
+fn checker_detects_a_node_that_lacks_a_peer() {
+    let simulation = with_agent();
+    let view = &simulation.agents[0].daemon.as_ref().unwrap().networks;
+    let verdict = peers::invariant_node_has_the_peers_that_it_needs(view, &[2].into());
+    assert_violates(verdict, "node_has_the_peers_that_it_needs");
 }
 
 #[test]

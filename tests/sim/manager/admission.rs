@@ -6,6 +6,7 @@ use skep_manager::caller::{Caller, CertifiedNode};
 use skep_manager::dispatcher::admission::{StreamAdmission, admit, leader_address, redirect};
 use skep_manager::dispatcher::node_monitor::SessionEvent;
 use skep_manager::dispatcher::registry::SessionHandle;
+use skep_manager::dispatcher::session::EarlierSession;
 use skep_manager::dispatcher::session::say;
 use skep_proto::model::{KeyFingerprint, NodeId, NodeRole, SessionId};
 use skep_proto::pb;
@@ -75,14 +76,16 @@ impl SimManager {
         }
     }
 
-    fn start_session(&mut self, ctx: &mut SimContext, conn: ConnId, node: NodeId, hello: pb::Hello) {
+    fn start_session(&mut self, ctx: &mut SimContext, conn: ConnId, node: NodeId, mut hello: pb::Hello) {
         let Some(daemon) = &mut self.daemon else { return };
         let (steady, session_id) = (daemon.steady(ctx.now), SessionId::new(ctx.rng.bits()));
         let Some(term) = &mut daemon.term else { return };
         let dispatcher = &mut term.dispatcher;
         let handle = Arc::new(SessionHandle::new(session_id, steady));
         dispatcher.registry.register(node, Arc::clone(&handle));
-        let session = SimSession::new(node, handle, dispatcher, &daemon.store);
+        let mut session = SimSession::new(node, handle, dispatcher, &daemon.store);
+        session.queue.continue_from(EarlierSession::take(&mut hello));
+        session.queue.set_small_swarm_max(ctx.small_swarm_max);
         dispatcher.sessions.insert(conn, session);
         let description = Box::new(hello.description.unwrap_or_default().into());
         let of_stream = || format!("192.168.{}.{}", conn / 250 % 250, conn % 250 + 1);

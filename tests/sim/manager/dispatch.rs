@@ -1,7 +1,7 @@
 //! The sessions and loops of the dispatcher. They replace the async code in the dispatcher's
 //! `run.rs` and `service.rs`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use skep_manager::dispatcher::batch::{PendingWrite, ProposalOutcome};
@@ -16,6 +16,7 @@ use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::manager_message::Message as ToAgent;
 
+use super::super::check::needed_peers;
 use super::super::context::SimContext;
 use super::super::net::Packet;
 use super::super::queue::{ConnId, LeaderLoop, ProposalOwner, ProposalResult, Side, SimEvent};
@@ -43,7 +44,9 @@ const LEADERSHIP_CHECK_DELAY: Micros = 50 * MS;
 pub(crate) struct SimSession {
     pub(super) node: NodeId,
     handle: Arc<SessionHandle>,
-    queue: SessionQueue,
+    pub(super) queue: SessionQueue,
+    /// The peers that the node needed at the last update, until its agent has been checked for them.
+    needed_peers: Option<BTreeSet<u32>>,
     watch: Watch,
     commits: tokio::sync::watch::Receiver<u64>,
     confirmations: tokio::sync::watch::Receiver<u64>,
@@ -60,6 +63,7 @@ impl SimSession {
         Self {
             node,
             queue: SessionQueue::new(node, handle.session, &dispatcher.settings, &store.read()),
+            needed_peers: None,
             watch,
             commits: handle.commits(),
             confirmations: handle.confirmations(),
@@ -97,6 +101,11 @@ impl SimManager {
     pub(crate) fn serves(&self, conn: ConnId) -> bool {
         let term = self.daemon.as_ref().and_then(|daemon| daemon.term.as_ref());
         term.is_some_and(|term| term.dispatcher.sessions.contains_key(&conn))
+    }
+
+    /// Returns the peers that a node needed at its last update, if all messages have left its session.
+    pub(crate) fn take_needed_peers(&mut self, conn: ConnId) -> Option<BTreeSet<u32>> {
+        self.find_session(conn).filter(|session| session.queue.is_idle())?.needed_peers.take()
     }
 
     fn find_session(&mut self, conn: ConnId) -> Option<&mut SimSession> {
@@ -340,14 +349,17 @@ fn run_session_step(daemon: &mut ManagerDaemon, ctx: &mut SimContext, conn: Conn
     } else if session.watch.take() {
         let changed = session.watch.changed_tasks();
         session.queue.update(&daemon.store.read(), &changed);
+        session.needed_peers = Some(needed_peers(&daemon.store.read(), session.node));
     } else if session.commits.has_changed().unwrap_or(false) {
         session.queue.acknowledge_report(*session.commits.borrow_and_update());
     } else if session.confirmations.has_changed().unwrap_or(false) {
+        session.needed_peers = None;
         session.queue.confirm_leadership(*session.confirmations.borrow_and_update(), &daemon.store.read());
     } else if session.settings_version != version {
         session.settings_version = version;
         session.queue.apply_settings(&term.dispatcher.settings);
         session.queue.refresh(&daemon.store.read());
+        session.needed_peers = Some(needed_peers(&daemon.store.read(), session.node));
     } else {
         return read_message(daemon, ctx, conn, steady);
     }

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use skep_edge::{EDGE_WORD, Edge};
 use skep_network::NetworkSpec;
 use skep_proto::chain::chain;
+use skep_proto::model::digest::PartDigests;
 use skep_proto::model::network::USED_RANGES_MAX;
 use skep_proto::model::{ObjectId, ServiceId, TaskId};
 use skep_proto::pb;
@@ -124,6 +125,11 @@ impl NodeNetworks {
                 tokio::task::spawn_blocking(move || shared.store()).await
             });
         }
+    }
+
+    /// Returns the digests of the view.
+    pub(crate) fn digests(&self) -> PartDigests {
+        self.0.wanted.lock().view.digests()
     }
 
     fn take_page(&self, page: pb::NetworkUpdate) -> bool {

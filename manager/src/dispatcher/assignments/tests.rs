@@ -199,3 +199,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn new_session_has_a_template_only_if_a_task_of_it_does_not_run_yet() {
+    let (world, tasks) = world(2);
+    for (running, templates) in [(&tasks[..1], 1), (&tasks[..], 0)] {
+        let mut sent = SentAssignments { running: running.iter().copied().collect(), ..Default::default() };
+        let page = sent.refresh(node_id(1), &world.state).remove(0);
+        assert_eq!((page.tasks.len(), page.templates.len()), (2, templates));
+    }
+}

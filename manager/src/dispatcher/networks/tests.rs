@@ -5,6 +5,7 @@ use skep_proto::model::{DesiredState, NodeState, PublishMode, TaskState};
 use super::*;
 use crate::fixture::network::{create_encrypted, create_ingress};
 use crate::fixture::{World, node_id, port};
+use crate::store::SMALL_SWARM_MAX;
 
 /// Returns a short description of each change in the node's next update.
 fn news(sent: &mut SentNetworks, node: u32, world: &World) -> Vec<String> {
@@ -75,7 +76,7 @@ fn node_keeps_a_peer_while_they_share_any_network() {
     world.set_node_state(2, NodeState::Down);
     assert_eq!(peers(&world), ["peer 2 down"]);
     world.report(own_db, TaskState::Failed);
-    assert_eq!(peers(&world), ["forget peers", "peer 1", "peer 2 down"]);
+    assert_eq!(peers(&world), ["peer 1", "peer 2 down", "forget peer 3"]);
 
     world.update(web, |spec| spec.ports = vec![port(80, 8080, PublishMode::Ingress)]);
     assert_eq!(peers(&world), ["forget peers", "peer 1", "peer 2 down", "peer 3"]);
@@ -145,4 +146,74 @@ fn nodes_learn_the_subnet_of_a_new_ingress_network() {
     world.apply(vec![world.ingress_removal(), create_ingress("10.11.0.0/24")]);
     assert!(world.changed.traffic.contains(&node_id(1)));
     assert_eq!(news(&mut sent, 1, &world), ["own 192.0.2.1 10.11.0.0/24"]);
+}
+
+/// Returns a large swarm with the routed service `web`, whose task is on node 2.
+fn large_swarm() -> (World, ServiceId, TaskId) {
+    let mut world = World::with_networks(u32::try_from(SMALL_SWARM_MAX).unwrap() + 6);
+    let web = world.service_on("web", &[]);
+    let route = pb::HttpRoute { host: "a.test".to_owned(), port: 80, ..Default::default() };
+    world.update(web, |spec| spec.routes = vec![route]);
+    let task = world.task_on(web, 1, 2);
+    world.report(task, TaskState::Running);
+    (world, web, task)
+}
+
+#[test]
+fn node_of_a_large_swarm_gets_the_hosts_and_a_host_gets_all_nodes() {
+    let (mut world, web, _) = large_swarm();
+    let mut sent = SentNetworks::default();
+    assert_eq!(news(&mut sent, 1, &world), ["own 192.0.2.1", "peer 2", "0 ports"]);
+    world.task_on(web, 2, 3);
+    assert_eq!(news(&mut sent, 1, &world), ["peer 3"]);
+    world.task_on(web, 3, 1);
+    let peers = news(&mut sent, 1, &world).into_iter().filter(|text| text.starts_with("peer"));
+    assert_eq!(peers.count(), world.state.nodes().count());
+}
+
+#[test]
+fn change_of_a_plain_node_in_a_large_swarm_concerns_only_the_hosts() {
+    let (mut world, ..) = large_swarm();
+    let mut sent = SentNetworks::default();
+    news(&mut sent, 1, &world);
+    world.changed = Default::default();
+    world.set_node_state(5, NodeState::Down);
+    assert_eq!(world.changed.traffic, [node_id(2), node_id(5)].into());
+    assert_eq!(news(&mut sent, 1, &world), [""; 0]);
+}
+
+#[test]
+fn node_stays_a_host_while_its_ended_task_is_stored() {
+    let (mut world, _, task) = large_swarm();
+    world.report(task, TaskState::Failed);
+    assert!(news(&mut SentNetworks::default(), 1, &world).contains(&"peer 2".to_owned()));
+}
+
+#[test]
+fn node_with_a_service_for_forward_auth_is_a_host() {
+    let (mut world, web, _) = large_swarm();
+    let login = world.service_on("Login", &[]);
+    world.task_on(login, 1, 4);
+    let mut sent = SentNetworks::default();
+    news(&mut sent, 1, &world);
+    world.update(web, |spec| spec.routes[0].forward_auth = "login:80".to_owned());
+    assert_eq!(news(&mut sent, 1, &world), ["peer 4"]);
+}
+
+#[test]
+fn routed_service_that_gains_an_ingress_port_brings_its_targets() {
+    let (mut world, web, _) = large_swarm();
+    let mut sent = SentNetworks::default();
+    news(&mut sent, 1, &world);
+    world.update(web, |spec| spec.ports = vec![port(80, 8080, PublishMode::Ingress)]);
+    assert_eq!(news(&mut sent, 1, &world), ["1 ports", "1 tasks on 2"]);
+}
+
+#[test]
+fn new_session_sends_only_the_parts_that_have_changed() {
+    let (mut world, web, _) = large_swarm();
+    world.task_on(web, 2, 40);
+    let earlier = part_digests(&SentNetworks::default().update(node_id(1), &world.state)[0].changes);
+    world.set_node_state(40, NodeState::Down);
+    assert_eq!(news(&mut SentNetworks { earlier, ..Default::default() }, 1, &world), ["peer 40 down"]);
 }

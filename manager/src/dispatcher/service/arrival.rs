@@ -15,6 +15,7 @@ use super::super::intake::{self, AgentHello};
 use super::super::machine::{CallingMachine, runs_beside};
 use super::super::rate_limiter::price;
 use super::super::registry::{SessionHandle, end_session_because};
+use super::super::session::EarlierSession;
 use super::{AgentStream, Outgoing, send_end};
 use crate::limits::{HELLO_TIME_MAX, NAME_BYTES_MAX};
 use crate::sys;
@@ -25,6 +26,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// The first message of a stream.
 pub(super) struct Arrival {
     pub(super) hello: AgentHello,
+    pub(super) earlier: EarlierSession,
     pub(super) machine: CallingMachine,
     /// The cost of the message for the node's rate limit.
     pub(super) price: Duration,
@@ -63,15 +65,16 @@ impl AgentStream {
         let first = timeout(HELLO_TIME_MAX, inbound.message()).await.map_err(|_| DispatchError::Silent)?;
         let Ok(Some(first)) = first else { return Err(DispatchError::Broken) };
         let price = price(&first);
-        let Some(FromAgent::Hello(hello)) = first.message else { return Err(DispatchError::Hello) };
+        let Some(FromAgent::Hello(mut hello)) = first.message else { return Err(DispatchError::Hello) };
         let id = hello.machine.chars().take(NAME_BYTES_MAX).collect();
         let machine = CallingMachine { id, address: self.peer.map(|peer| peer.0.ip().to_canonical()) };
         let is_copy = hello.is_copy || self.has_original(&machine).await;
+        let earlier = EarlierSession::take(&mut hello);
         let (hello, cut) = intake::read_hello(*hello);
         if !cut.is_empty() {
             tracing::warn!(node.id = %self.node, %cut, "texts in a node's hello are too long; they were shortened or removed");
         }
-        Ok(Arrival { hello, machine, price, is_copy })
+        Ok(Arrival { hello, earlier, machine, price, is_copy })
     }
 
     /// Returns whether another machine runs as this node. If one has the session, waits until it sends

@@ -19,7 +19,7 @@ use super::super::intake::AgentHello;
 use super::super::node_monitor::{SessionEnd, SessionEvent};
 use super::super::rate_limiter::price;
 use super::super::registry::SessionHandle;
-use super::super::session::say;
+use super::super::session::{EarlierSession, say};
 use super::super::session_queue::{SessionAction, SessionQueue, with_timestamps};
 use super::super::settings::SessionSettings;
 use super::{AgentStream, Dispatcher, Outgoing, TermChannels, with_epoch_proof, with_removal_proof};
@@ -82,12 +82,14 @@ impl OpenSession {
         handle: Arc<SessionHandle>,
         (inbound, out): (Streaming<pb::AgentMessage>, Outgoing),
         hello: AgentHello,
+        earlier: EarlierSession,
     ) -> Self {
         let store = &stream.dispatcher.store;
         // Start to watch before the first read of the state, so that no change is missed.
         let (mut channels, watch) = (stream.channels.clone(), store.watch_node(stream.node));
         let mut queue =
             SessionQueue::new(stream.node, handle.session, &channels.settings.borrow_and_update(), &store.read());
+        queue.continue_from(earlier);
         if hello.measures_usage {
             queue.enable_usage();
             store.set_agent_upgraded(stream.node);

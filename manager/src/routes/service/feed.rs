@@ -7,6 +7,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use prost::Message;
 use skep_proto::model::NodeId;
+use skep_proto::model::digest::KNOWN_ROUTES_HEADER;
 use skep_proto::model::text::shorten;
 use skep_proto::pb;
 use skep_proto::pb::edge_agent_server::EdgeAgent;
@@ -41,26 +42,45 @@ fn candidates<'a>(old: &'a RouteTable, new: &'a RouteTable, node: NodeId) -> imp
     removed.chain(recent.map(|(key, _)| key))
 }
 
-/// Returns the pages that lead a node from one table to the next.
-fn pages(old: &RouteTable, new: &RouteTable, node: NodeId) -> VecDeque<pb::EdgeOrder> {
+/// Returns the keys of the items that differ for a node between two tables.
+fn changed_keys<'a>(old: &'a RouteTable, new: &'a RouteTable, node: NodeId) -> Vec<&'a String> {
+    let generation = |table, key| visible(table, node, key).map(|it| it.0);
+    candidates(old, new, node).filter(|key| generation(new, key) != generation(old, key)).collect()
+}
+
+/// Returns the keys of the items in which a node's table from an earlier stream differs from `new`.
+fn unknown_keys<'a>(known: &'a pb::KnownRoutes, new: &'a RouteTable, node: NodeId) -> Vec<&'a String> {
+    let digest = |key| visible(new, node, key).and_then(|_| new.digest(key));
+    let removed = known.digests.keys().filter(|key| !new.items.contains_key(*key));
+    let changed = new.items.keys().filter(|key| digest(key) != known.digests.get(*key).copied());
+    removed.chain(changed).collect()
+}
+
+/// Returns the pages that bring the items with these keys up to date.
+fn pages(keys: Vec<&String>, new: &RouteTable, node: NodeId) -> VecDeque<pb::EdgeOrder> {
     let mut pages = VecDeque::new();
     let mut open = pb::EdgeOrder::default();
     let mut bytes = 0;
-    for key in candidates(old, new, node) {
-        let entry = visible(new, node, key);
-        if entry.map(|it| it.0) == visible(old, node, key).map(|it| it.0) {
-            continue;
-        }
+    for key in keys {
         if bytes >= PAGE_BYTES {
             pages.push_back(std::mem::take(&mut open));
             bytes = 0;
         }
-        let item = pb::EdgeItem { item: entry.map(|(_, item)| item.clone()) };
+        let item = pb::EdgeItem { item: visible(new, node, key).map(|(_, item)| item.clone()) };
         bytes += key.len() + item.encoded_len();
         open.items.insert(key.clone(), item);
     }
     pages.push_back(pb::EdgeOrder { generation: new.generation, ..open });
     pages
+}
+
+/// The table that a node has from an earlier stream.
+enum EarlierTable {
+    /// The node has none, or this stream has already replaced it.
+    None,
+    /// The next message of the node describes it.
+    Announced,
+    Known(pb::KnownRoutes),
 }
 
 struct EdgeFeed {
@@ -69,7 +89,10 @@ struct EdgeFeed {
     replies: Streaming<pb::EdgeReply>,
     tables: watch::Receiver<Option<Arc<RouteTable>>>,
     turn: UpdateTurn,
+    earlier: EarlierTable,
     sent: Arc<RouteTable>,
+    /// The last generation that the node was told. The later ones up to `sent` have changed nothing for it.
+    told: u64,
     pages: VecDeque<pb::EdgeOrder>,
     questions: mpsc::Receiver<OpenQuestion>,
     asked: BTreeMap<u64, oneshot::Sender<pb::EdgeReply>>,
@@ -81,8 +104,9 @@ impl EdgeFeed {
     /// newer stream or was removed.
     async fn next(&mut self) -> Option<pb::EdgeOrder> {
         while self.pages.is_empty() {
+            let can_update = !self.turn.is_requested() && !matches!(self.earlier, EarlierTable::Announced);
             tokio::select! {
-                changed = self.tables.changed(), if !self.turn.is_requested() => {
+                changed = self.tables.changed(), if can_update => {
                     changed.ok()?;
                     self.turn.request();
                 }
@@ -97,9 +121,29 @@ impl EdgeFeed {
     fn take_table(&mut self) -> Option<()> {
         let table = self.tables.borrow_and_update().clone()?;
         self.service.store.read().node(self.node)?;
-        self.pages = pages(&self.sent, &table, self.node);
-        self.sent = table;
+        let old = std::mem::replace(&mut self.sent, Arc::clone(&table));
+        if let EarlierTable::Known(known) = std::mem::replace(&mut self.earlier, EarlierTable::None) {
+            self.pages = pages(unknown_keys(&known, &table, self.node), &table, self.node);
+            self.pages[0].continues = true;
+        } else {
+            let keys = changed_keys(&old, &table, self.node);
+            if keys.is_empty() && self.told != 0 {
+                self.advance_report(old.generation);
+                return Some(());
+            }
+            self.pages = pages(keys, &table, self.node);
+        }
+        self.told = table.generation;
         Some(())
+    }
+
+    /// Lets a report on the previous generation count for the newest one. So a join costs the other nodes
+    /// no message.
+    fn advance_report(&self, previous: u64) {
+        self.service.store.edges().reports.send_if_modified(|reports| {
+            let report = reports.get_mut(&self.node).filter(|report| report.generation == previous);
+            report.map(|report| report.generation = self.sent.generation).is_some()
+        });
     }
 
     fn ask(&mut self, (question, answer): OpenQuestion) {
@@ -111,7 +155,13 @@ impl EdgeFeed {
     }
 
     fn receive(&mut self, mut reply: pb::EdgeReply) {
+        if matches!(self.earlier, EarlierTable::Announced) {
+            self.earlier = reply.known.take().map_or(EarlierTable::None, EarlierTable::Known);
+        }
         if let Some(mut report) = reply.report.take() {
+            if report.generation == self.told {
+                report.generation = self.sent.generation;
+            }
             report.faults.truncate(EDGE_FAULTS_MAX);
             report.faults.shrink_to_fit();
             for text in report.faults.iter_mut().flat_map(|fault| [&mut fault.subject, &mut fault.message]) {
@@ -157,13 +207,16 @@ impl EdgeAgent for RouteService {
         tables.mark_changed();
         let (sender, questions) = mpsc::channel(QUESTIONS_MAX);
         self.store.edges().streams.lock().insert(node, sender);
+        let is_announced = request.metadata().contains_key(KNOWN_ROUTES_HEADER);
         let feed = EdgeFeed {
             service: self.clone(),
             node,
             replies: request.into_inner(),
             tables,
             turn: self.store.update_turn(),
+            earlier: if is_announced { EarlierTable::Announced } else { EarlierTable::None },
             sent: Arc::default(),
+            told: 0,
             pages: VecDeque::new(),
             questions,
             asked: BTreeMap::new(),
@@ -175,6 +228,8 @@ impl EdgeAgent for RouteService {
 
 #[cfg(test)]
 mod tests {
+    use skep_proto::model::digest::item_digest;
+
     use super::*;
 
     #[test]
@@ -183,14 +238,29 @@ mod tests {
         let table = |public: &[NodeId]| {
             let items = [("key", Item::Certificate(Default::default())), ("target", Item::Target(Default::default()))];
             let items = items.map(|(key, item)| (key.to_owned(), (1, item))).into();
-            RouteTable { generation: 1, items, public: public.iter().copied().collect() }
+            RouteTable { generation: 1, items, public: public.iter().copied().collect(), ..RouteTable::default() }
         };
         let sent = |old: &RouteTable, new: &RouteTable| -> Vec<(String, bool)> {
-            let items = pages(old, new, node).into_iter().flat_map(|page| page.items);
+            let items = pages(changed_keys(old, new, node), new, node).into_iter().flat_map(|page| page.items);
             items.map(|(key, item)| (key, item.item.is_some())).collect()
         };
         assert_eq!(sent(&RouteTable::default(), &table(&[])), [("target".to_owned(), true)]);
         assert_eq!(sent(&table(&[]), &table(&[node])), [("key".to_owned(), true)]);
         assert_eq!(sent(&table(&[node]), &table(&[])), [("key".to_owned(), false)]);
+    }
+
+    #[test]
+    fn new_stream_has_only_the_items_that_the_node_lacks_or_must_drop() {
+        let target = |key: &str| Item::Target(pb::RouteTarget { key: key.to_owned(), ..Default::default() });
+        let secret = Item::Certificate(Default::default());
+        let items = [("same", target("a")), ("changed", target("b")), ("new", target("c")), ("secret", secret.clone())];
+        let items = items.map(|(key, item)| (key.to_owned(), (1, item))).into();
+        let table = RouteTable { generation: 1, items, ..RouteTable::default() };
+        let known = [("same", target("a")), ("changed", target("x")), ("gone", target("d")), ("secret", secret)];
+        let digests = known.map(|(key, item)| (key.to_owned(), item_digest(&item))).into();
+        assert_eq!(
+            unknown_keys(&pb::KnownRoutes { digests }, &table, NodeId::new(1)),
+            ["gone", "changed", "new", "secret"]
+        );
     }
 }

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use skep_proto::model::digest::item_digest;
 use skep_proto::model::{NodeId, NodeState, ServiceId};
 use skep_proto::pb;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -34,9 +35,17 @@ pub(crate) struct RouteTable {
     pub(crate) items: BTreeMap<String, (u64, pb::edge_item::Item)>,
     /// The nodes that accept clients.
     pub(crate) public: BTreeSet<NodeId>,
+    /// The result of [`Self::digest`] for each item. Only a node with an earlier table needs them.
+    pub(crate) digests: OnceLock<BTreeMap<String, u64>>,
 }
 
 impl RouteTable {
+    /// Returns the digest of the item with this key.
+    pub(crate) fn digest(&self, key: &str) -> Option<u64> {
+        let all = || self.items.iter().map(|(key, (_, item))| (key.clone(), item_digest(item))).collect();
+        self.digests.get_or_init(all).get(key).copied()
+    }
+
     /// Returns the service behind the target with this key.
     pub(crate) fn service_of(&self, key: &str) -> Option<ServiceId> {
         let (_, pb::edge_item::Item::Target(target)) = self.items.get(&format!("target {key}"))? else { return None };

@@ -8,13 +8,16 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
+use prost::Message;
 use skep_edge::{AccessQuery, AccessRecord, EdgeError, ServiceCounters};
+use skep_proto::model::digest::KNOWN_ROUTES_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::edge_agent_client::EdgeAgentClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
-use tonic::Status;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use super::probe::version_report;
 use super::{NodeEdge, NodeNetworks, ReceivedRoutes};
@@ -27,6 +30,9 @@ const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of questions that are answered at once. Further ones get no answer.
 const QUESTIONS_MAX: usize = 64;
+
+/// Larger digests of a table might not fit into a message. The node then gets the whole table.
+const KNOWN_BYTES_MAX: usize = 3 << 20;
 
 impl NodeNetworks {
     /// Follows the route table while the swarm has routes, until the caller drops the future.
@@ -57,8 +63,12 @@ impl NodeEdge {
         let reports = WatchStream::from_changes(self.report.subscribe());
         let reports = reports.map(|report| pb::EdgeReply { report: Some(report), ..Default::default() });
         let (answers, outgoing) = mpsc::channel(QUESTIONS_MAX);
-        let replies = stream::select(reports, ReceiverStream::new(outgoing));
-        let mut orders = EdgeAgentClient::new(channel).follow_routes(replies).await?.into_inner();
+        let mut earlier = self.state.lock().routes.clone();
+        let known = earlier.as_ref().map(|routes| routes.digests()).filter(|it| it.encoded_len() <= KNOWN_BYTES_MAX);
+        let first = stream::iter([pb::EdgeReply { known, ..Default::default() }]);
+        let mut request = Request::new(first.chain(stream::select(reports, ReceiverStream::new(outgoing))));
+        request.metadata_mut().insert(KNOWN_ROUTES_HEADER, MetadataValue::from_static("1"));
+        let mut orders = EdgeAgentClient::new(channel).follow_routes(request).await?.into_inner();
         let mut routes = ReceivedRoutes::default();
         let mut answering = FuturesUnordered::new();
         let mut reporting = pin!(self.report_visits(&answers));
@@ -68,6 +78,9 @@ impl NodeEdge {
                     let Some(mut order) = order? else { return Ok(()) };
                     if let Some(question) = order.question.take().filter(|_| answering.len() < QUESTIONS_MAX) {
                         answering.push(self.answer(networks, question, &answers));
+                    }
+                    if let Some(earlier) = earlier.take_if(|_| order.continues) {
+                        routes.items.clone_from(&earlier.items);
                     }
                     self.receive(&mut routes, order);
                 }
