@@ -50,6 +50,12 @@ pub(super) fn services(site: &Site) -> Vec<Service> {
     services
 }
 
+/// Returns the ids of the tasks that the managers want to run.
+pub(super) fn wanted_tasks(site: &Site) -> Vec<String> {
+    let line = "service ps --no-trunc --filter desired-state=running --format {{.ID}}";
+    site.run(MANAGER, &format!("{line} {}", site.ask("service ls -q"))).out.lines().map(str::to_owned).collect()
+}
+
 /// Returns the id and the reason of each problem.
 pub(super) fn problems(site: &Site) -> BTreeMap<String, String> {
     let result = site.run(MANAGER, "problems --format {{.ID}}|{{.Reason}}");

@@ -4,6 +4,7 @@ use std::fs;
 
 use super::Outcome;
 use crate::operator::knowledge::{BackupNotes, Database, Operator, Storage};
+use crate::operator::reports::wanted_tasks;
 use crate::operator::site::Client::Skep;
 use crate::operator::site::MANAGER;
 use crate::support::{SOON, wait_for};
@@ -109,6 +110,12 @@ impl Operator {
             }
         }
         self.command(MANAGER, &format!("backup-target resume {TARGET}"));
+        // A server that is younger than the backup can have the right revision, so the checks would accept it.
+        wait_for("the servers that the manager does not want to end", SOON, || {
+            let wanted = wanted_tasks(&self.site);
+            let mut servers = self.databases.iter().flat_map(|database| self.servers(database.name));
+            servers.all(|server| wanted.iter().any(|id| server.task.ends_with(id))).then_some(())
+        });
         for (database, home) in self.databases.iter_mut().zip(homes) {
             database.is_home_forgotten = database.home != home;
         }

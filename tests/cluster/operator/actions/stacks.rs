@@ -6,6 +6,7 @@ use super::Outcome;
 use crate::operator::knowledge::{Database, Operator, SHOP, Storage};
 use crate::operator::project::{FOLDERS, Project};
 use crate::operator::reports::services;
+use crate::operator::servers::Server;
 use crate::operator::site::Client::{Docker, Skep};
 use crate::operator::site::{Host, MANAGER};
 use crate::support::{SOON, wait_for};
@@ -42,7 +43,13 @@ impl Operator {
 
     pub(super) fn restart_service(&mut self) -> Outcome {
         let project = self.any_project(|_, _, _| true)?;
+        let name = self.databases[project.database].name;
+        let old = self.servers(name).into_iter().find(Server::is_first).map(|server| server.task);
         self.harmless(Skep, &format!("service restart -d {}", project.service()));
+        // The old server has the same revision, so the checks would accept it.
+        wait_for("the restarted server to end", SOON, || {
+            self.servers(name).iter().all(|server| Some(&server.task) != old.as_ref()).then_some(())
+        });
         Some(true)
     }
 
