@@ -122,7 +122,10 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
     let Ok((live, failed, progress)) = reads else { return problem.tone.is_problem().then_some(problem) };
 
     let (lost, live): (Vec<_>, Vec<_>) = live.into_iter().partition(|task| task.entry.node_down);
-    let waiting = live.iter().find(|task| !task.runs() && !task.status.error.is_empty());
+    let waiting = match live.iter().find(|task| !task.runs() && !task.status.error.is_empty()) {
+        Some(task) if service.is_updating() && waits_for_stop(view, task).await => None,
+        waiting => waiting,
+    };
     // An old failure does not explain why another task is still starting.
     let starting = live.iter().find(|task| !task.runs());
     let failed = failed.first().filter(|failed| {
@@ -167,6 +170,14 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
         @if service.job.is_some() && problem.tone == Tone::Bad { (PageAction::Run.button(view, name)) }
     };
     Some(problem)
+}
+
+/// Returns whether a task has no node while its predecessor is stopping, which may have the port or the room.
+async fn waits_for_stop(view: &ClusterView<'_>, next: &TaskSummary) -> bool {
+    let is_stopping = |last: TaskSummary| last.runs() && last.task.desired() == pb::DesiredState::Shutdown;
+    next.status.state() == TaskState::Pending
+        && !next.task.replaces.is_empty()
+        && view.task(&id_text(&next.task.replaces)).await.is_ok_and(is_stopping)
 }
 
 /// Returns the task that `next` replaces because its program has ended without an error.
