@@ -6,7 +6,7 @@ use skep_proto::pb::manager_message::Message as FromManager;
 
 use super::manager::TermId;
 use super::net::Packet;
-use super::queue::{ProposalOwner, ProposalResult, Side, SimEvent};
+use super::queue::{ConnId, ProposalOwner, ProposalResult, Side, SimEvent};
 use super::simulation::Simulation;
 use super::time::Micros;
 
