@@ -295,10 +295,14 @@ impl<'a> DataStory<'a> {
         let task = self.state.tasks_of(live.id).find(|task| task.is_live() && task.holds_resources())?;
         let (home, kept) = self.view.home(task.slot, None).filter(|(home, _)| task.node == Some(*home))?;
         let node = self.state.node(home)?;
-        let elsewhere =
-            self.view.ties(task.slot).into_iter().find(|tie| !tie.nodes.is_empty() && !tie.nodes.contains(&home));
+        let ties = self.view.ties(task.slot);
+        let elsewhere = ties.iter().find(|tie| !tie.nodes.is_empty() && !tie.nodes.contains(&home));
         let needs = self.view.needs(Some(home));
-        let source = elsewhere.map(|tie| tie.source).or_else(|| needs.lacking(node).map(str::to_owned))?;
+        // The slot waits for data that it has used, so a namesake on another node does not matter.
+        let is_claimed =
+            |source: &str| ties.iter().any(|it| it.source == source && matches!(it.cause, TieCause::Claim(_)));
+        let by_name = || needs.lacking(node).filter(|source| !is_claimed(source));
+        let source = elsewhere.map(|tie| tie.source.as_str()).or_else(by_name)?.to_owned();
         let before = DataView::of(self.state, live, live.current());
         let is_new = !live.spec.task.data_mounts().any(|mount| before.source_in(&mount, task.slot) == source);
         let (other, _) = self.state.data_holders(&source).find(|(other, _)| is_new && *other != home)?;

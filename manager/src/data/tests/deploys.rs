@@ -294,6 +294,20 @@ fn update_that_needs_volumes_of_two_nodes_is_refused() {
 }
 
 #[test]
+fn service_may_mount_its_data_again_while_the_disk_is_missing() {
+    for source in SOURCES {
+        let (mut swarm, service, (home, _)) = Swarm::with(db(source));
+        (1..=3).filter(|node| *node != home).for_each(|node| swarm.world.set_availability(node, Availability::Pause));
+        swarm.world.update(service, |spec| spec.task.container.mounts.clear());
+        swarm.settle();
+        swarm.put(home % 3 + 1, source, DataContent::Filled);
+        swarm.reboot(home, Disk::new());
+        assert_eq!(swarm.world.running(service).len(), 1);
+        admit(&swarm.world.state, (service, &db(source)), None).unwrap();
+    }
+}
+
+#[test]
 fn docker_may_send_a_further_database_first_after_the_removal_of_its_stack() {
     let (mut swarm, copy) = Swarm::with_stack(&[in_stack("a", "db", "a_data"), stateless("a", "web")]);
     swarm.remove_stack("a");
