@@ -84,6 +84,7 @@ async fn find(daemon: &Daemon, name: &str, flags: &InspectArguments) -> anyhow::
             Err(Err(error)) => return Err(error),
         }
     }
+    daemon.docker().require_own_machine(&format!("find {name:?}"))?;
     Err(not_found_error(name, unavailable.as_ref()))
 }
 
