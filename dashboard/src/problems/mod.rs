@@ -93,26 +93,36 @@ pub(crate) async fn of_swarm(
     }
     found.extend(cluster.notify.as_ref().and_then(of_webhook));
     if cluster.cluster.is_some_and(|cluster| cluster.feature_level >= BACKUPS_AND_ROUTES_LEVEL) {
-        let (targets, volumes, mut routes) = tokio::try_join!(
+        let (targets, volumes, routes) = tokio::try_join!(
             view.backup_targets(),
             view.volume_backups(),
-            view.routes(pb::ListRoutesRequest::default())
+            settled_routes(view, services)
         )?;
         // The nodes of the original swarm are down in each trial restore.
         if targets.iter().any(|target| target.mode() == pb::BackupTargetMode::Trial) {
             found
                 .retain(|problem| !nodes.iter().any(|node| problem.id.strip_prefix("node/") == Some(node.id.as_str())));
         }
-        // Each step of an update takes a moment to reach the edges. A stuck update is a problem of its service.
-        for entry in routes.routes.iter_mut().filter(|entry| entry.state() == pb::RouteState::Pending) {
-            if services.iter().any(|service| service.spec.name == entry.service && service.is_updating()) {
-                entry.set_state(pb::RouteState::Ready);
-            }
-        }
         found.extend(of_routes(&routes, now_ms()));
         found.extend(of_backups(&targets, &volumes));
     }
     Ok(found)
+}
+
+/// Returns the routes, without the waits that belong to each change.
+async fn settled_routes(view: &ClusterView<'_>, services: &[ServiceSummary]) -> Result<pb::RouteList, Status> {
+    let is_pending = |entry: &pb::RouteEntry| entry.state() == pb::RouteState::Pending && entry.ready_tasks > 0;
+    let mut list = view.routes(pb::ListRoutesRequest::default()).await?;
+    if list.routes.iter().any(is_pending) {
+        list = view.routes(pb::ListRoutesRequest { awaits_nodes: true, ..Default::default() }).await?;
+    }
+    // A stuck update is a problem of its service.
+    for entry in list.routes.iter_mut().filter(|entry| is_pending(entry)) {
+        if services.iter().any(|service| service.spec.name == entry.service && service.is_updating()) {
+            entry.set_state(pb::RouteState::Ready);
+        }
+    }
+    Ok(list)
 }
 
 pub(crate) fn of_backups(targets: &[pb::BackupTarget], volumes: &[pb::VolumeBackup]) -> Vec<Finding> {
