@@ -241,8 +241,11 @@ impl FollowerRound<'_> {
             };
             // An image that stays is left to a prune.
             let removing = spawn_blocking(move || {
-                let names = pins.iter().filter_map(|pin| images.get(pin).ok()).flat_map(|image| image.references);
-                names.filter(is_own).for_each(|name| drop(images.remove(&name, true)));
+                for image in pins.iter().filter_map(|pin| images.get(pin).ok()) {
+                    if !image.references.is_empty() && image.references.iter().all(&is_own) {
+                        drop(images.remove(&image.id, true));
+                    }
+                }
             });
             drop(removing.await);
         }

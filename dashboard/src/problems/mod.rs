@@ -93,11 +93,8 @@ pub(crate) async fn of_swarm(
     }
     found.extend(cluster.notify.as_ref().and_then(of_webhook));
     if cluster.cluster.is_some_and(|cluster| cluster.feature_level >= BACKUPS_AND_ROUTES_LEVEL) {
-        let (targets, volumes, routes) = tokio::try_join!(
-            view.backup_targets(),
-            view.volume_backups(),
-            settled_routes(view, services)
-        )?;
+        let (targets, volumes, routes) =
+            tokio::try_join!(view.backup_targets(), view.volume_backups(), settled_routes(view, services))?;
         // The nodes of the original swarm are down in each trial restore.
         if targets.iter().any(|target| target.mode() == pb::BackupTargetMode::Trial) {
             found
