@@ -221,9 +221,11 @@ impl<'a> DataStory<'a> {
             return Some(DataLoss::new(message, again(&cure).filter(|_| !is_remote)));
         };
         let text = source_text(&source);
+        // The service may have given the source up under another name, also in another stack.
+        let is_unused = state.steady_writers(&source).next().is_none();
         let is_earlier = |it: &DataClaim| {
-            it.is_filled()
-                && (it.service == old.service || (it.stack == old.stack && it.left > 0 && it.since < old.since))
+            let is_left = (it.stack == old.stack && it.left > 0) || (it.is_abandoned && is_unused);
+            it.is_filled() && (it.service == old.service || (is_left && it.since < old.since))
         };
         let has_files = view.is_filled(&source);
         let is_used = state.claims().on_source(&source).any(is_earlier);

@@ -90,6 +90,16 @@ fn old_file_does_not_return_a_stack_to_the_data_that_it_has_left() {
 }
 
 #[test]
+fn old_file_does_not_return_a_renamed_stack_to_the_data_that_it_has_left() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    swarm.remove_stack("a");
+    swarm.deploy(&[in_stack("b", "db", "pg16")], pruning()).unwrap();
+    let problem = swarm.deploy(&[in_stack("b", "db", "pg15")], pruning()).unwrap_err();
+    assert!(problem.contains("the older data of volume pg15") && problem.contains("is in volume pg16"), "{problem}");
+}
+
+#[test]
 fn stack_whose_volume_was_deleted_is_not_sent_back_to_an_abandoned_one() {
     let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
     swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
