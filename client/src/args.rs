@@ -326,12 +326,10 @@ fn scope(command: &Command) -> CommandScope {
             **command,
             SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave(_) | SwarmCommand::Unlock(_)
         ),
+        Command::Docker(DockerCommand::Builder(command)) if matches!(**command, BuilderCommand::Build(_)) => false,
+        Command::Client(ClientCommand::Image(command)) if matches!(**command, ImageCommand::Build(_)) => false,
         Command::Docker(
-            DockerCommand::Build(_)
-            | DockerCommand::Builder(_)
-            | DockerCommand::History(_)
-            | DockerCommand::Push(_)
-            | DockerCommand::Save(_),
+            DockerCommand::Builder(_) | DockerCommand::History(_) | DockerCommand::Push(_) | DockerCommand::Save(_),
         )
         | Command::Client(
             ClientCommand::Image(_)

@@ -74,6 +74,14 @@ fn context_follows_its_swarm_and_changes_no_other_machine() {
     for line in ["volume rm rows", "inspect rows", "network rm -f lan", "tag box other", "service create -d box true"] {
         operator.sh(&format!("skep {line}")).refused(1);
     }
+    let build = |base: &str, tag: &str| {
+        operator.sh(&format!("printf 'FROM {base}\\nADD box.tar /\\n' | skep build -f - -t {tag} ~/app"))
+    };
+    operator.sh("mkdir ~/app; cp /in/box.tar ~/app").ok();
+    assert_has(&build("box", "app").refused(1), &["may have a newer one"]);
+    build("scratch", "base").ok();
+    build("base", "app").ok();
+    operator.sh("skep service create -d app true").ok();
     operator.sh("skep network create -d overlay wide; skep network rm wide").ok();
     assert_eq!(second.sh("skep volume ls -q; skep network inspect -f {{.Name}} lan").ok(), "rows\nlan\n");
 

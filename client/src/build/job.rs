@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use hyper::StatusCode;
 use skep_wire::build::session::UPLOAD_URL;
-use skep_wire::build::{BuildOutput, ClientDockerfile, NativeBuild};
+use skep_wire::build::{BuildOutput, ClientDockerfile, NativeBuild, OWN_BASES};
 
 use super::progress::BuildProgress;
 use super::session::BuildSession;
@@ -88,20 +88,27 @@ pub(super) async fn build_with(
     // The session unpacks an archive if the user wants a folder.
     let files = job.files.iter().map(|_| BuildOutput::Archive);
     let image = (!job.stores_no_image).then(|| BuildOutput::Image { tags: job.tags.clone(), push: job.push });
-    let request = NativeBuild {
+    let mut request = NativeBuild {
         options: job.options(),
         entitlements: job.entitlements.clone(),
         dockerfile: job.read_dockerfile()?,
         outputs: files.chain(image).collect(),
         only_checks: job.only_checks,
     };
+    client.choose_manager().await?;
+    let built = client.managers().and_then(|managers| managers.built_since_move());
+    request.options.extend(built.map(|ids| (OWN_BASES.to_owned(), ids.join(" "))));
     let stream = match client.attach(ApiRequest::post("/skep/build", "").json(&request)).await {
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => {
             bail!("build the image: the daemon is too old; upgrade Skep on its node")
         }
         stream => stream?,
     };
-    session.serve(Box::new(stream.connection), progress).await
+    let id = session.serve(Box::new(stream.connection), progress).await?;
+    if let Some(managers) = client.managers().filter(|_| !id.is_empty()) {
+        managers.record_build(&id);
+    }
+    Ok(id)
 }
 
 fn is_folder(source: &str) -> bool {

@@ -21,6 +21,9 @@ use crate::output::print_to_stderr;
 use crate::remote::dial_stdio::DaemonApi;
 use crate::remote::ssh::Prompts;
 
+/// A context remembers this many builds on another manager. An older image needs its id.
+const BUILT_MAX: usize = 64;
+
 /// The managers of this command.
 static ACTIVE: Mutex<Option<Arc<ManagerChoice>>> = Mutex::new(None);
 
@@ -99,6 +102,22 @@ impl ManagerChoice {
         ))
     }
 
+    /// Returns the ids of the images that the context has built since it has moved to another manager. No
+    /// other machine has a newer one of them. Returns `None` if the user has named the machine in use.
+    pub(crate) fn built_since_move(&self) -> Option<Vec<String>> {
+        self.substitution().map(|_| self.known.lock().built.clone())
+    }
+
+    /// Adds an image to [`Self::built_since_move`].
+    pub(crate) fn record_build(&self, id: &str) {
+        let Some(name) = self.name.as_ref().filter(|_| self.substitution().is_some()) else { return };
+        let mut known = self.known.lock();
+        known.built.retain(|other| other != id);
+        known.built.insert(0, id.to_owned());
+        known.built.truncate(BUILT_MAX);
+        ContextFile::remember(name, &self.address, &known);
+    }
+
     /// Opens a connection. Each new one for gRPC chooses the manager again, because the last one has broken.
     /// Those for the Docker API stay with the manager in use, which has the state of a build.
     ///
@@ -166,8 +185,9 @@ impl ManagerChoice {
         if let Some(managers) = managers {
             new.learn(own, managers, used == Some(own));
         }
-        if let Some(used) = used {
-            new.last_used = used.to_string();
+        if let Some(used) = used.map(ToString::to_string).filter(|used| *used != old.last_used) {
+            new.last_used = used;
+            new.built.clear();
         }
         if self.scope != CommandScope::Completion {
             if let Some(text) = new.notice(&old, own) {

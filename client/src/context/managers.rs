@@ -27,6 +27,8 @@ pub(super) struct KnownSwarm {
     managers: Vec<KnownManager>,
     /// The address that has served the last command.
     pub last_used: String,
+    /// The ids of the latest images that the context has built at this address, if it is not its own.
+    pub built: Vec<String>,
     /// The address at which the other nodes reach the context's own machine.
     own_peer: String,
     /// Whether the context logs in as another user than `node add` did. It then does so on all machines.

@@ -76,6 +76,11 @@ impl DockerClient {
         self.managers.as_ref().is_some_and(|managers| managers.is_at_other_manager())
     }
 
+    /// Returns the managers among which the client chooses.
+    pub(crate) fn managers(&self) -> Option<&ManagerChoice> {
+        self.managers.as_deref()
+    }
+
     /// Checks that the objects of the machine that answers are those that the user means.
     ///
     /// # Errors

@@ -52,10 +52,10 @@ impl RegistryFlags {
         }
         let reply = resolve(daemon, request).await?;
         // The context's own machine can have a newer image with this name.
-        if daemon.docker().is_at_other_manager()
+        if let Some(built) = daemon.docker().managers().and_then(|managers| managers.built_since_move())
             && reply.is_shared
             && name.digest().is_none()
-            && is_named_on_machine(&stored_images(daemon, &name).await?, name.tag(), &reply.content)
+            && may_be_outdated(&stored_images(daemon, &name).await?, name.tag(), &reply.content, &built)
         {
             let action = format!("tell whether {0}@{1} is the newest {0}", name.familiar(), reply.content);
             daemon.docker().require_own_machine(&action)?;
@@ -92,9 +92,12 @@ impl RegistryFlags {
     }
 }
 
-/// Returns whether an image has got its tag on a machine, and not by a push or by the build of a stack.
-fn is_named_on_machine(stored: &[pb::ImageContent], tag: &str, digest: &str) -> bool {
-    let names = stored.iter().filter(|image| image.pins().any(|pin| pin == digest)).flat_map(|image| &image.names);
+/// Returns whether an image has got its tag on a machine, and not by a push, by the build of a stack, or by
+/// one of the builds with the ids in `built`.
+fn may_be_outdated(stored: &[pb::ImageContent], tag: &str, digest: &str, built: &[String]) -> bool {
+    let is_built = |image: &pb::ImageContent| image.pins().any(|pin| built.iter().any(|id| id == pin));
+    let found = stored.iter().filter(|image| image.pins().any(|pin| pin == digest) && !is_built(image));
+    let names = found.flat_map(|image| &image.names);
     let origin = names.filter(|name| name.tag == tag).map(|name| name.source.unwrap_or_default().origin()).max();
     matches!(origin, Some(pb::ImageOrigin::Worker | pb::ImageOrigin::Manager))
 }

@@ -68,6 +68,13 @@ pub(super) async fn find(
         && parsed.digest().is_none()
         && store.get(name).is_ok_and(|it| it.references.contains(&parsed.familiar()));
     if !found.is_shared {
+        let is_named = !base.hides_local && parsed.digest().is_none() && !name.starts_with("sha256:");
+        if let Some((id, allowed)) = own.filter(|_| is_named).zip(client.own_bases.as_ref())
+            && !allowed.split(' ').any(|it| it == id)
+        {
+            let why = "only this manager has it, and your context's own machine may have a newer one";
+            return Err(io::Error::other(format!("{why}; build it again, or name this manager with -H")));
+        }
         return Ok(base);
     }
     if is_result && search == ClusterSearch::Pushed && !names_registry(name) {

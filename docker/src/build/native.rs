@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_builder::{BuildEvent, DockerfileSource, ErrorLocation};
 use skep_proto::model::stack::NAMESPACE_LABEL;
-use skep_wire::build::{BuildReport, ClientDockerfile, NativeBuild};
+use skep_wire::build::{BuildReport, ClientDockerfile, NativeBuild, OWN_BASES};
 use tokio::sync::mpsc;
 
 use super::job::{BuildFailure, ClientBuild, event_queue};
@@ -61,7 +61,8 @@ async fn run(
     events: mpsc::Sender<BuildEvent>,
 ) -> Result<String, BuildFailure> {
     let stack = wanted.options.remove(NAMESPACE_LABEL).unwrap_or_default();
-    let client = SessionClient { session: Some(session), rights, stack, ..SessionClient::default() };
+    let own_bases = wanted.options.remove(OWN_BASES);
+    let client = SessionClient { session: Some(session), rights, stack, own_bases, ..SessionClient::default() };
     let build = ClientBuild::new(api, client, wanted.outputs.into_iter().map(Into::into).collect(), events)?;
     let options = FrontendOptions { values: wanted.options, entitlements: wanted.entitlements, ..Default::default() };
     let mut request = build.request(&options).await?;

@@ -46,6 +46,8 @@ pub(super) struct SessionClient {
     pub(super) stack: String,
     /// The names that the image gets.
     pub(super) tags: Vec<String>,
+    /// The value of [`skep_wire::build::OWN_BASES`].
+    pub(super) own_bases: Option<String>,
 }
 
 impl SessionClient {

@@ -18,6 +18,8 @@ pub use self::files::{FolderReceiver, recorded_folder, send_files};
 pub use self::folder::{ChangeStamp, ClientFolder, FileChunk, FolderEntry, FolderEntryKind, FolderQuery};
 pub use self::links::follow_links;
 pub use self::list::list_folder;
-pub use self::native::{BuildOutput, BuildReport, CANCELLED, ClientDockerfile, NativeBuild, PUSHED, StoredFiles};
+pub use self::native::{
+    BuildOutput, BuildReport, CANCELLED, ClientDockerfile, NativeBuild, OWN_BASES, PUSHED, StoredFiles,
+};
 pub use self::text::{decode, quoted};
 pub use self::xattrs::{keeps_xattr, read_xattrs};

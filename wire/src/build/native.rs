@@ -5,6 +5,10 @@ use std::collections::HashMap;
 use bollard_buildkit_proto::moby::buildkit::v1::StatusResponse;
 use serde::{Deserialize, Serialize};
 
+/// An option of a client whose usual machine is gone. Of the images that were built, loaded or tagged on this
+/// one, the build may start only from those with these ids, which are separated by spaces.
+pub const OWN_BASES: &str = "skep.own-bases";
+
 /// The body of `POST /skep/build`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
