@@ -8,6 +8,7 @@ use std::time::Duration;
 use skep_builder::remote::{GitAccess, checkout_branch, list_branches};
 use skep_dashboard::ApiLink;
 use skep_docker::DockerApi;
+use skep_image::{ImageError, ImageStore};
 use skep_manager::store::Topics;
 use skep_proto::model::image::{TOKEN_BUILD_PREFIX, digest_in, is_of_stack};
 use skep_proto::model::moment::millis;
@@ -43,6 +44,9 @@ const FETCH_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// A look fails if more branches match, because the leader stores each one.
 const BRANCHES_MAX: usize = 1_000;
+
+/// The agent releases an image shortly after its task has ended. After so many seconds, the image stays.
+const RELEASE_WAIT_S: u32 = 5;
 
 /// Longer authors and subjects are cut.
 const TEXT_BYTES_MAX: usize = 200;
@@ -103,6 +107,25 @@ async fn follow(router: Router, api: DockerApi, mut current: watch::Receiver<Arc
             }
         };
         drop(timeout(pause, current.wait_for(|newer| newer.asked != follower.asked)).await);
+    }
+}
+
+/// Removes an image as far as it is the build of this stack's token. An image that stays is left to a prune.
+fn remove_build(images: &ImageStore, pin: &str, stack: &str) {
+    let Ok(image) = images.get(pin) else { return };
+    let (own, others): (Vec<_>, Vec<_>) = image.references.iter().partition(|name| {
+        let build = name.strip_prefix(TOKEN_BUILD_PREFIX).and_then(|build| build.split(':').next());
+        build.is_some_and(|repository| is_of_stack(repository, stack))
+    });
+    for name in &own {
+        drop(images.remove(name, true));
+    }
+    if own.is_empty() || !others.is_empty() {
+        return;
+    }
+    for _ in 0..RELEASE_WAIT_S {
+        let Err(ImageError::InUse { .. }) = images.remove(&image.id, true) else { return };
+        std::thread::sleep(Duration::from_secs(1));
     }
 }
 
@@ -235,19 +258,7 @@ impl FollowerRound<'_> {
         let end = Workspace::new(self.router).run(self.socket(order).await?, arguments.to_vec()).await;
         if end.exit_code == 0 {
             let (images, stack) = (local.runtime.images().clone(), order.stack.clone());
-            let is_own = move |name: &String| {
-                let build = name.strip_prefix(TOKEN_BUILD_PREFIX).and_then(|build| build.split(':').next());
-                build.is_some_and(|repository| is_of_stack(repository, &stack))
-            };
-            // An image that stays is left to a prune.
-            let removing = spawn_blocking(move || {
-                for image in pins.iter().filter_map(|pin| images.get(pin).ok()) {
-                    if !image.references.is_empty() && image.references.iter().all(&is_own) {
-                        drop(images.remove(&image.id, true));
-                    }
-                }
-            });
-            drop(removing.await);
+            drop(spawn_blocking(move || pins.iter().for_each(|pin| remove_build(&images, pin, &stack))).await);
         }
         self.end(order, end).await
     }
