@@ -308,10 +308,11 @@ fn service_may_mount_its_data_again_while_the_disk_is_missing() {
     for source in SOURCES {
         let (mut swarm, service, (home, _)) = Swarm::with(db(source));
         (1..=3).filter(|node| *node != home).for_each(|node| swarm.world.set_availability(node, Availability::Pause));
-        swarm.world.update(service, |spec| spec.task.container.mounts.clear());
+        swarm.world.update(service, |spec| spec.task = stateless("a", "db").task);
         swarm.settle();
         swarm.put(home % 3 + 1, source, DataContent::Filled);
-        swarm.reboot(home, Disk::new());
+        swarm.disk(home).clear();
+        swarm.settle();
         assert_eq!(swarm.world.running(service).len(), 1);
         admit(&swarm.world.state, (service, &db(source)), None).unwrap();
     }
