@@ -24,7 +24,7 @@ fn edit(repository: &Repository, old: &str, new: &str) {
 }
 
 #[test]
-#[ignore = "takes 4 minutes; `tests/run --all` runs it"]
+#[ignore = "takes about 7 minutes on a busy machine; `tests/run --all` runs it"]
 fn push_is_a_release_and_a_branch_is_a_site() {
     if !can_run() {
         return;

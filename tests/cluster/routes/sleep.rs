@@ -173,7 +173,7 @@ fn stack_from_docker_sleeps_and_wakes_without_its_leader() {
 }
 
 #[test]
-#[ignore = "takes about 15 minutes; `tests/run --all` runs it"]
+#[ignore = "takes 43 minutes on a busy machine; `tests/run --all` runs it"]
 fn two_hundred_cycles_of_sleep_lose_no_request_and_no_row() {
     if !can_run() {
         return;
