@@ -49,10 +49,18 @@ fn context_uses_another_manager_while_its_machine_is_silent() {
         return;
     }
     let site = site(3);
+    let build = |tag: &str, lines: &str| {
+        site.operator.sh(&format!("mkdir -p ~/app; printf '{lines}' | skep build -f - -t {tag} ~/app 2>&1")).ok()
+    };
+    build("app", r"FROM scratch\nENV AGE=old");
     site.servers[0].sh("nft 'table ip wall { chain input { type filter hook input priority 0; drop; }; }'").ok();
     wait_for_machine(&site.operator, |name| name != "m1");
+    build("app", r"FROM scratch\nENV AGE=new");
     site.servers[0].sh("nft delete table ip wall").ok();
     wait_for_machine(&site.operator, |name| name == "m1");
+    wait_for("a note on the older base", SOON, || {
+        build("child", "FROM app").contains("a deploy would use").then_some(())
+    });
 }
 
 #[test]

@@ -97,7 +97,8 @@ impl ManagerChoice {
     pub(crate) fn substitution(&self) -> Option<String> {
         let used = self.in_use().filter(|host| !self.given.contains(host))?;
         Some(format!(
-            "the manager at {used} answers in place of {}, and only for the swarm; name a machine with -H",
+            "the manager at {used} answers in place of {}, and only for the swarm; name a machine with -H, or \
+             replace that of the context with `skep context update`",
             self.given[0]
         ))
     }

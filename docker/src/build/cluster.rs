@@ -69,11 +69,11 @@ pub(super) async fn find(
         && store.get(name).is_ok_and(|it| it.references.contains(&parsed.familiar()));
     if !found.is_shared {
         let is_named = !base.hides_local && parsed.digest().is_none() && !name.starts_with("sha256:");
-        if let Some((id, allowed)) = own.filter(|_| is_named).zip(client.own_bases.as_ref())
-            && !allowed.split(' ').any(|it| it == id)
-        {
-            let why = "only this manager has it, and your context's own machine may have a newer one";
-            return Err(io::Error::other(format!("{why}; build it again, or name this manager with -H")));
+        if let Some(id) = own.filter(|_| is_named) {
+            check_own_base(client, &id)?;
+            request.set_scope(ImageScope::Managers);
+            let lookup = local.resolve_image(pb::ResolveImageRequest { dry_run: true, ..request });
+            base.note = rival_note(lookup, store, name, &id).await.unwrap_or(base.note);
         }
         return Ok(base);
     }
@@ -96,6 +96,29 @@ pub(super) async fn find(
         install(store.clone(), source, pin, platform.cloned()).await?
     });
     Ok(base)
+}
+
+/// Fails if the client's usual machine is gone, and may have a newer image than this machine's with this id.
+fn check_own_base(client: &SessionClient, id: &str) -> io::Result<()> {
+    if client.own_bases.as_ref().is_none_or(|allowed| allowed.split(' ').any(|it| it == id)) {
+        return Ok(());
+    }
+    Err(io::Error::other(
+        "your context's own machine may have a newer one than this manager; build it again, or name this manager with -H",
+    ))
+}
+
+/// Returns a note if a deploy would use another image for a name than this machine's with this id.
+async fn rival_note(
+    lookup: impl Future<Output = tonic::Result<tonic::Response<pb::ResolveImageReply>>>,
+    store: &ImageStore,
+    name: &str,
+    id: &str,
+) -> Option<String> {
+    let found = tokio::time::timeout(LOOKUP_TIME_MAX, lookup).await.ok()?.ok()?.into_inner();
+    let is_same = found.content == id || store.get(&found.content).is_ok_and(|image| image.id.to_string() == id);
+    let note = format!("this build starts from this machine's {name}, but a deploy would use {name}@{}", found.content);
+    (found.is_shared && !is_same).then_some(note)
 }
 
 /// Returns whether an image with the name `tag` is found as `name`, at the latest after its push into the cluster.
