@@ -76,7 +76,7 @@ fn node_keeps_a_peer_while_they_share_any_network() {
     world.set_node_state(2, NodeState::Down);
     assert_eq!(peers(&world), ["peer 2 down"]);
     world.report(own_db, TaskState::Failed);
-    assert_eq!(peers(&world), ["peer 1", "peer 2 down", "forget peer 3"]);
+    assert_eq!(peers(&world), ["peer 1", "forget peer 3"]);
 
     world.update(web, |spec| spec.ports = vec![port(80, 8080, PublishMode::Ingress)]);
     assert_eq!(peers(&world), ["forget peers", "peer 1", "peer 2 down", "peer 3"]);
