@@ -116,7 +116,7 @@ async fn rival_note(
     id: &str,
 ) -> Option<String> {
     let found = tokio::time::timeout(LOOKUP_TIME_MAX, lookup).await.ok()?.ok()?.into_inner();
-    let is_same = found.content == id || store.get(&found.content).is_ok_and(|image| image.id.to_string() == id);
+    let is_same = found.content == id || store.get(&found.content).is_ok_and(|image| image.id == id);
     let note = format!("this build starts from this machine's {name}, but a deploy would use {name}@{}", found.content);
     (found.is_shared && !is_same).then_some(note)
 }
