@@ -49,11 +49,18 @@ struct Share<'a> {
 }
 
 const STAYS_WITH_DATA: &str = "each of its tasks stays on the node that has its data";
+const WRITES_DURING_MOVE: &str = "an old task could write to the disk of its node while the new one runs elsewhere; \
+    use the update order stop-first, or --start-without-data after=0s";
 
 /// Like [`obstacle`], but also knows whether the tasks have written files, and the nodes.
 pub(crate) fn obstacle_in(state: &State, service: &Service) -> Option<&'static str> {
     let away = || state.away_neighbor(service).map(|_| "the daemon of a node on its networks is away; try again later");
-    obstacle(service).or_else(|| state.has_local_data(service).then_some(STAYS_WITH_DATA)).or_else(away)
+    let has_copy = || state.tasks_of(service.id).any(|task| task.is_live() && state.unbound_copy(task).is_some());
+    let overlap = || (service.spec.update.start_first && has_copy()).then_some(WRITES_DURING_MOVE);
+    obstacle(service)
+        .or_else(|| state.has_local_data(service).then_some(STAYS_WITH_DATA))
+        .or_else(overlap)
+        .or_else(away)
 }
 
 /// Returns why the tasks of a service cannot be moved now, or `None` if they can.

@@ -44,3 +44,21 @@ fn stack_runs_at_its_data_and_waits_for_it_during_a_drain() {
     manager.skep(&["node", "update", "--availability", "active", &home]).ok();
     wait_for_value("the return to the path", home, || node_of("s_files"));
 }
+
+#[test]
+fn drained_replica_waits_for_the_first_file_that_it_writes_during_its_stop() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 2);
+    let manager = &swarm.machines[0];
+    swarm.machines.iter().for_each(|machine| machine.import_busybox("tools"));
+    let create = "service create --name cache --replicas 2 --update-monitor 1ms --constraint node.role==worker \
+        --mount src=dump,dst=/dump tools sh -c";
+    let program = "trap 'echo rows >/dump/file; exit' TERM; echo ready; sleep 999 & wait";
+    manager.skep(&create.split(' ').chain([program]).collect::<Vec<_>>()).ok();
+    wait_for_value("both traps", 2, || manager.skep(&["service", "logs", "cache"]).ok().matches("ready").count());
+
+    let drain = manager.skep(&["node", "update", "--availability", "drain", "m2"]);
+    assert!(drain.err.contains("waits for node m2, which has volume dump and is drained"), "{drain:?}");
+}

@@ -64,8 +64,9 @@ impl NetworkView {
         let mut update = std::mem::take(&mut self.unfinished);
         if !update.kept_parts.is_empty() {
             let own = self.to_update().changes.into_iter();
-            update.changes.extend(own.filter(|change| update.kept_parts.contains(&part_of(change))));
-            update.changes.sort_by_key(part_of);
+            let kept = BTreeSet::from_iter(&update.kept_parts);
+            update.changes.extend(own.filter(|change| kept.contains(&part_of(change))));
+            update.changes.sort_by_cached_key(part_of);
         }
         if update.complete {
             self.forget_peers();

@@ -8,6 +8,7 @@ use skep_proto::pb;
 
 use super::service_progress::count_tasks;
 use super::service_progress::placement_reason;
+use crate::data::REPORT_WAIT;
 use crate::store::{LeaderState, State};
 
 /// Maximum number of tasks that are listed in a progress report. Most terminals cannot show more
@@ -73,7 +74,7 @@ impl<'a> NodeProgressBuilder<'a> {
     /// the drained node. If no node can run `next`, the drain still counts as complete, because
     /// waiting would not help.
     fn add_moved(&mut self, next: &Task) {
-        match self.waiting(next) {
+        match self.waiting(next).filter(|reason| reason != REPORT_WAIT) {
             Some(reason) => {
                 self.progress.unschedulable += 1;
                 let why = placement_reason(self.state, next);
@@ -138,8 +139,15 @@ impl<'a> NodeProgressBuilder<'a> {
         let least = service.spec.min_available.of(replicas);
         let running = count_tasks(self.state, service).running;
         let holds = least > 0 && task.status.state == TaskState::Running && running <= least;
+        let cause = match self.state.unbound_copy(task).filter(|_| service.spec.update.start_first) {
+            Some(_) => "; a task that may write local files stops first, unless it has --start-without-data",
+            None => "",
+        };
         holds.then(|| {
-            format!("{} must keep {least} of {replicas} tasks running, and only {running} run", service.spec.name)
+            format!(
+                "{} must keep {least} of {replicas} tasks running, and only {running} run{cause}",
+                service.spec.name
+            )
         })
     }
 

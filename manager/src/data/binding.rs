@@ -55,7 +55,7 @@ fn never_ran(task: &Task) -> bool {
 }
 
 /// Returns the node on which a task may have written data.
-fn used_node(task: &Task) -> Option<NodeId> {
+pub(super) fn used_node(task: &Task) -> Option<NodeId> {
     task.node.filter(|_| task.status.state >= TaskState::Assigned && !never_ran(task))
 }
 

@@ -3,7 +3,8 @@
 //! 1. **A slot starts on its data, or waits and says why** (`tie.rs`, `identity.rs`, `explain.rs`). So a
 //!    failed mount, a deleted volume, a namesake and an old state of the managers need no rules of their
 //!    own. Only a user lets a slot leave its files (`rebind.rs`), and a restore does not take that back
-//!    (`given_up.rs`). Each node gets its claims, and checks them again before a start.
+//!    (`given_up.rs`). Each node gets its claims, and checks them again before a start. A replica
+//!    leaves an empty copy only when no write to it can be unreported (`first_write.rs`).
 //! 2. **A copy has no writer that the user has not declared** (`writers.rs`). The scheduler decides this
 //!    before it places a task, so the origin of a spec does not matter.
 //! 3. **A stack is compared only with itself** (`review.rs`), for every client and for rollbacks.
@@ -24,6 +25,7 @@
 
 mod binding;
 pub(crate) mod explain;
+mod first_write;
 mod given_up;
 mod identity;
 mod image_volumes;
@@ -45,6 +47,7 @@ mod writers;
 use skep_proto::model::{DataKind, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
 pub use binding::{VolumeBinding, is_tied_to_data, prefers_last_node};
+pub(crate) use first_write::REPORT_WAIT;
 pub(crate) use identity::mark_on;
 pub use kept::KeptVolumeIndex;
 pub use needs::{DataNeed, DataNeeds};

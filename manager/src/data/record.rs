@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::data_mark::{DataContent, DataMark};
@@ -20,12 +21,23 @@ use crate::store::{Change, ClaimKey, ClaimUpdate, State};
 /// Number of updates at which a proposal is full. The next one follows at once.
 const UPDATES_MAX: usize = 2_048;
 
+/// With fewer uses of data, a search takes less than a millisecond, and needs no pause.
+const PAUSE_FROM_USES: usize = 100;
+
+/// The pause grows by this time with each use of data, which is about twenty times its cost.
+const PAUSE_PER_USE: Duration = Duration::from_micros(200);
+
+/// The longest pause. A new task with data waits for its end.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
 /// Finds the changes that the claims need. It reads the claims of removed services, which can be many
 /// thousands, only after a change that may concern them.
 #[derive(Debug, Default)]
 pub(crate) struct ClaimRecorder {
     /// The inputs at which these claims have last needed no change.
     settled: Option<LeftClaimInputs>,
+    /// The number of uses of data that the last search has read.
+    uses: usize,
 }
 
 /// All on which the claims of removed services depend.
@@ -66,12 +78,22 @@ impl ClaimRecorder {
         }
         self.settled = batch.claims.is_empty().then_some(inputs);
         // Each step builds on the stored result of the steps before it.
-        for step in [ClaimBatch::follow_tasks, ClaimBatch::prepare_placements] {
-            if batch.claims.is_empty() {
-                step(&mut batch);
-            }
+        if batch.claims.is_empty() {
+            self.uses = batch.follow_tasks();
+        }
+        if batch.claims.is_empty() {
+            batch.prepare_placements();
         }
         if batch.claims.is_empty() { stop_tasks_on_given_up_data(state) } else { vec![batch.into_change()] }
+    }
+
+    /// Returns the time between a search that has found nothing and the next one. A search reads all slots
+    /// with data, and blocks the writers of the state. So one for each change would cost the square of their number.
+    pub(crate) fn pause(&self) -> Duration {
+        match self.uses {
+            ..PAUSE_FROM_USES => Duration::ZERO,
+            uses => PAUSE_PER_USE.saturating_mul(u32::try_from(uses).unwrap_or(u32::MAX)).min(PAUSE_MAX),
+        }
     }
 }
 
@@ -163,9 +185,10 @@ impl ClaimBatch<'_> {
         }
     }
 
-    /// Records the data of the tasks that have a node.
-    fn follow_tasks(&mut self) {
+    /// Records the data of the tasks that have a node. Returns the number of uses.
+    fn follow_tasks(&mut self) -> usize {
         let state = self.state;
+        let mut count = 0;
         let has_image_volumes = state.reported_sources(":").next().is_some();
         for service in state.services() {
             let has_mounts = service.revisions.values().any(|it| !it.task.container.mounts.is_empty());
@@ -174,10 +197,13 @@ impl ClaimBatch<'_> {
             }
             if service.revisions.values().any(|it| DataView::of(state, service, it).writes_data()) {
                 let uses = state.slots(service.id).flat_map(|(_, tasks)| DataUse::of_slot(state, service, &tasks));
-                let uses = uses.chain(DataUse::of_idle_slots(state, service));
-                uses.flat_map(|it| it.claims()).for_each(|claim| self.record(claim));
+                for data_use in uses.chain(DataUse::of_idle_slots(state, service)) {
+                    count += 1;
+                    data_use.claims().into_iter().for_each(|claim| self.record(claim));
+                }
             }
         }
+        count
     }
 
     /// Holds a service that would be an undeclared writer. Otherwise gives its waiting slots the claims that

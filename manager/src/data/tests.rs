@@ -1,6 +1,7 @@
 //! Tests of the rule for data, with the real orchestrator and scheduler, on nodes with simulated disks.
 
 mod deploys;
+mod first_writes;
 mod image_volumes;
 mod slots;
 mod writers;

@@ -7,7 +7,8 @@
 //!   lacks resources or ports;
 //! - an earlier replacement has failed;
 //! - two tasks must not run at the same time in a slot. This applies to single-writer tasks, and to
-//!   tasks that mount anything writable, unless their update order is `start-first`.
+//!   tasks that mount anything writable, unless their update order is `start-first`. It always
+//!   applies to a task whose local volume is still empty, because a first write would bind the slot.
 //!
 //! **Minimum running tasks.** An old task may stop before its replacement runs, but only if the
 //! service keeps its minimum number of running tasks. To check this, each plan counts the running
@@ -192,7 +193,8 @@ fn should_stop_old(
 fn is_exclusive(view: &PlannerView<'_>, task: &Task) -> bool {
     let (service, current) = (view.service, view.service.current().as_ref());
     let writes = view.revision(task).into_iter().chain([current]).any(|it| service.moves_stop_first(&it.task));
-    writes || service.is_single_writer(task) || current.task.is_single_writer()
+    let is_single = service.is_single_writer(task) || current.task.is_single_writer();
+    writes || is_single || view.state.unbound_copy(task).is_some()
 }
 
 /// Returns whether the task is still running on a drained node.

@@ -52,6 +52,7 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
         monitor::is_fallback(view, tasks, task)
             || displaced::needs(view, tasks, task)
             || records_volume_node(view, tasks, task)
+            || awaits_claim(view, tasks, task)
     };
     let is_past = |task: &&Task| is_over(task) && !is_needed(task);
     let (removed, history): (Vec<&Task>, Vec<&Task>) =
@@ -70,6 +71,13 @@ fn records_volume_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Tas
         && view.revision(task).is_some_and(|revision| crate::store::is_tied_to_data(view.service, revision))
         && view.state.volume_node(view.service, tasks.slot) != task.node
         && tasks.head().is_some_and(|next| next.node.is_none() && next.replaces == Some(task.id))
+}
+
+/// Returns whether the leader may still derive a claim from this task, which decides the node of the next one.
+fn awaits_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
+    let is_open = |next: &Task| next.node.is_none() || (next.is_move && next.desired == DesiredState::Ready);
+    tasks.head().is_some_and(is_open)
+        && view.state.unbound_copy(task).is_some_and(|copy| copy.has_files || copy.may_change(view.now))
 }
 
 /// Returns whether the task is neither running nor supposed to run.

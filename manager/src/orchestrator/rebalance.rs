@@ -64,7 +64,7 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     // task has no node yet, the move is cancelled below and the new task is deleted. That task may
     // run only on the move's target node, so it could wait forever.
     if old.is_none() && new.status.state != TaskState::Pending {
-        return record_result(view, new, draft);
+        return await_last_report(view, new, draft) || record_result(view, new, draft);
     }
     let stops_first = new.desired == DesiredState::Ready;
     let failure = match old {
@@ -78,10 +78,7 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
         Some(_) => failure(view, new, draft),
     };
     if let Some(error) = failure {
-        let status = MoveStatus { at: view.now, error };
-        let record = Change::SetMoveStatus { service: view.service.id, if_version: 0, status };
-        let changes = stop_task(new, DesiredState::Remove).into_iter().chain([record]).collect();
-        draft.add_atomic(changes, || format!("{:?}: the move with task {} is given up", tasks.slot, new.id));
+        give_up(view, new, error, draft);
     } else if stops_first && new.holds_resources() {
         draft.count_stop();
         let changes = old.and_then(|old| stop_task(old, DesiredState::Shutdown)).into_iter().collect();
@@ -94,6 +91,27 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
                 draft.add_atomic(changes, || format!("{:?}: task {} has taken over", tasks.slot, new.id));
             }
         }
+    }
+    true
+}
+
+/// Deletes the new task of a move, and records the reason.
+fn give_up(view: &PlannerView<'_>, new: &Task, error: String, draft: &mut PlanDraft) {
+    let status = MoveStatus { at: view.now, error };
+    let record = Change::SetMoveStatus { service: view.service.id, if_version: 0, status };
+    let changes = stop_task(new, DesiredState::Remove).into_iter().chain([record]).collect();
+    draft.add_atomic(changes, || format!("{:?}: the move with task {} is given up", new.slot, new.id));
+}
+
+/// Delays the start of the new task until the old task's copy is known to be empty, and gives the move up
+/// if it is not. Returns whether the task must not start now.
+fn await_last_report(view: &PlannerView<'_>, new: &Task, draft: &mut PlanDraft) -> bool {
+    let old = new.replaces.and_then(|id| view.state.task(id)).filter(|old| !old.is_live());
+    let copy = old.and_then(|old| view.state.unbound_copy(old));
+    match copy.filter(|_| new.desired == DesiredState::Ready) {
+        Some(copy) if copy.has_files => give_up(view, new, "the old task has left files on its node".into(), draft),
+        Some(copy) if copy.may_change(view.now) => copy.final_at.into_iter().for_each(|at| draft.wake_at(at)),
+        _ => return false,
     }
     true
 }

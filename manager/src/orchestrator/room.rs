@@ -28,7 +28,8 @@ pub(super) fn make_room(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Tas
         return false;
     }
     let makes_room = view.node_of(old).is_some_and(Node::accepts_tasks) && fits_in_place_of(view, new, old);
-    if !makes_room || has_room(view, new) {
+    let is_obstacle = if has_room(view, new) { must_leave_copy(view, new, old) } else { makes_room };
+    if !is_obstacle {
         return false;
     }
     if waits_for_preemption(view, new) {
@@ -41,6 +42,13 @@ pub(super) fn make_room(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Tas
         format!("{:?}: task {} stops first, because it is the only obstacle", tasks.slot, old.id)
     });
     true
+}
+
+/// Returns whether the new task cannot run beside an old task that may write the first file of its copy.
+fn must_leave_copy(view: &PlannerView<'_>, new: &Task, old: &Task) -> bool {
+    let (Some(wanted), Some(node)) = (view.revision(new), view.node_of(old)) else { return false };
+    let fits_beside = || node.accepts_tasks() && fits_in_place_of(view, new, old) && fits(view, node, wanted, None);
+    view.state.unbound_copy(old).is_some() && !(view.state.may_inherit_node(new, old) && fits_beside())
 }
 
 /// Returns whether a preempted task with a lower priority is stopping on a node that this task may

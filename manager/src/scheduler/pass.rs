@@ -1,5 +1,6 @@
 //! Turns the plan of a pass into a transaction, and decides when the next pass runs.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use skep_proto::model::{Moment, Seed};
@@ -21,6 +22,8 @@ pub struct Scheduler {
     /// The reasons why tasks wait, from the last complete pass.
     reasons: Vec<(WaitingGroup, String)>,
     recorder: ClaimRecorder,
+    /// The time in which the recorder does not search, so that tasks with data must wait.
+    pause: Range<Moment>,
 }
 
 /// The results of a pass, which the scheduler's loop must process.
@@ -43,12 +46,15 @@ impl Scheduler {
 
     /// Runs one pass. It also records the claims on data, so no task is placed before they are stored.
     pub fn run_pass(&mut self, state: &State, now: Moment, seed: Seed) -> SchedulePass {
-        let claims = self.recorder.due_changes(state);
+        let pause_end = self.pause.contains(&now).then_some(self.pause.end);
+        let claims = if pause_end.is_none() { self.due_claims(state, now) } else { Vec::new() };
         let SchedulePlan { placed, waiting, complete, preempted, wake_at } =
-            plan_with(state, now, seed, !claims.is_empty());
+            plan_with(state, now, seed, pause_end.is_some() || !claims.is_empty());
         let complete = complete && claims.is_empty();
         let assign = (!placed.is_empty()).then_some(Change::Assign(placed));
         let changes: Vec<Change> = claims.into_iter().chain(assign).chain(preempted).collect();
+        let may_wait = complete || (pause_end.is_some() && changes.is_empty());
+        let wake_at = wake_at.into_iter().chain(pause_end).min();
         let wait = wake_at.map_or(FULL_SCAN_EVERY, |at| at.since(now).min(FULL_SCAN_EVERY));
         let changed = complete && waiting != self.reasons;
         if changed {
@@ -57,7 +63,16 @@ impl Scheduler {
         SchedulePass {
             reasons: changed.then_some(waiting),
             transaction: (!changes.is_empty()).then_some(Transaction { changes, at: now }),
-            wait: if complete { wait } else { Duration::ZERO },
+            wait: if may_wait { wait } else { Duration::ZERO },
         }
+    }
+
+    /// Returns the changes that the claims need. If there are none, begins a pause.
+    fn due_claims(&mut self, state: &State, now: Moment) -> Vec<Change> {
+        let claims = self.recorder.due_changes(state);
+        if claims.is_empty() {
+            self.pause = now..now + self.recorder.pause();
+        }
+        claims
     }
 }

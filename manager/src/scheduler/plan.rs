@@ -15,6 +15,7 @@ use super::spread::Spread;
 use super::volumes::{
     by_ties, has_other_writer, node_with_kept_data, report_deadline, waits_for_other_replica, waits_for_removed_service,
 };
+use crate::data::REPORT_WAIT;
 use crate::store::{Change, DataView, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
@@ -237,6 +238,9 @@ impl<'a> PassBuilder<'a> {
                 left.blocked.insert(node, VOLUME_MOVES);
                 continue;
             }
+            if self.follow_unreported_writer(need, task, node, &mut left) {
+                continue;
+            }
             let Some(node) = node else {
                 let kept = node_with_kept_data(state, task).and_then(|node| self.nodes.find(node));
                 match kept.filter(|index| need.room(&self.nodes, *index).is_ok()) {
@@ -263,6 +267,34 @@ impl<'a> PassBuilder<'a> {
         free.truncate(self.remaining());
         left.free = self.place_anywhere(need, &mut free);
         left
+    }
+
+    /// Keeps a task from other nodes while its predecessor's copy may get its first files. The task takes
+    /// the same node if it can, and waits otherwise. Returns `false` if the usual rules apply.
+    fn follow_unreported_writer(
+        &mut self,
+        need: &TaskRequirements<'_>,
+        task: &Task,
+        bound_to: Option<NodeId>,
+        left: &mut Unplaced,
+    ) -> bool {
+        // The orchestrator protects the data in a move for rebalancing.
+        if task.node.is_some() || need.revision.task.container.mounts.is_empty() {
+            return false;
+        }
+        let writer = self.state.unreported_writer(task, self.now);
+        let Some((old, copy)) = writer.filter(|(_, copy)| bound_to != Some(copy.node)) else { return false };
+        let has_room = |index: usize| need.room(&self.nodes, index).is_ok();
+        match self.nodes.find(copy.node).filter(|index| self.state.may_inherit_node(task, old) && has_room(*index)) {
+            Some(index) => self.place(need, task, index),
+            // The usual rules explain the lack of room, and preempt other tasks.
+            None if !(0..self.nodes.len()).any(has_room) => return false,
+            None => {
+                copy.final_at.into_iter().for_each(|at| self.wake_at(at));
+                left.blocked.insert(bound_to, REPORT_WAIT);
+            }
+        }
+        true
     }
 
     /// Returns why no task of a group may be placed yet, if that would risk their data. `busy`

@@ -183,7 +183,11 @@ impl State {
         let stack = name.and_then(|name| self.stack(name)).map(|(_, stack)| stack);
         let is_same =
             |(_, old): (u64, &ServiceSpec)| is_same_program(&old.task, &spec.task) && old.routes == spec.routes;
-        if stack.is_some_and(|it| it.jobs_before_update_of(service.id).is_some())
+        // During a deploy, the trial of the stack judges its services without routes.
+        let is_deploying = stack.is_some_and(|it| it.state() == Some(StackState::Deploying));
+        let is_judged = !spec.routes.is_empty() || (!is_deploying && name.is_some_and(|it| self.stack_has_routes(it)));
+        if !is_judged
+            || stack.is_some_and(|it| it.jobs_before_update_of(service.id).is_some())
             || fallback_spec(service).is_some_and(is_same)
         {
             return None;
@@ -195,11 +199,8 @@ impl State {
             (true, true) => TrialStage::Beside,
             (false, true) => TrialStage::After,
         };
-        // During a deploy, the trial of the stack judges its services without routes.
-        let is_deploying = stack.is_some_and(|it| it.state() == Some(StackState::Deploying));
-        let is_judged = !spec.routes.is_empty() || (!is_deploying && name.is_some_and(|it| self.stack_has_routes(it)));
         let release = Release::Service { id: service.id, spec_version: release_version(service) };
-        is_judged.then_some(Trial { release, stage })
+        Some(Trial { release, stage })
     }
 
     fn stack_trial(&self, name: &str) -> Option<Trial> {

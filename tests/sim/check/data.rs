@@ -63,6 +63,10 @@ pub(crate) struct DataChecker {
     renamed: BTreeSet<String>,
     /// The rows of the slots that have not started since another replica began under a new name.
     waiting: BTreeMap<(String, Slot), SlotRows>,
+    /// The source of each choice of the operator, in their order.
+    choices: Vec<String>,
+    /// The sources whose choice a restore has undone. Two copies may have rows, so their slots wait for a new one.
+    undecided: BTreeSet<String>,
 }
 
 fn key_of(agent: &SimAgent, data: &TaskData) -> SlotKey {
@@ -135,6 +139,7 @@ impl DataChecker {
     pub(crate) fn record_choice(&mut self, state: &State, changes: &[Change]) {
         let Some(Change::SetDataClaims(chosen)) = changes.first() else { return };
         for new in chosen {
+            self.choices.push(new.source.clone());
             if state.data_users(&new.source).filter(|it| !it.removing).count() > 1 {
                 self.shared.insert(new.source.clone());
             }
@@ -154,6 +159,7 @@ impl DataChecker {
     /// Notes the restore of a backup. The managers know only the copies that slots had at its time.
     pub(crate) fn record_restore(&mut self, then: &Self) {
         self.stopped.clone_from(&then.stopped);
+        self.undecided.extend(self.choices[then.choices.len()..].iter().cloned());
         for (key, slot) in &mut self.slots {
             slot.may_leave |= !then.slots.get(key).is_some_and(|old| old.required().is_some() && old.copy == slot.copy);
         }
@@ -299,7 +305,7 @@ impl DataChecker {
         };
         let required = self.rows_for(key);
         let is_available = !required.is_empty() && required.iter().all(|rows| agents.iter().any(|it| has(it, rows)));
-        if is_available && state.data_users(&key.0).count() <= 1 {
+        if is_available && state.data_users(&key.0).count() <= 1 && !self.undecided.contains(&key.0) {
             let tasks = state.service_by_name(&key.1).into_iter().flat_map(|service| state.slot(service.id, key.2));
             let tasks: Vec<_> = tasks.map(|task| (task, placement_reason(state, task))).collect();
             return violated(

@@ -175,7 +175,9 @@ impl InvariantChecker {
         let Some(data) = data.filter(|data| data.is_guarded && !data.is_database) else { return Ok(()) };
         let volume = (data.service, data.source.clone());
         self.scenarios.count_if(self.volumes.volumes.contains_key(&volume), "programs started on their data");
-        self.volumes.invariant_task_never_starts_without_its_data(agent.node, &volume)
+        let verdict = self.volumes.invariant_task_never_starts_without_its_data(agent.node, &volume);
+        // A node that was frozen starts a replaced task before it hears of that.
+        if self.tasks.get(&task).is_some_and(|seen| !seen.desired.is_live()) { Ok(()) } else { verdict }
     }
 }
 

@@ -17,7 +17,7 @@ const PLAN_AGE_MAX: Micros = 15 * SECOND;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SeenTask {
     state: TaskState,
-    desired: DesiredState,
+    pub(super) desired: DesiredState,
     node: Option<NodeId>,
     /// The current version of the task. `version_before` is the previous version. A missing version
     /// is 0.

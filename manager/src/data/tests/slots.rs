@@ -485,3 +485,19 @@ fn settled_recorder_still_follows_a_report_on_the_data_of_a_removed_service() {
     swarm.world.commit_only(&[crate::store::Transaction { changes, at: swarm.world.now }]);
     assert_eq!(recorder.due_changes(&swarm.world.state).len(), 1);
 }
+
+#[test]
+fn task_with_data_waits_for_the_next_search_only_among_many_claims() {
+    for (slots, pause_ms) in [(2, 0), (100, 20)] {
+        let (Swarm { mut world, .. }, ..) = Swarm::with(spec("shards", replicas(slots), "shard-{{.Task.Slot}}"));
+        let mut scheduler = scheduler::Scheduler::default();
+        scheduler.run_pass(&world.state, world.now, world.seed);
+        let service = world.create(db("data"));
+        let seed = world.seed();
+        world.commit(&orchestrator::plan(&world.state, service, (world.now, world.led_since), seed).transactions);
+        let first = scheduler.run_pass(&world.state, world.now, seed);
+        let pause = if first.transaction.is_some() { Duration::ZERO } else { first.wait };
+        let is_placed = scheduler.run_pass(&world.state, world.now + pause, seed).transaction.is_some();
+        assert_eq!((pause.as_millis(), is_placed), (pause_ms, true), "{slots} slots");
+    }
+}
