@@ -330,6 +330,15 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn new_session_removes_the_parts_that_it_neither_keeps_nor_sends() {
+        let mut view = view();
+        let mut digests = view.digests();
+        assert!(digests.remove(&1).is_some());
+        view.receive(pb::NetworkUpdate { complete: true, kept_parts: vec![0], ..Default::default() });
+        assert_eq!(view.digests(), digests);
+    }
+
+    #[test]
     fn network_view_survives_a_round_trip() {
         let (before, mut after) = (view(), NetworkView::default());
         after.receive(before.to_update());

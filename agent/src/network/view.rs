@@ -2,11 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::OnceLock;
 
 use skep_proto::model::digest::{PartDigests, part_digests, part_of};
 use skep_proto::model::{Object, ObjectId, PortConfig, ServiceId, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::network_change::Change;
+
+/// The part of a view that concerns no single node. All other parts build on it.
+const COMMON_PART: u32 = 0;
 
 /// The networks and ingress ports, as the managers have described them.
 #[derive(Debug, Default)]
@@ -22,6 +26,8 @@ pub struct NetworkView {
     /// The buffered pages of an update whose last page has not arrived yet.
     pub(super) unfinished: pb::NetworkUpdate,
     pub(super) changed: ChangedParts,
+    /// Each attempt to reach a new leader needs these.
+    digests: OnceLock<PartDigests>,
 }
 
 /// An overlay network on which this node has a task.
@@ -62,13 +68,15 @@ impl NetworkView {
             return false;
         }
         let mut update = std::mem::take(&mut self.unfinished);
-        if !update.kept_parts.is_empty() {
-            let own = self.to_update().changes.into_iter();
-            let kept = BTreeSet::from_iter(&update.kept_parts);
-            update.changes.extend(own.filter(|change| kept.contains(&part_of(change))));
-            update.changes.sort_by_cached_key(part_of);
-        }
-        if update.complete {
+        let kept = BTreeSet::from_iter(update.kept_parts);
+        self.digests.take();
+        if kept.contains(&COMMON_PART) {
+            self.forget_nodes_outside(&kept);
+        } else if update.complete {
+            update.changes.extend(self.to_update().changes.into_iter().filter(|it| kept.contains(&part_of(it))));
+            if !kept.is_empty() {
+                update.changes.sort_by_cached_key(part_of);
+            }
             self.forget_peers();
             self.networks.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.forget_network(id));
         }
@@ -103,7 +111,7 @@ impl NetworkView {
     #[doc(hidden)]
     #[must_use]
     pub fn digests(&self) -> PartDigests {
-        part_digests(&self.to_update().changes)
+        self.digests.get_or_init(|| part_digests(&self.to_update().changes)).clone()
     }
 
     /// Returns whether this node knows a DNS name or an ingress port of a service.
@@ -149,6 +157,24 @@ impl NetworkView {
             Change::Target(target) => self.set_target(&target)?,
         }
         Some(())
+    }
+
+    /// Forgets the peers in all other parts, with their tasks. The kept parts need no work in the kernel.
+    fn forget_nodes_outside(&mut self, kept: &BTreeSet<u32>) {
+        let removal = |number| Change::Peer(pb::NetworkPeer { number, ..Default::default() });
+        let is_stale = |number: &u32| !kept.contains(&part_of(&pb::NetworkChange { change: Some(removal(*number)) }));
+        let mut removals: Vec<Change> = self.peers.keys().copied().filter(is_stale).map(removal).collect();
+        for (id, peers) in &self.targets {
+            let target = |peer| Change::Target(pb::IngressTarget { service_id: id.to_bytes(), peer, tasks: 0 });
+            removals.extend(peers.keys().copied().filter(is_stale).map(target));
+        }
+        let services = self.networks.values().flat_map(|network| network.endpoints.values());
+        for endpoint in services.flat_map(BTreeMap::values).filter(|endpoint| is_stale(&endpoint.peer)) {
+            removals.push(Change::Endpoint(pb::NetworkEndpoint { addresses: Vec::new(), ..endpoint.clone() }));
+        }
+        for change in removals {
+            self.apply(change);
+        }
     }
 
     fn forget_peers(&mut self) {

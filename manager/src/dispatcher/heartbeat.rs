@@ -104,7 +104,12 @@ impl HeartbeatSettings {
 /// leader's tasks.
 #[must_use]
 pub fn return_grace(period: Duration, nodes: usize) -> Duration {
-    grace(period).max(RETURN_TIME_MIN) + RETURN_COST.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX))
+    grace(period).max(RETURN_TIME_MIN) + return_work(nodes)
+}
+
+/// Returns the time that a new leader needs to accept all agents.
+pub(super) fn return_work(nodes: usize) -> Duration {
+    RETURN_COST.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX))
 }
 
 /// The time at which each watched node must be checked.

@@ -13,7 +13,7 @@ use super::admission::removed;
 use super::batch::PendingWrite;
 use super::clock_lag::ClockLag;
 use super::fence::{self, FenceTimers};
-use super::heartbeat::{Deadlines, HeartbeatSettings, return_grace, seconds};
+use super::heartbeat::{Deadlines, HeartbeatSettings, return_grace, return_work, seconds};
 use super::registry::end_session_because;
 use super::settings::{SessionSettings, read_settings};
 use crate::group::Predecessor;
@@ -102,6 +102,8 @@ pub struct NodeMonitor {
     addresses: BTreeMap<NodeId, String>,
     fence: FenceTimers,
     absences: Absences,
+    /// Until then, this leader is busy with returning agents, so a session can fail although its node works.
+    busy_until: Moment,
 }
 
 impl NodeMonitor {
@@ -119,8 +121,19 @@ impl NodeMonitor {
         let heard = state.nodes().map(|node| (node.id, now)).collect();
         let absences = Absences::default();
         let addresses = BTreeMap::new();
-        let mut monitor =
-            Self { settings, nodes, deadlines, heartbeat, written_states, heard, addresses, fence, absences };
+        let busy_until = now + return_work(nodes);
+        let mut monitor = Self {
+            settings,
+            nodes,
+            deadlines,
+            heartbeat,
+            written_states,
+            heard,
+            addresses,
+            fence,
+            absences,
+            busy_until,
+        };
         for node in state.nodes() {
             monitor.watch(state, now, node.id);
             if node.status.state == NodeState::Down {
@@ -157,7 +170,7 @@ impl NodeMonitor {
                 let is_known = self.written_states.remove(&node).is_none();
                 self.fence.stop(node);
                 self.absences.forget(node);
-                self.deadlines.set(node, now + self.heartbeat.grace(now));
+                self.deadlines.set(node, self.busy_until.max(now + self.heartbeat.grace(now)));
                 self.addresses.insert(node, address.clone());
                 ready_write(state.node(node), is_known, Some(address), description).into_iter().collect()
             }
@@ -215,7 +228,7 @@ impl NodeMonitor {
             // deadline may be too early, because heartbeats do not update it.
             SessionEnd::Lost | SessionEnd::Closed(_) => {
                 if self.deadlines.watches(node) {
-                    self.deadlines.set(node, heard + self.heartbeat.grace(now));
+                    self.deadlines.set(node, self.busy_until.max(heard + self.heartbeat.grace(now)));
                 }
                 Vec::new()
             }

@@ -37,6 +37,9 @@ use crate::sys;
 /// Maximum number of new connections that wait in the kernel until the manager accepts them. The
 /// kernel also limits this number to `net.core.somaxconn`.
 const BACKLOG: u32 = 4_096;
+/// Maximum number of accepted connections whose handshakes have not begun. Further ones wait in the kernel. A busy
+/// runtime accepts this many in each of its rounds, so with too few, the agents of a large swarm would give up.
+const ACCEPTED_MAX: usize = 64;
 /// The server sends a ping after this time without traffic.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// A connection is closed if a ping is not answered within this time. This only cleans up dead
@@ -127,7 +130,7 @@ impl<S: RequestHandler> Listener<S> {
             nodes: SharedConnectionTable::new("connections of nodes", limits.nodes, CONNECTIONS_PER_NODE_MAX),
             stop: stop.clone(),
         };
-        let (tasks, (accepted, incoming)) = (TaskTracker::new(), mpsc::channel(1));
+        let (tasks, (accepted, incoming)) = (TaskTracker::new(), mpsc::channel(ACCEPTED_MAX));
         tasks.spawn(run_handshakes(incoming, context.clone(), tasks.clone()));
         loop {
             let (stream, from) = tokio::select! {

@@ -425,3 +425,19 @@ fn description_keeps_an_address_that_is_not_committed_yet() {
     let [MonitorEffect::Write(PendingWrite::Node { status, .. })] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!(status.address, "10.9.9.9");
 }
+
+#[test]
+fn node_survives_a_failed_session_while_a_large_swarm_returns() {
+    let mut world = World::new(1_000);
+    world.create_cluster(5);
+    let mut monitor = NodeMonitor::new(&world.state, world.now, None);
+    let lost = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Lost, heard: world.now };
+    for event in [started(1), started(2), lost] {
+        monitor.handle_event(&world.state, world.now, event);
+    }
+    let down = [9, 2].map(|seconds| {
+        world.wait(SECOND * seconds);
+        written(&monitor.check_deadlines(&world.state, ClockLag::none(world.now), |_| None)).len()
+    });
+    assert_eq!(down, [0, 2]);
+}
