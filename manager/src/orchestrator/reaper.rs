@@ -76,8 +76,9 @@ fn records_volume_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Tas
 /// Returns whether the leader may still derive a claim from this task, which decides the node of the next one.
 fn awaits_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let is_open = |next: &Task| next.node.is_none() || (next.is_move && next.desired == DesiredState::Ready);
+    let has_run = task.status.running_since.is_some();
     tasks.head().is_some_and(is_open)
-        && view.state.unbound_copy(task).is_some_and(|copy| copy.has_files || copy.may_change(view.now))
+        && view.state.unbound_copy(task).is_some_and(|copy| (copy.has_files && has_run) || copy.may_change(view.now))
 }
 
 /// Returns whether the task is neither running nor supposed to run.

@@ -122,7 +122,11 @@ impl InvariantChecker {
             self.networks.record_task(state, task);
         }
         if was < TaskState::Running && task.status.running_since.is_some() {
-            self.volumes.invariant_slot_stays_with_its_volumes(state, task)?;
+            let verdict = self.volumes.invariant_slot_stays_with_its_volumes(state, task);
+            // A node that was frozen starts a replaced task before it hears of that.
+            if task.desired.is_live() {
+                verdict?;
+            }
         }
         let (now, desired) = (task.status.state, task.desired);
         let version = task.meta.version;
