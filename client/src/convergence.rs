@@ -86,7 +86,8 @@ pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget
     progress.stopped_first.then(|| {
         format!(
             "WARNING: service {name} was updated stop-first, because the new task could not start beside the old one: \
-             both need the same port or resources, or the limit of replicas per node is reached"
+             both need the same port or resources, the limit of replicas per node is reached, or it must leave a \
+             local volume"
         )
     })
 }

@@ -52,6 +52,7 @@ pub(crate) struct ServiceSummary {
     pub is_done: bool,
     pub is_asleep: bool,
     pub warnings: Vec<String>,
+    pub left_files: Vec<String>,
 }
 
 impl From<pb::ServiceEntry> for ServiceSummary {
@@ -69,6 +70,7 @@ impl From<pb::ServiceEntry> for ServiceSummary {
             ready: if run.is_some() { entry.completed } else { entry.running },
             desired: run.unwrap_or(entry.desired),
             warnings: entry.warnings,
+            left_files: entry.left_files,
             is_done: false,
             is_asleep: entry.is_asleep,
         }

@@ -49,18 +49,11 @@ struct Share<'a> {
 }
 
 const STAYS_WITH_DATA: &str = "each of its tasks stays on the node that has its data";
-const WRITES_DURING_MOVE: &str = "an old task could write to the disk of its node while the new one runs elsewhere; \
-    use the update order stop-first, or --start-without-data after=0s";
 
 /// Like [`obstacle`], but also knows whether the tasks have written files, and the nodes.
 pub(crate) fn obstacle_in(state: &State, service: &Service) -> Option<&'static str> {
     let away = || state.away_neighbor(service).map(|_| "the daemon of a node on its networks is away; try again later");
-    let has_copy = || state.tasks_of(service.id).any(|task| task.is_live() && state.unbound_copy(task).is_some());
-    let overlap = || (service.spec.update.start_first && has_copy()).then_some(WRITES_DURING_MOVE);
-    obstacle(service)
-        .or_else(|| state.has_local_data(service).then_some(STAYS_WITH_DATA))
-        .or_else(overlap)
-        .or_else(away)
+    obstacle(service).or_else(|| state.has_local_data(service).then_some(STAYS_WITH_DATA)).or_else(away)
 }
 
 /// Returns why the tasks of a service cannot be moved now, or `None` if they can.
@@ -99,15 +92,34 @@ pub fn unfinished(state: &State, service: &Service) -> usize {
     let is_wanted = |task: &Task| task.desired.is_live();
     let has_old_task = |task: &Task| task.replaces.and_then(|old| state.task(old)).is_some_and(is_wanted);
     let moved = state.tasks_of(service.id).filter(|task| task.is_move && is_wanted(task));
-    moved.filter(|task| has_old_task(task) || awaits_result(service, task)).count()
+    moved.filter(|task| has_old_task(task) || awaits_result_in(state, service, task)).count()
 }
 
 /// Returns whether this is the new task of a move that stops first, and the service has no result of
 /// the move yet. A result is later than the creation of the task.
 #[must_use]
 pub fn awaits_result(service: &Service, new: &Task) -> bool {
-    let last = service.placement_status.last_move.as_ref();
-    service.moves_stop_first(&service.spec.task) && last.is_some_and(|last| last.at <= new.meta.created_at)
+    lacks_result(service, new) && service.moves_stop_first(&service.spec.task)
+}
+
+/// Like [`awaits_result`], but also knows the data of the task.
+pub(crate) fn awaits_result_in(state: &State, service: &Service, new: &Task) -> bool {
+    lacks_result(service, new) && stops_first(state, service, new)
+}
+
+fn lacks_result(service: &Service, new: &Task) -> bool {
+    service.placement_status.last_move.as_ref().is_some_and(|last| last.at <= new.meta.created_at)
+}
+
+/// Returns whether a task stops first in a move. With an empty local copy, it does so in any update order.
+fn stops_first(state: &State, service: &Service, task: &Task) -> bool {
+    service.moves_stop_first(&service.spec.task) || state.unbound_copy(task).is_some()
+}
+
+/// Like [`moves_at_once`], but also knows the data of the tasks.
+pub(crate) fn moves_at_once_in(state: &State, service: &Service) -> usize {
+    let is_stopping = state.tasks_of(service.id).any(|task| task.is_live() && stops_first(state, service, task));
+    if is_stopping { 1 } else { moves_at_once(service) }
 }
 
 /// Returns at most `limit` moves, most important first. Nodes that became ready after the time
@@ -139,7 +151,7 @@ pub fn begin(state: &State, service: &Service, moves: &[Move<'_>], now: Moment, 
         meta: Meta { version: 0, created_at: at, updated_at: at },
         spec_version: service.spec_version,
         is_move: true,
-        desired: if service.moves_stop_first(&service.spec.task) { DesiredState::Ready } else { DesiredState::Running },
+        desired: if stops_first(state, service, it.task) { DesiredState::Ready } else { DesiredState::Running },
         node: Some(it.to),
         addresses: Box::default(),
         status: TaskStatus::new(TaskState::Pending, now, "pending task scheduling"),

@@ -24,6 +24,7 @@ mod docker_tools;
 mod dual_stack;
 mod environment;
 mod feature_levels;
+mod first_writes;
 mod follow;
 mod followers;
 mod image_volumes;

@@ -320,11 +320,19 @@ impl SimAgent {
         let mut observations = Vec::new();
         if let Some(input) = input {
             ctx.log(format_args!("agent {}: task {task}: {}", self.index, describe_input(&input)));
-            observations = self.run_machine(ctx, |machine, now| machine.step(now, task, input));
+            observations = self.step_task(ctx, task, input);
         }
         // As in the real agent, the report on a new volume follows the step.
         observations.extend(self.report_data(ctx));
         observations.extend((outcome == StepOutcome::Started).then_some(Observation::TaskStarted(task)));
+        observations
+    }
+
+    /// Passes an input to a task. As in the real agent, the report on the data precedes the end of a program.
+    fn step_task(&mut self, ctx: &mut SimContext, task: TaskId, input: TaskInput) -> Vec<Observation> {
+        let is_end = matches!(input, TaskInput::Exited(_) | TaskInput::Stopped(_) | TaskInput::EndedAtStart(_));
+        let mut observations = if is_end { self.report_data(ctx) } else { Vec::new() };
+        observations.extend(self.run_machine(ctx, |machine, now| machine.step(now, task, input)));
         observations
     }
 
@@ -341,7 +349,7 @@ impl SimAgent {
     pub(crate) fn handle_exit(&mut self, ctx: &mut SimContext, task: TaskId) -> Vec<Observation> {
         let exit = self.executor.exit_of(task);
         ctx.log(format_args!("agent {}: task {task} exited with {}", self.index, exit.code));
-        self.run_machine(ctx, |machine, now| machine.step(now, task, TaskInput::Exited(exit)))
+        self.step_task(ctx, task, TaskInput::Exited(exit))
     }
 
     pub(crate) fn handle_disconnect(&mut self, ctx: &mut SimContext, conn: ConnId) -> Vec<Observation> {

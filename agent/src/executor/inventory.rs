@@ -7,9 +7,10 @@
 //!
 //! Read next: `source.rs` finds a volume or path and reads its mark, and `shared.rs` does so on shared
 //! storage. `tasks.rs` follows the data of tasks, with the rules in `admission.rs` and `scratch.rs`.
-//! `owners.rs` keeps the owners of empty volumes.
+//! `owners.rs` keeps the owners of empty volumes. `delivery.rs` lets a task wait for a report.
 
 mod admission;
+mod delivery;
 mod halt;
 mod owners;
 mod scratch;
@@ -24,7 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skep_engine::container::Containers;
+use skep_engine::container::{ContainerState, Containers};
 use skep_engine::volume::{ANONYMOUS, BoundCopy, Volume};
 use skep_proto::model::data::{
     DATA_BYTES_MAX, image_volume_path, image_volume_source, is_path, is_system_path, source_text,
@@ -37,6 +38,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 pub use self::admission::{refusal as data_refusal, required as required_copies};
+use self::delivery::Delivery;
 pub use self::halt::with_scratch_recorded;
 pub(super) use self::scratch::WriterPhase;
 use self::shared::SharedProbes;
@@ -46,6 +48,8 @@ use self::tasks::TaskDataTable;
 
 /// The label that names the service of a volume which a task has got from its image.
 const KEPT_FOR: &str = "skep.kept.service-id";
+/// The label with the number of the task's replica, or with its node.
+const KEPT_SLOT: &str = "skep.kept.slot";
 /// The label with the path of such a volume in the container.
 const KEPT_PATH: &str = "skep.kept.path";
 
@@ -67,6 +71,7 @@ struct InventoryState {
     /// The watched paths. Each signal of this channel starts a check.
     paths: watch::Sender<Vec<String>>,
     reported: Mutex<NodeData>,
+    delivery: Delivery,
     /// The watched paths that were on shared storage at some time.
     shared: Mutex<BTreeSet<String>>,
     /// Whether the managers know data by its identity.
@@ -85,6 +90,7 @@ impl Inventory {
             containers,
             paths,
             reported,
+            delivery: Delivery::default(),
             shared,
             has_bindings,
             storing,
@@ -144,21 +150,26 @@ impl Inventory {
 
     /// Returns the data for a description.
     pub(super) async fn report(&self) -> NodeData {
+        let read = self.0.delivery.begin_read();
         let data = self.read(None).await;
         self.0.reported.lock().clone_from(&data);
+        self.0.delivery.set_reported(read);
         data
     }
 
-    /// Waits until the data differs from the last report.
+    /// Waits until the data differs from the last report. The agent calls this after it has sent that report.
     pub(super) async fn changed(&self) {
         let volumes = self.0.containers.volumes();
         let (mut events, mut paths) = (volumes.changes(), self.0.paths.subscribe());
+        self.0.delivery.set_sent(&self.0.reported.lock());
         for round in 0.. {
             self.store_bindings();
+            let read = self.0.delivery.begin_read();
             let data = self.read(Some(round)).await;
             if data != *self.0.reported.lock() {
                 return;
             }
+            self.0.delivery.set_unchanged(read);
             let has_work = data.sources().next().is_some()
                 || !data.paths.is_empty()
                 || volumes.list().iter().any(|volume| volume.labels.contains_key(KEPT_FOR))
@@ -218,22 +229,32 @@ impl InventoryState {
         data
     }
 
-    /// Returns the marks of the volumes that tasks have got from their images, and have written to.
+    /// Returns the marks of the volumes that tasks have got from their images.
     fn image_volumes(&self, volumes: &[Volume]) -> DataMarks {
         let mut marks = DataMarks::default();
-        for Volume { name, labels, .. } in volumes {
-            let service = labels.get(KEPT_FOR).and_then(|id| id.parse::<ServiceId>().ok());
-            let Some(service) = service.filter(|_| self.containers.volumes().confirm_kept_data(name)) else { continue };
+        let mut unwritten = BTreeSet::new();
+        let is_running = |id: &str| self.containers.get(id).is_ok_and(|it| it.state != ContainerState::Exited);
+        for Volume { name, labels, users, .. } in volumes {
+            let Some(service) = labels.get(KEPT_FOR).and_then(|id| id.parse::<ServiceId>().ok()) else { continue };
+            let path = labels.get(KEPT_PATH).filter(|path| !is_disposable(Path::new(path)));
+            let may_bind = path.is_some() && labels.get(KEPT_SLOT).is_some_and(|slot| slot.parse::<u32>().is_ok());
+            // This comes first, so that no write between the two looks is missed.
+            let has_writer = users.iter().any(|id| is_running(id));
+            if !self.containers.volumes().confirm_kept_data(name) {
+                unwritten.extend((may_bind && has_writer).then(|| service.to_string()));
+                continue;
+            }
             marks.kept_for.insert(service);
             marks.hands_over = true;
-            if let Some(path) = labels.get(KEPT_PATH).filter(|path| !is_disposable(Path::new(path))) {
+            if let Some(path) = path {
                 // A slot can have several such volumes, and none can move. So the machine identifies them.
                 let source = image_volume_source(service, path);
                 let id = self.containers.volumes().fingerprints().of_location(Path::new(&source)).ok();
                 marks.sources.insert(source, DataMark { id, generation: 0, content: DataContent::Filled });
             }
         }
-        marks
+        let first_writes = pb::FirstWrites { unwritten: Vec::from_iter(unwritten) };
+        DataMarks { first_writes: Some(Box::new(first_writes)), ..marks }
     }
 
     /// Takes the idle volumes whose turn has not come out of `volumes`, and copies their last report.

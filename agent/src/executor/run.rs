@@ -177,6 +177,7 @@ impl RuntimeExecutor {
     async fn look_after_exit(&self, task: TaskId, exit: Option<&Exited>) {
         let is_success = exit.is_some_and(|exit| exit.code == 0 && exit.error.is_none());
         Box::pin(self.inventory.follow(task, WriterPhase::Ended { is_success })).await;
+        Box::pin(self.report_image_volumes(task)).await;
     }
 
     /// Waits for the end of a program.
@@ -229,9 +230,11 @@ impl Executor for RuntimeExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecError> {
         let generic_resources = self.supervisor.settings.units.resources().to_vec();
         let (data_path_key, ipv6_addresses) = (self.networks.public_key().await, self.networks.ipv6_addresses().await);
+        // A report counts as sent, so nothing may fail after it.
+        let machine = machine()?;
         let data = self.inventory.report().await;
         let used_ranges = self.networks.used_ranges().await;
-        Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, data, used_ranges, ..machine()? })
+        Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, data, used_ranges, ..machine })
     }
 
     fn watch_paths(&self, paths: Vec<String>) {
@@ -286,6 +289,7 @@ impl Executor for RuntimeExecutor {
         }
         let info = self.runtime.inspect(&id).map_err(|error| failed("start the container", error))?;
         self.unstarted.forget(task);
+        Box::pin(self.report_image_volumes(task)).await;
         Ok(started(&info))
     }
 
@@ -375,6 +379,7 @@ impl Executor for RuntimeExecutor {
     }
 
     fn use_view(&self, view: tokio::sync::watch::Receiver<crate::AgentView>) {
+        self.inventory.expect_reports();
         self.exchange.use_view(view.clone());
         self.mover.use_view(view);
     }

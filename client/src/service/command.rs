@@ -36,7 +36,7 @@ pub(crate) enum ServiceCommand {
     Ls(list::ServicesFlags),
     /// List the tasks of one or more services
     Ps(tasks::ServiceTasksFlags),
-    /// Move tasks to nodes with fewer tasks; each new task starts before the old one stops
+    /// Move tasks to nodes with fewer tasks; a task without a volume runs until its successor does
     Rebalance(rebalance::RebalanceFlags),
     /// Replace all tasks of services with the same settings, in their update order
     Restart(super::restart::RestartFlags),

@@ -78,7 +78,15 @@ pub(crate) async fn of_services(
             _ => {}
         }
     }
+    others.extend(services.iter().filter_map(of_left_files));
     join_all(explained).await.into_iter().flatten().chain(others).collect()
+}
+
+fn of_left_files(service: &ServiceSummary) -> Option<Finding> {
+    let name = &service.spec.name;
+    let (reason, advice) = service.left_files.first()?.rsplit_once("; ")?;
+    let title = format!("{name} runs without files that it has written");
+    Some(Finding::new(format!("files/{name}"), Tone::Warning, title, url("services", name)).because(reason, advice))
 }
 
 fn symptom(service: &ServiceSummary, is_unstable: bool) -> Option<Finding> {

@@ -27,6 +27,7 @@ impl State {
             ties.iter().any(|tie| matches!(tie.cause, TieCause::HandsOver(_)))
         };
         claims.any(|claim| self.has_image_volume(claim) && (self.claimant(claim).is_some() || hands_over()))
+            || self.slot(service.id, slot).any(|task| task.is_live() && self.has_unbound_image_volume(task))
     }
 
     /// Returns whether a slot has got other data in place of the volume of its image. Its node must then

@@ -213,10 +213,10 @@ impl<'a> DataStory<'a> {
         let Some(source) = next.map(|(mount, _)| view.source_on(mount, old.slot, old.node, &old.hostname)) else {
             // The managers cannot look into a volume on a file server.
             let is_remote = other.is_some_and(|it| matches!(it.kind, MountKind::Volume(_)) && !it.source.is_empty());
-            let message = format!(
-                "{} at {at}, while the data is in {place}",
-                if is_remote { "other storage" } else { "no volume" }
-            );
+            let is_of_image = mounts.iter().any(|(_, at)| is_same_path(at, target));
+            let local = if is_of_image { "its anonymous volume" } else { "no volume" };
+            let message =
+                format!("{} at {at}, while the data is in {place}", if is_remote { "other storage" } else { local });
             let cure = if is_anonymous { self.cure(old, "") } else { format!("mount it at {at} again") };
             return Some(DataLoss::new(message, again(&cure).filter(|_| !is_remote)));
         };

@@ -30,6 +30,7 @@ mod given_up;
 mod identity;
 mod image_volumes;
 mod kept;
+mod left_files;
 mod losses;
 mod needs;
 pub(crate) mod overlap;

@@ -192,10 +192,13 @@ impl ClaimBatch<'_> {
         let has_image_volumes = state.reported_sources(":").next().is_some();
         for service in state.services() {
             let has_mounts = service.revisions.values().any(|it| !it.task.container.mounts.is_empty());
-            if !(has_mounts || has_image_volumes) || state.has_successor(service) {
+            if !(has_mounts || has_image_volumes) {
                 continue;
             }
-            if service.revisions.values().any(|it| DataView::of(state, service, it).writes_data()) {
+            if state.has_successor(service) {
+                let claims = state.slots(service.id).flat_map(|(_, tasks)| state.first_image_claims(service, &tasks));
+                claims.for_each(|claim| self.record(claim));
+            } else if service.revisions.values().any(|it| DataView::of(state, service, it).writes_data()) {
                 let uses = state.slots(service.id).flat_map(|(_, tasks)| DataUse::of_slot(state, service, &tasks));
                 for data_use in uses.chain(DataUse::of_idle_slots(state, service)) {
                     count += 1;
@@ -268,6 +271,19 @@ impl ClaimBatch<'_> {
 }
 
 impl State {
+    /// Returns whether the leader is about to derive the first claim on a volume of the image from the tasks of a slot.
+    pub(crate) fn awaits_image_claim(&self, service: &Service, tasks: &[&Task]) -> bool {
+        tasks.iter().any(|task| self.has_unbound_image_volume(task))
+            && !self.first_image_claims(service, tasks).is_empty()
+    }
+
+    fn first_image_claims(&self, service: &Service, tasks: &[&Task]) -> Vec<DataClaim> {
+        let is_first = |it: &DataClaim| {
+            image_volume_path(&it.source).is_some() && self.claims().get(&it.source, it.slot, &it.service).is_none()
+        };
+        DataUse::of_slot(self, service, tasks).iter().flat_map(DataUse::claims).filter(is_first).collect()
+    }
+
     /// Returns whether the node of a claim has said that a user has deleted the data.
     fn is_deleted(&self, claim: &DataClaim) -> bool {
         let Some(data) = self.node(claim.node).map(|node| &node.description.data) else { return false };
@@ -444,7 +460,9 @@ impl<'a> DataUse<'a> {
     /// Returns the claim of a slot that has none yet.
     fn first_claim(&self, seen: DataClaim, mount: &DataMount) -> Option<DataClaim> {
         let (state, service) = (self.view.state, self.service);
-        if image_volume_path(&seen.source).is_some() && (service.removing || !self.view.claims_image_volumes()) {
+        // Only a stack returns to the volume of its image after a removal.
+        let is_final = service.removing && seen.stack.is_empty();
+        if image_volume_path(&seen.source).is_some() && (is_final || !self.view.claims_image_volumes()) {
             return None;
         }
         // The successor of a removed service has taken this copy over already.

@@ -42,6 +42,8 @@ struct Swarm {
     last_id: u64,
     /// Whether the nodes pass on the volumes of images.
     hands_over: bool,
+    /// What node 1 reports on the volumes of images. `None` for a node of version 0.2.
+    first_writes: Option<pb::FirstWrites>,
 }
 
 fn spec(name: &str, mode: Mode, source: &str) -> ServiceSpec {
@@ -107,6 +109,7 @@ impl Swarm {
             given_up: BTreeMap::new(),
             last_id: 0,
             hands_over: true,
+            first_writes: None,
         }
     }
 
@@ -153,6 +156,7 @@ impl Swarm {
                 given_up: given_up.clone(),
                 deleted: self.deleted.clone(),
                 hands_over: self.hands_over,
+                first_writes: self.first_writes.clone().filter(|_| id == node_id(1)).map(Box::new),
                 ..DataMarks::default()
             };
             disk.retain(|source, _| image_volume_path(source).is_none());

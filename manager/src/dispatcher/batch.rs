@@ -232,7 +232,9 @@ fn size(reported: &ObservedStatus) -> usize {
 fn described(description: &NodeDescription) -> usize {
     let labels = description.engine_labels.iter().map(|(key, value)| key.len() + value.len() + 8);
     let data = &description.data;
-    let sources = data.volumes.keys().chain(data.paths.keys()).chain(&data.stacks).map(|name| name.len() + 8);
+    let services = data.marks.first_writes.iter().flat_map(|it| &it.unwritten);
+    let sources =
+        data.volumes.keys().chain(data.paths.keys()).chain(&data.stacks).chain(services).map(|name| name.len() + 8);
     let marks = data.marks.sources.keys().chain(data.marks.owners.keys()).map(|name| name.len() + 32).sum::<usize>()
         + (data.marks.deleted.len() + data.marks.kept_for.len() + data.marks.given_up.len()) * 32;
     128 + description.hostname.len() + description.trouble.len() + labels.chain(sources).sum::<usize>() + marks

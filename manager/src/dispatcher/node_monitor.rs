@@ -175,7 +175,8 @@ impl NodeMonitor {
                 ready_write(state.node(node), is_known, Some(address), description).into_iter().collect()
             }
             SessionEvent::Described { node, description } => {
-                ready_write(state.node(node), true, self.addresses.get(&node).cloned(), description)
+                // The stored description can be equal while a different one waits for its commit.
+                ready_write(state.node(node), false, self.addresses.get(&node).cloned(), description)
                     .into_iter()
                     .collect()
             }

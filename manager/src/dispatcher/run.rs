@@ -7,14 +7,14 @@ use std::time::Duration;
 use skep_proto::model::moment::millis;
 use skep_proto::model::{Moment, NodeId};
 use tokio::sync::{mpsc, watch};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use super::batch::{Batch, PendingWrite, ProposalOutcome};
 use super::clock_lag::ClockLag;
-use super::node_monitor::{MonitorEffect, NodeMonitor, SessionEvent};
+use super::node_monitor::{MonitorEffect, NodeMonitor};
 use super::registry::SessionHandle;
-use super::service::{Dispatcher, TermChannels};
+use super::service::{Dispatcher, QueuedEvent, TermChannels};
 use super::settings::SessionSettings;
 use crate::store::{ProposeError, Subscription, Topics};
 use crate::sys;
@@ -159,6 +159,8 @@ struct MonitorLoop {
     subscription: Subscription,
     writes: mpsc::Sender<PendingWrite>,
     settings: watch::Sender<SessionSettings>,
+    /// The guards of the events whose writes are not queued yet.
+    unqueued: Vec<DropGuard>,
 }
 
 impl MonitorLoop {
@@ -166,12 +168,12 @@ impl MonitorLoop {
         let subscription = dispatcher.store.subscribe_to(TOPICS);
         let monitor = NodeMonitor::new(&dispatcher.store.read(), dispatcher.clock.now(), dispatcher.before);
         let settings = watch::Sender::new(monitor.settings().clone());
-        Self { dispatcher, monitor, subscription, writes, settings }
+        Self { dispatcher, monitor, subscription, writes, settings, unqueued: Vec::new() }
     }
 
     async fn run(
         &mut self,
-        mut event_receiver: mpsc::Receiver<SessionEvent>,
+        mut event_receiver: mpsc::Receiver<QueuedEvent>,
         mut absences: mpsc::Receiver<(NodeId, Duration)>,
     ) {
         let Dispatcher { store, clock, registry, .. } = self.dispatcher.clone();
@@ -179,7 +181,7 @@ impl MonitorLoop {
             let wake_at = self.monitor.wake_at().unwrap_or(Moment(u64::MAX)).min(clock.now() + SLEEP_MAX);
             let effects = tokio::select! {
                 event = event_receiver.recv() => match event {
-                    Some(event) => self.monitor.handle_event(&store.read(), clock.now(), event),
+                    Some(event) => self.handle_event(event),
                     None => return,
                 },
                 // Look for the session here, not in the service. A session that opens later then
@@ -195,7 +197,13 @@ impl MonitorLoop {
             for effect in effects {
                 self.apply(effect).await;
             }
+            self.unqueued.clear();
         }
+    }
+
+    fn handle_event(&mut self, (event, guard): QueuedEvent) -> Vec<MonitorEffect> {
+        self.unqueued.push(guard);
+        self.monitor.handle_event(&self.dispatcher.store.read(), self.dispatcher.clock.now(), event)
     }
 
     /// Reads all waiting messages, handles the queued session events, and then marks silent nodes
@@ -204,7 +212,7 @@ impl MonitorLoop {
     async fn check_silence(
         &mut self,
         due: Moment,
-        event_receiver: &mut mpsc::Receiver<SessionEvent>,
+        event_receiver: &mut mpsc::Receiver<QueuedEvent>,
     ) -> Vec<MonitorEffect> {
         let Dispatcher { store, registry, clock, .. } = self.dispatcher.clone();
         let began = clock.now();
@@ -214,10 +222,10 @@ impl MonitorLoop {
             let late_ms = millis(lag.duration());
             tracing::warn!(late_ms, "this manager was delayed; it marks no silent node as down for now");
         }
-        let events: Vec<SessionEvent> = std::iter::from_fn(|| event_receiver.try_recv().ok()).collect();
+        let events: Vec<QueuedEvent> = std::iter::from_fn(|| event_receiver.try_recv().ok()).collect();
         let mut effects = Vec::new();
         for event in events {
-            effects.extend(self.monitor.handle_event(&store.read(), clock.now(), event));
+            effects.extend(self.handle_event(event));
         }
         effects.extend(self.monitor.check_deadlines(&store.read(), lag, |node| registry.last_heard(node, began)));
         effects

@@ -14,7 +14,7 @@ use skep_proto::pb;
 use skep_proto::pb::manager_message::Message as ToAgent;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -65,7 +65,7 @@ pub struct Dispatcher {
 #[derive(Clone, Debug)]
 pub(super) struct TermChannels {
     pub(super) writes: mpsc::Sender<PendingWrite>,
-    pub(super) events: mpsc::Sender<SessionEvent>,
+    pub(super) events: mpsc::Sender<QueuedEvent>,
     /// The nodes whose keepers have reported, each with the time that its daemon has been away.
     pub(super) absences: mpsc::Sender<(NodeId, Duration)>,
     pub(super) settings: watch::Receiver<SessionSettings>,
@@ -73,6 +73,20 @@ pub(super) struct TermChannels {
     pub(super) sessions: TaskTracker,
     /// Cancelled at the end of the term.
     pub(super) stop: CancellationToken,
+}
+
+/// An event for the monitor, which drops the guard when it has queued the writes of the event.
+pub(super) type QueuedEvent = (SessionEvent, DropGuard);
+
+impl TermChannels {
+    /// Passes an event to the monitor. The token is cancelled when no later write can overtake those of the event.
+    async fn send_event(&self, event: SessionEvent) -> CancellationToken {
+        let queued = CancellationToken::new();
+        // Ignore an error: it means that this manager has lost leadership, so the session will end
+        // anyway.
+        let _ = self.events.send((event, queued.clone().drop_guard())).await;
+        queued
+    }
 }
 
 impl Dispatcher {
@@ -208,7 +222,7 @@ impl AgentStream {
         let now = clock.now();
         if registry.unregister(self.node, session, now) {
             let ended = SessionEvent::Ended { node: self.node, end, heard: handle.last_heard(now) };
-            let _ = self.channels.events.send(ended).await;
+            self.channels.send_event(ended).await;
         }
     }
 
@@ -233,9 +247,9 @@ impl AgentStream {
             tracing::warn!(node.id = %self.node, "refused a node's session: the node knows a later epoch of the cluster than this manager");
             return close(&out, self.dispatcher.redirect());
         }
-        self.report_start(&hello).await;
+        let described = self.report_start(&hello).await;
         tracing::debug!(node.id = %self.node, session = %handle.session, "session opened");
-        OpenSession::new(self, Arc::clone(handle), (inbound, out), hello, earlier).run().await
+        OpenSession::new(self, Arc::clone(handle), (inbound, out), hello, earlier).run(described).await
     }
 
     /// Waits if the node has exceeded its rate limit (see [`super::rate_limiter`]).
@@ -249,13 +263,11 @@ impl AgentStream {
         }
     }
 
-    async fn report_start(&self, hello: &AgentHello) {
+    async fn report_start(&self, hello: &AgentHello) -> CancellationToken {
         let seen = self.peer.map(|peer| peer.0.ip().to_string()).unwrap_or_default();
         let address = if hello.address.is_empty() { seen } else { hello.address.clone() };
         let started = SessionEvent::Started { node: self.node, address, description: hello.description.clone() };
-        // Ignore an error: it means that this manager has lost leadership, so the session will end
-        // anyway.
-        let _ = self.channels.events.send(started).await;
+        self.channels.send_event(started).await
     }
 }
 

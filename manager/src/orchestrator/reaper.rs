@@ -29,7 +29,7 @@ pub(super) fn remove_service(view: &PlannerView<'_>, draft: &mut PlanDraft) {
             return;
         }
         let tasks = SlotTasks { slot, all };
-        if slot::remove_tasks(&tasks, draft) {
+        if keeps_for_image_claim(view, &tasks, draft) || slot::remove_tasks(&tasks, draft) {
             continue;
         }
         let lost = tasks.all.iter().filter(is_lost);
@@ -46,6 +46,9 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     // Return early for most slots: they have one live task and no old ones, so there is nothing to
     // delete.
     if tasks.all.len() == 1 && tasks.all[0].is_live() {
+        return;
+    }
+    if keeps_for_image_claim(view, tasks, draft) {
         return;
     }
     let is_needed = |task: &Task| {
@@ -79,6 +82,18 @@ fn awaits_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> b
     let has_run = task.status.running_since.is_some();
     tasks.head().is_some_and(is_open)
         && view.state.unbound_copy(task).is_some_and(|copy| (copy.has_files && has_run) || copy.may_change(view.now))
+}
+
+/// Returns whether the tasks of a slot must stay, because only they lead to the files in a volume of their image.
+pub(super) fn keeps_for_image_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
+    /// A new claim does not wake the orchestrator.
+    const CHECK_EVERY: Duration = Duration::from_millis(50);
+    let has_writer = tasks.wanted().any(Task::holds_resources);
+    let waits = !has_writer && view.state.awaits_image_claim(view.service, &tasks.all);
+    if waits {
+        draft.wake_at(view.now + CHECK_EVERY);
+    }
+    waits
 }
 
 /// Returns whether the task is neither running nor supposed to run.

@@ -43,7 +43,7 @@ pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
         return draft.wake_at(due);
     }
     if balance::unfinished(state, service) == 0 {
-        let moves = balance::moves(state, service, balance::moves_at_once(service), view.now - every);
+        let moves = balance::moves(state, service, balance::moves_at_once_in(state, service), view.now - every);
         let changes = balance::begin(state, service, &moves, view.now, draft.seed()).map(|it| it.changes);
         draft.add_atomic(changes.unwrap_or_default(), || format!("{} tasks move to emptier nodes", moves.len()));
         // A change of a node wakes only the services that have tasks on it. So search again after
@@ -119,7 +119,7 @@ fn await_last_report(view: &PlannerView<'_>, new: &Task, draft: &mut PlanDraft) 
 /// Ends a move whose old task has stopped first, once the new task has failed or has run for the
 /// monitor time. Returns whether a change was added to the plan.
 fn record_result(view: &PlannerView<'_>, new: &Task, draft: &mut PlanDraft) -> bool {
-    if !balance::awaits_result(view.service, new) {
+    if !balance::awaits_result_in(view.state, view.service, new) {
         return false;
     }
     let error = failure(view, new, draft);

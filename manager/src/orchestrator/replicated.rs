@@ -28,7 +28,9 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> 
     }
     let room = draft.changes_left();
     for &index in &ended {
-        slot::remove_tasks(&slots[index], draft);
+        if !reaper::keeps_for_image_claim(view, &slots[index], draft) {
+            slot::remove_tasks(&slots[index], draft);
+        }
     }
     let is_shrinking = draft.changes_left() < room;
     draft.set_stop_limit(drain::allowed_stops(view, judged.iter()));
@@ -86,7 +88,7 @@ fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut P
     }
     let mut changes = Vec::new();
     for task in tasks.wanted().filter(|task| is_misplaced(view, task)) {
-        if !view.revision(task).is_some_and(must_not_overlap) {
+        if !view.revision(task).is_some_and(must_not_overlap) && !view.state.has_unbound_image_volume(task) {
             changes.push(Change::Report(vec![verdict(view, task)]));
             continue;
         }

@@ -278,14 +278,21 @@ impl<'a> PassBuilder<'a> {
         bound_to: Option<NodeId>,
         left: &mut Unplaced,
     ) -> bool {
+        let is_single = || self.state.service(task.service).is_some_and(|service| service.spec.mode.is_single());
         // The orchestrator protects the data in a move for rebalancing.
-        if task.node.is_some() || need.revision.task.container.mounts.is_empty() {
+        if task.node.is_some() || (need.revision.task.container.mounts.is_empty() && !is_single()) {
             return false;
         }
         let writer = self.state.unreported_writer(task, self.now);
-        let Some((old, copy)) = writer.filter(|(_, copy)| bound_to != Some(copy.node)) else { return false };
+        let Some((old, copy)) = writer else { return false };
+        if bound_to == Some(copy.node) && !self.state.may_need_hand_over(task, old) {
+            return false;
+        }
         let has_room = |index: usize| need.room(&self.nodes, index).is_ok();
-        match self.nodes.find(copy.node).filter(|index| self.state.may_inherit_node(task, old) && has_room(*index)) {
+        let may_inherit = bound_to.is_none()
+            && self.state.may_inherit_node(task, old)
+            && !has_other_writer(self.state, task, copy.node);
+        match self.nodes.find(copy.node).filter(|index| may_inherit && has_room(*index)) {
             Some(index) => self.place(need, task, index),
             // The usual rules explain the lack of room, and preempt other tasks.
             None if !(0..self.nodes.len()).any(has_room) => return false,

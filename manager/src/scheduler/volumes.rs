@@ -31,12 +31,14 @@ pub(super) fn by_ties<'a>(
     lists.into_values().rev().collect()
 }
 
-/// Returns the node on which the predecessor of a task has left data in a volume of its image. Such a
+/// Returns the node on which the predecessor of a task leaves data in a volume of its image. Such a
 /// volume binds only a single replica, but any successor takes it over if it can run there.
 pub(super) fn node_with_kept_data(state: &State, task: &Task) -> Option<NodeId> {
     let old = state.task(task.replaces?).filter(|old| !old.is_live())?;
     let node = state.node(old.node?).filter(|_| old.status.state != TaskState::Rejected)?;
-    node.description.data.marks.kept_for.contains(&task.service).then_some(node.id)
+    let marks = &node.description.data.marks;
+    let may_write = || marks.first_writes.iter().any(|it| it.unwritten.contains(&task.service.to_string()));
+    (marks.kept_for.contains(&task.service) || (old.holds_resources() && may_write())).then_some(node.id)
 }
 
 /// Returns whether a task would start at once beside another task of its slot, on the same volumes.

@@ -57,6 +57,7 @@ impl From<pb::DataMarks> for DataMarks {
             kept_for,
             hands_over: part.hands_over,
             owners: part.owners,
+            first_writes: part.first_writes.map(Box::new),
             given_up: pb::CopyEvent::read_all(&part.given_up),
         }
     }
@@ -72,6 +73,7 @@ impl From<&DataMarks> for pb::DataMarks {
             kept_for,
             hands_over: part.hands_over,
             owners: part.owners.clone(),
+            first_writes: part.first_writes.as_deref().cloned(),
             given_up: pb::CopyEvent::list(&part.given_up),
         }
     }

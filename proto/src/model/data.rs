@@ -102,6 +102,9 @@ impl NodeData {
             None => self.volumes.contains_key(name) || self.paths.contains_key(name),
         });
         self.marks.owners.retain(|name, _| self.volumes.contains_key(name));
+        if let Some(first_writes) = &mut self.marks.first_writes {
+            first_writes.unwritten.retain(|id| fits(image_bytes, id));
+        }
         self.marks.deleted.drain(..self.marks.deleted.len().saturating_sub(DELETED_MAX));
         self.marks.kept_for = self.marks.kept_for.iter().copied().take(bytes_max / 64).collect();
         self.marks.given_up = std::mem::take(&mut self.marks.given_up).into_iter().take(DELETED_MAX).collect();
@@ -208,7 +211,7 @@ pub fn volume_storage<'a>(filesystem: &str, options: &str, device: &'a str) -> V
 #[must_use]
 pub fn is_shared_filesystem(filesystem: &str) -> bool {
     let family = filesystem.split('.').next().unwrap_or_default();
-    SHARED_FILESYSTEMS.split(' ').any(|known| known == family)
+    !family.is_empty() && SHARED_FILESYSTEMS.split(' ').any(|known| known == family)
 }
 
 /// Returns whether a path describes the machine, and so holds no data of an application.

@@ -65,6 +65,9 @@ pub struct DataMarks {
     /// The owner and the mode of each empty volume of a slot, unless they are those of a new volume.
     #[doc(hidden)]
     pub owners: BTreeMap<String, pb::DirectoryOwner>,
+    /// `None` if the node can report the end of a task before the first file of its copy.
+    #[doc(hidden)]
+    pub first_writes: Option<Box<pb::FirstWrites>>,
 }
 
 /// Returns whether the managers give this reason for a task that waits for its data. Each such

@@ -40,11 +40,13 @@ impl pb::ServiceSpec {
         let targets: Vec<String> = mounts.filter(|it| !is_anonymous(it)).map(|it| clean_path(&it.target)).collect();
         // A pre-start job has the mounts of its service, which gets the warning.
         let paths = declared.iter().filter(|_| !self.labels.contains_key(PRE_START_LABEL)).map(|path| clean_path(path));
+        let starts_first = self.update.as_ref().is_some_and(|update| update.start_first);
+        let order = if starts_first { ", so a single replica may stop first" } else { "" };
         let warning = |path: String| {
             let parent = targets.iter().filter(|target| path.starts_with(&format!("{target}/"))).max();
             let parent = parent.map(|it| format!(", which the mount at {} does not cover", it.escape_debug()));
             format!(
-                "service {} has an anonymous volume at the VOLUME {}{}; once written, it cannot move, and hides the \
+                "service {} has an anonymous volume at the VOLUME {}{}{order}; once written, it cannot move, and hides the \
                  files of newer images; for data, {}; for a cache, {}",
                 self.name,
                 path.escape_debug(),

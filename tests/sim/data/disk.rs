@@ -97,6 +97,7 @@ impl DataDisk {
     /// Returns the inventory for the node's description.
     pub(crate) fn report(&self) -> NodeData {
         let mut data = NodeData { is_complete: true, ..NodeData::default() };
+        data.marks.first_writes = Some(Box::default());
         data.marks.deleted.clone_from(&self.bindings.deleted);
         data.marks.given_up.clone_from(&self.bindings.given_up);
         for (name, copy) in self.visible.copies.iter().filter(|(name, _)| !is_path(name)) {

@@ -177,10 +177,13 @@ impl Inventory {
     pub(in crate::executor) async fn follow(&self, task: TaskId, phase: WriterPhase) {
         let Some(data) = self.task(task) else { return };
         if data.has_started {
-            let seen = self.look_now(data.written.into_keys().collect(), STOP_DELAY_MAX).await;
+            let seen = self.look_now(data.written.keys().cloned().collect(), STOP_DELAY_MAX).await;
             self.observe(task, phase, &seen);
         }
         if matches!(phase, WriterPhase::Ended { .. }) {
+            if data.has_started && data.written.keys().any(|source| self.0.delivery.may_lack_files(source)) {
+                self.until_reported().await;
+            }
             self.forget(task);
         }
     }

@@ -204,6 +204,14 @@ impl RuntimeExecutor {
         container.config.volumes.iter().filter(is_plain).filter(is_declared).cloned().collect()
     }
 
+    /// Waits for a report on the volumes that a task has got from its image. The managers know them from no other source.
+    pub(super) async fn report_image_volumes(&self, task: TaskId) {
+        let container = self.containers.get(container_id(&self.runtime, task).as_str());
+        if container.is_ok_and(|container| !self.image_volumes(&container).is_empty()) {
+            self.inventory.until_reported().await;
+        }
+    }
+
     /// Mounts the kept volumes of the slot in a new container. The engine adds the missing ones.
     pub(super) async fn add_kept_volumes(
         &self,

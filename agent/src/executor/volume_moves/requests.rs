@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use skep_engine::container::{ContainerState, Containers, RemoveRequest};
-use skep_engine::volume::{Volume, VolumeError, Volumes};
+use skep_engine::volume::{ANONYMOUS, Volume, VolumeError, Volumes};
 use skep_proto::chain::chain;
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb::volume_agent_client::VolumeAgentClient;
@@ -42,7 +42,11 @@ fn find(volumes: &Volumes, request: &pb::VolumeRequest) -> Vec<pb::FoundVolume> 
     let fits = |wanted: &str, found: &str| wanted.is_empty() || wanted == found;
     let all = volumes.list();
     let found = all.iter().filter(|it| fits(&request.volume, &it.name) && fits(&request.stack, stack(it)));
+    // An anonymous volume without data goes with its container, so a removed stack does not leave it.
+    let goes =
+        |it: &Volume| it.labels.contains_key(ANONYMOUS) && !it.users.is_empty() && !volumes.has_kept_data(&it.name);
     found
+        .filter(|it| !request.volume.is_empty() || !goes(it))
         .map(|it| pb::FoundVolume {
             name: it.name.clone(),
             stack: stack(it).to_owned(),

@@ -329,6 +329,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
         running: count.running,
         desired: count.desired,
         is_asleep: state.is_asleep(service),
+        left_files: state.left_files(service),
         warnings: if service.removing { Vec::new() } else { warnings(state, service) },
         ..Default::default()
     })
@@ -406,7 +407,7 @@ fn plan_rebalance(
     let unfinished = balance::unfinished(state, service);
     let moves =
         if unfinished == 0 { balance::moves(state, service, balance::MOVES_MAX, Moment(u64::MAX)) } else { Vec::new() };
-    let begun = if request.dry_run { 0 } else { moves.len().min(balance::moves_at_once(service)) };
+    let begun = if request.dry_run { 0 } else { moves.len().min(balance::moves_at_once_in(state, service)) };
     let name = |node: Option<NodeId>| node.and_then(|id| state.node(id)).map(|node| node.description.hostname.clone());
     let planned = |it: &Move<'_>| pb::PlannedMove {
         slot: if let Slot::Replica(number) = it.task.slot { number } else { 0 },

@@ -6,8 +6,15 @@ use crate::balance;
 type Trigger = fn(&mut Swarm, ServiceId);
 
 /// The ways in which a replica is told to leave node 1, each with the update order `start-first` or not.
-const TRIGGERS: [(Trigger, bool); 6] =
-    [(drain, false), (drain, true), (exclude, false), (exclude, true), (rebalance, false), (crash, false)];
+const TRIGGERS: [(Trigger, bool); 7] = [
+    (drain, false),
+    (drain, true),
+    (exclude, false),
+    (exclude, true),
+    (rebalance, false),
+    (rebalance, true),
+    (crash, false),
+];
 
 fn drain(swarm: &mut Swarm, _: ServiceId) {
     swarm.world.set_availability(1, Availability::Drain);
@@ -63,7 +70,7 @@ fn final_node(swarm: &mut Swarm, old: &Task) -> Option<u32> {
 }
 
 #[test]
-fn replica_stays_with_a_first_file_that_is_reported_after_its_stop() {
+fn replica_stays_with_a_first_file_that_an_older_node_reports_after_its_stop() {
     for (row, (trigger, start_first)) in TRIGGERS.into_iter().enumerate() {
         let (mut swarm, service) = with_empty_copies(start_first);
         let old = writer(&swarm);
@@ -106,4 +113,134 @@ fn update_replaces_a_replica_on_its_empty_copy_without_a_wait() {
         nodes.sort();
         assert_eq!(nodes, [Some(node_id(1)), Some(node_id(2))], "{start_first}");
     }
+}
+
+#[test]
+fn replica_leaves_without_a_delay_if_its_node_reports_in_order() {
+    let (mut swarm, service) = with_empty_copies(false);
+    swarm.first_writes = Some(pb::FirstWrites::default());
+    drain(&mut swarm, service);
+    for _ in 0..6 {
+        swarm.plan();
+        swarm.world.run_agents();
+    }
+    assert_eq!(swarm.world.running(service).into_iter().filter(|task| number(task) != 1).count(), 2);
+}
+
+/// Starts a single replica on node 1, with a volume of its image that has no files.
+fn with_unwritten_volume(start_first: bool) -> (Swarm, ServiceId) {
+    let mut swarm = Swarm::new();
+    let mut spec = unmounted(replicas(1));
+    spec.update.start_first = start_first;
+    (2..=3).for_each(|node| swarm.world.set_availability(node, Availability::Pause));
+    let service = swarm.world.create(spec);
+    swarm.first_writes = Some(pb::FirstWrites { unwritten: vec![service.to_string()] });
+    (0..20).for_each(|_| step(&mut swarm));
+    (2..=3).for_each(|node| swarm.world.set_availability(node, Availability::Active));
+    (swarm, service)
+}
+
+/// Lets the managers decide during a long stop, at whose end the task writes to the volume of its image.
+fn write_during_stop(swarm: &mut Swarm, service: ServiceId) {
+    for _ in 0..10 {
+        swarm.plan();
+        swarm.world.wait(Duration::from_secs(1));
+    }
+    swarm.put(1, &image_volume_source(service, "/d"), DataContent::Filled);
+    swarm.first_writes = Some(pb::FirstWrites::default());
+    swarm.report();
+    swarm.world.run_agents();
+}
+
+#[test]
+fn single_replica_stays_with_the_first_file_in_a_volume_of_its_image() {
+    let update: Trigger = |swarm, service| swarm.world.update(service, |spec| spec.task.force_update += 1);
+    let mount: Trigger = |swarm, service| swarm.world.update(service, |spec| spec.task = db("data").task);
+    let table = [(update, Some(1)), (mount, Some(1)), (drain, None), (exclude, None)];
+    for (row, (trigger, expected)) in table.into_iter().enumerate() {
+        for start_first in [false, true] {
+            let (mut swarm, service) = with_unwritten_volume(start_first);
+            let old = writer(&swarm);
+            trigger(&mut swarm, service);
+            write_during_stop(&mut swarm, service);
+            assert!(swarm.world.running(service).is_empty(), "row {row}, {start_first}");
+            assert_eq!(final_node(&mut swarm, &old), expected, "row {row}, {start_first}");
+        }
+    }
+}
+
+#[test]
+fn single_replica_leaves_a_volume_of_its_image_that_stays_empty() {
+    let lose: Trigger = |swarm, _| swarm.world.set_node_state(1, NodeState::Down);
+    for (row, trigger) in [lose, drain, exclude].into_iter().enumerate() {
+        let (mut swarm, service) = with_unwritten_volume(false);
+        trigger(&mut swarm, service);
+        (0..60).for_each(|_| step(&mut swarm));
+        assert!(swarm.world.running(service).into_iter().any(|task| number(task) != 1), "row {row}");
+    }
+}
+
+#[test]
+fn service_waits_for_the_first_file_that_it_wrote_during_its_removal() {
+    let remove: Trigger = |swarm, service| swarm.world.remove(service);
+    let create: Trigger = |swarm, _| _ = swarm.world.create(unmounted(replicas(1)));
+    let shrink: Trigger = |swarm, service| swarm.world.update(service, |spec| spec.mode = replicas(0));
+    let grow: Trigger = |swarm, service| swarm.world.update(service, |spec| spec.mode = replicas(1));
+    for (row, (end, begin)) in [(remove, create), (shrink, grow)].into_iter().enumerate() {
+        for is_at_once in [false, true] {
+            let (mut swarm, service) = with_unwritten_volume(false);
+            end(&mut swarm, service);
+            swarm.plan();
+            drain(&mut swarm, service);
+            if is_at_once {
+                begin(&mut swarm, service);
+            }
+            write_during_stop(&mut swarm, service);
+            swarm.settle();
+            if !is_at_once {
+                begin(&mut swarm, service);
+                swarm.settle();
+            }
+            let reason = swarm.reason(swarm.named("a_db"));
+            assert!(reason.contains("has anonymous volume /d"), "row {row}, {is_at_once}: {reason}");
+        }
+    }
+}
+
+#[test]
+fn files_of_a_lost_node_are_named_when_it_returns() {
+    for (content, count) in [(DataContent::Empty, 0), (DataContent::Filled, 1)] {
+        let (mut swarm, service) = with_unwritten_volume(false);
+        swarm.lose(1);
+        if content == DataContent::Filled {
+            swarm.put(1, &image_volume_source(service, "/d"), content);
+        }
+        swarm.world.set_node_state(1, NodeState::Ready);
+        swarm.settle();
+        assert_eq!(swarm.world.state.left_files(swarm.world.service(service)).len(), count, "{content:?}");
+    }
+}
+
+#[test]
+fn files_that_a_user_has_given_up_are_not_named() {
+    let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
+    swarm.lose(home);
+    swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
+    swarm.world.set_node_state(home, NodeState::Ready);
+    swarm.settle();
+    assert_eq!(swarm.world.state.left_files(swarm.world.service(service)), [""; 0]);
+}
+
+#[test]
+fn task_that_needs_the_room_of_its_predecessor_does_not_start_during_that_stop() {
+    let (mut swarm, service) = with_empty_copies(true);
+    swarm.world.update(service, |spec| {
+        spec.task.placement.max_replicas_per_node = Some(1);
+        spec.task.force_update += 1;
+    });
+    for _ in 0..10 {
+        swarm.plan();
+        swarm.world.wait(Duration::from_secs(1));
+    }
+    assert_eq!(swarm.world.state.tasks_of(service).filter(|task| task.holds_resources()).count(), 2);
 }

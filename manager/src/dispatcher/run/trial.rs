@@ -4,6 +4,7 @@ use parking_lot::Mutex;
 use skep_proto::model::{NodeState, SessionId, Slot, TaskId, TaskState, TaskStatus};
 
 use super::super::batch::ReportId;
+use super::super::node_monitor::SessionEvent;
 use super::*;
 use crate::fixture::run::test_bed::{OWN, TestBed};
 use crate::fixture::run::trial::Trial;
@@ -42,7 +43,7 @@ impl TrialAgent {
         self.dispatcher.registry.register(node_id(1), Arc::clone(&handle));
         let started =
             SessionEvent::Started { node: node_id(1), address: "10.0.0.1".to_owned(), description: Box::default() };
-        channels.events.try_send(started).unwrap();
+        channels.events.try_send((started, CancellationToken::new().drop_guard())).unwrap();
         channels.writes.try_send(self.report(handle.session)).unwrap();
         self.session = Some((handle, channels.stop));
     }

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use skep_proto::model::moment::millis;
 use skep_proto::model::{ClusterEpoch, Moment, NodeId};
 use skep_proto::pb;
@@ -12,6 +13,7 @@ use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::manager_message::Message as ToAgent;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
+use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
 use super::super::clock_skew::{ClockSkew, SkewReport};
@@ -61,6 +63,9 @@ pub(super) struct OpenSession {
     paused_until: Option<Moment>,
     /// Whether the node had already exceeded its rate limit when the previous message arrived.
     was_over_allowance: bool,
+    /// Cancelled when the node's last description is in the queue of writes. A report waits for that, because
+    /// the end of a task says that the stored description has the task's first file.
+    described: CancellationToken,
     node: NodeId,
     handle: Arc<SessionHandle>,
     dispatcher: Dispatcher,
@@ -106,6 +111,7 @@ impl OpenSession {
             skew: ClockSkew::default(),
             paused_until: None,
             was_over_allowance: false,
+            described: CancellationToken::new(),
             node: stream.node,
             watch,
             turn: store.update_turn(),
@@ -120,7 +126,8 @@ impl OpenSession {
         }
     }
 
-    pub(super) async fn run(mut self) -> SessionEnd {
+    pub(super) async fn run(mut self, described: CancellationToken) -> SessionEnd {
+        self.described = described;
         self.check_clock(self.clock_ms, 0, self.opened_at);
         // Create this future once per session, not once per event. Creating it is costly, because
         // it must register in a waiter list that all sessions share.
@@ -152,7 +159,7 @@ impl OpenSession {
                 }
                 None
             }
-            place = self.channels.writes.reserve(), if !can_read => {
+            place = self.described.cancelled().then(|()| self.channels.writes.reserve()), if !can_read => {
                 let place = place.map_err(|_| SessionEnd::Closed(self.dispatcher.redirect()))?;
                 if let Some(write) = self.queue.take_report() {
                     place.send(write);
@@ -281,7 +288,8 @@ impl OpenSession {
                 refresh(&mut self.queue, &self.dispatcher, self.node, &ChangedTasks::Unknown);
             }
             SessionAction::DescriptionChanged(description) => {
-                let _ = self.channels.events.send(SessionEvent::Described { node: self.node, description }).await;
+                self.described =
+                    self.channels.send_event(SessionEvent::Described { node: self.node, description }).await;
             }
             SessionAction::ConfirmLeadership(seq) => {
                 // If the channel is full, drop the request. The agent asks again with its next

@@ -121,9 +121,14 @@ impl ApplyContext<'_> {
         if status != before.status || other_fields != before.description {
             self.replace_node(Some(&before), Node { status, description, ..Node::clone(&before) });
         } else if !is_same_data {
+            let mut rest = description.data.clone();
+            rest.marks.first_writes.clone_from(&before.description.data.marks.first_writes);
             // The version stays, so that a new volume causes no conflict for an update of the node.
             self.write_node(id, Some(Node { description, ..Node::clone(&before) }));
-            self.mark_services_changed(id);
+            // The list of unwritten volumes changes with the start or the end of a task, which marks its service.
+            if rest != before.description.data {
+                self.mark_services_changed(id);
+            }
         }
         self.record_data_of_node(&before);
         Ok(())
@@ -197,7 +202,10 @@ impl ApplyContext<'_> {
     /// Returns the node description without the fields that need a higher feature level than the
     /// cluster has.
     fn known_at_level(&self, mut description: NodeDescription) -> NodeDescription {
-        description.data.marks.hands_over &= self.state.feature_level() >= crate::feature::LEADER_CLAIMS;
+        if self.state.feature_level() < crate::feature::LEADER_CLAIMS {
+            description.data.marks.hands_over = false;
+            description.data.marks.first_writes = None;
+        }
         if self.state.feature_level() < crate::feature::VOLUME_OWNERS {
             description.data.marks.owners.clear();
         }
