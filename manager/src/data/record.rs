@@ -409,7 +409,8 @@ impl<'a> DataUse<'a> {
         };
         let stored = state.claims().get(&source, self.slot, &seen.service);
         let own = self.view.own_claim(mount, self.slot).filter(|own| own.node != DataClaim::ANY_NODE);
-        let known = own.or_else(|| self.view.inherited_claim(mount, &source, self.slot));
+        let inherited = || self.view.inherited_claim(mount, &source, self.slot);
+        let known = own.or_else(|| inherited().filter(|other| !self.has_run_apart_from(other, &seen)));
         let is_held = stored.is_some_and(|it| !it.rival.is_empty()) && !self.is_running();
         if self.node.description.data.kind(&source) == Some(DataKind::Old) || is_held {
             return None;
@@ -438,6 +439,14 @@ impl<'a> DataUse<'a> {
             ..next
         };
         (is_kept && Some(&next) != stored).then_some(next)
+    }
+
+    /// Returns whether the task has run on a copy of its own, because it got its node before another service's claim.
+    fn has_run_apart_from(&self, other: &DataClaim, seen: &DataClaim) -> bool {
+        let is_other_copy = other.node != seen.node && seen.mark.id.is_some_and(|id| other.mark.id != Some(id));
+        // An empty directory can be the mount point of shared storage.
+        let may_fill = self.is_running() && !other.is_shared;
+        self.has_run() && other.service != seen.service && is_other_copy && (seen.is_filled() || may_fill)
     }
 
     /// Returns whether the task has used its data after a claim was made. The leader may see a short task

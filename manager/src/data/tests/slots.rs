@@ -501,3 +501,25 @@ fn task_with_data_waits_for_the_next_search_only_among_many_claims() {
         assert_eq!((pause.as_millis(), is_placed), (pause_ms, true), "{slots} slots");
     }
 }
+
+#[test]
+fn slot_keeps_its_copy_if_another_service_has_claimed_that_name_during_its_start() {
+    let mut swarm = Swarm::new();
+    let [early, late] =
+        ["early", "late"].map(|name| swarm.world.create(spec(name, replicas(2), "data-{{.Task.Slot}}")));
+    swarm.plan();
+    assert_ne!(swarm.uses(early), swarm.uses(late));
+    for service in [early, late] {
+        for (node, source) in swarm.uses(service) {
+            if !swarm.disk(node).contains_key(&source) {
+                swarm.put(node, &source, DataContent::Filled);
+            }
+        }
+        swarm.report();
+        swarm.world.run_agents();
+    }
+    let copies = swarm.copies(late);
+    swarm.scale(late, 0);
+    swarm.scale(late, 2);
+    assert_eq!(swarm.copies(late), copies, "{}", swarm.reason(late));
+}
