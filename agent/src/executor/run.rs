@@ -289,7 +289,6 @@ impl Executor for RuntimeExecutor {
         }
         let info = self.runtime.inspect(&id).map_err(|error| failed("start the container", error))?;
         self.unstarted.forget(task);
-        Box::pin(self.report_image_volumes(task)).await;
         Ok(started(&info))
     }
 
@@ -297,6 +296,7 @@ impl Executor for RuntimeExecutor {
         // A restarted daemon forwards connections to all running tasks, including tasks that are
         // not ready. So close this task's ports until the task is ready.
         self.networks.close_ports(task);
+        Box::pin(self.report_image_volumes(task)).await;
         let ready = tokio::select! {
             biased;
             ready = self.supervisor.until_ready(task) => ready,

@@ -4,6 +4,7 @@
 //! a task before they know its first file.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -13,9 +14,8 @@ use tokio::sync::watch;
 
 use super::Inventory;
 
-/// A read takes this long only if a local disk hangs. That must not block the tasks on other disks forever. The
-/// managers name the files that such a node reports too late.
-const WAIT_MAX: Duration = Duration::from_secs(30);
+/// A read takes this long only if a local disk hangs.
+const WARN_AFTER: Duration = Duration::from_secs(30);
 
 /// Numbers the reads of the disk, and knows which of them the agent has passed on.
 #[derive(Debug, Default)]
@@ -82,10 +82,11 @@ impl Inventory {
     /// Waits until the agent has sent a report on the data that is on the disk now. This needs no session.
     pub(in crate::executor) async fn until_reported(&self) {
         if self.0.delivery.has_agent.load(Ordering::SeqCst) {
-            let next = self.0.delivery.next();
+            let mut next = pin!(self.0.delivery.next());
             self.check_now();
-            if tokio::time::timeout(WAIT_MAX, next).await.is_err() {
-                tracing::warn!("a local disk does not answer; a task goes on without the report on its data");
+            if tokio::time::timeout(WARN_AFTER, &mut next).await.is_err() {
+                tracing::warn!("a local disk does not answer; a task waits for the report on its data");
+                next.await;
             }
         }
     }
