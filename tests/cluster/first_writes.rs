@@ -86,6 +86,20 @@ fn drained_task_waits_for_the_first_file_in_a_volume_of_its_image() {
 }
 
 #[test]
+fn drain_names_the_files_that_one_of_several_replicas_leaves() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    deploy(manager, "s", "      replicas: 2\n");
+    wait_for_value("both programs", 2, || skep(manager, "service logs s_db").out.matches("found:").count());
+    let node = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
+    let drain = skep(manager, &format!("node update --availability drain {node}"));
+    assert!(drain.err.contains(&format!("has left files in anonymous volume /data on node {node}")), "{drain:?}");
+}
+
+#[test]
 fn problem_leads_back_to_the_first_file_on_a_lost_node() {
     if !can_run() {
         return;

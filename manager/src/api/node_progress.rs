@@ -34,7 +34,15 @@ pub fn node_progress(state: &State, leader_state: &LeaderState, id: NodeId) -> p
         Availability::Active | Availability::Pause => {}
     }
     let converged = builder.progress.remaining == 0 && builder.progress.starting == 0;
-    pb::NodeProgress { converged, ..builder.progress }
+    let is_drained = converged && node.spec.availability == Availability::Drain;
+    let left_files = if is_drained { files_left_on(state, id) } else { Vec::new() };
+    pb::NodeProgress { converged, left_files, ..builder.progress }
+}
+
+fn files_left_on(state: &State, node: NodeId) -> Vec<String> {
+    let services: BTreeSet<_> = state.tasks_on(node).map(|task| task.service).collect();
+    let all = services.into_iter().filter_map(|id| state.service(id)).flat_map(|service| state.left_files(service));
+    all.filter(|(on, _)| *on == node).map(|(_, sentence)| sentence).take(MOVES_SHOWN_MAX).collect()
 }
 
 struct NodeProgressBuilder<'a> {

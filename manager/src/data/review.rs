@@ -80,6 +80,7 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
         };
         let mut losses = story.losses(change.image_volumes.contains(&spec.name.folded()), &is_shared);
         losses.extend(story.left_servers());
+        losses.extend(story.covered_copies());
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {
             losses.extend(story.lost_data());

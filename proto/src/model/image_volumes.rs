@@ -41,13 +41,19 @@ impl pb::ServiceSpec {
         // A pre-start job has the mounts of its service, which gets the warning.
         let paths = declared.iter().filter(|_| !self.labels.contains_key(PRE_START_LABEL)).map(|path| clean_path(path));
         let starts_first = self.update.as_ref().is_some_and(|update| update.start_first);
-        let order = if starts_first { ", so a single replica may stop first" } else { "" };
+        let effect = match (self.has_replicas(), starts_first) {
+            (true, true) => "; with start-first, its replicas can start without their last files",
+            (true, false) => "; a replica that moves leaves its files behind, and they hide those of newer images",
+            (false, true) => {
+                ", so a single replica may stop first; once written, it cannot move, and hides the files of newer images"
+            }
+            (false, false) => "; once written, it cannot move, and hides the files of newer images",
+        };
         let warning = |path: String| {
             let parent = targets.iter().filter(|target| path.starts_with(&format!("{target}/"))).max();
             let parent = parent.map(|it| format!(", which the mount at {} does not cover", it.escape_debug()));
             format!(
-                "service {} has an anonymous volume at the VOLUME {}{}{order}; once written, it cannot move, and hides the \
-                 files of newer images; for data, {}; for a cache, {}",
+                "service {} has an anonymous volume at the VOLUME {}{}{effect}; for data, {}; for a cache, {}",
                 self.name,
                 path.escape_debug(),
                 parent.unwrap_or_default(),
@@ -56,6 +62,10 @@ impl pb::ServiceSpec {
             )
         };
         paths.filter(|path| path != "/" && !targets.contains(path)).take(WARNINGS_MAX).map(warning).collect()
+    }
+
+    fn has_replicas(&self) -> bool {
+        matches!(&self.mode, Some(Mode::Replicated(mode)) if mode.replicas > 1)
     }
 
     /// Returns the flag or the Compose line that mounts a tmpfs at a path.
@@ -74,7 +84,7 @@ impl pb::ServiceSpec {
         let last = path.rsplit('/').next().unwrap_or_default().replace(|it: char| !it.is_ascii_alphanumeric(), "");
         let (name, path) = (format!("{short}-{last}"), path.escape_debug());
         // Several replicas must not write to one volume.
-        let has_replicas = matches!(&self.mode, Some(Mode::Replicated(mode)) if mode.replicas > 1);
+        let has_replicas = self.has_replicas();
         let slot = if has_replicas { "-{{.Task.Slot}}" } else { "" };
         match stack {
             Some(stack) => {

@@ -7,6 +7,7 @@
 mod backups;
 mod damage;
 mod disaster;
+mod first_files;
 mod machines;
 mod mistakes;
 mod pushes;
@@ -82,6 +83,7 @@ const WORK: &[Action] = &[
     action!(push_commits),
     action!(deploy_unrelated_stack after remove_unrelated_stack),
     action!(remove_unrelated_stack after deploy_unrelated_stack),
+    action!(save_first_file_during_stop),
     action!(drain),
     action!(drain_with_volumes),
     action!(move_volume),

@@ -329,7 +329,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
         running: count.running,
         desired: count.desired,
         is_asleep: state.is_asleep(service),
-        left_files: state.left_files(service),
+        left_files: state.left_files(service).into_iter().map(|(_, sentence)| sentence).collect(),
         warnings: if service.removing { Vec::new() } else { warnings(state, service) },
         ..Default::default()
     })

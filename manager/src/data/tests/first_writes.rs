@@ -228,7 +228,7 @@ fn files_that_a_user_has_given_up_are_not_named() {
     swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
     swarm.world.set_node_state(home, NodeState::Ready);
     swarm.settle();
-    assert_eq!(swarm.world.state.left_files(swarm.world.service(service)), [""; 0]);
+    assert_eq!(swarm.world.state.left_files(swarm.world.service(service)), []);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests the data in a `VOLUME` of an image.
 
+use skep_proto::model::mount::TmpfsOptions;
+
 use super::*;
 
 #[test]
@@ -21,6 +23,42 @@ fn several_replicas_do_not_wait_for_the_volumes_of_their_image() {
     let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(2)));
     swarm.lose(home);
     assert_eq!(swarm.copies(service).len(), 2);
+}
+
+#[test]
+fn files_that_several_replicas_leave_are_named_unless_they_are_a_cache() {
+    type Step = fn(&mut World, ServiceId, u32);
+    let drain: Step = |world, _, home| world.set_availability(home, Availability::Drain);
+    let shrink: Step = |world, service, _| world.update(service, |spec| spec.mode = replicas(2));
+    let volume: Step = |world, service, _| world.update(service, |spec| spec.task = db("d{{.Task.Slot}}").task);
+    let tmpfs: Step = |world, service, home| {
+        let mount = Mount { kind: MountKind::Tmpfs(TmpfsOptions::default()), target: "/d".into(), ..Mount::default() };
+        world.update(service, |spec| spec.task.container.mounts = vec![mount]);
+        world.set_availability(home, Availability::Drain);
+    };
+    for (row, (step, count)) in [(drain, 1), (shrink, 0), (volume, 3), (tmpfs, 0)].into_iter().enumerate() {
+        let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(3)));
+        step(&mut swarm.world, service, home);
+        (0..2).for_each(|_| swarm.settle());
+        assert_eq!(swarm.world.state.left_files(swarm.world.service(service)).len(), count, "row {row}");
+    }
+}
+
+#[test]
+fn empty_volume_over_the_files_of_several_replicas_is_refused_until_one_is_left() {
+    let (mut swarm, service, _) = Swarm::with(unmounted(replicas(2)));
+    let specs = [in_stack("a", "db", "data")];
+    let problem = swarm.deploy(&specs, pruning()).unwrap_err();
+    assert!(problem.contains("scale it to one replica first"), "{problem}");
+    swarm.scale(service, 1);
+    assert!(swarm.deploy(&specs, pruning()).unwrap().contains("a copy of its anonymous volume"));
+}
+
+#[test]
+fn rebalance_takes_no_replica_away_from_the_volume_of_its_image() {
+    let (swarm, service, _) = Swarm::with(unmounted(replicas(2)));
+    let obstacle = crate::balance::obstacle_in(&swarm.world.state, swarm.world.service(service));
+    assert!(obstacle.is_some_and(|it| it.contains("anonymous volumes")), "{obstacle:?}");
 }
 
 #[test]
