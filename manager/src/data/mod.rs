@@ -42,6 +42,7 @@ pub(crate) mod step_data;
 #[cfg(test)]
 mod tests;
 mod tie;
+mod unsaved;
 pub(crate) mod warnings;
 mod writers;
 

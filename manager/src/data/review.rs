@@ -15,6 +15,7 @@ use super::losses::{DataLoss, is_provided_path, whereabouts};
 use super::overlap::{is_database, new_overlap};
 use super::record::stack_shape;
 use super::tie::{is_same_path, short_name};
+use super::unsaved::unsaved_copy;
 use super::writers::{FIRST, OtherWriter};
 use super::{DataClaim, DataView};
 use crate::feature;
@@ -89,6 +90,7 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
             losses.extend(reviewer.replaced_service(&story, &dropped));
         }
         reviewer.decide(spec, losses);
+        reviewer.announce_unsaved(*id, spec);
         reviewer.check_writers(&story);
     }
     reviewer.announce_removals();
@@ -376,6 +378,19 @@ impl<'a> DataReviewer<'a> {
         if earlier.is_none_or(|it| it.rival.is_empty()) {
             hold.partners = earlier.map_or(hold.partners, |it| it.partners.clone());
             self.found.claims.push(self.state.released(&hold));
+        }
+    }
+
+    /// Says that a service will lack what its predecessor has not saved yet.
+    fn announce_unsaved(&mut self, id: ServiceId, spec: &ServiceSpec) {
+        let state = self.state;
+        let own = state.service_by_name(spec.name.as_str());
+        let removed = self.change.removed.iter().filter(|_| own.is_none()).filter_map(|it| state.service_by_name(it));
+        let mut predecessors = own.into_iter().chain(removed);
+        if let Some(place) = predecessors.find_map(|live| unsaved_copy(state, live, (id, spec))) {
+            let text =
+                format!("starts without {place}; it has no files yet, but keeps what the old task saves at its stop");
+            self.notice(spec, &text);
         }
     }
 

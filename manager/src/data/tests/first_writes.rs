@@ -208,6 +208,31 @@ fn service_waits_for_the_first_file_that_it_wrote_during_its_removal() {
 }
 
 #[test]
+fn deploy_names_the_empty_copy_that_it_takes_from_a_running_program() {
+    let named = in_stack("a", "db", "data");
+    let anonymous = unmounted(replicas(1));
+    let table = [
+        (&named, in_stack("a", "db", "other"), true),
+        (&named, in_stack("a", "pg", "other"), true),
+        (&anonymous, in_stack("a", "pg", "data"), true),
+        (&named, in_stack("a", "pg", "data"), false),
+        (&named, stateless("a", "db"), false),
+        (&anonymous, named.clone(), false),
+        (&anonymous, stateless("a", "web"), false),
+    ];
+    for (row, (first, next, is_named)) in table.into_iter().enumerate() {
+        let mut swarm = Swarm::new();
+        (2..=3).for_each(|node| swarm.world.set_availability(node, Availability::Pause));
+        swarm.put(1, "data", DataContent::Empty);
+        let service = swarm.world.create(first.clone());
+        swarm.first_writes = (*first == anonymous).then(|| pb::FirstWrites { unwritten: vec![service.to_string()] });
+        (0..20).for_each(|_| step(&mut swarm));
+        let notices = swarm.deploy(&[next], pruning()).unwrap();
+        assert_eq!(notices.contains("no files yet"), is_named, "row {row}: {notices}");
+    }
+}
+
+#[test]
 fn files_of_a_lost_node_are_named_when_it_returns() {
     for (content, count) in [(DataContent::Empty, 0), (DataContent::Filled, 1)] {
         let (mut swarm, service) = with_unwritten_volume(false);

@@ -1,0 +1,35 @@
+//! Finds the copies without files that a change takes away from a running program.
+//!
+//! A program such as Redis may have all its rows in memory, and save them during its stop. No report shows that
+//! before the change, so this is a reason for a notice, and never for a refusal.
+
+use skep_proto::model::{Service, ServiceId, ServiceSpec, Task, TaskState};
+
+use super::explain::{name_of, place_of};
+use super::overlap::holds_state;
+use super::tie::is_same_path;
+use super::{DataClaim, DataView, repository_of};
+use crate::store::State;
+
+/// Returns the place of such a copy, which `next` does not get when it follows `live`.
+pub(super) fn unsaved_copy(state: &State, live: &Service, (id, next): (ServiceId, &ServiceSpec)) -> Option<String> {
+    let is_renamed = live.id != id;
+    let is_other_program = is_renamed && repository_of(next) != repository_of(&live.spec);
+    if is_other_program || live.spec.mode.is_job() || next.task.placement.volume_move_after.is_some() {
+        return None;
+    }
+    let runs = |task: &Task| task.is_live() && task.status.state == TaskState::Running;
+    let is_left = |old: &&DataClaim| {
+        let is_replaced = next.task.data_targets().any(|(_, target)| is_same_path(target, &old.target));
+        (is_replaced || holds_state(&live.spec, &old.target))
+            && !DataView::of_spec(state, id, next).writes_data_of(old)
+            && state.claimant(old).is_some()
+            && state.slot(live.id, old.slot).any(runs)
+    };
+    let claims = state.claims().of_service(&live.spec.name.folded());
+    if let Some(old) = claims.filter(|it| !it.is_filled() && it.mark.id.is_some()).find(is_left) {
+        return Some(place_of(state, old));
+    }
+    let task = state.tasks_of(live.id).find(|task| is_renamed && runs(task) && state.has_unbound_image_volume(task))?;
+    Some(format!("the anonymous volume on node {}", name_of(state, task.node?)))
+}
