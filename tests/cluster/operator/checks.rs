@@ -68,7 +68,10 @@ impl Operator {
         let is_blocked = database.is_blocked(&self.site);
         // A second replica can reach the node before the first one. It then serves the rows in its place.
         let has_rows = |server: &&Server| {
-            Some(server.node) == database.home && is_current(server) && service.source == database.source && !is_blocked
+            database.home.map_or(service.replicas == 1, |home| home == server.node)
+                && is_current(server)
+                && service.source == database.source
+                && !is_blocked
         };
         let first = servers.iter().find(|server| server.is_first()).or_else(|| servers.iter().find(has_rows));
         if let Some(server) = first {

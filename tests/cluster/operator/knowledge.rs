@@ -41,6 +41,8 @@ pub(super) struct Database {
     pub(super) is_home_forgotten: bool,
     /// Whether a command has said that the service leaves the source.
     pub(super) has_left: bool,
+    /// The source of which a second replica may have filled a copy on another node.
+    pub(super) scaled_source: Option<String>,
     /// Whether it has stored a row in the last check.
     pub(super) runs: bool,
 }
@@ -58,6 +60,7 @@ impl Database {
             home: None,
             is_home_forgotten: false,
             has_left: false,
+            scaled_source: None,
             runs: false,
         }
     }

@@ -69,8 +69,8 @@ pub(super) fn problems(site: &Site) -> BTreeMap<String, String> {
 pub(super) fn reason(site: &Site, service: &Service) -> String {
     let format = "{{.Name}}|{{.DesiredState}}|{{.Error}}";
     let tasks = site.run(MANAGER, &format!("service ps --no-trunc --format {format} {}", service.name)).out;
-    let mut first =
-        tasks.lines().filter_map(|line| line.strip_prefix(&format!("{}.1|", service.name))?.split_once('|'));
+    // The lowest slot comes first. After a scale-down, it can be the second one.
+    let mut first = tasks.lines().filter_map(|line| line.split_once('|')?.1.split_once('|'));
     let (_, reason) = first.find(|(desired, _)| *desired != "Shutdown").unwrap_or_default();
     reason.trim_matches('"').to_owned()
 }

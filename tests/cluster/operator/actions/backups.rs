@@ -39,8 +39,7 @@ impl Operator {
 
     pub(super) fn restore_snapshot(&mut self) -> Outcome {
         let project = self.any_project(|_, it, service| it.snapshot.is_some() && it.runs && service.replicas == 1)?;
-        self.return_to_snapshot(project.database, self.databases[project.database].home?, "");
-        Some(true)
+        self.return_to_snapshot(project.database, self.databases[project.database].home?, "")
     }
 
     /// Switches the machine of a database off, unless it is lost already. Its copy must stay unused when it returns.
@@ -56,18 +55,24 @@ impl Operator {
             self.cut_power(home);
             self.check();
         }
-        self.return_to_snapshot(project.database, target, &format!("--to {}", self.site.hostname(target)));
-        Some(true)
+        self.return_to_snapshot(project.database, target, &format!("--to {}", self.site.hostname(target)))
     }
 
-    fn return_to_snapshot(&mut self, index: usize, node: usize, flags: &str) {
+    fn return_to_snapshot(&mut self, index: usize, node: usize, flags: &str) -> Outcome {
         let (id, rows) = self.databases[index].snapshot.clone().unwrap();
-        self.harmless(Skep, &format!("volume snapshot restore {flags} {} {id}", self.databases[index].source));
+        let Database { source, scaled_source, home, .. } = &self.databases[index];
+        let result = self.run(Skep, &format!("volume snapshot restore {flags} {source} {id}"));
+        // A restore must not replace the files of a second replica.
+        let may_meet_copy = scaled_source.as_ref() == Some(source) && *home != Some(node);
+        if may_meet_copy && result.err.contains("has other data with this name") {
+            return Some(false);
+        }
+        assert_eq!(result.code, 0, "seed {}: the harmless restore has failed: {result:?}", self.seed);
         self.databases[index].keep_only(rows);
         self.databases[index].home = Some(node);
         self.check();
         // Older backups lead to the replaced copy.
-        self.back_up();
+        self.back_up()
     }
 
     /// Returns the arguments with which `backup` and `restore` find the backup.

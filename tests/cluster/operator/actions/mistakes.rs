@@ -5,6 +5,7 @@ use super::Outcome;
 use crate::operator::knowledge::Operator;
 use crate::operator::project::Project;
 use crate::operator::reports::{mentions, services};
+use crate::operator::servers::Server;
 use crate::operator::site::Client::{self, Docker, Skep};
 use crate::support::{CommandResult, SOON, wait_for};
 
@@ -108,9 +109,10 @@ impl Operator {
         if first.code != 0 {
             self.harmless(Skep, &self.deploy(&project, "-d --prune --allow-new-data"));
         }
-        wait_for("the server on the other data to end", SOON, || {
-            self.servers(name).iter().all(|server| server.revision == project.revision).then_some(())
-        });
+        // The update does not reach a second replica while the first one waits for its node.
+        let is_held = project.replicas > 1 && self.databases[index].is_blocked(&self.site);
+        let may_stay = |server: &Server| server.revision == project.revision || (is_held && !server.is_first());
+        wait_for("the server on the other data to end", SOON, || self.servers(name).iter().all(may_stay).then_some(()));
         self.databases[index].has_left = false;
     }
 

@@ -131,7 +131,10 @@ impl Operator {
 
     /// Two replicas on one node would share a directory. If Skep refuses this, the operator follows its advice.
     pub(super) fn scale_to_two(&mut self) -> Outcome {
-        let (service, client) = (self.project(|_, service| service.replicas != 2)?.service(), self.client());
+        let project = self.project(|_, service| service.replicas != 2)?;
+        let service = project.service();
+        let client = self.client();
+        self.databases[project.database].scaled_source = Some(project.volume);
         if self.attempt(client, &format!("service scale -d {service}=2")).code != 0 {
             self.command(MANAGER, &format!("service update -d --replicas-max-per-node 1 --replicas 2 {service}"));
         }
