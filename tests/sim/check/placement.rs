@@ -34,7 +34,9 @@ pub(crate) fn check_schedule(state: &State, changes: &[Change], now: Moment, see
             neighbors.push(service.id);
             if let Some(home) = data_node(state, task).filter(|_| stays_on_its_node(revision)) {
                 seen.count(if home == node.id { "tasks returned to their volumes" } else { "volume moves" });
-                invariant_task_leaves_its_volumes_only_if_allowed(state, task, (home, node.id), now)?;
+                let leaves =
+                    |home| invariant_task_leaves_its_volumes_only_if_allowed(state, task, (home, node.id), now);
+                leaves(home).or_else(|violation| last_written_node(state, task).map_or(Err(violation), leaves))?;
             }
         }
     }
@@ -107,6 +109,12 @@ fn data_node(state: &State, task: &Task) -> Option<NodeId> {
     };
     let node = last?.node?;
     slot().any(|other| other.node == Some(node) && other.status.running_since.is_some()).then_some(node)
+}
+
+/// Returns the node of the newest task of a slot that has run. It differs from [`data_node`] only after an allowed
+/// move: the replaced task is then on the former node, while the slot has written last on this one.
+fn last_written_node(state: &State, task: &Task) -> Option<NodeId> {
+    state.slot(task.service, task.slot).filter(|other| other.status.running_since.is_some()).last()?.node
 }
 
 /// A task may move away from the node with its volumes only if that node is unavailable. The task
