@@ -202,7 +202,7 @@ impl Volumes {
     pub fn prune_one(&self, name: &str) -> Result<u64, VolumeError> {
         let volume = self.existing(name)?;
         self.bindings().allow(name, &volume, Removal::Prune)?;
-        if self.has_files_of_writer(name, &volume) {
+        if self.has_files_of_writer(name, &volume) || moves::is_undecided(&volume) {
             let writer = Some(volume.record.writer.clone()).filter(|writer| !writer.is_empty());
             return Err(VolumeError::Bound { name: name.to_owned(), services: writer.into_iter().collect() });
         }

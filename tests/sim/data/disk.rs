@@ -90,6 +90,8 @@ pub(crate) struct DataDisk {
     bindings: DataBindings,
     /// The committed moves whose copies were on the missing disk.
     pub(super) missed_moves: Vec<VolumeMoveId>,
+    /// The id and the generation of each old copy whose move has an unknown result.
+    pub(super) undecided: Vec<(DataId, u32)>,
     pub(crate) watched_paths: Vec<String>,
 }
 
@@ -180,7 +182,9 @@ impl DataDisk {
     /// the record of a volume names its writer.
     pub(super) fn prune(&mut self, name: &str) -> bool {
         let is_bound = self.bindings.copies.iter().any(|copy| copy.source == name);
-        let is_free = |copy: &DataCopy| copy.state == CopyState::Old || (copy.rows.is_empty() && !is_bound);
+        let has_moved =
+            |copy: &DataCopy| copy.state == CopyState::Old && !self.undecided.contains(&(copy.id, copy.generation));
+        let is_free = |copy: &DataCopy| has_moved(copy) || (copy.rows.is_empty() && !is_bound);
         self.visible.copies.get(name).is_some_and(is_free) && self.visible.copies.remove(name).is_some()
     }
 

@@ -70,6 +70,8 @@ impl Simulation {
         let pb::VolumeOrders { orders, old_volumes, .. } = orders(&store.read(), node);
         let moves = orders.into_iter().filter_map(|order| order.state?.try_into().ok());
         let moves: Vec<VolumeMove> = moves.collect();
+        let is_restored = store.read().cluster().is_some_and(|it| it.epoch.0 > 0);
+        self.agents[agent].executor.disk.keep_unknown_moves(&moves, is_restored);
         self.agents[agent].executor.disk.abandon_moves(&moves, &old_volumes);
         for it in &moves {
             let Some(result) = self.do_step(agent, it) else { continue };
@@ -139,6 +141,21 @@ impl Simulation {
 }
 
 impl DataDisk {
+    /// Keeps the copies of moves that the managers do not know, as old copies that no prune removes.
+    fn keep_unknown_moves(&mut self, moves: &[VolumeMove], is_restored: bool) {
+        let is_unknown = |id| moves.iter().all(|it| it.id != id) && !self.missed_moves.contains(&id);
+        for copy in self.visible.copies.values_mut() {
+            if is_restored && matches!(copy.state, CopyState::Leaving(id) if is_unknown(id)) {
+                copy.state = CopyState::Old;
+                self.undecided.push((copy.id, copy.generation));
+            }
+        }
+        for (name, (_, copy)) in self.visible.incoming.iter().filter(|(_, (id, _))| is_unknown(*id)) {
+            self.visible.copies.insert(name.clone(), DataCopy { state: CopyState::Old, ..copy.clone() });
+            self.undecided.push((copy.id, copy.generation));
+        }
+    }
+
     /// Undoes the moves that are not open. The volumes in `old` have moved.
     fn abandon_moves(&mut self, moves: &[VolumeMove], old: &[String]) {
         let is_open = |id| moves.iter().any(|it| it.id == id && it.phase != MovePhase::Failed);

@@ -12,7 +12,7 @@ use futures_util::{FutureExt, StreamExt};
 use skep_engine::container::{ContainerDetails, Containers};
 use skep_engine::volume::{ANONYMOUS, MoveMark, Volumes};
 use skep_proto::chain::chain;
-use skep_proto::model::{MovePhase, VolumeMove, VolumeMoveId};
+use skep_proto::model::{ClusterEpoch, MovePhase, VolumeMove, VolumeMoveId};
 use skep_proto::pb;
 use skep_proto::pb::volume_agent_client::VolumeAgentClient;
 use tokio::sync::{Mutex, Notify, watch};
@@ -104,8 +104,9 @@ impl VolumeMover {
             }
             let (Some(orders), Some(view)) = (orders.clone(), self.view.get()) else { continue };
             let own = Arc::clone(&view.borrow().identity);
+            let is_restored = view.borrow().epoch != ClusterEpoch::default();
             let mut work = Arc::clone(&self.work).lock_owned().await;
-            let passed = spawn_blocking(move || work.pass(&orders, &own)).await;
+            let passed = spawn_blocking(move || work.pass(&orders, &own, is_restored)).await;
             let (reports, is_clean) = passed.map_err(|error| Status::internal(error.to_string()))??;
             for report in reports.iter().filter(|report| !sent.contains(*report)) {
                 client.report_volume_move(report.clone()).await?;
@@ -142,6 +143,7 @@ impl MoveWork {
         &mut self,
         orders: &pb::VolumeOrders,
         own: &Arc<Identity>,
+        is_restored: bool,
     ) -> Result<(Vec<pb::VolumeMoveReport>, bool), Status> {
         let mut moves = Vec::new();
         for order in &orders.orders {
@@ -158,7 +160,11 @@ impl MoveWork {
         }
         let open = moves.iter().filter(|(state, _)| state.phase != MovePhase::Failed);
         let open: Vec<String> = open.map(|(state, _)| state.id.to_string()).collect();
-        let abandoned = self.abandon(&|id| open.iter().any(|open| open == id), &orders.old_volumes);
+        let is_known = |id: &str| moves.iter().any(|(state, _)| state.id.to_string() == id);
+        let abandoned = match self.volumes.keep_unknown_moves(&is_known, is_restored) {
+            Ok(()) => self.abandon(&|id| open.iter().any(|open| open == id), &orders.old_volumes),
+            Err(error) => Err(format!("failed to {}", chain(&error))),
+        };
         if let Err(error) = &abandoned {
             tracing::warn!(%error, "a move of a volume cannot be undone; will try again");
         }

@@ -28,6 +28,9 @@ const MARK: &str = "mark";
 const MOVE: &str = "move";
 const COMMITTED: &str = "committed";
 
+/// The target in the mark of an old copy whose move has an unknown result. It may be the only copy.
+const UNKNOWN: &str = "(unknown)";
+
 /// Disk space that must stay free after a copy, so that the machine can still start containers.
 const SPARE_BYTES: u64 = 16 << 20;
 
@@ -172,7 +175,8 @@ impl Volumes {
         let (from, to) = (self.incoming(name), self.inner.dir.volume(name));
         let path = from.join(RECORD);
         let record = VolumeRecord::parse(&fs::read(&path).map_err(file_error("read", &path))?);
-        let record = record.ok_or_else(|| VolumeError::Damaged { name: name.to_owned(), path: from.clone() })?;
+        let mut record = record.ok_or_else(|| VolumeError::Damaged { name: name.to_owned(), path: from.clone() })?;
+        record.mark = read_link(&from, MARK).map(|text| MoveMark::parse(&text));
         set_link(&from, MOVE, COMMITTED)?;
         self.inner.dir.discard(name, false)?;
         fs::rename(&from, &to).map_err(file_error("rename", &from))?;
@@ -258,6 +262,29 @@ impl Volumes {
         let tree = receive_tree(&dir.join(DATA), stream, &meter).map_err(failed)?;
         io::copy(stream, &mut io::sink()).map_err(file_error("receive", &dir))?;
         tree.verify(&meter).map_err(failed)
+    }
+
+    /// Keeps the complete copies of moves that the managers do not know, as old copies that no prune removes. After a
+    /// restore of the managers, this includes leaving volumes, because another machine may have newer files.
+    ///
+    /// # Errors
+    /// If a mark cannot be stored. The call can be repeated.
+    #[doc(hidden)]
+    pub fn keep_unknown_moves(&self, is_known: &dyn Fn(&str) -> bool, is_restored: bool) -> Result<(), VolumeError> {
+        self.install_missed()?;
+        let may_have_left = |volume: &StoredVolume| {
+            is_restored && matches!(&volume.record.mark, Some(MoveMark::Leaving { move_id }) if !is_known(move_id))
+        };
+        self.names(may_have_left).iter().try_for_each(|name| self.mark_old(name, UNKNOWN))?;
+        for name in self.incoming_names() {
+            let dir = self.incoming(&name);
+            let unknown = read_link(&dir, MOVE).filter(|id| id != COMMITTED && !is_known(id));
+            if let Some(id) = unknown.filter(|id| self.has_arrived(&name, id)) {
+                set_link(&dir, MARK, &MoveMark::old(UNKNOWN).to_text())?;
+                self.install(&name, &id)?;
+            }
+        }
+        Ok(())
     }
 
     /// Undoes the steps of all moves except those for which `is_open` returns true: removes the marks
@@ -363,6 +390,11 @@ impl Volumes {
     fn sync_parents(&self) -> Result<(), VolumeError> {
         sync_directory(&self.inner.dir.volume(INCOMING)).and_then(|()| sync_directory(&self.inner.dir.volume("")))
     }
+}
+
+/// Returns whether a volume is a copy of a move with an unknown result.
+pub(super) fn is_undecided(volume: &StoredVolume) -> bool {
+    volume.record.mark == Some(MoveMark::old(UNKNOWN))
 }
 
 fn immovable(name: &str, reason: &str) -> VolumeError {
@@ -553,5 +585,21 @@ mod tests {
         assert!(matches!(a.copy_to(&b, "m3", "1"), Err(VolumeError::Immovable { .. })), "even if it is old");
         b.open().remove("data", false).unwrap();
         a.copy_to(&b, "m4", "1").unwrap();
+    }
+
+    #[test]
+    fn both_copies_of_an_unknown_move_wait_for_the_user() {
+        let source = Disk::with_volume("a", "rows");
+        let target = Disk::new("b");
+        source.copy_to(&target, "m1", "rows").unwrap();
+        for disk in [&source, &target] {
+            let volumes = disk.open();
+            volumes.keep_unknown_moves(&|_| false, true).unwrap();
+            volumes.abandon_moves(&|_| false).unwrap();
+            assert!(matches!(volumes.mount("data", "c"), Err(VolumeError::Old { .. })));
+            disk.open().prune_one("data").unwrap_err();
+            disk.open().restore("data").unwrap();
+            assert_eq!(disk.content().unwrap(), "rows");
+        }
     }
 }
