@@ -335,6 +335,8 @@ fn invariant_waiting_database_names_the_way_out(state: &State, task: &Task) -> V
             || state.nodes().any(|node| node.spec.availability == Availability::Pause);
     match placement_reason(state, task) {
         Some(reason) if is_wait_for_data(&reason) => Ok(()),
+        // The target of a move has left the swarm before it has installed the copy.
+        Some(reason) if reason.contains("is down; start it, or give it up with `skep node rm") => Ok(()),
         _ if has_other_reason => Ok(()),
         reason => {
             let name = state.service(task.service).map(|service| &service.spec.name);
