@@ -160,7 +160,8 @@ impl StoppedSlots {
             let new = tasks.iter().rfind(|task| task.desired.is_live());
             let waits = new.is_some_and(|new| new.status.state == TaskState::Pending && !has_room(state, service, new));
             // A task on a lost or drained node frees no resources that the new task could use.
-            let is_usable = |node: NodeId| state.node(node).is_some_and(|node| !node.must_evict_tasks());
+            let is_usable =
+                |node: NodeId| state.node(node).is_some_and(|node| node.has_contact() && !node.must_evict_tasks());
             waits && !tasks.iter().any(|task| task.holds_resources() && task.node.is_some_and(is_usable))
         };
         let waiting: Vec<Slot> = self.down.keys().copied().filter(has_no_room).collect();
