@@ -292,25 +292,18 @@ pub(crate) struct SwarmInfo {
     membership: Arc<Membership>,
     gate: Gate,
     audit: AuditQueue,
-    /// The last known swarm state. It is reported to the Docker API while an operation such as a
-    /// join is in progress.
-    last: parking_lot::Mutex<SwarmStatus>,
 }
 
 impl SwarmInfo {
     /// Creates an instance that reads the swarm state from `membership`.
     pub(crate) fn new(membership: Arc<Membership>, gate: Gate, audit: AuditQueue) -> Self {
-        Self { membership, gate, audit, last: parking_lot::Mutex::default() }
+        Self { membership, gate, audit }
     }
 }
 
 impl NodeInfo for SwarmInfo {
     fn swarm(&self) -> SwarmStatus {
-        let mut last = self.last.lock();
-        if let Some(status) = self.membership.docker_status() {
-            *last = status;
-        }
-        last.clone()
+        self.membership.docker_status()
     }
 
     fn control_socket(&self) -> PathBuf {

@@ -48,7 +48,8 @@ impl Membership {
     /// so that the user can query the error.
     pub(crate) async fn resume(config: MembershipConfig, gate: Gate, events: SwarmEvents) -> Arc<Self> {
         let (state, keeper) = (Mutex::new(MembershipState::Inactive), config.keeper.clone());
-        let shared = Arc::new(SharedState { state, role_lock: Mutex::default(), gate, events, keeper });
+        let last_status = parking_lot::Mutex::default();
+        let shared = Arc::new(SharedState { state, last_status, role_lock: Mutex::default(), gate, events, keeper });
         let membership = Arc::new(Self { machine: Arc::new(Machine::new(config)), shared });
         let mut state = membership.shared.state.lock().await;
         if membership.try_start(&mut state).await {
@@ -234,10 +235,13 @@ impl Membership {
         status::info(&*self.shared.state.lock().await, &self.machine.files.vault)
     }
 
-    /// Returns the swarm state of this machine. Returns `None` while the state is being changed,
+    /// Returns the swarm state of this machine. While the state is locked, returns the last known one,
     /// because the Docker API must not wait.
-    pub(crate) fn docker_status(&self) -> Option<skep_docker::SwarmStatus> {
-        Some(docker::status(&*self.shared.state.try_lock().ok()?))
+    pub(crate) fn docker_status(&self) -> skep_docker::SwarmStatus {
+        if let Ok(state) = self.shared.state.try_lock() {
+            *self.shared.last_status.lock() = docker::status(&state);
+        }
+        self.shared.last_status.lock().clone()
     }
 
     /// Returns the id of this node and the way to its manager. Returns `None` if no manager runs.

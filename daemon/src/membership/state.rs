@@ -112,6 +112,8 @@ impl LockedManager {
 #[derive(Debug)]
 pub(super) struct SharedState {
     pub state: Mutex<MembershipState>,
+    /// What the Docker API reports while `state` is locked. Each change of the state sets it.
+    pub last_status: parking_lot::Mutex<skep_docker::SwarmStatus>,
     /// Lock that is held while the node becomes a manager in the background, or leaves the swarm.
     /// Always take this lock before `state`.
     pub role_lock: Mutex<()>,
@@ -137,6 +139,7 @@ impl SharedState {
 
     /// Connects the cluster API and the swarm events to the running manager, if there is one.
     pub(super) fn update_gate(&self, state: &MembershipState) {
+        *self.last_status.lock() = super::docker::status(state);
         self.events.follow(state.manager().map(Manager::store));
         match state {
             MembershipState::Inactive => {

@@ -1,7 +1,5 @@
 //! API endpoints for `docker swarm`.
 
-use std::time::Duration;
-
 use http::StatusCode;
 use serde_json::json;
 use skep_proto::pb;
@@ -19,10 +17,6 @@ use crate::status::out_of_sequence;
 
 const ALREADY_A_MEMBER: &str =
     "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
-
-/// `init` reads the state of a busy daemon again, for one second in all.
-const STATE_READS_MAX: u32 = 100;
-const STATE_READ_PAUSE: Duration = Duration::from_millis(10);
 
 routes! {
     GET "/swarm" => inspect,
@@ -63,13 +57,6 @@ async fn init(mut call: Call) -> Answer {
         return Err(HttpError::unavailable(ALREADY_A_MEMBER));
     }
     let reply = DaemonConnection::open(&call).await?.local().swarm_init(request).await?.into_inner();
-    // While the daemon is busy, the next request gets the last state that was read. That must be the new one.
-    for _ in 0..STATE_READS_MAX {
-        if state(&call) != SwarmState::Inactive {
-            break;
-        }
-        tokio::time::sleep(STATE_READ_PAUSE).await;
-    }
     Ok(Reply::json(&id_text(&reply.node_id)))
 }
 
