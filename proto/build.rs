@@ -88,6 +88,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Box the spec, which has about two kilobytes. Otherwise, each layer of the gRPC server
         // would copy it.
         .boxed(".skep.v1.CreateServiceRequest.spec")
+        .type_attribute(".skep.v1.FirstWrites", "#[derive(Eq)]")
+        .type_attribute(".skep.v1.ReplicaVolumes", "#[derive(Eq)]")
         .skip_debug([".skep.v1.BackupSecrets", ".skep.v1.FollowerSecrets"])
         .btree_map(".")
         .compile_fds(descriptors)?;

@@ -123,3 +123,103 @@ fn problem_leads_back_to_the_first_file_on_a_lost_node() {
     wait_for_value("the file", "unreported", || found(manager, "s"));
     assert!(!skep(manager, "problems").out.contains("use-copy"));
 }
+
+/// Three replicas on two workers. Each one saves its slot and a line for each of its earlier stops.
+const REPLICAS: &str = r#"
+services:
+  db:
+    image: store
+    command: [sh, -c, "trap 'echo $$SLOT >>/data/dump; exit' TERM; echo found: $$SLOT $$(cat /data/dump); sleep 999 & wait"]
+    environment: {SLOT: "{{.Task.Slot}}"}
+    deploy:
+      replicas: 3
+      update_config: {monitor: 1ms, order: start-first}
+      placement: {constraints: [node.role==worker]}
+"#;
+
+fn deploy_text(manager: &Machine, text: &str) -> CommandResult {
+    let file = manager.scratch("compose.yaml");
+    fs::write(&file, text).unwrap();
+    manager.skep(&["stack", "deploy", "--prune", "-c", file.to_str().unwrap(), "s"])
+}
+
+/// Waits until each slot runs on the lines of this many stops.
+fn expect_stops(manager: &Machine, stops: &[usize]) {
+    let line = |(count, slot): (&usize, u32)| format!("found:{}", format!(" {slot}").repeat(count + 1));
+    wait_for_value("the files of the replicas", stops.iter().zip(1..).map(line).collect::<Vec<_>>(), || {
+        let tasks = manager.column(&["service", "ps", "-f", "desired-state=running", "s_db"], "{{.ID}}");
+        let logs = tasks.iter().map(|task| manager.skep(&["service", "logs", "--raw", task]).out);
+        let mut lines: Vec<String> = logs.map(|text| text.trim().to_owned()).collect();
+        lines.sort();
+        lines
+    });
+}
+
+#[test]
+fn each_of_several_replicas_returns_to_its_own_files() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let nodes = manager.column(&["node", "ls", "-f", "role=worker"], "{{.ID}}");
+    // All replicas begin on one node, so the usual spread would take some away from their files.
+    skep(manager, &format!("node update --availability pause {}", nodes[0])).ok();
+    deploy_text(manager, &REPLICAS.replace("replicas: 3", "replicas: 1")).ok();
+    expect_stops(manager, &[0]);
+    skep(manager, "service update --force s_db").ok();
+    deploy_text(manager, REPLICAS).ok();
+    expect_stops(manager, &[1, 0, 0]);
+    skep(manager, &format!("node update --availability active {}", nodes[0])).ok();
+    let lines = ["stack rm s", "service update --force s_db", "service scale s_db=0", "stack rm s"];
+    for (line, stops) in lines.into_iter().zip(1..) {
+        skep(manager, line).ok();
+        deploy_text(manager, REPLICAS).ok();
+        expect_stops(manager, &[stops + 1, stops, stops]);
+    }
+}
+
+#[test]
+fn deploy_that_keeps_replicas_from_their_files_is_refused() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    deploy_text(manager, REPLICAS).ok();
+    expect_stops(manager, &[0; 3]);
+    skep(manager, "service update --force s_db").ok();
+    let expect_refusal = |text: &str| {
+        let result = deploy_text(manager, text);
+        assert!(result.err.contains("--allow-new-data") && result.err.contains("skep.kept"), "{text}: {result:?}");
+    };
+    let excluded = REPLICAS.replace("==worker", "==manager");
+    let covered =
+        format!("{REPLICAS}    volumes: ['data:/data']\nvolumes: {{data: {{}}}}\n").replace("start-", "stop-");
+    for text in [&excluded, &covered, &REPLICAS.replace("db:", "pg:")] {
+        expect_refusal(text);
+    }
+    let node = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
+    skep(manager, "stack rm s").ok();
+    for text in [&excluded, &covered, &REPLICAS.replace("replicas: 3", "mode: global")] {
+        expect_refusal(text);
+    }
+    skep(manager, &format!("node update --availability drain {node}")).ok();
+    expect_refusal(REPLICAS);
+}
+
+#[test]
+fn replica_waits_for_the_host_port_beside_its_files() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let two = REPLICAS.replace("replicas: 3", "replicas: 2").replace("node.role==worker", "");
+    deploy_text(manager, &format!("{two}    ports: [{{target: 80, published: 8080, mode: host}}]\n")).ok();
+    expect_stops(manager, &[0; 2]);
+    for stops in 1..=2 {
+        skep(manager, "service update --force s_db").ok();
+        expect_stops(manager, &[stops; 2]);
+    }
+}

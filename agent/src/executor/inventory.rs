@@ -52,6 +52,10 @@ const KEPT_FOR: &str = "skep.kept.service-id";
 const KEPT_SLOT: &str = "skep.kept.slot";
 /// The label with the path of such a volume in the container.
 const KEPT_PATH: &str = "skep.kept.path";
+/// The label with the name of the service.
+const KEPT_SERVICE: &str = "skep.kept.service";
+/// The label with the last start of a task on such a volume, in milliseconds since 1970.
+pub(super) const KEPT_USED_AT: &str = "skep.kept.used-at";
 
 /// Time between two checks. The kernel sends no event for all the ways in which data can appear or
 /// vanish, such as a mount or a new parent directory.
@@ -233,15 +237,16 @@ impl InventoryState {
     fn image_volumes(&self, volumes: &[Volume]) -> DataMarks {
         let mut marks = DataMarks::default();
         let mut unwritten = BTreeSet::new();
+        let mut written = BTreeMap::new();
         let is_running = |id: &str| self.containers.get(id).is_ok_and(|it| it.state != ContainerState::Exited);
-        for Volume { name, labels, users, .. } in volumes {
+        for volume @ Volume { name, labels, users, .. } in volumes {
             let Some(service) = labels.get(KEPT_FOR).and_then(|id| id.parse::<ServiceId>().ok()) else { continue };
             let path = labels.get(KEPT_PATH).filter(|path| !is_disposable(Path::new(path)));
-            let may_bind = path.is_some() && labels.get(KEPT_SLOT).is_some_and(|slot| slot.parse::<u32>().is_ok());
+            let is_replica = labels.get(KEPT_SLOT).is_some_and(|slot| slot.parse::<u32>().is_ok());
             // This comes first, so that no write between the two looks is missed.
             let has_writer = users.iter().any(|id| is_running(id));
             if !self.containers.volumes().confirm_kept_data(name) {
-                unwritten.extend((may_bind && has_writer).then(|| service.to_string()));
+                unwritten.extend(path.filter(|_| is_replica && has_writer).map(|it| image_volume_source(service, it)));
                 continue;
             }
             marks.kept_for.insert(service);
@@ -250,10 +255,11 @@ impl InventoryState {
                 // A slot can have several such volumes, and none can move. So the machine identifies them.
                 let source = image_volume_source(service, path);
                 let id = self.containers.volumes().fingerprints().of_location(Path::new(&source)).ok();
+                add_slot(written.entry(source.clone()).or_default(), volume, has_writer);
                 marks.sources.insert(source, DataMark { id, generation: 0, content: DataContent::Filled });
             }
         }
-        let first_writes = pb::FirstWrites { unwritten: Vec::from_iter(unwritten) };
+        let first_writes = pb::FirstWrites { unwritten: Vec::from_iter(unwritten), written };
         DataMarks { first_writes: Some(Box::new(first_writes)), ..marks }
     }
 
@@ -283,6 +289,18 @@ impl InventoryState {
         seen.extend(local.into_iter().filter_map(|(name, source)| Some((name, source.look(volumes)?))));
         seen
     }
+}
+
+/// Adds a written volume of an image to the report on its service and path.
+fn add_slot(report: &mut pb::ReplicaVolumes, volume: &Volume, is_mounted: bool) {
+    let label = |key: &str| volume.labels.get(key).map_or("", String::as_str);
+    label(KEPT_SERVICE).clone_into(&mut report.service);
+    stack_of(&volume.labels).unwrap_or_default().clone_into(&mut report.stack);
+    let used_at = label(KEPT_USED_AT).parse().unwrap_or(volume.created_s.saturating_mul(1000));
+    let slot = label(KEPT_SLOT).parse().unwrap_or(0);
+    report.mounted.extend(is_mounted.then_some(slot));
+    let last = report.used_at.entry(slot).or_default();
+    *last = used_at.max(*last);
 }
 
 /// Returns whether an application can do without its files at this path. *Source:* the Filesystem

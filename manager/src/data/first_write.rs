@@ -68,14 +68,14 @@ impl DataView<'_> {
     /// Returns the content of the volumes that a single replica has got from its image, and has no claim on.
     fn unbound_image_volumes(&self, task: &Task, node: &Node) -> Option<DataContent> {
         let marks = &node.description.data.marks;
-        let first_writes = marks.first_writes.as_ref().filter(|_| self.claims_image_volumes())?;
+        marks.first_writes.as_ref().filter(|_| self.claims_image_volumes())?;
         let name = self.spec.name.folded();
         let prefix = image_volume_source(self.id, "");
         let mut written = marks.sources.keys().filter(|source| source.starts_with(&prefix));
         if written.any(|source| self.state.claims().get(source, task.slot, &name).is_none()) {
             return Some(DataContent::Filled);
         }
-        first_writes.unwritten.contains(&self.id.to_string()).then_some(DataContent::Empty)
+        node.description.data.unwritten_paths(self.id).next().map(|_| DataContent::Empty)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Treats the anonymous volume at a `VOLUME` of an image as a mount, once a single replica has written to it.
 //!
 //! The managers do not read images, so they know such a volume only from the report of a node, or from
-//! a claim. Several replicas are not bound: each has other files there, so these are rarely of value.
+//! a claim. For several replicas, see `replica_files.rs`.
 //!
 //! The source names the id of its service. A node hands the volume over to the next service of a stack with
 //! the same name, and copies it into a named volume that is mounted in its place.
@@ -27,7 +27,7 @@ impl State {
             ties.iter().any(|tie| matches!(tie.cause, TieCause::HandsOver(_)))
         };
         claims.any(|claim| self.has_image_volume(claim) && (self.claimant(claim).is_some() || hands_over()))
-            || self.slot(service.id, slot).any(|task| task.is_live() && self.has_unbound_image_volume(task))
+            || self.slot(service.id, slot).any(|task| task.is_live() && self.has_loose_image_volume(task))
     }
 
     /// Returns whether a slot has got other data in place of the volume of its image. Its node must then
@@ -98,8 +98,15 @@ impl<'a> DataView<'a> {
         };
         let mut claims: Vec<&DataClaim> =
             self.state.claims().of_service(&self.spec.name.folded()).filter(is_former).collect();
+        claims.retain(|it| !self.has_taken_over(it));
         claims.sort_by_key(|it| it.since);
         claims.into_iter().filter_map(|it| Some((image_volume_path(&it.source)?, it.source.as_str()))).collect()
+    }
+
+    /// Returns whether the volume of a claim has got the id of this service. Several replicas make no new claim on it.
+    fn has_taken_over(&self, old: &DataClaim) -> bool {
+        let source = image_volume_source(self.id, &old.target);
+        !self.state.has_image_volume(old) && self.state.data_holders(&source).any(|(node, _)| node == old.node)
     }
 
     /// Returns whether the node of a claim copies its volume of the image into the mount at the same path.

@@ -86,7 +86,7 @@ impl State {
         let tasks = self.removed_services().filter(is_predecessor).flat_map(|other| self.tasks_of(other.id));
         let namesakes = self.removed_services().filter(|other| other.spec.name == service.spec.name);
         let is_unclaimed = |other: &Service, task: &Task| match task.holds_resources() {
-            true => stack_of(&other.spec.labels).is_some() && self.has_unbound_image_volume(task),
+            true => stack_of(&other.spec.labels).is_some() && self.has_loose_image_volume(task),
             false => self.awaits_image_claim(other, &Vec::from_iter(self.slot(other.id, task.slot))),
         };
         let unclaimed = namesakes.flat_map(|other| self.tasks_of(other.id).filter(|it| is_unclaimed(other, it)));

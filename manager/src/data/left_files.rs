@@ -3,16 +3,16 @@
 //! A replica with an empty copy fails over, because most such copies stay empty. The managers learn of a first file
 //! only when the node returns. The replica may have written other files by then, so the user must choose.
 //!
-//! Several replicas are not bound to the volumes of their image, because they exist to outlive a node.
+//! Several replicas also fail over from the volumes of their image (`replica_files.rs`).
 
 use std::collections::BTreeMap;
 
 use skep_common::terminal::quote;
-use skep_proto::model::data::{image_volume_path, image_volume_source, source_text};
+use skep_proto::model::data::source_text;
 use skep_proto::model::data_mark::DataContent;
-use skep_proto::model::{DataMount, Mount, MountKind, Node, NodeId, Service, Slot, Task, TaskState};
+use skep_proto::model::{DataMount, Node, NodeId, Service, Slot, Task, TaskState};
 
-use super::tie::is_same_path;
+use super::replica_files::ReplicaFiles;
 use super::{DataView, mark_on};
 use crate::store::State;
 
@@ -20,68 +20,44 @@ impl State {
     /// Returns a node, and a sentence with advice, for each replica that runs without the files of an earlier task.
     pub(crate) fn left_files(&self, service: &Service) -> Vec<(NodeId, String)> {
         let view = DataView::of(self, service, service.current());
-        let has_loose_files = view.loose_sources().next().is_some();
-        if service.removing || !view.guards_first_writes() || !(view.writes_data() || has_loose_files) {
+        let mut unused = if view.claims_image_volumes() { Vec::new() } else { view.replica_files() };
+        unused.retain(|files| files.node.has_contact() && !view.is_in_use(files));
+        if service.removing || !view.guards_first_writes() || (!view.writes_data() && unused.is_empty()) {
             return Vec::new();
         }
         let mut found = BTreeMap::new();
         for (slot, tasks) in self.slots(service.id) {
             let (Slot::Replica(number), Some((head, earlier))) = (slot, tasks.split_last()) else { continue };
             if head.is_live() && head.status.state == TaskState::Running {
-                let loose = earlier.iter().filter(|_| has_loose_files).filter_map(|old| view.loose_files(number, old));
+                let own = unused.iter().filter(|files| files.slot == number);
+                let loose = own.filter_map(|files| view.loose_files(files, earlier));
                 let all = loose.chain(view.late_files(service, number, head, earlier));
                 found.extend(all.map(|(node, sentence)| ((number, node), sentence)));
             }
         }
         found.into_iter().map(|((_, node), sentence)| (node, sentence)).collect()
     }
-
-    /// Returns each node and source at which one of several replicas has files in a volume of its image.
-    pub(crate) fn loose_copies(&self, service: &Service) -> Vec<(&Node, String)> {
-        let view = DataView::of(self, service, service.current());
-        let mut all = Vec::new();
-        for source in view.loose_sources() {
-            let nodes = self.nodes().filter(|node| view.may_use(node, source) && view.is_unclaimed(node, source));
-            all.extend(nodes.map(|node| (node.as_ref(), source.to_owned())));
-        }
-        all
-    }
 }
 
 impl DataView<'_> {
-    fn mount_at(&self, source: &str) -> Option<&Mount> {
-        let path = image_volume_path(source)?;
-        self.task.container.mounts.iter().find(|mount| is_same_path(&mount.target, path))
-    }
-
-    fn loose_sources(&self) -> impl Iterator<Item = &str> {
-        let is_cache = |source: &str| self.mount_at(source).is_some_and(|it| matches!(it.kind, MountKind::Tmpfs(_)));
-        let applies = self.guards_first_writes() && !self.claims_image_volumes();
-        self.state.reported_sources(&image_volume_source(self.id, "")).filter(move |it| applies && !is_cache(it))
-    }
-
-    /// Returns whether a task on a node may mount this volume of the image. A report does not name the slot.
-    fn may_use(&self, node: &Node, source: &str) -> bool {
-        self.state.usage(node.id).by_service.get(&self.id).is_some_and(|count| *count > 0)
-            && self.mount_at(source).is_none_or(|mount| mount.source.is_empty())
-    }
-
-    /// Names the anonymous volume of an earlier task, unless a task on its node may use it.
-    fn loose_files(&self, number: u32, old: &Task) -> Option<(NodeId, String)> {
-        let node =
-            self.state.node(old.node?).filter(|node| node.has_contact() && old.status.running_since.is_some())?;
-        let source = self.loose_sources().find(|it| !self.may_use(node, it) && self.is_unclaimed(node, it))?;
-        let filter = format!("label=skep.kept.path={}", image_volume_path(source)?.escape_debug());
+    /// Names an anonymous volume that its replica no longer mounts.
+    fn loose_files(&self, files: &ReplicaFiles<'_>, earlier: &[&Task]) -> Option<(NodeId, String)> {
+        let has_run_there = |old: &&Task| old.status.running_since.is_some() && old.node == Some(files.node.id);
+        // The user who has put a mount in their place needs no lasting reminder.
+        let is_missed = self.mount_over(files.path).is_none() || earlier.iter().any(has_run_there);
+        let filter = format!("label=skep.kept.path={}", files.path.escape_debug());
         let sentence = format!(
-            "{}.{number} has left files in {} on node {}; find them there with `skep volume ls -f \
-             label=skep.kept.service-id={} -f {}`, save what you need, and remove the stopped container and the volume",
+            "{}.{slot} has left files in {} on node {}; find them there with `skep volume ls -f \
+             label=skep.kept.service-id={} -f label=skep.kept.slot={slot} -f {}`, save what you need, and remove \
+             the volume and its stopped container",
             self.spec.name,
-            source_text(source),
-            node.description.hostname,
-            self.id,
-            quote(&filter)
+            source_text(files.source),
+            files.node.description.hostname,
+            files.service_id(),
+            quote(&filter),
+            slot = files.slot
         );
-        Some((node.id, sentence))
+        is_missed.then_some((files.node.id, sentence))
     }
 
     /// Names the files that a node has reported after the slot had left it.

@@ -6,13 +6,12 @@ use std::path::Path;
 use skep_common::project_volume::PATH_LABEL;
 use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
-use skep_proto::model::{DataKind, Mount, MountKind, Node, Slot};
+use skep_proto::model::{DataKind, Mount, MountKind, Slot};
 use skep_proto::pb::DataChoice;
 
 use super::explain::{DataStory, name_of, place_of};
 use super::overlap::holds_state;
 use super::tie::is_same_path;
-use super::writers::FIRST;
 use super::{DataClaim, DataView, TieCause};
 use crate::store::State;
 
@@ -115,21 +114,6 @@ impl<'a> DataStory<'a> {
             DataLoss::new(message, Some(format!("mount it at {at} again")))
         };
         self.live_mounts().filter(|old| is_on_server(old) && !old.read_only && !is_kept(old)).map(loss).collect()
-    }
-
-    /// Returns the anonymous volumes of several replicas whose place a mount would take. They have no claims.
-    pub(super) fn covered_copies(&self) -> Vec<DataLoss> {
-        let live = self.live().filter(|_| self.task.placement.volume_move_after.is_none());
-        let loss = |(node, old): (&Node, String)| {
-            let path = image_volume_path(&old)?;
-            let (mount, _) = self.task.data_targets().find(|(_, target)| is_same_path(target, path))?;
-            let source = self.view.source_in(&mount, FIRST);
-            let claim = self.view.new_claim(&old, path, FIRST, node.id);
-            let message = format!("{} in place of {}", source_text(&source), whereabouts(self.state, &claim));
-            let is_empty = !is_path(&source) && !self.view.is_filled(&source);
-            Some(DataLoss::new(message, is_empty.then(|| "scale it to one replica first, which gets a copy".into())))
-        };
-        live.into_iter().flat_map(|live| self.state.loose_copies(live)).filter_map(loss).collect()
     }
 
     /// Returns the data that the service has written last, also before its removal, with its paths.

@@ -37,6 +37,7 @@ pub(crate) mod overlap;
 mod owners;
 pub(crate) mod rebind;
 pub(crate) mod record;
+mod replica_files;
 pub(crate) mod review;
 pub(crate) mod step_data;
 #[cfg(test)]

@@ -471,7 +471,7 @@ impl<'a> DataUse<'a> {
         let (state, service) = (self.view.state, self.service);
         // Only a stack returns to the volume of its image after a removal.
         let is_final = service.removing && seen.stack.is_empty();
-        if image_volume_path(&seen.source).is_some() && (is_final || !self.view.claims_image_volumes()) {
+        if image_volume_path(&seen.source).is_some() && (is_final || !self.view.may_claim(&seen, self.task)) {
             return None;
         }
         // The successor of a removed service has taken this copy over already.

@@ -66,10 +66,14 @@ pub(crate) struct DataReview {
 
 /// Finds what a change would do to data.
 pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
+    let removed = change.removed.iter().filter(|name| !change.declared.contains(*name));
+    let removed = removed.filter_map(|name| state.service_by_name(name));
+    let loose: Vec<DataClaim> = removed.flat_map(|live| state.loose_copies(live)).collect();
     let mut reviewer = DataReviewer { state, change, found: DataReview::default() };
     let stack = change.specs.first().and_then(|(_, spec)| stack_of(&spec.labels)).filter(|_| change.is_deploy());
     let adds_service = change.specs.iter().any(|(_, spec)| state.service_by_name(spec.name.as_str()).is_none());
-    let dropped = stack.filter(|_| adds_service).map(|stack| reviewer.dropped_data(stack)).unwrap_or_default();
+    let mut dropped = stack.filter(|_| adds_service).map(|stack| reviewer.dropped_data(stack)).unwrap_or_default();
+    dropped.extend(loose.iter().map(|claim| DroppedData { claim, is_certain: true }));
     for (id, spec) in &change.specs {
         let story = DataStory::of_spec(state, *id, spec);
         reviewer.check_own_tasks(&story);
@@ -81,13 +85,13 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
         };
         let mut losses = story.losses(change.image_volumes.contains(&spec.name.folded()), &is_shared);
         losses.extend(story.left_servers());
-        losses.extend(story.covered_copies());
+        losses.extend(story.left_replica_files());
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {
             losses.extend(story.lost_data());
         }
         if change.is_deploy() {
-            losses.extend(reviewer.replaced_service(&story, &dropped));
+            losses.extend(reviewer.replaced_service(&story, &dropped).or_else(|| reviewer.removed_replicas(&story)));
         }
         reviewer.decide(spec, losses);
         reviewer.announce_unsaved(*id, spec);
@@ -254,6 +258,28 @@ impl<'a> DataReviewer<'a> {
         Some(DataLoss::new(message, Some(cure)))
     }
 
+    /// Names the files of replicas that a removed stack no longer has, if a new service has none. No report says when
+    /// the stack dropped them, so this is no reason for a refusal.
+    fn removed_replicas(&self, story: &DataStory<'a>) -> Option<DataLoss> {
+        let state = self.state;
+        let stack = stack_of(&story.spec.labels).filter(|_| self.change.origin == SpecOrigin::Files)?;
+        let name = story.spec.name.folded();
+        let is_new = state.services_of_stack(stack).all(|it| it.removing)
+            && state.claims().of_service(&name).next().is_none()
+            && story.view.replica_files().is_empty();
+        is_new.then(|| state.image_sources_of(stack))?.find_map(|(source, service)| {
+            let path = image_volume_path(source)?;
+            let is_dropped = !self.change.declared.contains(&service.to_ascii_lowercase())
+                && state.claims().on_source(source).next().is_none();
+            let has_volume = self.change.image_volumes.contains(&name) || story.view.mount_over(path).is_some();
+            let (node, _) = state.data_holders(source).next().filter(|_| is_dropped && has_volume)?;
+            let place = whereabouts(state, &story.view.new_claim(source, path, FIRST, node));
+            let message =
+                format!("new data; the files of the removed service {} stay in {place}", service.escape_debug());
+            Some(DataLoss::new(message, None))
+        })
+    }
+
     /// Returns whether a stack has a service that this deploy has not created.
     fn was_running(&self, stack: &str) -> bool {
         let is_created = |it: &Service| it.spec_version == 1 && self.change.declared.contains(&it.spec.name.folded());
@@ -405,7 +431,8 @@ impl<'a> DataReviewer<'a> {
                 is_named && old.is_filled() && state.claimant(old).is_some() && !change.specs.iter().any(is_taken)
             };
             let claims = state.claims().of_service(&live.spec.name.folded()).filter(is_left);
-            let places: BTreeSet<String> = claims.map(|old| whereabouts(state, old)).collect();
+            let loose = state.loose_copies(live);
+            let places: BTreeSet<String> = claims.chain(&loose).map(|old| whereabouts(state, old)).collect();
             for place in places.iter().take(3) {
                 self.notice(&live.spec, &format!("leaves its data in {place}"));
             }

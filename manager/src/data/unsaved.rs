@@ -3,10 +3,9 @@
 //! A program such as Redis may have all its rows in memory, and save them during its stop. No report shows that
 //! before the change, so this is a reason for a notice, and never for a refusal.
 
-use skep_proto::model::{Service, ServiceId, ServiceSpec, Task, TaskState};
+use skep_proto::model::{Node, Service, ServiceId, ServiceSpec, Task, TaskState};
 
-use super::explain::{name_of, place_of};
-use super::overlap::holds_state;
+use super::explain::place_of;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, repository_of};
 use crate::store::State;
@@ -20,9 +19,7 @@ pub(super) fn unsaved_copy(state: &State, live: &Service, (id, next): (ServiceId
     }
     let runs = |task: &Task| task.is_live() && task.status.state == TaskState::Running;
     let is_left = |old: &&DataClaim| {
-        let is_replaced = next.task.data_targets().any(|(_, target)| is_same_path(target, &old.target));
-        (is_replaced || holds_state(&live.spec, &old.target))
-            && !DataView::of_spec(state, id, next).writes_data_of(old)
+        !DataView::of_spec(state, id, next).writes_data_of(old)
             && state.claimant(old).is_some()
             && state.slot(live.id, old.slot).any(runs)
     };
@@ -30,6 +27,12 @@ pub(super) fn unsaved_copy(state: &State, live: &Service, (id, next): (ServiceId
     if let Some(old) = claims.filter(|it| !it.is_filled() && it.mark.id.is_some()).find(is_left) {
         return Some(place_of(state, old));
     }
-    let task = state.tasks_of(live.id).find(|task| is_renamed && runs(task) && state.has_unbound_image_volume(task))?;
-    Some(format!("the anonymous volume on node {}", name_of(state, task.node?)))
+    let is_lost = |node: &Node, path: &str| {
+        let is_covered = next.task.data_targets().any(|(_, target)| is_same_path(target, path));
+        // A single replica waits for its first file, and a mount gets a copy of it.
+        is_renamed || (!next.mode.is_single() && (is_covered || !next.task.placement.allows(node)))
+    };
+    let mut nodes = state.tasks_of(live.id).filter(|task| runs(task)).filter_map(|task| state.node(task.node?));
+    let node = nodes.find(|node| node.description.data.unwritten_paths(live.id).any(|path| is_lost(node, path)))?;
+    Some(format!("the anonymous volume on node {}", node.description.hostname))
 }

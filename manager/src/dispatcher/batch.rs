@@ -232,10 +232,12 @@ fn size(reported: &ObservedStatus) -> usize {
 fn described(description: &NodeDescription) -> usize {
     let labels = description.engine_labels.iter().map(|(key, value)| key.len() + value.len() + 8);
     let data = &description.data;
-    let services = data.marks.first_writes.iter().flat_map(|it| &it.unwritten);
+    let unwritten = data.marks.first_writes.iter().flat_map(|it| &it.unwritten);
     let sources =
-        data.volumes.keys().chain(data.paths.keys()).chain(&data.stacks).chain(services).map(|name| name.len() + 8);
+        data.volumes.keys().chain(data.paths.keys()).chain(&data.stacks).chain(unwritten).map(|name| name.len() + 8);
+    let written = data.marks.first_writes.iter().flat_map(|it| &it.written);
     let marks = data.marks.sources.keys().chain(data.marks.owners.keys()).map(|name| name.len() + 32).sum::<usize>()
+        + written.map(|(source, volumes)| source.len() + volumes.size()).sum::<usize>()
         + (data.marks.deleted.len() + data.marks.kept_for.len() + data.marks.given_up.len()) * 32;
     128 + description.hostname.len() + description.trouble.len() + labels.chain(sources).sum::<usize>() + marks
 }

@@ -140,8 +140,10 @@ fn surplus_slots(
     if occupied.len() > replicas {
         // If slots have their own volumes, remove the highest slot numbers first, so that N
         // replicas always use the volumes 1 to N.
-        let mut ordered =
-            if view.service.spec.task.has_slot_data() { occupied } else { scale_down_order(slots, occupied) };
+        let has_volume = |task: &Task| view.state.has_loose_image_volume(task);
+        let is_numbered =
+            view.service.spec.task.has_slot_data() || slots.iter().flat_map(SlotTasks::wanted).any(has_volume);
+        let mut ordered = if is_numbered { occupied } else { scale_down_order(slots, occupied) };
         // A service that had one replica before keeps the task on its original data.
         let home = view.state.volume_node(view.service, Slot::Replica(1)).or(view.service.placement_status.last_node);
         if home.is_some() && !view.service.spec.task.has_slot_data() {

@@ -13,7 +13,8 @@ use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
 use super::volumes::{
-    by_ties, has_other_writer, node_with_kept_data, report_deadline, waits_for_other_replica, waits_for_removed_service,
+    by_ties, has_other_writer, may_get_room_at_files, node_with_kept_data, report_deadline, waits_for_other_replica,
+    waits_for_removed_service,
 };
 use crate::data::REPORT_WAIT;
 use crate::store::{Change, DataView, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
@@ -224,6 +225,7 @@ impl<'a> PassBuilder<'a> {
         // tasks that can run anywhere. Searching for such tasks is cheap, because the API limits
         // the number of slots with data.
         let has_volumes = is_tied_to_data(service, need.revision) || need.data.has_ties();
+        let homes = state.homes_of_replicas(service);
         for task in tasks {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
                 break;
@@ -242,10 +244,14 @@ impl<'a> PassBuilder<'a> {
                 continue;
             }
             let Some(node) = node else {
-                let kept = node_with_kept_data(state, task).and_then(|node| self.nodes.find(node));
-                match kept.filter(|index| need.room(&self.nodes, *index).is_ok()) {
-                    Some(index) => self.place(need, task, index),
-                    None => free.push(task),
+                let kept = node_with_kept_data(state, task, &homes).and_then(|node| self.nodes.find(node));
+                match kept {
+                    Some(index) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
+                    Some(index) if may_get_room_at_files(state, task) => {
+                        self.hold_room(need, index);
+                        left.blocked.insert(None, REPORT_WAIT);
+                    }
+                    _ => free.push(task),
                 }
                 continue;
             };

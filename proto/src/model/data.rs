@@ -86,6 +86,13 @@ impl NodeData {
         all.filter(|(_, kind)| *kind != DataKind::Missing).chain(of_images.map(|source| (source, DataKind::Local)))
     }
 
+    /// Returns the paths at which replicas of a service mount a volume of their image that has no files yet.
+    #[doc(hidden)]
+    pub fn unwritten_paths(&self, service: ServiceId) -> impl Iterator<Item = &str> {
+        let sources = self.marks.first_writes.iter().flat_map(|it| &it.unwritten);
+        sources.filter_map(move |source| source.strip_prefix(&image_volume_source(service, "")))
+    }
+
     /// Drops entries until the names in each list fit into `bytes_max`.
     pub fn truncate(&mut self, bytes_max: usize) {
         let volumes = self.volumes.len();
@@ -103,7 +110,11 @@ impl NodeData {
         });
         self.marks.owners.retain(|name, _| self.volumes.contains_key(name));
         if let Some(first_writes) = &mut self.marks.first_writes {
-            first_writes.unwritten.retain(|id| fits(image_bytes, id));
+            first_writes.unwritten.retain(|source| fits(image_bytes, source));
+            first_writes.written.retain(|source, volumes| {
+                *image_bytes += volumes.size();
+                fits(image_bytes, source)
+            });
         }
         self.marks.deleted.drain(..self.marks.deleted.len().saturating_sub(DELETED_MAX));
         self.marks.kept_for = self.marks.kept_for.iter().copied().take(bytes_max / 64).collect();

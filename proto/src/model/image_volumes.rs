@@ -8,6 +8,15 @@ use crate::pb::service_spec::Mode;
 /// Maximum number of warnings for one service. Further paths get none.
 const WARNINGS_MAX: usize = 16;
 
+impl pb::ReplicaVolumes {
+    /// Returns an upper limit for the bytes in a report.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn size(&self) -> usize {
+        16 + self.service.len() + self.stack.len() + 20 * self.used_at.len() + 5 * self.mounted.len()
+    }
+}
+
 impl pb::ServiceSpec {
     /// Returns the request for the volumes of the service's image.
     #[doc(hidden)]
@@ -42,7 +51,7 @@ impl pb::ServiceSpec {
         let paths = declared.iter().filter(|_| !self.labels.contains_key(PRE_START_LABEL)).map(|path| clean_path(path));
         let starts_first = self.update.as_ref().is_some_and(|update| update.start_first);
         let effect = match (self.has_replicas(), starts_first) {
-            (true, true) => "; with start-first, its replicas can start without their last files",
+            (true, true) => ", so each replica may stop first; one that moves leaves its files behind",
             (true, false) => "; a replica that moves leaves its files behind, and they hide those of newer images",
             (false, true) => {
                 ", so a single replica may stop first; once written, it cannot move, and hides the files of newer images"

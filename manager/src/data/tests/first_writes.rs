@@ -134,7 +134,8 @@ fn with_unwritten_volume(start_first: bool) -> (Swarm, ServiceId) {
     spec.update.start_first = start_first;
     (2..=3).for_each(|node| swarm.world.set_availability(node, Availability::Pause));
     let service = swarm.world.create(spec);
-    swarm.first_writes = Some(pb::FirstWrites { unwritten: vec![service.to_string()] });
+    swarm.first_writes =
+        Some(pb::FirstWrites { unwritten: vec![image_volume_source(service, "/d")], ..Default::default() });
     (0..20).for_each(|_| step(&mut swarm));
     (2..=3).for_each(|node| swarm.world.set_availability(node, Availability::Active));
     (swarm, service)
@@ -216,8 +217,10 @@ fn deploy_names_the_empty_copy_that_it_takes_from_a_running_program() {
         (&named, in_stack("a", "pg", "other"), true),
         (&anonymous, in_stack("a", "pg", "data"), true),
         (&named, in_stack("a", "pg", "data"), false),
-        (&named, stateless("a", "db"), false),
+        (&named, stateless("a", "db"), true),
         (&anonymous, named.clone(), false),
+        (&anonymous, ServiceSpec { mode: replicas(2), ..in_stack("a", "db", "d{{.Task.Slot}}") }, true),
+        (&anonymous, unmounted(replicas(2)), false),
         (&anonymous, stateless("a", "web"), false),
     ];
     for (row, (first, next, is_named)) in table.into_iter().enumerate() {
@@ -225,7 +228,8 @@ fn deploy_names_the_empty_copy_that_it_takes_from_a_running_program() {
         (2..=3).for_each(|node| swarm.world.set_availability(node, Availability::Pause));
         swarm.put(1, "data", DataContent::Empty);
         let service = swarm.world.create(first.clone());
-        swarm.first_writes = (*first == anonymous).then(|| pb::FirstWrites { unwritten: vec![service.to_string()] });
+        swarm.first_writes = (*first == anonymous)
+            .then(|| pb::FirstWrites { unwritten: vec![image_volume_source(service, "/d")], ..Default::default() });
         (0..20).for_each(|_| step(&mut swarm));
         let notices = swarm.deploy(&[next], pruning()).unwrap();
         assert_eq!(notices.contains("no files yet"), is_named, "row {row}: {notices}");

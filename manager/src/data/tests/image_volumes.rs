@@ -20,9 +20,13 @@ fn single_replica_waits_for_the_volume_of_its_image_until_it_may_start_empty() {
 
 #[test]
 fn several_replicas_do_not_wait_for_the_volumes_of_their_image() {
-    let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(2)));
-    swarm.lose(home);
-    assert_eq!(swarm.copies(service).len(), 2);
+    for pause in [2, 0] {
+        let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(2)));
+        swarm.scale(service, pause);
+        swarm.scale(service, 2);
+        swarm.lose(home);
+        assert_eq!(swarm.copies(service).len(), 2, "after {pause} replicas");
+    }
 }
 
 #[test]
@@ -160,4 +164,49 @@ fn refusal_after_a_rollback_does_not_advise_to_remove_the_written_volume() {
     swarm.roll_back("a").unwrap();
     let problem = swarm.deploy(&[in_stack("a", "db", "data")], pruning()).unwrap_err();
     assert!(problem.contains("first save the writes"), "{problem}");
+}
+
+/// Returns three replicas, and lets node 1 report these slots as the writers of its volumes.
+fn with_reported_slots(slots: &[u32]) -> (Swarm, ServiceId) {
+    let (mut swarm, service, _) = Swarm::with(unmounted(replicas(3)));
+    let used_at = slots.iter().map(|slot| (*slot, u64::MAX)).collect();
+    let volumes = pb::ReplicaVolumes { service: "a_db".into(), stack: "a".into(), used_at, mounted: slots.to_vec() };
+    let written = [(image_volume_source(service, "/d"), volumes)].into();
+    swarm.first_writes = Some(pb::FirstWrites { written, ..Default::default() });
+    (swarm, service)
+}
+
+#[test]
+fn replicas_of_a_removed_stack_return_to_their_files() {
+    let (mut swarm, service) = with_reported_slots(&[1, 2, 3]);
+    swarm.remove(service);
+    let service = swarm.start(unmounted(replicas(3)));
+    assert_eq!(swarm.world.running(service).into_iter().map(number).collect::<Vec<_>>(), [1; 3]);
+}
+
+#[test]
+fn files_of_a_replica_are_named_while_another_one_runs_beside_them() {
+    let (mut swarm, service) = with_reported_slots(&[1, 2, 3]);
+    swarm.remove(service);
+    let mut spec = unmounted(replicas(3));
+    spec.task.placement.max_replicas_per_node = Some(1);
+    let service = swarm.start(spec);
+    assert_eq!(swarm.world.state.left_files(swarm.world.service(service)).len(), 2);
+}
+
+#[test]
+fn deploy_after_a_removal_names_only_the_files_that_no_replica_gets() {
+    let table = [
+        (unmounted(replicas(3)), false),
+        (unmounted(replicas(2)), true),
+        (in_stack("a", "pg", "data"), true),
+        (in_stack("b", "db", "data"), false),
+        (stateless("a", "web"), false),
+    ];
+    for (row, (spec, is_named)) in table.into_iter().enumerate() {
+        let (mut swarm, service) = with_reported_slots(&[3]);
+        swarm.remove(service);
+        let notices = swarm.deploy(&[spec], pruning()).unwrap_or_else(|refusal| refusal);
+        assert_eq!(notices.contains("skep.kept.service-id"), is_named, "row {row}: {notices}");
+    }
 }

@@ -1,0 +1,239 @@
+//! Finds the files that several replicas have in the volumes of their image.
+//!
+//! No claim binds such a replica, because replicas exist to outlive a node. It returns to its files whenever their
+//! node can take it. A deploy that would keep it from them is refused, and `left_files.rs` names them after a failover.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::data::{image_volume_path, image_volume_source, is_path, source_text};
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{Mode, Mount, MountKind, Node, NodeId, Service, Slot, Task, TaskState};
+use skep_proto::pb;
+
+use super::binding::used_node;
+use super::explain::DataStory;
+use super::losses::{DataLoss, whereabouts};
+use super::tie::is_same_path;
+use super::{DataClaim, DataView, mark_on};
+use crate::store::State;
+
+/// A written volume of the image, on which its slot has no claim.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReplicaFiles<'a> {
+    pub(super) node: &'a Node,
+    pub(super) source: &'a str,
+    pub(super) path: &'a str,
+    /// 0 for the task of a global service.
+    pub(super) slot: u32,
+    /// Milliseconds since 1970, by the clock of the node.
+    used_at: u64,
+}
+
+impl ReplicaFiles<'_> {
+    /// Returns the id of the service that has used the volume last.
+    pub(super) fn service_id(&self) -> &str {
+        self.source.split(':').nth(1).unwrap_or_default()
+    }
+}
+
+fn report_on<'a>(node: &'a Node, source: &str) -> Option<&'a pb::ReplicaVolumes> {
+    node.description.data.marks.first_writes.as_ref()?.written.get(source)
+}
+
+fn number_of(task: &Task) -> u32 {
+    if let Slot::Replica(number) = task.slot { number } else { 0 }
+}
+
+/// Returns whether a task runs without a volume on its node, for example because its image has lost that `VOLUME`.
+fn runs_without(task: &Task, node: &Node, source: &str) -> bool {
+    task.is_live()
+        && task.status.state == TaskState::Running
+        && report_on(node, source).is_some_and(|report| !report.mounted.contains(&number_of(task)))
+}
+
+impl State {
+    /// Returns whether a replica may have a volume of its image without a claim, with or without files.
+    pub(crate) fn has_loose_image_volume(&self, task: &Task) -> bool {
+        let Some(node) = used_node(task).and_then(|node| self.node(node)) else { return false };
+        let Some(service) = self.service(task.service) else { return false };
+        let view = DataView::of(self, service, service.current());
+        if view.claims_image_volumes() {
+            return self.has_unbound_image_volume(task);
+        }
+        let marks = &node.description.data.marks;
+        let mut unwritten = node.description.data.unwritten_paths(service.id);
+        let is_mounted = |source: &String| {
+            let path = image_volume_path(source).filter(|path| *source == image_volume_source(service.id, path));
+            path.is_some_and(|path| view.mount_over(path).is_none() && !runs_without(task, node, source))
+        };
+        view.guards_first_writes()
+            && (unwritten.any(|path| view.mount_over(path).is_none()) || marks.sources.keys().any(is_mounted))
+    }
+
+    /// Returns the node with the last files of each replica that has no claim on them.
+    pub(crate) fn homes_of_replicas(&self, service: &Service) -> BTreeMap<Slot, NodeId> {
+        let view = DataView::of(self, service, service.current());
+        let mounted = view.replica_files().into_iter().filter(|it| view.mount_over(it.path).is_none());
+        mounted.map(|it| (Slot::Replica(it.slot), it.node.id)).collect()
+    }
+
+    /// Describes the files on which the replicas of a service run without a claim.
+    pub(crate) fn loose_copies(&self, service: &Service) -> Vec<DataClaim> {
+        let view = DataView::of(self, service, service.current());
+        view.files_in_use().iter().map(|files| view.as_claim(files)).collect()
+    }
+
+    /// Returns the written volumes of images that belong to a stack, each with the name of its service.
+    pub(super) fn image_sources_of(&self, stack: &str) -> impl Iterator<Item = (&str, &str)> {
+        self.reported_sources(":").filter_map(move |source| {
+            let report = self.data_holders(source).find_map(|(node, _)| report_on(self.node(node)?, source))?;
+            (report.stack == stack).then_some((source, report.service.as_str()))
+        })
+    }
+}
+
+impl<'a> DataView<'a> {
+    /// Returns the mount that takes the place of an anonymous volume.
+    pub(super) fn mount_over(&self, path: &str) -> Option<&'a Mount> {
+        let is_anonymous = |it: &Mount| matches!(it.kind, MountKind::Volume(_)) && it.source.is_empty();
+        self.task.container.mounts.iter().find(|it| is_same_path(&it.target, path) && !is_anonymous(it))
+    }
+
+    fn is_cache(&self, path: &str) -> bool {
+        self.mount_over(path).is_some_and(|it| matches!(it.kind, MountKind::Tmpfs(_)))
+    }
+
+    /// Returns the files of the replicas, also from before a removal of the stack. The last used ones come last.
+    pub(super) fn replica_files(&self) -> Vec<ReplicaFiles<'a>> {
+        let state = self.state;
+        let is_careless = self.spec.mode.is_job() || self.task.placement.volume_move_after.is_some();
+        if is_careless || state.reported_sources(":").next().is_none() {
+            return Vec::new();
+        }
+        let prefix = image_volume_source(self.id, "");
+        let of_stack = stack_of(&self.spec.labels).into_iter().flat_map(|stack| state.image_sources_of(stack));
+        let former = of_stack.filter(|(source, name)| *name == self.spec.name.as_str() && !source.starts_with(&prefix));
+        let mut all = Vec::new();
+        for source in former.map(|(source, _)| source).chain(state.reported_sources(&prefix)) {
+            let Some(path) = image_volume_path(source).filter(|path| !self.is_cache(path)) else { continue };
+            for node in state.data_holders(source).filter_map(|(node, _)| state.node(node)) {
+                let slots = self.slots_on(node, source).into_iter();
+                all.extend(slots.map(|(slot, used_at)| ReplicaFiles { node, source, path, slot, used_at }));
+            }
+        }
+        all.retain(|files| !self.is_decided(files));
+        all.sort_by_key(|files| files.used_at);
+        all
+    }
+
+    /// Returns the slots that have files in a source, with the times of their use.
+    fn slots_on(&self, node: &Node, source: &str) -> BTreeMap<u32, u64> {
+        if let Some(report) = report_on(node, source) {
+            return report.used_at.clone();
+        }
+        // A node of version 0.2 names no slots, so each one counts that has run there.
+        let has_run = |task: &&Task| task.service == self.id && task.status.running_since.is_some();
+        self.state.tasks_on(node.id).filter(has_run).map(|task| (number_of(task), task.meta.created_at.0)).collect()
+    }
+
+    /// Returns whether a slot has a claim on these files, or a user has given them up.
+    fn is_decided(&self, files: &ReplicaFiles<'_>) -> bool {
+        let Some(id) = mark_on(files.node, files.source).and_then(|mark| mark.id) else { return true };
+        let mut claims = self.state.claims().on_slot(files.source, Slot::Replica(files.slot));
+        let is_given_up = files.node.description.data.marks.given_up.contains_key(&id);
+        is_given_up || claims.any(|claim| [claim.mark.id, claim.replaces].contains(&Some(id)))
+    }
+
+    /// Returns whether the slot of a task gets its first claim on a volume of the image. One of several replicas
+    /// gets none while a scale-down may remove it, because it must still fail over when it returns.
+    pub(super) fn may_claim(&self, seen: &DataClaim, task: Option<&Task>) -> bool {
+        let stays = self.spec.mode == (Mode::Replicated { replicas: 1 })
+            && task.is_some_and(Task::is_live)
+            && self.state.tasks_of(self.id).all(|it| it.slot == seen.slot || !it.is_live());
+        let is_sibling = |it: &ReplicaFiles<'_>| it.source == seen.source && Slot::Replica(it.slot) != seen.slot;
+        self.claims_image_volumes() && (stays || !self.replica_files().iter().any(is_sibling))
+    }
+
+    /// Returns whether a task that should run mounts these files.
+    pub(super) fn is_in_use(&self, files: &ReplicaFiles<'_>) -> bool {
+        let mounts = |task: &Task| {
+            task.is_live() && task.node == Some(files.node.id) && !runs_without(task, files.node, files.source)
+        };
+        self.mount_over(files.path).is_none() && self.state.slot(self.id, Slot::Replica(files.slot)).any(mounts)
+    }
+
+    fn files_in_use(&self) -> Vec<ReplicaFiles<'a>> {
+        let mut all = self.replica_files();
+        all.retain(|files| !self.claims_image_volumes() && self.is_in_use(files));
+        all
+    }
+
+    /// Returns the last files of each replica, from the last time at which the service ran.
+    fn files_of_last_run(&self) -> Vec<ReplicaFiles<'a>> {
+        let all = self.replica_files();
+        let last = all.last().map(ReplicaFiles::service_id);
+        let has_claim = |files: &ReplicaFiles<'_>| {
+            let claims = self.state.claims().of_service(&self.spec.name.folded());
+            let mut at_path = claims.filter(|it| !it.is_abandoned && is_same_path(&it.target, files.path));
+            at_path.any(|it| it.source != files.source || it.slot == Slot::Replica(files.slot))
+        };
+        let of_run = all.iter().filter(|it| it.slot > 0 && Some(it.service_id()) == last && !has_claim(it));
+        of_run.map(|it| ((it.slot, it.path), *it)).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    /// Returns the claim that a single replica would have on these files. It is never stored.
+    fn as_claim(&self, files: &ReplicaFiles<'_>) -> DataClaim {
+        let mark = mark_on(files.node, files.source).unwrap_or_default();
+        DataClaim { mark, ..self.new_claim(files.source, files.path, Slot::Replica(files.slot), files.node.id) }
+    }
+}
+
+impl DataStory<'_> {
+    /// Returns the files of several replicas that the new spec would not get.
+    pub(super) fn left_replica_files(&self) -> Vec<DataLoss> {
+        let before = self.live().map(|live| DataView::of(self.state, live, live.current()));
+        let mut all = match before {
+            _ if self.task.placement.volume_move_after.is_some() => Vec::new(),
+            Some(before) if before.spec.mode == (Mode::Replicated { replicas: 0 }) => before.files_of_last_run(),
+            Some(before) => before.files_in_use(),
+            None => self.view.files_of_last_run(),
+        };
+        all.retain(|it| !self.view.is_cache(it.path) && before.is_none_or(|view| view.mount_over(it.path).is_none()));
+        // The numbers can have gaps, and a scale-down keeps the lowest.
+        let mut slots: BTreeSet<u32> = all.iter().map(|files| files.slot).collect();
+        if let Mode::Replicated { replicas } = self.spec.mode {
+            slots = slots.into_iter().take(replicas.max(1) as usize).collect();
+        }
+        all.iter().filter(|it| slots.contains(&it.slot)).filter_map(|files| self.fate_of_replica(files)).collect()
+    }
+
+    fn fate_of_replica(&self, files: &ReplicaFiles<'_>) -> Option<DataLoss> {
+        let place = whereabouts(self.state, &self.view.as_claim(files));
+        let is_removed = self.live().is_none();
+        if let Some((mount, _)) = self.task.data_targets().find(|(_, target)| is_same_path(target, files.path)) {
+            let source = self.view.source_in(&mount, Slot::Replica(files.slot));
+            let is_empty = !is_path(&source) && !self.view.is_filled(&source);
+            let cure = match is_removed {
+                true => "first deploy one replica without that mount, so that it can get a copy",
+                false => "scale it to one replica first, which gets a copy",
+            };
+            let message = format!("{} in place of {place}", source_text(&source));
+            return Some(DataLoss::new(message, is_empty.then(|| cure.to_owned())));
+        }
+        let cure = match self.spec.mode {
+            _ if self.view.mount_over(files.path).is_some() => None,
+            Mode::Replicated { replicas: 0 } => return None,
+            Mode::Replicated { replicas } if is_removed && files.slot > replicas => Some("deploy that many replicas"),
+            Mode::Replicated { .. } if !self.task.placement.allows(files.node) => {
+                Some("allow that node in its constraints")
+            }
+            Mode::Replicated { .. } if is_removed && !files.node.accepts_tasks() => {
+                Some("make that node ready and active")
+            }
+            Mode::Replicated { .. } => return None,
+            _ => Some("keep its mode"),
+        };
+        let message = format!("none of the files that replica {} has in {place}", files.slot);
+        Some(DataLoss::new(message, cure.map(str::to_owned)))
+    }
+}
