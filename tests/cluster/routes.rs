@@ -52,6 +52,27 @@ fn edge_runs_only_while_its_node_is_in_a_swarm_with_a_route() {
 }
 
 #[test]
+fn task_that_has_ended_since_a_backup_serves_its_route_after_the_restore() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 1);
+    let manager = &swarm.machines[0];
+    skep(manager, &format!("{CREATE} --name web --constraint node.role==worker --http a.test app")).ok();
+    // This route keeps the edges running.
+    skep(manager, &format!("{CREATE} --name idle --replicas 0 --http b.test app")).ok();
+    let key = manager.scratch("key");
+    fs::write(&key, "the key of this backup").unwrap();
+    let files = format!("--key-file {} {}", key.display(), manager.scratch("backup").display());
+    skep(manager, &format!("backup {files}")).ok();
+    skep(manager, "service rm web").ok();
+    wait_for_value("the containers of the worker", "", || skep(&swarm.machines[1], "ps -aq").ok());
+    skep(manager, "swarm leave --force").ok();
+    skep(manager, &format!("restore --advertise-addr {} {files}", manager.address)).ok();
+    wait_for_value("the route", "/", || get(&swarm, 1, "https://a.test"));
+}
+
+#[test]
 fn task_on_a_private_node_and_network_answers_its_last_request_before_it_stops() {
     if !can_run() {
         return;

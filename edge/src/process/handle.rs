@@ -113,6 +113,15 @@ impl Edge {
         }
     }
 
+    /// Lets later configurations name a drained task again. Restored managers can start a task that has ended.
+    #[doc(hidden)]
+    pub async fn forget_stop(&self, task: &str) {
+        self.link.stopped.lock().remove(task);
+        let command = EdgeCommand::ForgetStop(task.to_owned());
+        // An edge of version 0.2.0 does not know the command, but is about to be replaced.
+        drop(self.blocking(move |link| link.ask_newest::<()>(&command)).await);
+    }
+
     /// Returns the open requests of a task, or `None` if the process does not answer.
     #[doc(hidden)]
     pub async fn open_requests(&self, task: &str) -> Option<OpenRequests> {

@@ -42,6 +42,8 @@ pub(super) enum EdgeCommand {
     Apply(WorkerSetup),
     /// The reply is the number of open requests of this task.
     StopTask(String),
+    /// Lets later configurations name a stopped task again.
+    ForgetStop(String),
     /// The reply is the `OpenRequests` of this task.
     OpenRequests(String),
     Counters,
@@ -95,6 +97,11 @@ impl StoppedTasks {
         }
         self.0.push(id.to_owned());
         true
+    }
+
+    /// Returns whether the id was known.
+    pub(super) fn remove(&mut self, id: &str) -> bool {
+        self.0.iter().position(|known| known == id).map(|index| self.0.remove(index)).is_some()
     }
 }
 

@@ -148,6 +148,13 @@ impl EdgeWorker {
                 }
                 WireMessage::new(&self.server.sites.upstreams.stop_task(&task), Vec::new())
             }
+            EdgeCommand::ForgetStop(task) => {
+                if self.stopped.remove(&task) {
+                    self.server.sites.upstreams.forget_task(&task);
+                    self.tell_watcher(STOPPED_TASKS, &WireMessage::new(&self.stopped, Vec::new())?);
+                }
+                WireMessage::new(&(), Vec::new())
+            }
             EdgeCommand::Counters => {
                 let connections = self.server.connections.count_clients() as u64;
                 let services = self.server.sites.counters();

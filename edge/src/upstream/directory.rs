@@ -130,6 +130,11 @@ impl UpstreamDirectory {
         self.tasks.lock().values().filter(|task| &*task.id == id).map(|task| task.stop()).sum()
     }
 
+    /// Forgets a stopped task, so that the next one with its id gets requests.
+    pub(crate) fn forget_task(&self, id: &str) {
+        self.tasks.lock().retain(|_, task| &*task.id != id);
+    }
+
     pub(crate) fn open_requests(&self, id: &str) -> OpenRequests {
         self.tasks.lock().values().filter(|task| &*task.id == id).map(|task| task.open_requests()).sum()
     }

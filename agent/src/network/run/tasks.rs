@@ -79,6 +79,7 @@ impl NodeNetworks {
             ports.iter().copied().partition(|port| has_mesh && port.mode == PublishMode::Ingress);
         let has_routes =
             self.check_routes(order.template.service, &spec.image).await.map_err(ConnectTaskError::Node)?;
+        self.admit_to_edge(order.task).await;
         let needs_endpoint = !ingress.is_empty() || (has_mesh && own.iter().any(has_ipv6_clients));
         if ingress.is_empty() && overlays(networks).next().is_none() {
             if needs_endpoint {

@@ -146,6 +146,11 @@ impl NodeNetworks {
         Err("the program has ended".to_owned())
     }
 
+    /// Lets a new task get requests, also if it has run and stopped here before a restore.
+    pub(in crate::network::run) async fn admit_to_edge(&self, task: TaskId) {
+        let _ = timeout(EDGE_WAIT_MAX, self.0.edge.process.forget_stop(&task.to_string())).await;
+    }
+
     /// Takes a task whose program has ended out of the edge. This needs no table from a leader.
     pub(crate) async fn withdraw_from_edge(&self, task: TaskId) {
         if self.has_routes() == Some(true) {
