@@ -215,6 +215,14 @@ pub(super) fn destination(
     }
 }
 
+/// Returns whether a copy has gone with a removed node, and no task waits for it, as after a scale-down.
+fn is_retired(state: &State, copy: &CoveredCopy<'_>) -> bool {
+    let mut slots = copy.claims.iter().filter_map(|claim| Some((state.claimant(claim)?.id, claim.slot)));
+    state.node(copy.claim.node).is_none()
+        && copy.node(state).is_none()
+        && !slots.any(|(service, slot)| state.slot(service, slot).any(Task::is_live))
+}
+
 /// Returns the jobs that give these volumes a snapshot now. An empty `target` means all their targets.
 pub(super) fn requested_snapshots(
     state: &State,
@@ -228,9 +236,14 @@ pub(super) fn requested_snapshots(
         records.iter().filter(|it| wanted(it).any(|it| uses(&it.target))).map(|it| &it.name).collect();
     let copies = covered(state);
     let mut jobs = Vec::new();
+    let is_named = |copy: &CoveredCopy<'_>| state.backup_of_data(copy.id).is_some_and(|it| names.contains(&it.name));
+    let present = copies.values().filter(|it| is_named(it) && it.node(state).is_some());
+    let present: BTreeSet<&String> = present.map(|it| &it.claim.source).collect();
+    let is_meant =
+        |copy: &CoveredCopy<'_>| is_named(copy) && !(is_retired(state, copy) && present.contains(&copy.claim.source));
     for group in groups(state, &copies, true) {
         let found = members(state, &group);
-        if found.len() == group.len() && found.iter().any(|(_, record)| names.contains(&record.name)) {
+        if found.len() == group.len() && found.iter().any(|(copy, _)| is_meant(copy)) {
             jobs.push(snapshot_job(state, &found, &uses, now, seed));
         }
     }

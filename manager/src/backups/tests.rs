@@ -124,6 +124,26 @@ fn volumes_of_a_task_get_one_job_at_once_and_then_on_schedule() {
 }
 
 #[test]
+fn unused_copy_of_a_removed_node_fails_no_snapshot_of_its_namesake() {
+    let mut world = database("");
+    let first = world.state.claims().on_source("db").next().unwrap().clone();
+    let mark = DataMark { id: DataId::new(9), ..first.mark };
+    world.apply(vec![Change::SetDataClaims(vec![DataClaim {
+        slot: Slot::Replica(2),
+        node: node_id(9),
+        mark,
+        ..first
+    }])]);
+    lead(&mut world);
+    let mut seed = world.seed();
+    for (ids, expected) in [(&[1, 9][..], [true]), (&[9], [false])] {
+        let records: Vec<_> = world.state.volume_backups().filter(|it| ids.contains(&it.data_id)).collect();
+        let jobs = schedule::requested_snapshots(&world.state, &records, "", world.now, &mut seed).unwrap();
+        assert_eq!(jobs.iter().map(|job| job.error.is_empty()).collect::<Vec<_>>(), expected, "{ids:?}");
+    }
+}
+
+#[test]
 fn failed_snapshot_is_repeated_ever_more_rarely() {
     let mut world = database("schedule=@yearly");
     let mut attempts = 0;
