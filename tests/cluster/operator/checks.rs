@@ -77,14 +77,7 @@ impl Operator {
         if let Some(server) = first {
             self.check_rows(index, server)?;
         }
-        // A rolling update does not stop the first replica while the second one waits for its data.
-        let is_held = || {
-            let reason = reports::problems(&self.site).remove(&format!("service/{}", service.name));
-            reason.is_some_and(|it| it.contains(&format!("{}.2: waits for its data", service.name)))
-        };
-        let is_right =
-            |it: &Server| is_current(it) || (service.replicas == 2 && it.belongs_to(&service.name) && is_held());
-        if servers.len() as u64 > service.replicas || !servers.iter().filter(|it| it.is_first()).all(is_right) {
+        if servers.len() as u64 > service.replicas || !servers.iter().filter(|it| it.is_first()).all(is_current) {
             return Err(format!("{service:?} has the servers {servers:?}"));
         }
         let database = &mut self.databases[index];
