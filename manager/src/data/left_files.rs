@@ -20,7 +20,9 @@ impl State {
     /// Returns a node, and a sentence with advice, for each replica that runs without the files of an earlier task.
     pub(crate) fn left_files(&self, service: &Service) -> Vec<(NodeId, String)> {
         let view = DataView::of(self, service, service.current());
-        let mut unused = if view.claims_image_volumes() { Vec::new() } else { view.replica_files() };
+        let mut unused = view.replica_files();
+        // The mount of a single replica has got a copy of the files.
+        unused.retain(|files| !view.claims_image_volumes() || view.mount_over(files.path).is_none());
         unused.retain(|files| files.node.has_contact() && !view.is_in_use(files));
         if service.removing || !view.guards_first_writes() || (!view.writes_data() && unused.is_empty()) {
             return Vec::new();

@@ -210,3 +210,12 @@ fn deploy_after_a_removal_names_only_the_files_that_no_replica_gets() {
         assert_eq!(notices.contains("skep.kept.service-id"), is_named, "row {row}: {notices}");
     }
 }
+
+#[test]
+fn files_are_named_if_the_only_replica_that_returns_cannot_reach_them() {
+    let (mut swarm, service) = with_reported_slots(&[1, 2, 3]);
+    swarm.scale(service, 0);
+    swarm.world.set_availability(1, Availability::Drain);
+    swarm.scale(service, 1);
+    assert_eq!(swarm.world.state.left_files(swarm.world.service(service)).len(), 1);
+}
