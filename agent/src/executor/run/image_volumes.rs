@@ -13,7 +13,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
@@ -29,6 +28,7 @@ use super::RuntimeExecutor;
 use crate::executor::container::{container_id, spec, task_id};
 use crate::executor::inventory::KEPT_USED_AT;
 use crate::order::{DATA_REFUSED, FaultKind, TaskOrder};
+use crate::run::clock::wall;
 use crate::sys::{ExecError, Executor};
 use crate::task_container::LABEL_PREFIX;
 
@@ -169,14 +169,9 @@ impl SlotVolumes {
         let next = self.at(&path).first().map_or(1, |last| turn(last) + u64::from(last.name != mount.name));
         let mut labels = self.labels.clone();
         labels.extend([(PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
-        labels.insert(KEPT_USED_AT.to_owned(), now_ms().to_string());
+        labels.insert(KEPT_USED_AT.to_owned(), wall().0.to_string());
         self.containers.volumes().keep(&mount.name, labels, is_unused)
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "driver: the time orders the volumes of a slot on different nodes")]
-fn now_ms() -> u128 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()
 }
 
 fn turn(volume: &Volume) -> u64 {
