@@ -247,7 +247,7 @@ fn repository_name(state: &State, volume: &str, id: DataId) -> String {
 }
 
 /// Sets the targets in which a volume gets further snapshots.
-fn want(record: &mut pb::VolumeBackup, targets: &BTreeSet<&String>, now: Moment) {
+pub(super) fn want(record: &mut pb::VolumeBackup, targets: &BTreeSet<&String>, now: Moment) {
     let since = |before: u64, is_wanted: bool| match before {
         _ if !is_wanted => 0,
         0 => now.0,

@@ -59,6 +59,7 @@ pub(super) fn plan(state: &State, now: Moment, check_period: Duration, mut seed:
     }
     let mut all: Vec<_> = groups(state, &copies, true).iter().map(|group| members(state, group)).collect();
     all.retain(|group| !group.iter().any(|it| busy.contains(&it.1.name) || must_wait(state, *it, now)));
+    all.retain(|group| !group.iter().all(|(copy, _)| is_retired(state, copy)));
     all.sort_by_key(|group| group.iter().flat_map(|(_, record)| wanted(record)).map(|it| it.tried_at).min());
     let mut transactions: Vec<_> = safety::after_leaving(state, now, &mut seed).into_iter().map(put).collect();
     for group in all {
@@ -216,7 +217,7 @@ pub(super) fn destination(
 }
 
 /// Returns whether a copy has gone with a removed node, and no task waits for it, as after a scale-down.
-fn is_retired(state: &State, copy: &CoveredCopy<'_>) -> bool {
+pub(super) fn is_retired(state: &State, copy: &CoveredCopy<'_>) -> bool {
     let mut slots = copy.claims.iter().filter_map(|claim| Some((state.claimant(claim)?.id, claim.slot)));
     state.node(copy.claim.node).is_none()
         && copy.node(state).is_none()

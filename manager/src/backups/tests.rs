@@ -123,8 +123,8 @@ fn volumes_of_a_task_get_one_job_at_once_and_then_on_schedule() {
     assert_eq!(lead(&mut world).len(), 1);
 }
 
-#[test]
-fn unused_copy_of_a_removed_node_fails_no_snapshot_of_its_namesake() {
+/// Returns a database whose second replica is gone, and so is the node of its copy.
+fn with_retired_copy() -> World {
     let mut world = database("");
     let first = world.state.claims().on_source("db").next().unwrap().clone();
     let mark = DataMark { id: DataId::new(9), ..first.mark };
@@ -135,6 +135,19 @@ fn unused_copy_of_a_removed_node_fails_no_snapshot_of_its_namesake() {
         ..first
     }])]);
     lead(&mut world);
+    world
+}
+
+#[test]
+fn unused_copy_of_a_removed_node_gets_no_scheduled_snapshot() {
+    let world = with_retired_copy();
+    let record = world.state.volume_backups().find(|it| it.data_id == 9).unwrap();
+    assert_eq!(record.repositories.iter().map(|it| it.failures).max(), Some(0));
+}
+
+#[test]
+fn unused_copy_of_a_removed_node_fails_no_snapshot_of_its_namesake() {
+    let mut world = with_retired_copy();
     let mut seed = world.seed();
     for (ids, expected) in [(&[1, 9][..], [true]), (&[9], [false])] {
         let records: Vec<_> = world.state.volume_backups().filter(|it| ids.contains(&it.data_id)).collect();

@@ -1,5 +1,6 @@
 //! The RPCs with which users manage targets and snapshots.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use tonic::{Request, Response, Status};
 use super::reads::sort;
 use super::{BackupService, RpcResult};
 use crate::backups::choice::{self, is_visible, short_id};
-use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncovered_warning, update_records};
+use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncovered_warning, update_records, want};
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::{cancellation, removal_jobs};
 use crate::backups::restore::RestoreDraft;
@@ -251,6 +252,10 @@ impl Backups for BackupService {
             record.labels.clear();
             record.is_left_over = is_left_over(&state, record);
             let Some(copy) = DataId::new(record.data_id).and_then(|id| copies.get(&id)) else { continue };
+            // The stored record stays protected, so that a restore still prefers its snapshots.
+            if schedule::is_retired(&state, copy) {
+                want(record, &BTreeSet::new(), sys::now());
+            }
             for status in record.repositories.iter_mut().filter(|status| status.wanted_since > 0) {
                 holders::show_outage(&state, status);
                 status.has_long_pause = copy.policy.is_long_pause(Duration::from_millis(status.pause_ms));
