@@ -1,46 +1,120 @@
 //! A database without a mount, which saves its rows to a `VOLUME` of its image only when it stops, as Redis does.
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
 
 use super::Outcome;
 use crate::operator::knowledge::Operator;
 use crate::operator::project::database_service;
+use crate::operator::reports::problems;
 use crate::operator::servers::{Engine, Server};
+use crate::operator::site::Client::Skep;
 use crate::support::{SOON, busybox_tar, wait_for};
 
 const LOAD_AND_SAVE: &str = "busybox mkdir -p /data; cat /store/dump >/data/rows || :
 trap 'cat /data/rows >/store/dump' EXIT; trap 'exit 0' TERM";
 
+/// Each one gets the stack, and the machine of its second replica.
+const INTERRUPTIONS: [fn(&mut Operator, &str, usize); 3] =
+    [Operator::remove_and_reboot, Operator::restore_managers, Operator::return_to_paused_node];
+
 impl Operator {
     pub(super) fn save_first_file_during_stop(&mut self) -> Outcome {
-        if !self.site.has_available_node() {
-            return None;
-        }
-        for host in self.site.hosts.iter().filter(|host| host.is_available()) {
-            let tar = host.machine.scratch("busybox.tar");
-            busybox_tar(&tar);
-            host.machine.skep(&["image", "import", "--change", "VOLUME /store", tar.to_str().unwrap(), "store"]).ok();
-        }
+        let stack = self.begin_store()?;
         let row = self.number();
-        let stack = format!("store{row}");
-        Engine::File.insert(&self.deploy_store(&stack), row).unwrap();
+        Engine::File.insert(&self.deploy_store(&stack, 1)[0], row).unwrap();
         if self.dice.coin() {
             self.remove_stack(&stack, &stack);
         }
-        let rows = Engine::File.rows(&self.deploy_store(&stack)).unwrap();
+        let rows = Engine::File.rows(&self.deploy_store(&stack, 1)[0]).unwrap();
         assert_eq!(rows, [row].into(), "seed {}: the rows of {stack}", self.seed);
         self.remove_stack(&stack, &stack);
         Some(true)
     }
 
-    /// Deploys a new revision, and returns its server.
-    fn deploy_store(&mut self, stack: &str) -> Server {
+    /// Each of two replicas must find its own rows after each interruption.
+    pub(super) fn interrupt_replicas(&mut self) -> Outcome {
+        if self.site.hosts.iter().any(|host| host.is_available() && !host.has_disk) {
+            return None;
+        }
+        let stack = self.begin_store()?;
+        let mut servers = self.deploy_store(&stack, 2);
+        let mut expected = vec![BTreeSet::new(); 2];
+        for interrupt in self.dice.shuffled(INTERRUPTIONS) {
+            for (server, rows) in servers.iter().zip(&mut expected) {
+                let row = self.number();
+                Engine::File.insert(server, row).unwrap();
+                rows.insert(row);
+            }
+            interrupt(self, &stack, servers[1].node);
+            servers = self.deploy_store(&stack, 2);
+            let found: Vec<_> = servers.iter().map(|server| Engine::File.rows(server).unwrap()).collect();
+            assert_eq!(found, expected, "seed {}: the rows of {stack}", self.seed);
+        }
+        self.remove_stack(&stack, &stack);
+        self.check();
+        // The earlier backup would bring the stack back.
+        self.back_up()
+    }
+
+    fn remove_and_reboot(&mut self, stack: &str, node: usize) {
+        self.remove_stack(stack, stack);
+        self.boot(node, true);
+        self.check();
+    }
+
+    fn restore_managers(&mut self, stack: &str, _: usize) {
+        self.scale_store(stack, 1);
+        self.back_up();
+        self.restore();
+        self.check();
+    }
+
+    fn return_to_paused_node(&mut self, stack: &str, node: usize) {
+        let host = self.site.hostname(node).to_owned();
+        self.harmless(Skep, &format!("node update --availability pause {host}"));
+        self.scale_store(stack, 0);
+        self.scale_store(stack, 2);
+        let id = format!("service/{stack}_db");
+        wait_for(&id, SOON, || problems(&self.site).remove(&id).filter(|it| it.contains(&format!("{host} is paused"))));
+        self.harmless(Skep, &format!("node update -d --availability active {host}"));
+        wait_for("the replicas to return", SOON, || (self.servers(stack).len() == 2).then_some(()));
+    }
+
+    fn scale_store(&mut self, stack: &str, replicas: usize) {
+        let client = self.client();
+        self.harmless(client, &format!("service scale -d {stack}_db={replicas}"));
+        wait_for("the other replicas to end", SOON, || {
+            let states = self.site.ask(&format!("service ps --format {{{{.CurrentState}}}} {stack}_db"));
+            (self.servers(stack).len().max(states.matches("Running").count()) <= replicas).then_some(())
+        });
+    }
+
+    /// Imports the image, and returns a name for the stack.
+    fn begin_store(&mut self) -> Option<String> {
+        for host in self.site.hosts.iter().filter(|host| host.is_available()) {
+            let tar = host.machine.scratch("busybox.tar");
+            busybox_tar(&tar);
+            host.machine.skep(&["image", "import", "--change", "VOLUME /store", tar.to_str().unwrap(), "store"]).ok();
+        }
+        self.site.has_available_node().then(|| format!("store{}", self.number()))
+    }
+
+    /// Deploys a new revision, and returns its servers in the order of their slots.
+    fn deploy_store(&mut self, stack: &str, replicas: usize) -> Vec<Server> {
         let revision = self.number();
         let mut database = database_service(&format!("{LOAD_AND_SAVE}\n{}", Engine::File.script()), stack, revision);
         database["image"] = json!("store");
+        database["deploy"]["replicas"] = json!(replicas);
         let line = self.deploy_files(stack, &[json!({"services": {"db": database}})], stack);
         let client = self.client();
         self.harmless(client, &format!("{line} -d"));
-        wait_for("the server to start", SOON, || self.servers(stack).into_iter().find(|it| it.revision == revision))
+        wait_for("the servers to start", SOON, || {
+            let mut servers = self.servers(stack);
+            servers.retain(|it| it.revision == revision);
+            servers.sort_by_key(|it| it.task.clone());
+            (servers.len() == replicas).then_some(servers)
+        })
     }
 }

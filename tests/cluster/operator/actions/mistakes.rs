@@ -4,7 +4,7 @@
 use super::Outcome;
 use crate::operator::knowledge::Operator;
 use crate::operator::project::Project;
-use crate::operator::reports::{mentions, services};
+use crate::operator::reports::{mentions, problems, services};
 use crate::operator::servers::Server;
 use crate::operator::site::Client::{self, Docker, Skep};
 use crate::support::{CommandResult, SOON, wait_for};
@@ -109,6 +109,9 @@ impl Operator {
         if first.code != 0 {
             self.harmless(Skep, &self.deploy(&project, "-d --prune --allow-new-data"));
         }
+        if project.replicas > 1 && !self.databases[index].is_blocked(&self.site) {
+            self.drop_stranded_replica(&project);
+        }
         // The update does not reach a second replica while the first one waits for its node.
         let is_held = project.replicas > 1 && self.databases[index].is_blocked(&self.site);
         let may_stay = |server: &Server| server.revision == project.revision || (is_held && !server.is_first());
@@ -141,5 +144,20 @@ impl Operator {
             self.run(Skep, &format!("stack rm --volumes {}", old.stack));
         }
         Some(true)
+    }
+
+    /// A second replica has run on the other data, and may now wait for a copy that is out of reach. The update
+    /// then spares the last running replica, so the operator gives up the second one.
+    fn drop_stranded_replica(&self, project: &Project) {
+        let service = project.service();
+        let is_stranded = wait_for("the second replica to run or to wait", SOON, || {
+            let reason = problems(&self.site).remove(&format!("service/{service}")).unwrap_or_default();
+            let servers = self.servers(self.databases[project.database].name);
+            let runs = servers.iter().filter(|server| server.revision == project.revision).count() > 1;
+            (runs || mentions(&reason, &project.volume) || reason.contains("no suitable node")).then_some(!runs)
+        });
+        if is_stranded {
+            self.harmless(Skep, &format!("service scale -d {service}=1"));
+        }
     }
 }
