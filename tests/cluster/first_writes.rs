@@ -223,3 +223,44 @@ fn replica_waits_for_the_host_port_beside_its_files() {
         expect_stops(manager, &[stops; 2]);
     }
 }
+
+#[test]
+fn replica_waits_until_the_node_with_its_files_takes_it_again() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let stack = REPLICAS.replace("node.role==worker", "node.labels.full!=yes");
+    deploy_text(manager, &stack).ok();
+    expect_stops(manager, &[0; 3]);
+    let node = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
+    let table = [("--availability pause", "--availability active"), ("--label-add full=yes", "--label-rm full")];
+    for ((close, open), stops) in table.into_iter().zip(1..) {
+        skep(manager, &format!("node update {close} {node}")).ok();
+        skep(manager, "service update -d --force s_db").ok();
+        let reason = format!("its files in a VOLUME of the image: {node} ");
+        wait_for(&reason, SOON, || skep(manager, "problems").out.contains(&reason).then_some(()));
+        let elsewhere = deploy_text(manager, &REPLICAS.replace("role==worker", &format!("hostname!={node}")));
+        assert!(elsewhere.err.contains("--allow-new-data"), "{elsewhere:?}");
+        skep(manager, &format!("node update {open} {node}")).ok();
+        expect_stops(manager, &[stops; 3]);
+    }
+}
+
+#[test]
+fn volume_does_not_move_away_from_the_other_files_of_its_replica() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let mount = "    volumes: ['own:/own']\nvolumes: {own: {name: 'own{{.Task.Slot}}'}}\n";
+    deploy_text(manager, &format!("{REPLICAS}{mount}").replace("start-", "stop-")).ok();
+    expect_stops(manager, &[0; 3]);
+    for line in ["service update --force s_db", "service scale s_db=0"] {
+        skep(manager, line).ok();
+        let result = skep(manager, &format!("volume move own1 --to {}", manager.hostname));
+        assert!(result.err.contains("anonymous volume at /data, which cannot move"), "{line}: {result:?}");
+    }
+}

@@ -72,6 +72,10 @@ impl<'a> DataView<'a> {
             true => with_prefix(&prefix).collect(),
             false => state.claims().sources_with(&prefix).collect(),
         };
+        let is_claimed = |source: &&str| state.data_holders(source).any(|(node, _)| self.claims_at_removal(node));
+        if state.service(self.id).is_some_and(|it| it.removing) {
+            sources.extend(state.reported_sources(&prefix).filter(is_claimed));
+        }
         let mut former = self.former_image_volumes();
         former.retain(|path, _| !sources.contains(image_volume_source(self.id, path).as_str()));
         sources.extend(former.into_values());

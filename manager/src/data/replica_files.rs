@@ -1,13 +1,13 @@
 //! Finds the files that several replicas have in the volumes of their image.
 //!
-//! No claim binds such a replica, because replicas exist to outlive a node. It returns to its files whenever their
-//! node can take it. A deploy that would keep it from them is refused, and `left_files.rs` names them after a failover.
+//! No claim binds such a replica, because replicas exist to outlive a node. It waits for its files unless their node has
+//! failed or is drained. A deploy that would keep it from them is refused, and `left_files.rs` names them after a failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{image_volume_path, image_volume_source, is_path, source_text};
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Mode, Mount, MountKind, Node, NodeId, Service, Slot, Task, TaskState};
+use skep_proto::model::{Mode, Mount, MountKind, Node, NodeId, Service, Slot, Task, TaskSpec, TaskState};
 use skep_proto::pb;
 
 use super::binding::used_node;
@@ -51,7 +51,28 @@ fn runs_without(task: &Task, node: &Node, source: &str) -> bool {
         && report_on(node, source).is_some_and(|report| !report.mounted.contains(&number_of(task)))
 }
 
+/// Returns whether replicas leave a node, and with it their files.
+fn causes_failover(node: &Node) -> bool {
+    node.must_evict_tasks() || !node.description.trouble.is_empty()
+}
+
 impl State {
+    /// Returns whether a task waits until the node with the last files of its slot can take it.
+    pub(crate) fn waits_for_replica_files(&self, task: &Task, home: &Node) -> bool {
+        let Some(service) = self.service(task.service) else { return false };
+        let view = DataView::of(self, service, service.current());
+        let others = || self.slot(task.service, task.slot).filter(|it| it.id != task.id);
+        let has_left = others().any(|it| it.status.running_since.is_some() && it.node != Some(home.id));
+        let stays = !causes_failover(home) || (view.is_only_replica_of(home) && !has_left);
+        // Only a new spec may exclude the node, because no review sees a change of its labels.
+        let mut former = others().filter(|it| it.node == Some(home.id)).filter_map(|it| service.revision_of(it));
+        let is_meant = view.task.placement.allows(home)
+            || home.meta.version > task.meta.version
+            || former.any(|it| view.has_node_rules_of(&it.task));
+        // A predecessor that goes on has no such volume, and may hold the room.
+        stays && is_meant && !others().any(Task::is_live)
+    }
+
     /// Returns whether a replica may have a volume of its image without a claim, with or without files.
     pub(crate) fn has_loose_image_volume(&self, task: &Task) -> bool {
         let Some(node) = used_node(task).and_then(|node| self.node(node)) else { return false };
@@ -77,6 +98,13 @@ impl State {
         mounted.map(|it| (Slot::Replica(it.slot), it.node.id)).collect()
     }
 
+    /// Returns a path at which a replica has its last files on a node, without a claim.
+    pub(crate) fn loose_path<'a>(&'a self, service: &'a Service, slot: Slot, node: NodeId) -> Option<&'a str> {
+        let view = DataView::of(self, service, service.current());
+        let is_mounted = |it: &ReplicaFiles<'_>| Slot::Replica(it.slot) == slot && view.mount_over(it.path).is_none();
+        view.replica_files().into_iter().rfind(is_mounted).filter(|it| it.node.id == node).map(|it| it.path)
+    }
+
     /// Describes the files on which the replicas of a service run without a claim.
     pub(crate) fn loose_copies(&self, service: &Service) -> Vec<DataClaim> {
         let view = DataView::of(self, service, service.current());
@@ -97,6 +125,29 @@ impl<'a> DataView<'a> {
     pub(super) fn mount_over(&self, path: &str) -> Option<&'a Mount> {
         let is_anonymous = |it: &Mount| matches!(it.kind, MountKind::Volume(_)) && it.source.is_empty();
         self.task.container.mounts.iter().find(|it| is_same_path(&it.target, path) && !is_anonymous(it))
+    }
+
+    /// Returns whether this service has written files on a node, and now has a single replica, which never fails over.
+    fn is_only_replica_of(&self, home: &Node) -> bool {
+        let prefix = image_volume_source(self.id, "");
+        self.claims_image_volumes() && home.description.data.marks.sources.keys().any(|it| it.starts_with(&prefix))
+    }
+
+    /// Returns whether several replicas of a removed stack get claims on their files. A node of version 0.2 does not
+    /// report whose they are, so only a claim tells the next deploy.
+    pub(super) fn claims_at_removal(&self, node: NodeId) -> bool {
+        matches!(self.spec.mode, Mode::Replicated { .. })
+            && self.state.service(self.id).is_some_and(|it| it.removing)
+            && self.state.node(node).is_some_and(|it| !it.description.data.marks.hands_over)
+    }
+
+    fn has_node_rules_of(&self, other: &TaskSpec) -> bool {
+        let own = &self.task.placement;
+        own.constraints == other.placement.constraints && own.platforms == other.placement.platforms
+    }
+
+    fn live_tasks(&self, slot: u32) -> impl Iterator<Item = &'a Task> {
+        self.state.slot(self.id, Slot::Replica(slot)).filter(|task| task.is_live())
     }
 
     fn is_cache(&self, path: &str) -> bool {
@@ -151,7 +202,8 @@ impl<'a> DataView<'a> {
             && task.is_some_and(Task::is_live)
             && self.state.tasks_of(self.id).all(|it| it.slot == seen.slot || !it.is_live());
         let is_sibling = |it: &ReplicaFiles<'_>| it.source == seen.source && Slot::Replica(it.slot) != seen.slot;
-        self.claims_image_volumes() && (stays || !self.replica_files().iter().any(is_sibling))
+        self.claims_at_removal(seen.node)
+            || (self.claims_image_volumes() && (stays || !self.replica_files().iter().any(is_sibling)))
     }
 
     /// Returns whether a task that should run mounts these files.
@@ -181,6 +233,22 @@ impl<'a> DataView<'a> {
         of_run.map(|it| ((it.slot, it.path), *it)).collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
+    /// Returns the files of the slots that wait for a node, or that get a task in the next mode.
+    fn files_of_idle_slots(&self, next: Mode) -> Vec<ReplicaFiles<'a>> {
+        let added = match (self.spec.mode, next) {
+            (Mode::Replicated { replicas: 0 }, _) => u32::MAX,
+            (Mode::Replicated { replicas: before }, Mode::Replicated { replicas }) => replicas.saturating_sub(before),
+            _ => 0,
+        };
+        let is_vacant = |slot: &u32| self.live_tasks(*slot).next().is_none();
+        let mut all = self.files_of_last_run();
+        all.retain(|files| match is_vacant(&files.slot) {
+            true => added > 0 && (1..files.slot).filter(is_vacant).count() < added as usize,
+            false => self.live_tasks(files.slot).all(|task| task.node.is_none()),
+        });
+        all
+    }
+
     /// Returns the claim that a single replica would have on these files. It is never stored.
     fn as_claim(&self, files: &ReplicaFiles<'_>) -> DataClaim {
         let mark = mark_on(files.node, files.source).unwrap_or_default();
@@ -194,8 +262,7 @@ impl DataStory<'_> {
         let before = self.live().map(|live| DataView::of(self.state, live, live.current()));
         let mut all = match before {
             _ if self.task.placement.volume_move_after.is_some() => Vec::new(),
-            Some(before) if before.spec.mode == (Mode::Replicated { replicas: 0 }) => before.files_of_last_run(),
-            Some(before) => before.files_in_use(),
+            Some(before) => [before.files_in_use(), before.files_of_idle_slots(self.spec.mode)].concat(),
             None => self.view.files_of_last_run(),
         };
         all.retain(|it| !self.view.is_cache(it.path) && before.is_none_or(|view| view.mount_over(it.path).is_none()));
@@ -220,15 +287,24 @@ impl DataStory<'_> {
             let message = format!("{} in place of {place}", source_text(&source));
             return Some(DataLoss::new(message, is_empty.then(|| cure.to_owned())));
         }
+        let before = self.live().map(|live| &*live.spec.task);
+        let before = before.filter(|_| self.view.live_tasks(files.slot).next().is_some());
+        let keeps_rules = before.is_some_and(|task| self.view.has_node_rules_of(task));
+        // The change does not cause a failover that is under way, or that waits for the next stop.
+        let is_leaving = before.is_some_and(|task| task == self.task || files.node.must_evict_tasks());
+        let fails_over = causes_failover(files.node) && !is_leaving && !self.view.is_only_replica_of(files.node);
+        let is_tied_elsewhere =
+            || self.view.home(Slot::Replica(files.slot), None).is_some_and(|(node, _)| node != files.node.id);
         let cure = match self.spec.mode {
             _ if self.view.mount_over(files.path).is_some() => None,
             Mode::Replicated { replicas: 0 } => return None,
             Mode::Replicated { replicas } if is_removed && files.slot > replicas => Some("deploy that many replicas"),
-            Mode::Replicated { .. } if !self.task.placement.allows(files.node) => {
+            Mode::Replicated { .. } if !keeps_rules && !self.task.placement.allows(files.node) => {
                 Some("allow that node in its constraints")
             }
-            Mode::Replicated { .. } if is_removed && !files.node.accepts_tasks() => {
-                Some("make that node ready and active")
+            Mode::Replicated { .. } if fails_over => Some("make that node ready and active"),
+            Mode::Replicated { .. } if !is_leaving && is_tied_elsewhere() => {
+                Some("move its other volumes to that node")
             }
             Mode::Replicated { .. } => return None,
             _ => Some("keep its mode"),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_proto::model::{Moment, NodeId, Revision, Seed, Service, ServiceId, Slot, Task};
 
 use super::addresses::AddressBudget;
-use super::explain::explain;
+use super::explain::{explain, explain_homes};
 use super::failure::add_penalties;
 use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
@@ -127,6 +127,8 @@ struct Unplaced {
     free: usize,
     /// For each task that is bound to a specific node, the index of that node.
     bound: Vec<usize>,
+    /// The nodes among these for which replicas wait without a claim.
+    homes: BTreeSet<usize>,
     /// The nodes whose bound tasks wait although they may fit, each with the reason. The key `None`
     /// stands for the tasks that are not bound.
     blocked: BTreeMap<Option<NodeId>, &'static str>,
@@ -245,11 +247,16 @@ impl<'a> PassBuilder<'a> {
             }
             let Some(node) = node else {
                 let kept = node_with_kept_data(state, task, &homes).and_then(|node| self.nodes.find(node));
+                let is_home = |index| homes.get(&task.slot) == Some(&self.nodes.get(index).id);
                 match kept {
                     Some(index) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
                     Some(index) if may_get_room_at_files(state, task) => {
                         self.hold_room(need, index);
                         left.blocked.insert(None, REPORT_WAIT);
+                    }
+                    Some(index) if is_home(index) && self.waits_for_home(need, task, index) => {
+                        left.bound.push(index);
+                        left.homes.insert(index);
                     }
                     _ => free.push(task),
                 }
@@ -273,6 +280,13 @@ impl<'a> PassBuilder<'a> {
         free.truncate(self.remaining());
         left.free = self.place_anywhere(need, &mut free);
         left
+    }
+
+    /// Returns whether a task waits for the node with its files in a volume of the image. Its mounts come first.
+    fn waits_for_home(&self, need: &TaskRequirements<'_>, task: &Task, index: usize) -> bool {
+        let node = self.nodes.get(index).node;
+        let is_tied_elsewhere = need.data.has_ties() && need.data.lacking(node).is_some();
+        !is_tied_elsewhere && self.state.waits_for_replica_files(task, node)
     }
 
     /// Keeps a task from other nodes while its predecessor's copy may get its first files. The task takes
@@ -410,6 +424,9 @@ impl<'a> PassBuilder<'a> {
         }
         if left.free > 0 {
             reasons.insert(None, explain(need, &self.nodes, 0..all));
+        }
+        if !left.homes.is_empty() {
+            reasons.insert(None, explain_homes(need, &self.nodes, &left.homes, service));
         }
         if need.priority == 0 || (left.free == 0 && bound.is_empty()) {
             return reasons;

@@ -31,13 +31,9 @@ pub(super) fn by_ties<'a>(
     lists.into_values().rev().collect()
 }
 
-/// Returns the node on which a task finds files in a volume of its image. Such a volume binds only a single
-/// replica, but any task takes it over if it can run there. `homes` has the last files of each slot.
+/// Returns the node on which a task finds files in a volume of its image. `homes` has the last files of each slot.
 pub(super) fn node_with_kept_data(state: &State, task: &Task, homes: &BTreeMap<Slot, NodeId>) -> Option<NodeId> {
-    let is_rejected_by = |node: NodeId| {
-        state.slot(task.service, task.slot).any(|old| old.node == Some(node) && old.status.state == TaskState::Rejected)
-    };
-    node_of_predecessor(state, task).or_else(|| homes.get(&task.slot).copied().filter(|node| !is_rejected_by(*node)))
+    node_of_predecessor(state, task).or_else(|| homes.get(&task.slot).copied())
 }
 
 fn node_of_predecessor(state: &State, task: &Task) -> Option<NodeId> {
@@ -48,11 +44,11 @@ fn node_of_predecessor(state: &State, task: &Task) -> Option<NodeId> {
     (marks.kept_for.contains(&task.service) || (old.holds_resources() && may_write())).then_some(node.id)
 }
 
-/// Returns whether the stopping predecessor of a task still holds ports or resources beside the volume of its image.
+/// Returns whether the stopping predecessor of a task may still write to the volume of its image, or hold the room there.
 pub(super) fn may_get_room_at_files(state: &State, task: &Task) -> bool {
     let stops = |old: &&Task| !old.is_live() && old.holds_resources() && state.has_loose_image_volume(old);
     let mut nodes = state.slot(task.service, task.slot).filter(stops).filter_map(|old| state.node(old.node?));
-    nodes.any(|node| node.accepts_tasks())
+    nodes.any(|node| node.has_contact() && !node.must_evict_tasks())
 }
 
 /// Returns whether a task would start at once beside another task of its slot, on the same volumes.

@@ -212,7 +212,8 @@ impl<'a> VolumeGroup<'a> {
                 return Err(format!("the global service {service} uses it, and its task cannot leave node {host}"));
             }
             let unmounted = DataView::of(self.state, user.service, user.service.current()).image_volumes();
-            if let Some((_, path)) = unmounted.first() {
+            let loose = || self.state.loose_path(user.service, user.slot, self.source.id);
+            if let Some(path) = unmounted.first().map(|(_, path)| *path).or_else(loose) {
                 return Err(format!(
                     "service {service} also has data in an anonymous volume at {}, which cannot move; put that data into a named volume first",
                     path.escape_debug()

@@ -185,13 +185,13 @@ fn replicas_of_a_removed_stack_return_to_their_files() {
 }
 
 #[test]
-fn files_of_a_replica_are_named_while_another_one_runs_beside_them() {
+fn replicas_wait_for_room_beside_their_files() {
     let (mut swarm, service) = with_reported_slots(&[1, 2, 3]);
     swarm.remove(service);
     let mut spec = unmounted(replicas(3));
     spec.task.placement.max_replicas_per_node = Some(1);
     let service = swarm.start(spec);
-    assert_eq!(swarm.world.state.left_files(swarm.world.service(service)).len(), 2);
+    assert_eq!(swarm.world.running(service).into_iter().map(number).collect::<Vec<_>>(), [1]);
 }
 
 #[test]
@@ -212,10 +212,44 @@ fn deploy_after_a_removal_names_only_the_files_that_no_replica_gets() {
 }
 
 #[test]
-fn files_are_named_if_the_only_replica_that_returns_cannot_reach_them() {
-    let (mut swarm, service) = with_reported_slots(&[1, 2, 3]);
-    swarm.scale(service, 0);
-    swarm.world.set_availability(1, Availability::Drain);
-    swarm.scale(service, 1);
-    assert_eq!(swarm.world.state.left_files(swarm.world.service(service)).len(), 1);
+fn returning_replicas_leave_their_files_only_in_a_failover() {
+    for (availability, count, running) in
+        [(Availability::Drain, 1, 0), (Availability::Drain, 2, 2), (Availability::Pause, 2, 0)]
+    {
+        let (mut swarm, service) = with_reported_slots(&[1, 2, 3]);
+        swarm.scale(service, 0);
+        swarm.world.set_availability(1, availability);
+        swarm.scale(service, count);
+        assert_eq!(swarm.world.running(service).len(), running, "{count} replicas, {availability:?}");
+    }
+}
+
+#[test]
+fn deploy_is_refused_if_an_added_replica_would_leave_its_files() {
+    let table = [
+        (Availability::Drain, 4, false),
+        (Availability::Drain, 5, true),
+        (Availability::Pause, 5, false),
+        (Availability::Active, 5, false),
+    ];
+    for (availability, count, is_refused) in table {
+        let (mut swarm, _) = with_reported_slots(&[5]);
+        swarm.world.set_availability(1, availability);
+        swarm.settle();
+        let result = swarm.deploy(&[unmounted(replicas(count))], pruning());
+        assert_eq!(result.is_err(), is_refused, "{count} replicas, {availability:?}: {result:?}");
+    }
+}
+
+#[test]
+fn replicas_of_a_removed_stack_need_consent_on_nodes_that_pass_no_files_on() {
+    let (mut swarm, service, _) = Swarm::with(unmounted(replicas(2)));
+    swarm.hands_over = false;
+    swarm.report();
+    swarm.remove(service);
+    let specs = [unmounted(replicas(2))];
+    let problem = swarm.deploy(&specs, pruning()).unwrap_err();
+    assert!(problem.contains(&format!("label=skep.kept.service-id={service}")), "{problem}");
+    swarm.deploy(&specs, pb::DeployStackRequest { allow_new_data: true, ..pruning() }).unwrap();
+    assert_eq!(swarm.copies(swarm.named("a_db")).len(), 2);
 }
