@@ -85,6 +85,10 @@ pub(crate) async fn of_services(
 fn of_left_files(service: &ServiceSummary) -> Option<Finding> {
     let name = &service.spec.name;
     let (reason, advice) = service.left_files.first()?.rsplit_once("; ")?;
+    let reason = &match service.left_files.len() - 1 {
+        0 => reason.to_owned(),
+        more => format!("{reason} (and {more} more)"),
+    };
     let title = format!("{name} runs without files that it has written");
     Some(Finding::new(format!("files/{name}"), Tone::Warning, title, url("services", name)).because(reason, advice))
 }
