@@ -264,3 +264,43 @@ fn volume_does_not_move_away_from_the_other_files_of_its_replica() {
         assert!(result.err.contains("anonymous volume at /data, which cannot move"), "{line}: {result:?}");
     }
 }
+
+#[test]
+fn files_of_another_replica_are_no_copy_to_use() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    deploy_text(manager, &REPLICAS.replace("replicas: 3", "replicas: 1")).ok();
+    expect_stops(manager, &[0]);
+    skep(manager, "service update --force s_db").ok();
+    let home = running(manager, "s", "{{.Node}}");
+    skep(manager, "service scale s_db=2").ok();
+    expect_stops(manager, &[1, 0]);
+    skep(manager, "service update --force s_db").ok();
+    expect_stops(manager, &[2, 1]);
+    skep(manager, &format!("node update -d --availability drain {home}")).ok();
+    let advice =
+        wait_for("the wait", SOON, || Some(skep(manager, "problems").out).filter(|it| it.contains("start-empty")));
+    assert!(!advice.contains("use-copy"), "{advice}");
+    assert!(skep(manager, "service use-copy s_db").err.contains("has no files"));
+    skep(manager, "service start-empty s_db").ok();
+    expect_stops(manager, &[0, 1]);
+}
+
+#[test]
+fn replicas_that_save_at_a_scale_to_zero_still_fail_over() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    deploy_text(manager, &REPLICAS.replace("trap '", "trap 'sleep $$SLOT; ")).ok();
+    expect_stops(manager, &[0; 3]);
+    let home = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
+    skep(manager, "service scale s_db=0").ok();
+    skep(manager, &format!("node update --availability drain {home}")).ok();
+    let result = skep(manager, "service scale --timeout 60s s_db=3");
+    assert!(result.code == 0 && result.err.contains("none of the files that replica 1 has"), "{result:?}");
+}

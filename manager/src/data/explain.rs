@@ -170,7 +170,7 @@ impl<'a> DataStory<'a> {
         let claim = self.state.claims().get(source, slot, &self.spec.name.folded());
         let stale = claim.filter(|it| self.state.is_given_up(it)).map(|it| self.state.nodes_with_data(it));
         let stale = stale.unwrap_or_default();
-        holders.filter(is_usable).find(|node| !stale.contains(node) && self.view.has_files(*node, source))
+        holders.filter(is_usable).find(|node| !stale.contains(node) && self.view.has_files_for(slot, *node, source))
     }
 
     fn wait_for_node(&self, node: NodeId, hostname: &str, source: &str) -> Option<Wait> {

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use skep_proto::model::data::image_volume_source;
 use skep_proto::model::data_mark::DataContent;
-use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, Task, TaskState};
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, Service, ServiceSpec, Task, TaskState};
 
 use super::binding::{end_of_wait, used_node};
 use super::{DataView, is_tied_to_data, mark_on};
@@ -102,6 +103,24 @@ impl State {
         let Some(node) = used_node(task).and_then(|node| self.node(node)) else { return false };
         let view = self.service(task.service).map(|service| DataView::of(self, service, service.current()));
         view.is_some_and(|view| view.guards_first_writes() && view.unbound_image_volumes(task, node).is_some())
+    }
+
+    /// Returns the volumes that a task of a removed stack may have got from its image, on a node of version 0.2.
+    /// Such a node reports them only after their first file, and without the name of their service.
+    pub(crate) fn nameless_copy(&self, task: &Task) -> Option<UnboundCopy> {
+        let node =
+            self.node(used_node(task)?).filter(|node| node.has_contact() && node.description.data.is_complete)?;
+        let service = self.service(task.service).filter(|it| it.removing && stack_of(&it.spec.labels).is_some())?;
+        let view = DataView::of(self, service, service.current());
+        let final_at = (!task.holds_resources()).then(|| end_of_wait(task.status.applied_at, REPORT_DELAY));
+        let is_due = self.feature_level() >= feature::LEADER_CLAIMS && view.claims_at_removal(node.id);
+        is_due.then_some(UnboundCopy { node: node.id, has_files: false, final_at })
+    }
+
+    /// Returns a removed service with the name of a spec, while it has such a task.
+    pub(crate) fn unreported_namesake(&self, spec: &ServiceSpec) -> Option<(&Service, UnboundCopy)> {
+        let mut former = self.removed_services().filter(|it| it.spec.name == spec.name);
+        former.find_map(|it| Some((it, self.tasks_of(it.id).find_map(|task| self.nameless_copy(task))?)))
     }
 
     /// Returns whether a new mount may take the place of such a volume. The node copies the files only if it

@@ -42,7 +42,7 @@ impl State {
     }
 
     /// Returns whether the node of a claim can pass the volume of an image on. A node of version 0.2 cannot.
-    fn node_hands_over(&self, claim: &DataClaim) -> bool {
+    pub(super) fn node_hands_over(&self, claim: &DataClaim) -> bool {
         self.node(claim.node).is_none_or(|node| node.description.data.marks.hands_over)
     }
 

@@ -51,7 +51,7 @@ impl DataView<'_> {
         let sentence = format!(
             "{}.{slot} has left files in {} on node {}; find them there with `skep volume ls -f \
              label=skep.kept.service-id={} -f label=skep.kept.slot={slot} -f {}`, save what you need, and remove \
-             the volume and its stopped container",
+             the stopped container and then its volume",
             self.spec.name,
             source_text(files.source),
             files.node.description.hostname,

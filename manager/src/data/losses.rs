@@ -163,6 +163,10 @@ impl<'a> DataStory<'a> {
 
     /// Says how to keep the data of a claim, whose place a source without files would take.
     pub(super) fn cure(&self, old: &DataClaim, source: &str) -> String {
+        let returns = source.is_empty() && self.live().is_none() && old.service == self.spec.name.folded();
+        if image_volume_path(&old.source).is_some() && returns && !self.state.node_hands_over(old) {
+            return "upgrade the nodes of version 0.2 first".into();
+        }
         if image_volume_path(&old.source).is_some() {
             return "first give its writer a named volume of its own there, with one replica on an upgraded node"
                 .into();

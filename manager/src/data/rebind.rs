@@ -114,7 +114,7 @@ impl<'a> DataStory<'a> {
         let mut claims = Vec::new();
         for open in self.open_sources(slot, &ties, node) {
             let mut claim = self.view.new_claim(&open.source, open.target, slot, node.id);
-            if self.view.has_files(node.id, &open.source) {
+            if self.view.has_files_for(slot, node.id, &open.source) {
                 claim.mark = mark_on(node, &open.source).unwrap_or_default();
             }
             match ties.iter().find(|tie| tie.target == open.target).map(|tie| tie.cause) {
@@ -231,7 +231,7 @@ impl<'a> DataStory<'a> {
             return Err(format!("node {host} has no {}; create it first", source_text(&open.source)));
         }
         let Some(first) = open.first() else { return Err(format!("it writes no data that node {host} lacks")) };
-        match (choice, open.iter().find(|it| self.view.has_files(node.id, &it.source))) {
+        match (choice, open.iter().find(|it| self.view.has_files_for(slot, node.id, &it.source))) {
             (DataChoice::UseCopy, None) => Err(format!(
                 "node {host} has no files in {}; put them there, or run `skep service start-empty {name}`",
                 source_text(&first.source)

@@ -150,6 +150,14 @@ impl<'a> DataView<'a> {
         self.state.slot(self.id, Slot::Replica(slot)).filter(|task| task.is_live())
     }
 
+    /// Returns whether a slot would find files in a source. Each replica has its own volume of the image.
+    pub(super) fn has_files_for(&self, slot: Slot, node: NodeId, source: &str) -> bool {
+        let report = self.state.node(node).and_then(|node| report_on(node, source));
+        let is_of_others =
+            matches!((slot, report), (Slot::Replica(number), Some(it)) if !it.used_at.contains_key(&number));
+        self.has_files(node, source) && !is_of_others
+    }
+
     fn is_cache(&self, path: &str) -> bool {
         self.mount_over(path).is_some_and(|it| matches!(it.kind, MountKind::Tmpfs(_)))
     }
@@ -202,8 +210,11 @@ impl<'a> DataView<'a> {
             && task.is_some_and(Task::is_live)
             && self.state.tasks_of(self.id).all(|it| it.slot == seen.slot || !it.is_live());
         let is_sibling = |it: &ReplicaFiles<'_>| it.source == seen.source && Slot::Replica(it.slot) != seen.slot;
-        self.claims_at_removal(seen.node)
-            || (self.claims_image_volumes() && (stays || !self.replica_files().iter().any(is_sibling)))
+        // Another replica may still write its first file.
+        let is_alone = || {
+            self.state.tasks_of(self.id).all(|it| it.slot == seen.slot) && !self.replica_files().iter().any(is_sibling)
+        };
+        self.claims_at_removal(seen.node) || (self.claims_image_volumes() && (stays || is_alone()))
     }
 
     /// Returns whether a task that should run mounts these files.
@@ -272,6 +283,13 @@ impl DataStory<'_> {
             slots = slots.into_iter().take(replicas.max(1) as usize).collect();
         }
         all.iter().filter(|it| slots.contains(&it.slot)).filter_map(|files| self.fate_of_replica(files)).collect()
+    }
+
+    /// Returns the loss if the service returns before a node of version 0.2 has reported the last files of its tasks.
+    pub(super) fn unreported_files(&self) -> Option<DataLoss> {
+        let (_, copy) = self.state.unreported_namesake(self.spec).filter(|_| self.live().is_none())?;
+        let host = &self.state.node(copy.node)?.description.hostname;
+        Some(DataLoss::new(format!("a new anonymous volume; the last one stays on node {host} if it has files"), None))
     }
 
     fn fate_of_replica(&self, files: &ReplicaFiles<'_>) -> Option<DataLoss> {

@@ -89,6 +89,7 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {
             losses.extend(story.lost_data());
+            losses.extend(story.unreported_files().filter(|_| change.image_volumes.contains(&spec.name.folded())));
         }
         if change.is_deploy() {
             losses.extend(reviewer.replaced_service(&story, &dropped).or_else(|| reviewer.removed_replicas(&story)));

@@ -89,7 +89,10 @@ pub(super) fn keeps_for_image_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_
     /// A new claim does not wake the orchestrator.
     const CHECK_EVERY: Duration = Duration::from_millis(50);
     let has_writer = tasks.wanted().any(Task::holds_resources);
-    let waits = !has_writer && view.state.awaits_image_claim(view.service, &tasks.all);
+    let mut nameless =
+        tasks.all.iter().filter(|_| view.service.removing).filter_map(|task| view.state.nameless_copy(task));
+    let awaits_report = nameless.any(|copy| copy.final_at.is_some() && copy.may_change(view.now));
+    let waits = !has_writer && (awaits_report || view.state.awaits_image_claim(view.service, &tasks.all));
     if waits {
         draft.wake_at(view.now + CHECK_EVERY);
     }

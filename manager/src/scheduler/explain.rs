@@ -82,7 +82,7 @@ pub(super) fn explain_homes(
     format!(
         "waits for the node with its files in a VOLUME of the image: {}; let that node take the task, or give the \
          files up by removing the node, or the replica's stopped container and volume there (`skep volume ls -f \
-         label=skep.kept.service={}`)",
+         label=skep.kept.service={} -f label=skep.kept.slot=NUMBER`)",
         obstacles.join(", "),
         service.spec.name
     )

@@ -10,6 +10,7 @@ use super::service::{not_possible, reply};
 use crate::api::service_progress::warnings;
 use crate::api::{ApiError, lookup, rollout, validate};
 use crate::data::overlap::new_overlap;
+use crate::data::review::{SpecChange, review};
 use crate::store::{Change, State, Store};
 
 pub(super) async fn scale(store: &Store, request: &pb::ScaleServiceRequest) -> Result<pb::ServiceReply, ApiError> {
@@ -45,10 +46,12 @@ async fn edit(
     word: &str,
     edited: impl Fn(&Service) -> Result<ServiceSpec, ApiError>,
 ) -> Result<pb::ServiceReply, ApiError> {
-    let (id, differs) = {
+    let (id, differs, notices) = {
         let state = store.read();
         let service = lookup::service(&state, word)?;
-        (service.id, edited(service)? != service.spec)
+        let spec = edited(service)?;
+        let change = SpecChange { specs: vec![(service.id, &spec)], ..SpecChange::default() };
+        (service.id, spec != service.spec, review(&state, &change).notices)
     };
     let change = |state: &State| {
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
@@ -65,5 +68,7 @@ async fn edit(
     }
     let reply = reply(store, id)?;
     let state = store.read();
-    Ok(pb::ServiceReply { warnings: state.service(id).map(|it| warnings(&state, it)).unwrap_or_default(), ..reply })
+    let of_change = notices.into_iter().filter(|_| differs).map(|(_, text)| text);
+    let of_service = state.service(id).map(|it| warnings(&state, it)).unwrap_or_default();
+    Ok(pb::ServiceReply { warnings: of_change.chain(of_service).collect(), ..reply })
 }

@@ -47,6 +47,23 @@ pub(super) async fn turn_of_writer<'a>(
     writers.acquire().await.ok()
 }
 
+/// Waits until nodes of version 0.2 have reported the last files of a removed namesake, so that the review knows them.
+/// `docker stack rm` does not wait, and Docker prints no notice for a new service.
+async fn await_last_files(store: &Store, spec: &ServiceSpec) -> Result<(), ApiError> {
+    const WAIT_MAX: Duration = Duration::from_secs(60);
+    let mut subscription = store.subscribe();
+    let is_due = || store.read().unreported_namesake(spec).is_some();
+    let reported = async {
+        while is_due() {
+            subscription.changed().await;
+        }
+    };
+    let _ = tokio::time::timeout(WAIT_MAX, reported).await;
+    let reason =
+        "its former tasks still stop on a node of version 0.2, and may save files; try again when they have ended";
+    store.read().unreported_namesake(spec).map_or(Ok(()), |(former, _)| Err(not_possible("create", former, reason)))
+}
+
 pub(super) async fn create(
     store: &Store,
     mut request: pb::CreateServiceRequest,
@@ -54,6 +71,9 @@ pub(super) async fn create(
     let zeros = request.zeros();
     let forgotten = request.spec.as_mut().map_or(Ok(Vec::new()), |spec| specs::complete(spec, None, zeros))?;
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
+    if request.deployed_with.is_some() {
+        await_last_files(store, &spec).await?;
+    }
     let needs_state = can_have_warnings(&spec);
     if needs_state {
         check_external_volumes(&store.read(), &spec)?;
