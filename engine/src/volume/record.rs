@@ -104,9 +104,11 @@ impl VolumeRecord {
     }
 
     /// Returns whether an earlier move of the volume with the record `copy` has left this volume
-    /// behind.
-    pub(super) fn is_old_copy_of(&self, copy: &Self, machine: &str) -> bool {
-        matches!(self.mark, Some(MoveMark::Old { .. })) && self.origin(machine) == copy.origin
+    /// behind. `machine` changes when the node joins again, but the identity of the data stays.
+    pub(super) fn is_old_copy_of(&self, copy: &Self, machine: &str, identity: Option<VolumeIdentity>) -> bool {
+        let is_earlier =
+            identity.zip(copy.identity).is_some_and(|(own, it)| own.id == it.id && own.generation < it.generation);
+        matches!(self.mark, Some(MoveMark::Old { .. })) && (is_earlier || self.origin(machine) == copy.origin)
     }
 
     fn origin(&self, machine: &str) -> String {

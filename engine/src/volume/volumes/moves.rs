@@ -101,7 +101,7 @@ impl Volumes {
         let record = VolumeRecord::parse(record).filter(|record| record.options.is_empty());
         let record = record.ok_or_else(|| immovable(name, "its record is from a newer version; upgrade this node"))?;
         let is_free = match self.stored(name) {
-            Some(there) => there.record.is_old_copy_of(&record, machine),
+            Some(there) => there.record.is_old_copy_of(&record, machine, self.own_identity(name, &there)),
             None => !self.inner.dir.volume(name).exists(),
         };
         let taken = "this node has a different volume of that name; remove it there if you do not need it";

@@ -112,6 +112,16 @@ fn no_copy_can_be_used_until_the_move_ends() {
 }
 
 #[test]
+fn volume_returns_to_a_machine_that_has_joined_again() {
+    let mut first = Disk::with_volume("a", "1");
+    let second = Disk::new("b");
+    first.move_to(&second, "m1", "2");
+    first.1 = "c";
+    second.move_to(&first, "m2", "3");
+    assert_eq!(first.content().unwrap(), "3");
+}
+
+#[test]
 fn old_copy_is_refused_until_a_user_restores_it() {
     let (a, b) = (Disk::with_volume("a", "1"), Disk::new("b"));
     a.move_to(&b, "m1", "2");
