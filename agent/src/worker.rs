@@ -258,9 +258,19 @@ impl Worker {
 
     /// Kills and removes all tasks, because the node leaves the cluster.
     pub fn leave(&mut self, now: Moment) -> Vec<WorkerEffect> {
+        self.forget_all(now, true)
+    }
+
+    /// Returns the longest time that a task may take to stop.
+    pub(crate) fn longest_grace(&self) -> Duration {
+        self.tasks.keys().map(|id| self.grace(*id, false)).max().unwrap_or_default()
+    }
+
+    /// Stops and removes all tasks. With `hurry`, they get no grace period.
+    pub(crate) fn forget_all(&mut self, now: Moment, hurry: bool) -> Vec<WorkerEffect> {
         self.before_leaving = self.list();
         let ids: Vec<TaskId> = self.tasks.keys().copied().collect();
-        ids.into_iter().flat_map(|id| self.step(now, id, TaskInput::Forget(true))).collect()
+        ids.into_iter().flat_map(|id| self.step(now, id, TaskInput::Forget(hurry))).collect()
     }
 
     /// Passes an input to a task. Ignores inputs for tasks that were already removed. If the input

@@ -304,3 +304,19 @@ fn replicas_that_save_at_a_scale_to_zero_still_fail_over() {
     let result = skep(manager, "service scale --timeout 60s s_db=3");
     assert!(result.code == 0 && result.err.contains("none of the files that replica 1 has"), "{result:?}");
 }
+
+#[test]
+fn task_saves_its_files_when_its_node_leaves() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    deploy(manager, "s", "    volumes: ['data:/data']\nvolumes: {data: {}}\n");
+    assert_eq!(found(manager, "s"), "");
+    let host = running(manager, "s", "{{.Node}}");
+    let home = swarm.machines.iter().find(|it| it.hostname == host).unwrap();
+    skep(home, "swarm leave --force").ok();
+    let folder = skep(home, "volume inspect --format {{.Mountpoint}} s_data").ok();
+    assert_eq!(fs::read_to_string(format!("{}/dump", folder.trim())).unwrap(), "rows\n");
+}

@@ -17,8 +17,8 @@ pub(super) const STOP_MAX: Duration = Duration::from_secs(5);
 /// needs one round trip.
 const FINISH_MAX: Duration = Duration::from_millis(500);
 
-/// Maximum time for removing all tasks when the node leaves the cluster. Containers are killed
-/// immediately, so the agent waits only for the kernel.
+/// Maximum time for removing all tasks when the node leaves the cluster, after their grace periods.
+/// The agent then waits only for the kernel.
 const LEAVE_MAX: Duration = Duration::from_secs(60);
 
 /// State of an agent that is shutting down.
@@ -41,8 +41,14 @@ impl NodeMachine {
     /// Leaves the cluster: kills and removes all tasks, then sends the goodbye message. The message
     /// tells the managers that no task runs on this node any more.
     pub fn leave(&mut self, now: Moment) -> Vec<NodeEffect> {
-        self.ending = Some(Shutdown { until: now + LEAVE_MAX, finish_until: None, leaving: true });
-        let forgotten = self.worker.leave(now);
+        self.leave_with(now, true)
+    }
+
+    /// Like [`Self::leave`]. Without `hurry`, each task gets its grace period, in which it can save its data.
+    pub(crate) fn leave_with(&mut self, now: Moment, hurry: bool) -> Vec<NodeEffect> {
+        let grace = if hurry { Duration::ZERO } else { self.worker.longest_grace() };
+        self.ending = Some(Shutdown { until: now + grace + LEAVE_MAX, finish_until: None, leaving: true });
+        let forgotten = self.worker.forget_all(now, hurry);
         let mut effects = self.apply_worker_effects(now, forgotten);
         effects.extend(self.finish_when_empty(now));
         effects

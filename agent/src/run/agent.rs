@@ -288,7 +288,7 @@ impl Agent {
         if leaving { self.leave().await } else { self.end(AgentCommand::Stop).await }
     }
 
-    /// Leaves the cluster: kills and removes every container, sends a goodbye message, and removes
+    /// Leaves the cluster: stops and removes every container, sends a goodbye message, and removes
     /// the task list and the managers' addresses. The caller must remove the identity.
     ///
     /// # Errors

@@ -283,7 +283,9 @@ impl Driver {
                 self.apply(now, effects);
             }
             AgentCommand::Leave(answer) => {
-                let effects = self.machine.leave(now);
+                // The tasks of a removed node may have successors already, on the same shared storage.
+                let hurry = self.view.borrow().removed;
+                let effects = self.machine.leave_with(now, hurry);
                 self.answer = Some(answer);
                 self.apply(now, effects);
             }

@@ -155,10 +155,13 @@ fn availability(wire: pb::Availability) -> Result<Availability, Status> {
 
 /// Leaves the swarm.
 pub(crate) async fn leave(
-    membership: &Membership,
+    membership: &Arc<Membership>,
     request: pb::SwarmLeaveRequest,
 ) -> Result<pb::SwarmLeaveReply, Status> {
-    let warnings = membership.leave(request.force).await.map_err(|e| membership_status(&e))?;
+    let membership = membership.clone();
+    // A client that gives up while the tasks stop must not leave the node half in the swarm.
+    let left = tokio::spawn(async move { membership.leave(request.force).await }).await;
+    let warnings = left.unwrap_or_else(|error| Err(error.into())).map_err(|e| membership_status(&e))?;
     Ok(pb::SwarmLeaveReply { warning: warnings.join("\n") })
 }
 
