@@ -133,6 +133,11 @@ impl Operator {
     pub(super) fn scale_to_two(&mut self) -> Outcome {
         let project = self.project(|_, service| service.replicas != 2)?;
         let service = project.service();
+        // A scale-down can keep the second slot. The added replica would then be the first, where the checks expect the rows.
+        let tasks = self.site.ask(&format!("service ps -f desired-state=running --format {{{{.Name}}}} {service}"));
+        if tasks.lines().any(|name| name.ends_with(".2")) {
+            return None;
+        }
         let client = self.client();
         self.databases[project.database].scaled_source = Some(project.volume);
         if self.attempt(client, &format!("service scale -d {service}=2")).code != 0 {
