@@ -312,7 +312,8 @@ fn task_saves_its_files_when_its_node_leaves() {
     }
     let swarm = with_image();
     let manager = &swarm.machines[0];
-    deploy(manager, "s", "    volumes: ['data:/data']\nvolumes: {data: {}}\n");
+    let slow = STACK.replace("trap '", "trap 'sleep 1; ").replace("start-", "stop-");
+    deploy_text(manager, &(slow + "    volumes: ['data:/data']\nvolumes: {data: {}}\n")).ok();
     assert_eq!(found(manager, "s"), "");
     let host = running(manager, "s", "{{.Node}}");
     let home = swarm.machines.iter().find(|it| it.hostname == host).unwrap();
