@@ -153,7 +153,7 @@ impl TestNetwork {
     fn holding(lock: fn(&fs::File) -> std::io::Result<()>) -> Self {
         let processors = fs::File::create(PROCESSORS).expect("open the lock of the processors");
         lock(&processors).expect("lock the processors");
-        let name = format!("sktest-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let name = unused_network_name();
         ip(&format!("netns add {name}"));
         ip(&format!("-n {name} link add br0 type bridge"));
         ip(&format!("-n {name} addr add 10.99.0.1/24 dev br0"));
@@ -225,6 +225,17 @@ impl TestNetwork {
     pub(crate) fn cable(&self, machine: &Machine, up: bool) {
         let number = machine.name.rsplit('-').next().expect("names end with a number");
         ip(&format!("-n {} link set p{number} {}", self.name, if up { "up" } else { "down" }));
+    }
+}
+
+/// A test that was killed leaves its namespaces, and a later one can get the same process id.
+fn unused_network_name() -> String {
+    let left = Vec::from_iter(fs::read_dir("/run/netns").into_iter().flatten().flatten().map(|it| it.file_name()));
+    loop {
+        let name = format!("sktest-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        if !left.iter().any(|it| it.to_string_lossy().starts_with(&name)) {
+            return name;
+        }
     }
 }
 
