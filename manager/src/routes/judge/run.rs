@@ -9,7 +9,7 @@ use futures_util::{FutureExt, StreamExt};
 use skep_proto::model::moment::millis;
 use skep_proto::model::{Moment, NodeId, NodeState};
 use skep_proto::pb;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::probes::ReleaseScope;
 use super::statistic::RequestCounts;
@@ -27,10 +27,9 @@ const COUNT_PAUSE: Duration = Duration::from_millis(500);
 /// The requests of this period before a release show how often a service usually fails.
 const HISTORY_TIME: Duration = Duration::from_secs(600);
 
-/// A reading of the access logs takes so many records from each of so many nodes, within this time.
+/// A reading of the access logs takes so many records from each of so many nodes.
 const RECORDS_MAX: u32 = 500;
 const LOGS_MAX: usize = 8;
-const LOG_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// For this time after an election, a probe waits for its node to connect. The node's silence would pass the release.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(90);
@@ -210,9 +209,7 @@ async fn read_logs(store: &Store, release: Release, order: LogOrder) -> EdgeAnsw
     for (node, after_ns) in positions {
         let question =
             pb::EdgeQuestion { tail: RECORDS_MAX, after_ns, services: order.services.clone(), ..Default::default() };
-        logs.push(
-            async move { Some((node, timeout(LOG_TIME_MAX, store.ask_edge(node, question)).await.ok()??.records)) },
-        );
+        logs.push(async move { Some((node, store.ask_edge(node, question).await?.records)) });
     }
     EdgeAnswer::Logs(release, join_all(logs).await.into_iter().flatten().collect())
 }

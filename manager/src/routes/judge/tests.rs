@@ -384,6 +384,26 @@ fn path_that_recovers_or_gets_few_visits_fails_no_release() {
 }
 
 #[test]
+fn path_that_only_fails_is_found_although_its_visits_are_slow() {
+    let mut shop = Shop::with_new_backend();
+    let finding = (0..1_000).find_map(|_| {
+        shop.cart = (shop.now.0 % 4_000 < 500).then_some(500);
+        shop.step(After, Status(200)).filter(|it| *it != Finding::Passed(Before))
+    });
+    assert!(matches!(finding, Some(Finding::Failed(_))), "{finding:?}");
+}
+
+#[test]
+fn first_reading_that_no_node_answers_is_repeated_a_few_times() {
+    let mut log = VisitLog::default();
+    let tries = (1..100).find(|_| {
+        log.receive(Vec::new(), Moment(0));
+        log.has_baseline()
+    });
+    assert_eq!(tries, Some(5));
+}
+
+#[test]
 fn path_that_was_already_broken_fails_no_release() {
     let mut shop = Shop::new();
     shop.cart = Some(500);

@@ -19,6 +19,9 @@ const FAILURES_MIN: u64 = 5;
 /// so a crawler and a visitor can share a path.
 const ANSWERS_MIN: u64 = 20;
 
+/// The first reading is tried so often while no node answers in time. Without it, no later request is evidence.
+const FIRST_TRIES_MAX: u32 = 5;
+
 /// The time from one reading to the next.
 const READ_PAUSE: Duration = Duration::from_millis(500);
 
@@ -33,6 +36,7 @@ pub(super) struct LogOrder {
 #[derive(Default)]
 struct FailureRun {
     since: Option<Moment>,
+    last: Moment,
     /// In the first reading, this is the number of answers that the path still needs.
     count: u64,
     status: u32,
@@ -43,6 +47,7 @@ struct FailureRun {
 pub(super) struct VisitLog {
     /// The first reading has the requests before the change, and the second one those during it.
     readings: u32,
+    tries: u32,
     is_reading: bool,
     next_at: Moment,
     positions: BTreeMap<NodeId, u64>,
@@ -86,8 +91,9 @@ impl VisitLog {
 
     /// Takes the records of the nodes that have answered.
     pub(super) fn receive(&mut self, logs: Vec<(NodeId, Vec<pb::RequestRecord>)>, now: Moment) {
+        self.tries += 1;
         // The nodes need time to connect to a new leader.
-        let has_read = !logs.is_empty() || !self.has_baseline();
+        let has_read = !logs.is_empty() || (!self.has_baseline() && self.tries >= FIRST_TRIES_MAX);
         let mut records = Vec::new();
         for (node, log) in logs {
             let position = self.positions.entry(node).or_default();
@@ -116,7 +122,8 @@ impl VisitLog {
             // During the change, an answer may be from an old task, and a failure may be passing.
             let is_after = self.readings > 1;
             if has_failed {
-                *run = FailureRun { since: run.since.or(Some(now)), count: run.count + u64::from(is_after), status };
+                let count = run.count + u64::from(is_after);
+                *run = FailureRun { since: run.since.or(Some(now)), last: now, count, status };
             } else if is_after {
                 *run = FailureRun::default();
             }
@@ -126,22 +133,22 @@ impl VisitLog {
     /// Lets the time of all failures begin again.
     pub(super) fn excuse(&mut self, now: Moment) {
         for run in self.paths.values_mut().filter(|run| run.since.is_some()) {
-            *run = FailureRun { since: Some(now), ..FailureRun::default() };
+            *run = FailureRun { since: Some(now), last: now, ..FailureRun::default() };
         }
     }
 
     /// Returns whether a path only fails, or may do so.
     pub(super) fn outcome(&self, now: Moment) -> CheckOutcome {
-        let is_late = |run: &FailureRun| run.since.map(|since| now >= since + PATIENCE);
+        let is_late = |run: &FailureRun| run.since.is_some_and(|since| now >= since + PATIENCE);
         let mut failed = Vec::from_iter(self.paths.iter().filter(|(_, run)| run.count >= FAILURES_MIN));
-        if failed.iter().any(|(_, run)| is_late(run) == Some(true)) {
+        if failed.iter().any(|(_, run)| is_late(run)) {
             failed.sort_by_key(|(_, run)| Reverse(run.count));
             let describe =
                 |(path, run): (&String, &FailureRun)| format!("{path} got {} ({} times)", run.status, run.count);
             return CheckOutcome::Regressed(failed.into_iter().map(describe).collect());
         }
         let is_unread = self.readings < 2 && !self.paths.is_empty();
-        let is_open = is_unread || self.paths.values().any(|run| is_late(run) == Some(false));
+        let is_open = is_unread || self.paths.values().any(|run| run.since.is_some() && now < run.last + PATIENCE);
         if is_open { CheckOutcome::Open } else { CheckOutcome::Passed }
     }
 }
