@@ -391,7 +391,7 @@ impl SimAgent {
     /// Makes the node leave the cluster permanently.
     pub(crate) fn leave(&mut self, ctx: &mut SimContext) -> Vec<Observation> {
         ctx.log(format_args!("agent {} was asked to leave", self.index));
-        self.run_machine(ctx, NodeMachine::leave)
+        self.run_machine(ctx, |machine, now| machine.leave_with(now, false))
     }
 
     /// Kills the agent, or cuts the power of the whole machine. If the agent is killed while it

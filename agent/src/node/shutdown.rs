@@ -45,7 +45,8 @@ impl NodeMachine {
     }
 
     /// Like [`Self::leave`]. Without `hurry`, each task gets its grace period, in which it can save its data.
-    pub(crate) fn leave_with(&mut self, now: Moment, hurry: bool) -> Vec<NodeEffect> {
+    #[doc(hidden)]
+    pub fn leave_with(&mut self, now: Moment, hurry: bool) -> Vec<NodeEffect> {
         let grace = if hurry { Duration::ZERO } else { self.worker.longest_grace() };
         self.ending = Some(Shutdown { until: now + grace + LEAVE_MAX, finish_until: None, leaving: true });
         let forgotten = self.worker.forget_all(now, hurry);
