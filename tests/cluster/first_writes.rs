@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::docker_swarm::docker;
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SOON, busybox_tar, can_run, wait_for, wait_for_value};
 
@@ -209,6 +210,57 @@ fn deploy_that_keeps_replicas_from_their_files_is_refused() {
 }
 
 #[test]
+fn docker_may_not_rename_a_service_whose_stop_saves_to_a_volume_of_the_image() {
+    if !can_run() {
+        return;
+    }
+    for count in [1, 3] {
+        let swarm = with_image();
+        let manager = &swarm.machines[0];
+        let text = REPLICAS.replace("replicas: 3", &format!("replicas: {count}")).replace("trap '", "trap 'sleep 1; ");
+        deploy_text(manager, &text).ok();
+        expect_stops(manager, &vec![0; count]);
+        fs::write(manager.scratch("renamed.yaml"), text.replace("db:", "pg:")).unwrap();
+        for _ in 0..2 {
+            let refusal = docker(manager, "stack deploy -d --resolve-image never --prune -c renamed.yaml s").refused(1);
+            assert!(refusal.contains("--allow-new-data=pg"), "{refusal}");
+        }
+        docker(manager, "stack deploy -d --resolve-image never --prune -c compose.yaml s").ok();
+        expect_stops(manager, &vec![1; count]);
+    }
+}
+
+#[test]
+fn rename_right_after_a_removal_waits_for_the_first_file_and_is_refused() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let slow = STACK.replace("trap '", "trap 'sleep 1; ");
+    deploy_text(manager, &slow).ok();
+    found(manager, "s");
+    skep(manager, "stack rm -d s").ok();
+    let refusal = deploy_text(manager, &slow.replace("db:", "pg:")).refused(1);
+    assert!(refusal.contains("--allow-new-data=pg"), "{refusal}");
+}
+
+#[test]
+fn detached_drain_names_the_files_that_replicas_will_leave() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    deploy_text(manager, REPLICAS).ok();
+    expect_stops(manager, &[0; 3]);
+    skep(manager, "service update --force s_db").ok();
+    let home = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
+    let drain = skep(manager, &format!("node update -d --availability drain {home}"));
+    assert!(drain.err.contains("without anonymous volume /data of service s_db"), "{drain:?}");
+}
+
+#[test]
 fn replica_waits_for_the_host_port_beside_its_files() {
     if !can_run() {
         return;
@@ -258,9 +310,11 @@ fn volume_does_not_move_away_from_the_other_files_of_its_replica() {
     let mount = "    volumes: ['own:/own']\nvolumes: {own: {name: 'own{{.Task.Slot}}'}}\n";
     deploy_text(manager, &format!("{REPLICAS}{mount}").replace("start-", "stop-")).ok();
     expect_stops(manager, &[0; 3]);
+    let home = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
+    let target = swarm.machines[1..].iter().find(|it| it.hostname != home).unwrap();
     for line in ["service update --force s_db", "service scale s_db=0"] {
         skep(manager, line).ok();
-        let result = skep(manager, &format!("volume move own1 --to {}", manager.hostname));
+        let result = skep(manager, &format!("volume move own1 --to {}", target.hostname));
         assert!(result.err.contains("anonymous volume at /data, which cannot move"), "{line}: {result:?}");
     }
 }

@@ -84,6 +84,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Res
     if !flags.move_volumes && flags.availability.map(AvailabilityArg::to_proto) == Some(pb::Availability::Drain) {
         warn_about_data(&flags.node, &get(daemon, &flags.node).await?)?;
     }
+    if flags.wait.detach && flags.availability.map(AvailabilityArg::to_proto) == Some(pb::Availability::Drain) {
+        warn_about_replicas(&flags.node, &get(daemon, &flags.node).await?)?;
+    }
     let id = change(daemon, flags).await?;
     print(&format!("{}\n", flags.node))?;
     if flags.wait.detach {
@@ -157,6 +160,17 @@ pub(super) fn warn_about_data(node: &str, entry: &pb::NodeEntry) -> anyhow::Resu
     }
     let data = entry.bound_data.join(", ").replace(char::is_control, " ");
     print_to_stderr(&format!("WARNING: only node {node} has {data}; without the node, these services wait"))
+}
+
+/// Names the files that replicas will leave. A drain that waits names them at its end.
+fn warn_about_replicas(node: &str, entry: &pb::NodeEntry) -> anyhow::Result<()> {
+    if entry.loose_data.is_empty() {
+        return Ok(());
+    }
+    let data = entry.loose_data.join(", ").replace(char::is_control, " ");
+    print_to_stderr(&format!(
+        "WARNING: the replicas of node {node} start elsewhere without {data}; see `skep problems`"
+    ))
 }
 
 /// Shows the progress until all tasks have moved or started. Starts a new watch if the connection

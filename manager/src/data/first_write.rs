@@ -9,7 +9,7 @@ use std::time::Duration;
 use skep_proto::model::data::image_volume_source;
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, Service, ServiceSpec, Task, TaskState};
+use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, Service, Task, TaskState};
 
 use super::binding::{end_of_wait, used_node};
 use super::{DataView, is_tied_to_data, mark_on};
@@ -117,9 +117,9 @@ impl State {
         is_due.then_some(UnboundCopy { node: node.id, has_files: false, final_at })
     }
 
-    /// Returns a removed service with the name of a spec, while it has such a task.
-    pub(crate) fn unreported_namesake(&self, spec: &ServiceSpec) -> Option<(&Service, UnboundCopy)> {
-        let mut former = self.removed_services().filter(|it| it.spec.name == spec.name);
+    /// Returns a removed service with this name, while it has such a task.
+    pub(crate) fn unreported_namesake(&self, name: &str) -> Option<(&Service, UnboundCopy)> {
+        let mut former = self.removed_services().filter(|it| it.spec.name.as_str() == name);
         former.find_map(|it| Some((it, self.tasks_of(it.id).find_map(|task| self.nameless_copy(task))?)))
     }
 

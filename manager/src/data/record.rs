@@ -156,6 +156,10 @@ impl ClaimBatch<'_> {
                 self.add(older.map(DataClaim::key).chain([claim.key()]).map(|key| (key, None)).collect());
                 continue;
             }
+            if state.is_ended_wait(claim) {
+                self.add(vec![(claim.key(), None)]);
+                continue;
+            }
             let mut next = claim.clone();
             next.mark.content =
                 state.reported_mark(claim).map_or(next.mark.content, |it| it.content.max(next.mark.content));
@@ -179,6 +183,7 @@ impl ClaimBatch<'_> {
                     }
                 }
             }
+            next.partners.extend(state.new_twins(&next));
             if next != *claim {
                 self.add(vec![(claim.key(), Some(next))]);
             }

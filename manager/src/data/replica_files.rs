@@ -111,6 +111,13 @@ impl State {
         view.files_in_use().iter().map(|files| view.as_claim(files)).collect()
     }
 
+    /// Like [`Self::loose_copies`], for all replicas on a node.
+    pub(crate) fn loose_copies_on(&self, node: NodeId) -> Vec<DataClaim> {
+        let services: BTreeSet<_> = self.tasks_on(node).map(|task| task.service).collect();
+        let all = services.into_iter().filter_map(|id| self.service(id)).flat_map(|it| self.loose_copies(it));
+        all.filter(|copy| copy.node == node).collect()
+    }
+
     /// Returns the written volumes of images that belong to a stack, each with the name of its service.
     pub(super) fn image_sources_of(&self, stack: &str) -> impl Iterator<Item = (&str, &str)> {
         self.reported_sources(":").filter_map(move |source| {
@@ -152,9 +159,17 @@ impl<'a> DataView<'a> {
 
     /// Returns whether a slot would find files in a source. Each replica has its own volume of the image.
     pub(super) fn has_files_for(&self, slot: Slot, node: NodeId, source: &str) -> bool {
-        let report = self.state.node(node).and_then(|node| report_on(node, source));
-        let is_of_others =
-            matches!((slot, report), (Slot::Replica(number), Some(it)) if !it.used_at.contains_key(&number));
+        let is_of_others = match (slot, self.state.node(node).filter(|_| image_volume_path(source).is_some())) {
+            (Slot::Replica(number), Some(holder)) => {
+                // A node of version 0.2 names no slots, and its tasks may be forgotten.
+                let id =
+                    mark_on(holder, source).filter(|_| report_on(holder, source).is_none()).and_then(|mark| mark.id);
+                let is_claimed = |it: &DataClaim| id.is_some() && [it.mark.id, it.replaces].contains(&id);
+                !self.slots_on(holder, source).contains_key(&number)
+                    && !self.state.claims().on_slot(source, slot).any(is_claimed)
+            }
+            _ => false,
+        };
         self.has_files(node, source) && !is_of_others
     }
 
@@ -286,10 +301,14 @@ impl DataStory<'_> {
     }
 
     /// Returns the loss if the service returns before a node of version 0.2 has reported the last files of its tasks.
-    pub(super) fn unreported_files(&self) -> Option<DataLoss> {
-        let (_, copy) = self.state.unreported_namesake(self.spec).filter(|_| self.live().is_none())?;
+    pub(super) fn unreported_files(&self, has_image_volume: bool) -> Option<DataLoss> {
+        let (former, copy) =
+            self.state.unreported_namesake(self.spec.name.as_str()).filter(|_| self.live().is_none())?;
         let host = &self.state.node(copy.node)?.description.hostname;
-        Some(DataLoss::new(format!("a new anonymous volume; the last one stays on node {host} if it has files"), None))
+        let was_mounted = |path| former.spec.task.data_targets().any(|(_, target)| is_same_path(target, path));
+        let may_lack_files = has_image_volume || self.view.written_targets().any(|(_, path)| !was_mounted(path));
+        let message = format!("none of the files that its former tasks may still save on node {host}");
+        may_lack_files.then(|| DataLoss::new(message, Some("try again when they have ended".to_owned())))
     }
 
     fn fate_of_replica(&self, files: &ReplicaFiles<'_>) -> Option<DataLoss> {

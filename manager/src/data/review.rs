@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::data::{image_volume_path, is_path, source_text};
+use skep_proto::model::data::{image_volume_path, image_volume_source, is_path, source_text};
 use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
 use skep_proto::model::{Mount, Service, ServiceId, ServiceSpec};
 
@@ -20,6 +20,9 @@ use super::writers::{FIRST, OtherWriter};
 use super::{DataClaim, DataView};
 use crate::feature;
 use crate::store::State;
+
+/// The cure after Docker has pruned a service with files in a volume of its image.
+const UNDER_FORMER_NAME: &str = "deploy that service again";
 
 /// Says where new specs come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,15 +86,16 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
                 planned.chain(state.data_users(source).map(|it| &it.spec)).filter(|it| it.name != spec.name);
             others.any(|other| other.task.data_mounts().any(|mount| mount.source == source))
         };
-        let mut losses = story.losses(change.image_volumes.contains(&spec.name.folded()), &is_shared);
+        let has_image_volume = change.image_volumes.contains(&spec.name.folded());
+        let mut losses = story.losses(has_image_volume, &is_shared);
         losses.extend(story.left_servers());
         losses.extend(story.left_replica_files());
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {
             losses.extend(story.lost_data());
-            losses.extend(story.unreported_files().filter(|_| change.image_volumes.contains(&spec.name.folded())));
         }
         if change.is_deploy() {
+            losses.extend(story.unreported_files(has_image_volume));
             losses.extend(reviewer.replaced_service(&story, &dropped).or_else(|| reviewer.removed_replicas(&story)));
         }
         reviewer.decide(spec, losses);
@@ -128,8 +132,14 @@ impl DroppedData<'_> {
         let DataClaim { left, since, .. } = *self.claim;
         // `docker stack rm` removes the services one after the other.
         let is_later = if self.is_certain { left == 0 || left > other.left } else { since >= other.left };
-        other.stack == self.claim.stack && other.left > 0 && is_later
+        other.stack == self.claim.stack && other.left > 0 && is_later && !is_from_last_stop(self.claim)
     }
+}
+
+/// Returns whether the first file of a claim came after the removal of its service. Its indexes then say nothing
+/// about the order of two services.
+fn is_from_last_stop(claim: &DataClaim) -> bool {
+    (1..claim.since).contains(&claim.left)
 }
 
 struct DataReviewer<'a> {
@@ -216,10 +226,13 @@ impl<'a> DataReviewer<'a> {
                     change.removed.contains(&claim.service) && !live.spec.mode.is_job()
                 }
                 None => {
-                    let is_replaced =
-                        |it: &&DataClaim| it.since > claim.left && is_same_path(&it.target, &claim.target);
+                    let is_replaced = |it: &&DataClaim| {
+                        it.since > claim.left && !is_from_last_stop(it) && is_same_path(&it.target, &claim.target)
+                    };
                     let is_last = !claim.is_abandoned && !claims.iter().any(is_replaced) && (is_removed || !is_whole);
-                    is_last.then_some(is_whole && Some(claim.left) == last_removal)?
+                    // Docker may still send a service that mounts a named volume of the pruned one.
+                    let is_pruned = change.removed.contains(&claim.service) && state.has_image_volume(claim);
+                    is_last.then_some(is_pruned || (is_whole && Some(claim.left) == last_removal))?
                 }
             };
             Some(DroppedData { claim, is_certain: is_certain && !is_provided_path(state, claim) })
@@ -236,22 +249,37 @@ impl<'a> DataReviewer<'a> {
         }
         let own = || self.state.claims().of_service(&story.spec.name.folded()).filter(|it| !it.only_waits());
         let counts = |old: &&DroppedData<'a>| {
-            !self.change.new_data.contains(&old.claim.service) && own().all(|it| old.has_outlived(it))
+            let was_beside = image_volume_path(&old.claim.source).is_some()
+                && old.claim.left > 0
+                && !self.change.removed.contains(&old.claim.service)
+                && own().next().is_none()
+                && old.claim.partners.contains(&story.spec.name.folded());
+            !was_beside && !self.change.new_data.contains(&old.claim.service) && own().all(|it| old.has_outlived(it))
         };
-        let losses = dropped.iter().filter(counts).filter_map(|old| Some((old.claim, self.new_data_for(story, old)?)));
-        let (old, (what, source)) = losses.max_by_key(|(old, _)| story.view.is_twin(&old.target, old))?;
+        let losses = dropped.iter().filter(counts).filter_map(|old| Some((old, self.new_data_for(story, old)?)));
+        let (&DroppedData { claim: old, is_certain }, (what, source)) = losses.max_by_key(|(old, _)| {
+            (
+                old.is_certain && self.change.removed.contains(&old.claim.service),
+                story.view.is_twin(&old.claim.target, old.claim),
+            )
+        })?;
         let place = whereabouts(self.state, old);
         let mut cure = story.cure(old, &source);
-        if self.change.origin == SpecOrigin::PartOfFiles {
-            // Docker sends one service at a time, so after `stack rm` the former one may still follow. Its users
-            // cannot rely on the volume of an image, and have no flag against a refusal.
+        if self.change.origin == SpecOrigin::PartOfFiles && is_certain {
+            cure = UNDER_FORMER_NAME.to_owned();
+        } else if self.change.origin == SpecOrigin::PartOfFiles {
+            // Docker sends one service at a time, so after `stack rm` the former one may still follow.
             let is_older = self.state.claims().on_source(&source).any(DataClaim::is_filled);
-            if source.is_empty() || !(is_older || self.was_running(&old.stack)) {
+            if !is_older && !self.was_running(&old.stack) {
                 let message = format!("{what}; the data of the removed service {} stays in {place}", old.service);
                 // Docker prints no warning for a new service, so the task waits for the former one.
+                let source = if source.is_empty() { image_volume_source(story.view.id, &old.target) } else { source };
                 let claim = story.view.new_claim(&source, &old.target, FIRST, DataClaim::ANY_NODE);
-                let hold = (!source.is_empty()).then(|| DataClaim { rival: old.service.clone(), ..claim });
-                return Some(DataLoss { message, cure: None, permit: Ok(Vec::from_iter(hold)) });
+                let hold = DataClaim { rival: old.service.clone(), ..claim };
+                return Some(DataLoss { message, cure: None, permit: Ok(vec![hold]) });
+            }
+            if source.is_empty() && !self.change.removed.contains(&old.service) {
+                return None;
             }
             cure = format!("deploy with `skep stack deploy` if the files still have that service, or {cure}");
         }
@@ -259,25 +287,32 @@ impl<'a> DataReviewer<'a> {
         Some(DataLoss::new(message, Some(cure)))
     }
 
-    /// Names the files of replicas that a removed stack no longer has, if a new service has none. No report says when
-    /// the stack dropped them, so this is no reason for a refusal.
+    /// Names the files of replicas that a stack no longer has, if a new service has none. No report says when
+    /// the stack dropped them, so only a prune in this deploy is a reason for a refusal.
     fn removed_replicas(&self, story: &DataStory<'a>) -> Option<DataLoss> {
         let state = self.state;
-        let stack = stack_of(&story.spec.labels).filter(|_| self.change.origin == SpecOrigin::Files)?;
+        let stack = stack_of(&story.spec.labels)?;
+        let is_whole = self.change.origin == SpecOrigin::Files;
         let name = story.spec.name.folded();
-        let is_new = state.services_of_stack(stack).all(|it| it.removing)
+        let keeps_data = !story.spec.mode.is_job() && story.task.placement.volume_move_after.is_none();
+        let may_replace = if is_whole { state.services_of_stack(stack).all(|it| it.removing) } else { keeps_data };
+        let is_new = may_replace
+            && story.live().is_none()
             && state.claims().of_service(&name).next().is_none()
             && story.view.replica_files().is_empty();
         is_new.then(|| state.image_sources_of(stack))?.find_map(|(source, service)| {
             let path = image_volume_path(source)?;
-            let is_dropped = !self.change.declared.contains(&service.to_ascii_lowercase())
+            let former = service.to_ascii_lowercase();
+            let is_dropped = !self.change.declared.contains(&former)
+                && (is_whole || self.change.removed.contains(&former))
                 && state.claims().on_source(source).next().is_none();
-            let has_volume = self.change.image_volumes.contains(&name) || story.view.mount_over(path).is_some();
+            let has_volume = self.change.image_volumes.contains(&name)
+                || story.view.written_targets().any(|(_, target)| is_same_path(target, path));
             let (node, _) = state.data_holders(source).next().filter(|_| is_dropped && has_volume)?;
             let place = whereabouts(state, &story.view.new_claim(source, path, FIRST, node));
             let message =
                 format!("new data; the files of the removed service {} stay in {place}", service.escape_debug());
-            Some(DataLoss::new(message, None))
+            Some(DataLoss::new(message, (!is_whole).then(|| UNDER_FORMER_NAME.to_owned())))
         })
     }
 
@@ -316,8 +351,12 @@ impl<'a> DataReviewer<'a> {
         let is_twin = view.is_twin(&old.target, old) && !is_covered && !story.spec.mode.is_job();
         let has_volume =
             self.change.image_volumes.contains(&story.spec.name.folded()) && view.image_volumes().is_empty();
-        let is_new =
-            if has_volume { is_twin || is_certain } else { is_twin && image_volume_path(&old.source).is_some() };
+        let is_gone = self.change.origin == SpecOrigin::Files || self.change.removed.contains(&old.service);
+        let is_new = if has_volume && is_gone {
+            is_twin || is_certain
+        } else {
+            is_twin && image_volume_path(&old.source).is_some()
+        };
         is_new.then(|| ("a new, empty volume from its image".to_owned(), String::new()))
     }
 

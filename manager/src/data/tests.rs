@@ -289,7 +289,10 @@ impl Swarm {
 
     /// Sends one service as `docker stack deploy` does, after the services in `before`.
     fn send(&mut self, spec: ServiceSpec, before: &[&str]) -> ServiceId {
-        let deployed = pb::DeployedServices { names: before.iter().map(|name| (*name).to_owned()).collect() };
+        let deployed = pb::DeployedServices {
+            names: before.iter().map(|name| (*name).to_owned()).collect(),
+            ..Default::default()
+        };
         let live = self.world.state.service_by_name(spec.name.as_str()).map(|it| (it.id, it.meta.version));
         let service = live.map_or_else(|| ServiceId::new(self.world.seed.draw()), |(id, _)| id);
         let claims = admit(&self.world.state, (service, &spec), Some(&deployed)).unwrap().0;

@@ -1,6 +1,7 @@
 //! Brings the requests for one service to the decisions in `crate::data`, and turns their refusals into errors.
 
 use skep_proto::convert::ConvertError;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, DataChoice};
 
@@ -21,7 +22,13 @@ pub fn admit(
     let origin = if deployed.is_some() { SpecOrigin::PartOfFiles } else { SpecOrigin::Command };
     let others = deployed.iter().flat_map(|it| &it.names).map(|name| name.to_ascii_lowercase());
     let declared = others.chain([spec.name.folded()]).collect();
-    let change = SpecChange { origin, specs: vec![(id, spec)], declared, ..SpecChange::default() };
+    let pruned = deployed.iter().flat_map(|it| &it.pruned).filter(|name| state.service_by_name(name).is_none());
+    let removed = pruned.map(|name| name.to_ascii_lowercase()).collect();
+    let is_unreported = || state.unreported_namesake(spec.name.as_str()).is_some();
+    let has_volume = deployed.is_some_and(|it| it.has_unmounted_volume.unwrap_or_else(is_unreported));
+    let image_volumes = has_volume.then(|| spec.name.folded()).into_iter().collect();
+    let change =
+        SpecChange { origin, specs: vec![(id, spec)], declared, removed, image_volumes, ..SpecChange::default() };
     let action = if state.service_by_name(spec.name.as_str()).is_some() { "update" } else { "create" };
     let DataReview { claims, notices, .. } = accepted(review(state, &change), action)?;
     let claims = (!claims.is_empty()).then_some(Change::SetDataClaims(claims));
@@ -62,6 +69,22 @@ pub fn rebind(state: &State, request: &pb::RebindDataRequest) -> Result<(Vec<Cha
         action,
         name: service.spec.name.to_string(),
         reason,
+    })
+}
+
+/// Returns whether a service is new, and may lack files that a removed service of its stack can still save.
+pub(crate) fn awaits_last_files(state: &State, stack: &str, spec: &pb::ServiceSpec, has_volume: Option<bool>) -> bool {
+    let has_mounts = spec.task.iter().flat_map(|it| &it.container).any(|it| !it.mounts.is_empty());
+    if (has_volume == Some(false) && !has_mounts) || state.service_by_name(&spec.name).is_some() {
+        return false;
+    }
+    state.removed_services().filter(|old| stack_of(&old.spec.labels) == Some(stack)).any(|old| {
+        // A node of this version passes the files on to a namesake.
+        let is_other = old.spec.name.as_str() != spec.name;
+        state.tasks_of(old.id).any(|task| {
+            let is_reachable = task.node.and_then(|node| state.node(node)).is_some_and(|node| node.has_contact());
+            state.nameless_copy(task).is_some() || (is_other && is_reachable && state.has_loose_image_volume(task))
+        })
     })
 }
 

@@ -90,6 +90,13 @@ async fn correct_digest(
     Ok(reply.notice)
 }
 
+/// What [`pin_images`] has learned.
+#[derive(Default)]
+pub(super) struct ImageFindings {
+    pub(super) warnings: Vec<String>,
+    pub(super) has_unmounted_volume: Option<bool>,
+}
+
 /// Pins the images of a task spec that replaces `old`, and returns warnings. From API version 1.30 on,
 /// the client asks the registry itself.
 ///
@@ -100,13 +107,13 @@ pub(super) async fn pin_images(
     daemon: &DaemonConnection,
     spec: &mut pb::ServiceSpec,
     old: Option<&pb::TaskSpec>,
-) -> Result<Vec<String>, HttpError> {
+) -> Result<ImageFindings, HttpError> {
     if !call.client.has_role(ApiRole::Deployer) {
-        return Ok(Vec::new());
+        return Ok(ImageFindings::default());
     }
     let before = container(old);
     let mut warnings = vec![correct_digest(call, daemon, spec, before).await?];
-    let Some(sent) = container(spec.task.as_ref()).cloned() else { return Ok(Vec::new()) };
+    let Some(sent) = container(spec.task.as_ref()).cloned() else { return Ok(ImageFindings::default()) };
     let is_new = before.is_none_or(|before| before.image != sent.image);
     // A client that sends no digest expects that a forced update uses the newest image with the name.
     let follows_name = !sent.image.contains('@') && !sent.image_digest.contains('@');
@@ -130,16 +137,18 @@ pub(super) async fn pin_images(
             keep_pin(name, before.into_iter().flat_map(pb::ContainerSpec::other_images));
         }
     }
+    let mut has_unmounted_volume = None;
     if before != container(spec.task.as_ref()) || is_forced {
         let credentials = call.registry_credentials().map(credentials_message);
         let request =
             pb::ListImageVolumesRequest { credentials, asks_registry: is_new, ..spec.image_volumes_request() };
         if let Ok(reply) = daemon.local().list_image_volumes(request).await {
             warnings.extend(spec.image_volume_warnings(&reply.get_ref().paths));
+            has_unmounted_volume = spec.image_traits(reply.get_ref()).map(|it| it.has_unmounted_volume);
         }
     }
     warnings.retain(|warning| !warning.is_empty());
-    Ok(warnings)
+    Ok(ImageFindings { warnings, has_unmounted_volume })
 }
 
 /// Resolves one image of the container `sent`. `asks_registry` concerns only the container's own image.

@@ -8,7 +8,7 @@ use skep_proto::pb;
 use tonic::{Code, Status};
 
 use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
-use super::image::pin_images;
+use super::image::{ImageFindings, pin_images};
 use crate::call::{Call, Reply, now_ns};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
@@ -73,8 +73,9 @@ async fn create(mut call: Call) -> Answer {
     call.json::<ServiceBody>().await?.apply(&mut spec)?;
     let name = spec.name.clone();
     let daemon = DaemonConnection::to_manager(&call).await?;
-    let unpinned = pin_images(&call, &daemon, &mut spec, None).await?;
-    let deployed_with = call.client.deploy.add(&spec);
+    let ImageFindings { warnings: unpinned, has_unmounted_volume } =
+        pin_images(&call, &daemon, &mut spec, None).await?;
+    let deployed_with = call.client.deploy.add(&spec).map(|sent| pb::DeployedServices { has_unmounted_volume, ..sent });
     let request = pb::CreateServiceRequest {
         spec: Some(Box::new(spec)),
         registry_login: registry_login(&call),
@@ -92,7 +93,10 @@ async fn create(mut call: Call) -> Answer {
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service {name} already exists"
             )))
         }
-        Err(status) => Err(write_error(status)),
+        Err(status) => {
+            call.client.deploy.note_refusal(&name);
+            Err(write_error(status))
+        }
     }
 }
 
@@ -131,7 +135,7 @@ async fn update(mut call: Call) -> Answer {
     let (old, mut unpinned) = (spec.task.clone(), Vec::new());
     if !is_rollback {
         body.apply(&mut spec)?;
-        unpinned = pin_images(&call, &daemon, &mut spec, old.as_ref()).await?;
+        unpinned = pin_images(&call, &daemon, &mut spec, old.as_ref()).await?.warnings;
     }
     let deployed_with = call.client.deploy.add(&spec);
     for _ in 0..TRIES_MAX {
@@ -165,7 +169,11 @@ async fn update(mut call: Call) -> Answer {
 
 async fn remove(call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
+    let spec = get(&daemon, &call.name).await.ok().and_then(|service| service.spec);
     let removed = daemon.control().remove_service(pb::RefRequest { r#ref: call.name.clone() }).await;
     removed.map_err(lookup_error("service", &call.name))?;
+    if let Some(spec) = spec {
+        call.client.deploy.prune(&spec);
+    }
     Ok(Reply::status(StatusCode::OK))
 }

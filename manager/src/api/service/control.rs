@@ -130,11 +130,19 @@ pub(super) async fn propose_newest(
     store: &Store,
     change: impl Fn(&State) -> Result<Change, ApiError>,
 ) -> Result<u64, ApiError> {
+    propose_all_newest(store, move |state| Ok(vec![change(state)?])).await
+}
+
+/// Like [`propose_newest`], for the changes of one transaction.
+pub(super) async fn propose_all_newest(
+    store: &Store,
+    mut changes: impl FnMut(&State) -> Result<Vec<Change>, ApiError>,
+) -> Result<u64, ApiError> {
     let mut tries = 0;
     loop {
         tries += 1;
-        let change = change(&store.read())?;
-        match propose(store, change).await {
+        let changes = changes(&store.read())?;
+        match store.propose(Transaction { changes, at: sys::now() }).await.map_err(ApiError::from) {
             Err(ApiError::Write(ProposeError::Refused(Refusal::Stale { .. }))) if tries < TRIES_MAX => {}
             done => return done,
         }
@@ -179,6 +187,7 @@ impl Control for ControlService {
 
     async fn create_service(&self, request: Request<pb::CreateServiceRequest>) -> RpcResult<pb::CreateServiceReply> {
         let request = self.authorize(request)?;
+        service::await_former_services(&self.store, &request).await;
         let deployed = request.deployed_with.as_ref().and(request.spec.as_deref());
         let _turn = service::turn_of_writer(&self.writers, deployed).await;
         Ok(Response::new(service::create(&self.store, request).await?))

@@ -40,8 +40,9 @@ pub(super) fn list(
 pub(super) fn get(store: &Store, peers: &PeerStatus, word: &str, connected: NodeId) -> Result<pb::NodeEntry, ApiError> {
     let (state, leader_state) = (store.read(), store.leader_state());
     let node = lookup::node(&state, word)?;
+    let loose_data = bound_data(&state.loose_copies_on(node.id));
     let bound_data = bound_data(state.claims_needed_on(node.id));
-    Ok(pb::NodeEntry { bound_data, ..node_entry(peers, node, &state, &leader_state, connected) })
+    Ok(pb::NodeEntry { bound_data, loose_data, ..node_entry(peers, node, &state, &leader_state, connected) })
 }
 
 pub(super) fn watch(store: &Store, word: &str) -> Result<ReplyStream<pb::NodeProgress>, ApiError> {
@@ -130,6 +131,7 @@ fn node_entry(
         disk: leader_state.load.disk(node.id),
         load: leader_state.load.machine(node.id),
         bound_data: Vec::new(),
+        loose_data: Vec::new(),
         copy_address: leader_state.copy_address(node.id, sys::now()).unwrap_or_default().to_owned(),
         data_disks: leader_state.load.data_disks(node.id).to_vec(),
         unreachable_udp_ports: leader_state.load.unreachable_ports(state, node),

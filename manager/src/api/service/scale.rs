@@ -5,12 +5,11 @@ use skep_proto::model::{Mode, Service, ServiceSpec};
 use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode as ModeMessage;
 
-use super::control::propose_newest;
+use super::control::propose_all_newest;
 use super::service::{not_possible, reply};
 use crate::api::service_progress::warnings;
-use crate::api::{ApiError, lookup, rollout, validate};
+use crate::api::{ApiError, data, lookup, rollout, validate};
 use crate::data::overlap::new_overlap;
-use crate::data::review::{SpecChange, review};
 use crate::store::{Change, State, Store};
 
 pub(super) async fn scale(store: &Store, request: &pb::ScaleServiceRequest) -> Result<pb::ServiceReply, ApiError> {
@@ -46,13 +45,12 @@ async fn edit(
     word: &str,
     edited: impl Fn(&Service) -> Result<ServiceSpec, ApiError>,
 ) -> Result<pb::ServiceReply, ApiError> {
-    let (id, differs, notices) = {
+    let (id, differs) = {
         let state = store.read();
         let service = lookup::service(&state, word)?;
-        let spec = edited(service)?;
-        let change = SpecChange { specs: vec![(service.id, &spec)], ..SpecChange::default() };
-        (service.id, spec != service.spec, review(&state, &change).notices)
+        (service.id, edited(service)? != service.spec)
     };
+    let mut notices = Vec::new();
     let change = |state: &State| {
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
         let (spec, if_version) = (Box::new(edited(service)?), service.meta.version);
@@ -60,15 +58,17 @@ async fn edit(
         if let Some(reason) = new_overlap(&spec, Some(&service.spec)) {
             return Err(not_possible("scale", service, &reason));
         }
+        let (claims, texts) = data::admit(state, (id, &spec), None)?;
+        notices = texts;
         let in_pause = rollout::scale_in_pause(state, service, if_version, &spec);
-        Ok(in_pause.unwrap_or(Change::UpdateService { service: id, if_version, spec }))
+        let update = in_pause.unwrap_or(Change::UpdateService { service: id, if_version, spec });
+        Ok([update].into_iter().chain(claims).collect())
     };
     if differs {
-        propose_newest(store, change).await?;
+        propose_all_newest(store, change).await?;
     }
     let reply = reply(store, id)?;
     let state = store.read();
-    let of_change = notices.into_iter().filter(|_| differs).map(|(_, text)| text);
     let of_service = state.service(id).map(|it| warnings(&state, it)).unwrap_or_default();
-    Ok(pb::ServiceReply { warnings: of_change.chain(of_service).collect(), ..reply })
+    Ok(pb::ServiceReply { warnings: [notices, of_service].concat(), ..reply })
 }

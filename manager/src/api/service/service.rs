@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skep_common::name::has_prefix;
 use skep_proto::convert::{ConvertError, required};
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, NodeId, RunCause, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -47,21 +48,26 @@ pub(super) async fn turn_of_writer<'a>(
     writers.acquire().await.ok()
 }
 
-/// Waits until nodes of version 0.2 have reported the last files of a removed namesake, so that the review knows them.
-/// `docker stack rm` does not wait, and Docker prints no notice for a new service.
-async fn await_last_files(store: &Store, spec: &ServiceSpec) -> Result<(), ApiError> {
+/// Waits while the tasks of removed services may still save files that the review must know.
+pub(super) async fn await_last_files(store: &Store, are_due: impl Fn(&State) -> bool) {
     const WAIT_MAX: Duration = Duration::from_secs(60);
+    let deadline = tokio::time::Instant::now() + WAIT_MAX;
     let mut subscription = store.subscribe();
-    let is_due = || store.read().unreported_namesake(spec).is_some();
-    let reported = async {
-        while is_due() {
-            subscription.changed().await;
+    while are_due(&store.read()) {
+        if tokio::time::timeout_at(deadline, subscription.changed()).await.is_err() {
+            return;
         }
-    };
-    let _ = tokio::time::timeout(WAIT_MAX, reported).await;
-    let reason =
-        "its former tasks still stop on a node of version 0.2, and may save files; try again when they have ended";
-    store.read().unreported_namesake(spec).map_or(Ok(()), |(former, _)| Err(not_possible("create", former, reason)))
+    }
+}
+
+/// Like [`await_last_files`], for one service of `docker stack deploy`. That client waits for no removal.
+pub(super) async fn await_former_services(store: &Store, request: &pb::CreateServiceRequest) {
+    if let (Some(spec), Some(deployed)) = (&request.spec, &request.deployed_with)
+        && let Some(stack) = stack_of(&spec.labels)
+    {
+        await_last_files(store, |state| data::awaits_last_files(state, stack, spec, deployed.has_unmounted_volume))
+            .await;
+    }
 }
 
 pub(super) async fn create(
@@ -71,9 +77,6 @@ pub(super) async fn create(
     let zeros = request.zeros();
     let forgotten = request.spec.as_mut().map_or(Ok(Vec::new()), |spec| specs::complete(spec, None, zeros))?;
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
-    if request.deployed_with.is_some() {
-        await_last_files(store, &spec).await?;
-    }
     let needs_state = can_have_warnings(&spec);
     if needs_state {
         check_external_volumes(&store.read(), &spec)?;

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::control::ReplyStream;
-use super::service::{PROGRESS_MAX, REPORT_WAIT, with_producer};
+use super::service::{PROGRESS_MAX, REPORT_WAIT, await_last_files, with_producer};
 use super::verdict::ProgressWatch;
 use crate::api::{ApiError, data, lookup};
 use crate::follow::deploys;
@@ -31,8 +31,16 @@ const REMOVE: &str = "remove";
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 /// Waits for the next reports of the nodes, if a deploy would be refused and the user may just have filled one
-/// of its volumes.
+/// of its volumes. Also waits for the last files of its removed services.
 pub(super) async fn await_copied_files(store: &Store, request: &pb::DeployStackRequest) {
+    let Some(stack) = &request.spec else { return };
+    let are_due = |state: &State| {
+        stack.services.iter().flat_map(|it| &it.spec).any(|spec| {
+            let image = request.open_orders.get(&spec.name).and_then(|it| it.image);
+            data::awaits_last_files(state, &stack.name, spec, image.map(|it| it.has_unmounted_volume))
+        })
+    };
+    await_last_files(store, are_due).await;
     let deadline = tokio::time::Instant::now() + REPORT_WAIT;
     let is_early = |state: &State| {
         data::may_await_files(state, request)

@@ -336,7 +336,10 @@ fn docker_may_not_replace_the_pruned_database_of_a_running_stack_with_an_empty_o
         if !before.is_empty() {
             swarm.send(stateless("a", "web"), &[]);
         }
-        let deployed = pb::DeployedServices { names: before.iter().map(|name| (*name).to_owned()).collect() };
+        let deployed = pb::DeployedServices {
+            names: before.iter().map(|name| (*name).to_owned()).collect(),
+            ..Default::default()
+        };
         let next = (ServiceId::new(99), &in_stack("a", "pg", "a_pg"));
         let refusal = admit(&swarm.world.state, next, Some(&deployed)).unwrap_err().to_string();
         assert!(refusal.contains("which service a_db leaves"), "{refusal}");

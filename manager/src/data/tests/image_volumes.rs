@@ -98,10 +98,9 @@ fn node_copies_the_volume_of_the_image_only_once() {
 
 #[test]
 fn deploy_is_refused_if_no_node_would_pass_the_volume_of_the_image_on() {
-    let renamed = ServiceSpec { name: ServiceName::new("a_pg").unwrap(), ..unmounted(replicas(1)) };
     let table = [
-        (vec![renamed.clone()], false, true),
-        (vec![renamed], true, true),
+        (vec![renamed(1)], false, true),
+        (vec![renamed(1)], true, true),
         (vec![unmounted(Mode::Global)], false, true),
         (vec![ServiceSpec { mode: replicas(2), ..in_stack("a", "db", "data") }], false, true),
         (vec![in_stack("a", "db", "data"), in_stack("a", "worker", "data")], false, true),
@@ -124,13 +123,90 @@ fn deploy_is_refused_if_no_node_would_pass_the_volume_of_the_image_on() {
 }
 
 #[test]
-fn docker_gets_a_notice_for_a_successor_without_the_volume_of_the_image() {
+fn successor_that_docker_sends_after_a_removal_waits_for_the_former_service_or_a_decision() {
+    let table: [fn(&mut Swarm); 3] = [
+        |swarm| _ = swarm.send(unmounted(replicas(1)), &["a_pg"]),
+        |swarm| swarm.choose("a_pg", DataChoice::StartEmpty, "").unwrap(),
+        |swarm| _ = swarm.deploy(&[renamed(1)], pb::DeployStackRequest { allow_new_data: true, ..pruning() }).unwrap(),
+    ];
+    for (row, release) in table.into_iter().enumerate() {
+        let (mut swarm, service, _) = Swarm::with(unmounted(replicas(1)));
+        swarm.remove(service);
+        let service = swarm.send(renamed(1), &[]);
+        assert!(swarm.reason(service).contains("anonymous volume /d"), "{}", swarm.reason(service));
+        release(&mut swarm);
+        assert_eq!(swarm.copies(service).len(), 1, "row {row}");
+    }
+}
+
+#[test]
+fn wait_for_a_former_service_does_not_return_with_its_next_removal() {
     let (mut swarm, service, _) = Swarm::with(unmounted(replicas(1)));
     swarm.remove(service);
-    let renamed = ServiceSpec { name: ServiceName::new("a_pg").unwrap(), ..unmounted(replicas(1)) };
-    let deployed = pb::DeployedServices::default();
-    let (_, warnings) = admit(&swarm.world.state, (ServiceId::new(0), &renamed), Some(&deployed)).unwrap();
-    assert!(warnings.concat().contains("the removed service a_db stays in"), "{warnings:?}");
+    let idle = swarm.send(renamed(0), &[]);
+    let service = swarm.send(unmounted(replicas(1)), &["a_pg"]);
+    swarm.remove(service);
+    swarm.scale(idle, 1);
+    assert_eq!(swarm.world.running(idle).len(), 1);
+}
+
+fn renamed(count: u32) -> ServiceSpec {
+    ServiceSpec { name: ServiceName::new("a_pg").unwrap(), ..unmounted(replicas(count)) }
+}
+
+#[test]
+fn docker_may_not_prune_the_volume_of_an_image_and_add_an_empty_one() {
+    let (single, service, _) = Swarm::with(unmounted(replicas(1)));
+    for (mut swarm, service) in [(single, service), with_reported_slots(&[1, 2])] {
+        swarm.remove(service);
+        let table = [("a_db", true, true), ("a_db", false, false), ("a_other", true, false)];
+        for (pruned, has_unmounted_volume, is_refused) in table {
+            let deployed = pb::DeployedServices {
+                names: Vec::new(),
+                pruned: vec![pruned.into()],
+                has_unmounted_volume: Some(has_unmounted_volume),
+            };
+            let result = admit(&swarm.world.state, (ServiceId::new(0), &stateless("a", "new")), Some(&deployed));
+            assert_eq!(result.is_err(), is_refused, "{deployed:?}: {result:?}");
+        }
+    }
+}
+
+#[test]
+fn tasks_that_still_stop_on_an_old_node_refuse_only_a_namesake_with_a_volume() {
+    let mut swarm = Swarm::new();
+    swarm.hands_over = false;
+    let spec = stateless("a", "web");
+    let service = swarm.start(spec.clone());
+    let if_version = swarm.world.service(service).meta.version;
+    swarm.world.apply(vec![Change::RemoveService { service, if_version }]);
+    for has_unmounted_volume in [Some(false), Some(true), None] {
+        let deployed = pb::DeployedServices { has_unmounted_volume, ..Default::default() };
+        let result = admit(&swarm.world.state, (ServiceId::new(0), &spec), Some(&deployed));
+        assert_eq!(result.is_err(), has_unmounted_volume != Some(false), "{result:?}");
+    }
+}
+
+#[test]
+fn files_of_another_replica_on_an_old_node_are_no_copy() {
+    for count in [3, 1] {
+        let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(1)));
+        swarm.scale(service, 3);
+        swarm.scale(service, count);
+        swarm.lose(home);
+        let refusal = swarm.choose("a_db", DataChoice::UseCopy, &format!("n{}", home % 3 + 1)).unwrap_err();
+        assert!(refusal.contains("has no files"), "{refusal}");
+    }
+}
+
+#[test]
+fn service_that_docker_adds_after_an_earlier_prune_never_waits_for_the_pruned_one() {
+    let (mut swarm, _) = Swarm::with_stack(&[unmounted(replicas(1)), stateless("a", "web")]);
+    swarm.remove(swarm.named("a_db"));
+    swarm.send(renamed(0), &[]);
+    swarm.remove_stack("a");
+    let service = swarm.send(renamed(1), &[]);
+    assert_eq!(swarm.world.running(service).len(), 1);
 }
 
 #[test]

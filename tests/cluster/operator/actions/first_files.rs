@@ -9,7 +9,7 @@ use crate::operator::knowledge::Operator;
 use crate::operator::project::database_service;
 use crate::operator::reports::problems;
 use crate::operator::servers::{Engine, Server};
-use crate::operator::site::Client::Skep;
+use crate::operator::site::Client::{Docker, Skep};
 use crate::support::{SOON, busybox_tar, wait_for};
 
 const LOAD_AND_SAVE: &str = "busybox mkdir -p /data; cat /store/dump >/data/rows || :
@@ -29,6 +29,9 @@ impl Operator {
         }
         let rows = Engine::File.rows(&self.deploy_store(&stack, 1)[0]).unwrap();
         assert_eq!(rows, [row].into(), "seed {}: the rows of {stack}", self.seed);
+        self.rename_with_docker(&stack);
+        let rows = Engine::File.rows(&self.deploy_store(&stack, 1)[0]).unwrap();
+        assert_eq!(rows, [row].into(), "seed {}: the rows of {stack} after its rename", self.seed);
         self.remove_stack(&stack, &stack);
         Some(true)
     }
@@ -56,6 +59,12 @@ impl Operator {
         self.check();
         // The earlier backup would bring the stack back.
         self.back_up()
+    }
+
+    fn rename_with_docker(&self, stack: &str) {
+        let line = self.deploy_files(stack, &[json!({"services": {"renamed": {"image": "store"}}})], stack);
+        let result = self.run(Docker, &format!("{line} -d --prune"));
+        assert!(result.err.contains("--allow-new-data=renamed"), "seed {}: {result:?}", self.seed);
     }
 
     fn remove_and_reboot(&mut self, stack: &str, node: usize) {

@@ -6,7 +6,7 @@ use super::Outcome;
 use crate::operator::knowledge::{Database, Operator, SHOP, Storage};
 use crate::operator::project::{FOLDERS, Project};
 use crate::operator::reports::services;
-use crate::operator::servers::Server;
+use crate::operator::servers::{self, Server};
 use crate::operator::site::Client::{Docker, Skep};
 use crate::operator::site::{Host, MANAGER};
 use crate::support::{SOON, wait_for};
@@ -133,17 +133,34 @@ impl Operator {
     pub(super) fn scale_to_two(&mut self) -> Outcome {
         let project = self.project(|_, service| service.replicas != 2)?;
         let service = project.service();
-        // A scale-down can keep the second slot. The added replica would then be the first, where the checks expect the rows.
         let tasks = self.site.ask(&format!("service ps -f desired-state=running --format {{{{.Name}}}} {service}"));
-        if tasks.lines().any(|name| name.ends_with(".2")) {
-            return None;
-        }
         let client = self.client();
         self.databases[project.database].scaled_source = Some(project.volume);
         if self.attempt(client, &format!("service scale -d {service}=2")).code != 0 {
             self.command(MANAGER, &format!("service update -d --replicas-max-per-node 1 --replicas 2 {service}"));
         }
+        if tasks.lines().any(|name| name.ends_with(".2")) {
+            self.drop_added_first_slot(&service);
+        }
         Some(true)
+    }
+
+    /// An earlier scale-down has kept the second slot, so the added replica is the first. The next scale-down must
+    /// keep the slot with the rows again.
+    fn drop_added_first_slot(&self, service: &str) {
+        let line = format!(
+            "service ps -f desired-state=running --format {{{{.Name}}}}|{{{{.CurrentState}}}}|{{{{.Error}}}} {service}"
+        );
+        let is_decided = |task: &str| task.contains(".1|") && (task.contains("|Running") || !task.ends_with('|'));
+        wait_for("the added replica to run or to wait", SOON, || {
+            self.site.ask(&line).lines().any(is_decided).then_some(())
+        });
+        self.harmless(Skep, &format!("service scale -d {service}=1"));
+        wait_for("the added replica to end", SOON, || {
+            let servers = servers::running(&self.site.cgroups());
+            let runs = servers.iter().any(|it| it.belongs_to(service) && it.is_first());
+            (!runs && !self.site.ask(&line).contains(".1|")).then_some(())
+        });
     }
 
     /// Chooses a database that runs as one replica, on a volume.
