@@ -168,8 +168,11 @@ impl<'a> DataStory<'a> {
             return "upgrade the nodes of version 0.2 first".into();
         }
         if image_volume_path(&old.source).is_some() {
-            return "first give its writer a named volume of its own there, with one replica on an upgraded node"
-                .into();
+            let node = if self.state.node_hands_over(old) { "" } else { " on an upgraded node" };
+            return format!(
+                "first deploy service {} with one replica{node} and a named volume of its own there",
+                old.service
+            );
         }
         let again = format!(
             "mount that data again {}",

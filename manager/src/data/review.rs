@@ -10,7 +10,7 @@ use skep_proto::model::data::{image_volume_path, image_volume_source, is_path, s
 use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
 use skep_proto::model::{Mount, Service, ServiceId, ServiceSpec};
 
-use super::explain::{DataStory, place_of};
+use super::explain::{DataStory, name_of, place_of};
 use super::losses::{DataLoss, is_provided_path, whereabouts};
 use super::overlap::{is_database, new_overlap};
 use super::record::stack_shape;
@@ -310,8 +310,13 @@ impl<'a> DataReviewer<'a> {
                 || story.view.written_targets().any(|(_, target)| is_same_path(target, path));
             let (node, _) = state.data_holders(source).next().filter(|_| is_dropped && has_volume)?;
             let place = whereabouts(state, &story.view.new_claim(source, path, FIRST, node));
+            let more: String = state
+                .data_holders(source)
+                .skip(1)
+                .map(|(other, _)| format!(", and on node {}", name_of(state, other)))
+                .collect();
             let message =
-                format!("new data; the files of the removed service {} stay in {place}", service.escape_debug());
+                format!("new data; the files of the removed service {} stay in {place}{more}", service.escape_debug());
             Some(DataLoss::new(message, (!is_whole).then(|| UNDER_FORMER_NAME.to_owned())))
         })
     }
