@@ -39,7 +39,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub use call::{ApiConfig, ChannelSource, ClientStream, LimitedClient, RestrictedClient};
+pub use call::{ApiConfig, ChannelSource, ClientStream, DockerSession, LimitedClient, RestrictedClient};
 pub use model::swarm as json;
 pub use node::{DaemonSettings, ManagerAddress, NodeInfo, SwarmState, SwarmStatus};
 pub use server::DockerApi;

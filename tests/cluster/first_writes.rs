@@ -87,7 +87,7 @@ fn drained_task_waits_for_the_first_file_in_a_volume_of_its_image() {
 }
 
 #[test]
-fn drain_names_the_files_that_one_of_several_replicas_leaves() {
+fn drain_names_the_first_file_for_which_one_of_several_replicas_waits() {
     if !can_run() {
         return;
     }
@@ -97,7 +97,7 @@ fn drain_names_the_files_that_one_of_several_replicas_leaves() {
     wait_for_value("both programs", 2, || skep(manager, "service logs s_db").out.matches("found:").count());
     let node = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
     let drain = skep(manager, &format!("node update --availability drain {node}"));
-    assert!(drain.err.contains(&format!("has left files in anonymous volume /data on node {node}")), "{drain:?}");
+    assert!(drain.err.contains(&format!("node {node}, which has anonymous volume /data and is drained")), "{drain:?}");
 }
 
 #[test]
@@ -144,6 +144,12 @@ fn deploy_text(manager: &Machine, text: &str) -> CommandResult {
     manager.skep(&["stack", "deploy", "--prune", "-c", file.to_str().unwrap(), "s"])
 }
 
+/// Switches a worker off, and waits until the managers know that.
+fn fail(manager: &Machine, workers: &mut [Machine], name: &str) {
+    workers.iter_mut().find(|it| it.hostname == name).unwrap().lose_power();
+    wait_for_value("the loss of the node", true, || skep(manager, "node ls").out.contains("Down"));
+}
+
 /// Waits until each slot runs on the lines of this many stops.
 fn expect_stops(manager: &Machine, stops: &[usize]) {
     let line = |(count, slot): (&usize, u32)| format!("found:{}", format!(" {slot}").repeat(count + 1));
@@ -185,8 +191,8 @@ fn deploy_that_keeps_replicas_from_their_files_is_refused() {
     if !can_run() {
         return;
     }
-    let swarm = with_image();
-    let manager = &swarm.machines[0];
+    let mut swarm = with_image();
+    let (manager, workers) = swarm.machines.split_first_mut().unwrap();
     deploy_text(manager, REPLICAS).ok();
     expect_stops(manager, &[0; 3]);
     skep(manager, "service update --force s_db").ok();
@@ -202,10 +208,11 @@ fn deploy_that_keeps_replicas_from_their_files_is_refused() {
     }
     let node = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
     skep(manager, "stack rm s").ok();
-    for text in [&excluded, &covered, &REPLICAS.replace("replicas: 3", "mode: global")] {
+    for text in [&excluded, &covered, &REPLICAS.replace("replicas: 3", "mode: global"), &REPLICAS.replace("db:", "pg:")]
+    {
         expect_refusal(text);
     }
-    skep(manager, &format!("node update --availability drain {node}")).ok();
+    fail(manager, workers, &node);
     expect_refusal(REPLICAS);
 }
 
@@ -246,7 +253,7 @@ fn rename_right_after_a_removal_waits_for_the_first_file_and_is_refused() {
 }
 
 #[test]
-fn detached_drain_names_the_files_that_replicas_will_leave() {
+fn detached_drain_names_the_files_for_which_replicas_will_wait() {
     if !can_run() {
         return;
     }
@@ -257,7 +264,64 @@ fn detached_drain_names_the_files_that_replicas_will_leave() {
     skep(manager, "service update --force s_db").ok();
     let home = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
     let drain = skep(manager, &format!("node update -d --availability drain {home}"));
-    assert!(drain.err.contains("without anonymous volume /data of service s_db"), "{drain:?}");
+    assert!(drain.err.contains("anonymous volume /data of service s_db; these replicas wait"), "{drain:?}");
+}
+
+#[test]
+fn replica_keeps_its_first_file_when_docker_closes_its_node() {
+    if !can_run() {
+        return;
+    }
+    for (close, open) in
+        [("--availability drain", "--availability active"), ("--label-add full=yes", "--label-rm full")]
+    {
+        let swarm = with_image();
+        let manager = &swarm.machines[0];
+        let text = REPLICAS.replace("node.role==worker", "node.labels.full!=yes").replace("trap '", "trap 'sleep 1; ");
+        deploy_text(manager, &text).ok();
+        expect_stops(manager, &[0; 3]);
+        let home = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
+        docker(manager, &format!("node update {close} {home}")).ok();
+        wait_for_value("the wait", true, || {
+            let problems = skep(manager, "problems").out;
+            ["waits for node", "waits for the node"].iter().any(|it| problems.contains(it))
+        });
+        docker(manager, &format!("node update {open} {home}")).ok();
+        expect_stops(manager, &[1, 0, 0]);
+    }
+}
+
+#[test]
+fn worker_with_the_files_of_a_replica_does_not_simply_leave() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    deploy_text(manager, REPLICAS).ok();
+    expect_stops(manager, &[0; 3]);
+    skep(manager, "service update --force s_db").ok();
+    let refusal = skep(&swarm.machines[1], "swarm leave").refused(1);
+    assert!(refusal.contains("anonymous volume /data of service s_db"), "{refusal}");
+}
+
+#[test]
+fn rebalance_takes_no_replica_from_the_first_file_that_its_stop_saves() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let empty = &swarm.machines[1].hostname;
+    skep(manager, &format!("node update --availability pause {empty}")).ok();
+    deploy_text(manager, REPLICAS).ok();
+    expect_stops(manager, &[0; 3]);
+    skep(manager, &format!("node update --availability active {empty}")).ok();
+    let refusal = skep(manager, "service rebalance s_db").refused(1);
+    assert!(refusal.contains("files"), "{refusal}");
+    wait_for_value("a replica on its file", true, || {
+        skep(manager, "service logs --raw s_db").out.lines().any(|line| line.split(' ').count() == 3)
+    });
 }
 
 #[test]
@@ -348,13 +412,13 @@ fn replicas_that_save_at_a_scale_to_zero_still_fail_over() {
     if !can_run() {
         return;
     }
-    let swarm = with_image();
-    let manager = &swarm.machines[0];
+    let mut swarm = with_image();
+    let (manager, workers) = swarm.machines.split_first_mut().unwrap();
     deploy_text(manager, &REPLICAS.replace("trap '", "trap 'sleep $$SLOT; ")).ok();
     expect_stops(manager, &[0; 3]);
     let home = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
     skep(manager, "service scale s_db=0").ok();
-    skep(manager, &format!("node update --availability drain {home}")).ok();
+    fail(manager, workers, &home);
     let result = skep(manager, "service scale --timeout 60s s_db=3");
     assert!(result.code == 0 && result.err.contains("none of the files that replica 1 has"), "{result:?}");
 }

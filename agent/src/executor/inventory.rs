@@ -198,7 +198,7 @@ impl InventoryState {
     fn read(&self, round: Option<usize>) -> NodeData {
         self.containers.volumes().follow_disk();
         let (mut volumes, bindings) = self.containers.volumes().list_with_bindings();
-        let marks = self.image_volumes(&volumes);
+        let marks = image_volumes(&self.containers, &volumes);
         volumes.retain(|volume| !volume.labels.contains_key(ANONYMOUS));
         let bound: BTreeSet<&str> = bindings.copies.iter().map(|copy| copy.source.as_str()).collect();
         let mut paths: BTreeSet<String> = self.paths.borrow().iter().cloned().collect();
@@ -233,36 +233,6 @@ impl InventoryState {
         data
     }
 
-    /// Returns the marks of the volumes that tasks have got from their images.
-    fn image_volumes(&self, volumes: &[Volume]) -> DataMarks {
-        let mut marks = DataMarks::default();
-        let mut unwritten = BTreeSet::new();
-        let mut written = BTreeMap::new();
-        let is_running = |id: &str| self.containers.get(id).is_ok_and(|it| it.state != ContainerState::Exited);
-        for volume @ Volume { name, labels, users, .. } in volumes {
-            let Some(service) = labels.get(KEPT_FOR).and_then(|id| id.parse::<ServiceId>().ok()) else { continue };
-            let path = labels.get(KEPT_PATH).filter(|path| !is_disposable(Path::new(path)));
-            let is_replica = labels.get(KEPT_SLOT).is_some_and(|slot| slot.parse::<u32>().is_ok());
-            // This comes first, so that no write between the two looks is missed.
-            let has_writer = users.iter().any(|id| is_running(id));
-            if !self.containers.volumes().confirm_kept_data(name) {
-                unwritten.extend(path.filter(|_| is_replica && has_writer).map(|it| image_volume_source(service, it)));
-                continue;
-            }
-            marks.kept_for.insert(service);
-            marks.hands_over = true;
-            if let Some(path) = path {
-                // A slot can have several such volumes, and none can move. So the machine identifies them.
-                let source = image_volume_source(service, path);
-                let id = self.containers.volumes().fingerprints().of_location(Path::new(&source)).ok();
-                add_slot(written.entry(source.clone()).or_default(), volume, has_writer);
-                marks.sources.insert(source, DataMark { id, generation: 0, content: DataContent::Filled });
-            }
-        }
-        let first_writes = pb::FirstWrites { unwritten: Vec::from_iter(unwritten), written };
-        DataMarks { first_writes: Some(Box::new(first_writes)), ..marks }
-    }
-
     /// Takes the idle volumes whose turn has not come out of `volumes`, and copies their last report.
     fn skip_idle(&self, volumes: &mut Vec<Volume>, bound: &BTreeSet<&str>, round: usize, data: &mut NodeData) {
         let (reported, turns, mut index) = (self.reported.lock(), volumes.len().div_ceil(IDLE_VOLUMES_MAX), 0);
@@ -289,6 +259,36 @@ impl InventoryState {
         seen.extend(local.into_iter().filter_map(|(name, source)| Some((name, source.look(volumes)?))));
         seen
     }
+}
+
+/// Returns the marks of the volumes that tasks have got from their images.
+fn image_volumes(containers: &Containers, volumes: &[Volume]) -> DataMarks {
+    let mut marks = DataMarks::default();
+    let mut unwritten = BTreeSet::new();
+    let mut written = BTreeMap::new();
+    let is_running = |id: &str| containers.get(id).is_ok_and(|it| it.state != ContainerState::Exited);
+    for volume @ Volume { name, labels, users, .. } in volumes {
+        let Some(service) = labels.get(KEPT_FOR).and_then(|id| id.parse::<ServiceId>().ok()) else { continue };
+        let path = labels.get(KEPT_PATH).filter(|path| !is_disposable(Path::new(path)));
+        let is_replica = labels.get(KEPT_SLOT).is_some_and(|slot| slot.parse::<u32>().is_ok());
+        // This comes first, so that no write between the two looks is missed.
+        let has_writer = users.iter().any(|id| is_running(id));
+        if !containers.volumes().confirm_kept_data(name) {
+            unwritten.extend(path.filter(|_| is_replica && has_writer).map(|it| image_volume_source(service, it)));
+            continue;
+        }
+        marks.kept_for.insert(service);
+        marks.hands_over = true;
+        if let Some(path) = path {
+            // A slot can have several such volumes, and none can move. So the machine identifies them.
+            let source = image_volume_source(service, path);
+            let id = containers.volumes().fingerprints().of_location(Path::new(&source)).ok();
+            add_slot(written.entry(source.clone()).or_default(), volume, has_writer);
+            marks.sources.insert(source, DataMark { id, generation: 0, content: DataContent::Filled });
+        }
+    }
+    let first_writes = pb::FirstWrites { unwritten: Vec::from_iter(unwritten), written };
+    DataMarks { first_writes: Some(Box::new(first_writes)), ..marks }
 }
 
 /// Adds a written volume of an image to the report on its service and path.
@@ -347,9 +347,18 @@ pub fn data_of_services(containers: &Containers) -> Vec<String> {
             && source.look(containers.volumes()).is_some_and(|seen| is_it(seen.mark))
     };
     let here = bindings.copies.iter().filter(|copy| copy.is_in_use).filter(is_here);
+    let all = here.map(|copy| (copy.source.clone(), copy.service.clone())).chain(files_of_replicas(containers));
     let names: BTreeSet<_> =
-        here.map(|copy| format!("{} of service {}", source_text(&copy.source), copy.service)).collect();
+        all.map(|(source, service)| format!("{} of service {service}", source_text(&source))).collect();
     names.into_iter().collect()
+}
+
+/// Returns the source and the service of each written volume that a running replica has got from its image.
+fn files_of_replicas(containers: &Containers) -> Vec<(String, String)> {
+    let written = image_volumes(containers, &containers.volumes().list_with_bindings().0).first_writes;
+    let all = written.into_iter().flat_map(|it| it.written);
+    let mounted = all.filter(|(_, report)| report.mounted.iter().any(|slot| *slot > 0));
+    mounted.map(|(source, report)| (source, report.service.to_ascii_lowercase())).collect()
 }
 
 #[cfg(test)]

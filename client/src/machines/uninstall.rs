@@ -155,11 +155,12 @@ impl Uninstallation<'_> {
             return Ok(());
         }
         if let Some(node) = node {
-            let data = entry(&self.swarm().await?.daemon, id_text(&node.id)).await?.bound_data.join(", ");
+            let held = entry(&self.swarm().await?.daemon, id_text(&node.id)).await?;
+            let data = [held.bound_data, held.loose_data].concat().join(", ");
             ensure!(
                 data.is_empty(),
                 "remove the node: only it has {data}; move the volumes with `skep node update --availability drain \
-                 --move-volumes {}`, or add --force, after which these services wait",
+                 --move-volumes {}`, or add --force, after which these services lack it",
                 node.name
             );
         }

@@ -81,11 +81,12 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Res
             other => return Ok(other),
         }
     }
-    if !flags.move_volumes && flags.availability.map(AvailabilityArg::to_proto) == Some(pb::Availability::Drain) {
-        warn_about_data(&flags.node, &get(daemon, &flags.node).await?)?;
-    }
-    if flags.wait.detach && flags.availability.map(AvailabilityArg::to_proto) == Some(pb::Availability::Drain) {
-        warn_about_replicas(&flags.node, &get(daemon, &flags.node).await?)?;
+    if flags.availability.map(AvailabilityArg::to_proto) == Some(pb::Availability::Drain) {
+        let mut entry = get(daemon, &flags.node).await?;
+        if flags.move_volumes {
+            entry.bound_data.clear();
+        }
+        warn_about_data(&flags.node, &entry)?;
     }
     let id = change(daemon, flags).await?;
     print(&format!("{}\n", flags.node))?;
@@ -155,22 +156,15 @@ async fn wait_for_tasks(daemon: &Daemon, id: &str, flags: &NodeUpdateFlags, dead
 /// # Errors
 /// If the warning cannot be printed.
 pub(super) fn warn_about_data(node: &str, entry: &pb::NodeEntry) -> anyhow::Result<()> {
-    if entry.bound_data.is_empty() {
-        return Ok(());
+    let table = [
+        (&entry.bound_data, "without the node, these services wait"),
+        (&entry.loose_data, "these replicas wait while it is drained, and start empty if it is removed"),
+    ];
+    for (data, effect) in table.into_iter().filter(|(data, _)| !data.is_empty()) {
+        let data = data.join(", ").replace(char::is_control, " ");
+        print_to_stderr(&format!("WARNING: only node {node} has {data}; {effect}"))?;
     }
-    let data = entry.bound_data.join(", ").replace(char::is_control, " ");
-    print_to_stderr(&format!("WARNING: only node {node} has {data}; without the node, these services wait"))
-}
-
-/// Names the files that replicas will leave. A drain that waits names them at its end.
-fn warn_about_replicas(node: &str, entry: &pb::NodeEntry) -> anyhow::Result<()> {
-    if entry.loose_data.is_empty() {
-        return Ok(());
-    }
-    let data = entry.loose_data.join(", ").replace(char::is_control, " ");
-    print_to_stderr(&format!(
-        "WARNING: the replicas of node {node} start elsewhere without {data}; see `skep problems`"
-    ))
+    Ok(())
 }
 
 /// Shows the progress until all tasks have moved or started. Starts a new watch if the connection

@@ -95,6 +95,7 @@ pub(super) struct RemotePeer {
     pub origin: Origin,
     /// The address under which the limits count this connection.
     pub network: IpAddr,
+    pub docker: skep_docker::DockerSession,
     permit: OnceLock<ConnectionPermit<ApiTokenId>>,
     authenticated: Notify,
     refusals: AtomicU32,
@@ -105,7 +106,7 @@ impl RemotePeer {
     pub(super) fn new(admission: Arc<Admission>, address: IpAddr) -> Self {
         let (origin, network) = (Origin::of_address(address), network(address));
         let (permit, authenticated, refusals, refused_often) = Default::default();
-        Self { admission, origin, network, permit, authenticated, refusals, refused_often }
+        Self { admission, origin, network, docker: Default::default(), permit, authenticated, refusals, refused_often }
     }
 
     /// Waits until a newer connection displaces this one.

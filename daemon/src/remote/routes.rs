@@ -93,7 +93,7 @@ impl Routes {
         Ok(pass.watch(registry.answer(request, self.port).await?))
     }
 
-    async fn call_docker(&self, peer: &RemotePeer, request: Request<Incoming>) -> Result<Response<Body>, Status> {
+    async fn call_docker(&self, peer: &RemotePeer, mut request: Request<Incoming>) -> Result<Response<Body>, Status> {
         let action = format!("{} {}", request.method(), request.uri().path());
         let mut token = bearer_token(request.headers());
         if !request.headers().contains_key(AUTHORIZATION) {
@@ -102,6 +102,7 @@ impl Routes {
         let pass = peer.admit(token, &action).await?;
         pass.confirm().await?;
         let client = LimitedClient::with_token(pass.token, &pass.stored, peer.origin.metadata());
+        peer.docker.attach(&mut request);
         // A handler continues without its client, and must count as an open call until it ends.
         let (docker, request) = (self.docker.clone(), request.map(|body| pass.upload(body)));
         let call = tokio::spawn(async move { pass.watch(docker.answer(request, client).await) });

@@ -3,22 +3,66 @@
 //! `docker stack deploy` lists the services of its stack, and then creates or updates each service of
 //! its files, all on one connection. No call says which services the files have. But the managers must
 //! know that, to tell a renamed service from a second one that shares a volume on purpose.
+//!
+//! They also hear of the end of the deploy. Until it has succeeded, they remember the services that it has dropped.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::pb;
+use skep_proto::pb::control_client::ControlClient;
+
+use crate::DaemonChannel;
 
 /// Maximum number of services that a connection remembers. It forgets the oldest first.
 const NAMES_MAX: usize = 1_024;
 
-/// The services that were pruned before a service was refused, by its name. A repeat of that deploy prunes nothing.
-static REFUSED: Mutex<BTreeMap<String, Vec<String>>> = Mutex::new(BTreeMap::new());
+/// Lives as long as the connection of a client. Its end is the end of that client's deploy.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct DockerSession(pub(crate) StackDeploy);
+
+impl DockerSession {
+    /// Marks a request as one of this connection.
+    pub fn attach<B>(&self, request: &mut http::Request<B>) {
+        request.extensions_mut().insert(self.0.clone());
+    }
+}
+
+impl Drop for DockerSession {
+    fn drop(&mut self) {
+        self.0.lock().report_end();
+    }
+}
 
 /// The stack that a connection has listed last, and the services that it has removed or sent since.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StackDeploy(Arc<Mutex<(String, pb::DeployedServices)>>);
+pub(crate) struct StackDeploy(Arc<Mutex<DeployProgress>>);
+
+#[derive(Debug, Default)]
+struct DeployProgress {
+    stack: String,
+    services: pb::DeployedServices,
+    /// The version of the last service that was sent. 0 while that call runs, and if it has failed.
+    version: u64,
+    managers: Option<ControlClient<DaemonChannel>>,
+}
+
+impl DeployProgress {
+    /// If this call is lost, the managers keep their records until the next deploy.
+    fn report_end(&mut self) {
+        let changed = if self.version > 0 { &self.services.names } else { &self.services.pruned };
+        let Some(mut managers) = self.managers.take().filter(|_| !changed.is_empty()) else { return };
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let services = Some(self.services.clone());
+        let request = pb::EndDeployRequest { stack: self.stack.clone(), services, version: self.version };
+        runtime.spawn(async move {
+            if let Err(status) = managers.end_deploy(request).await {
+                tracing::debug!(error = status.message(), "failed to report the end of a deploy");
+            }
+        });
+    }
+}
 
 fn remember(names: &mut Vec<String>, name: &str) {
     names.drain(..names.len().saturating_sub(NAMES_MAX));
@@ -26,45 +70,43 @@ fn remember(names: &mut Vec<String>, name: &str) {
 }
 
 impl StackDeploy {
-    fn lock(&self) -> MutexGuard<'_, (String, pb::DeployedServices)> {
+    fn lock(&self) -> MutexGuard<'_, DeployProgress> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a deploy if a list of services has the label of a stack as its filter.
-    pub(crate) fn begin(&self, filter: &str) {
+    /// Begins a deploy if a list of services has the label of a stack as its filter. `managers` hear of its end.
+    pub(crate) fn begin(&self, filter: &str, managers: Option<ControlClient<DaemonChannel>>) {
         let Some((NAMESPACE_LABEL, stack)) = filter.split_once('=') else { return };
         let mut deploy = self.lock();
         // Docker lists the stack again after its prune.
-        if deploy.0 != stack || !deploy.1.names.is_empty() {
-            *deploy = (stack.to_owned(), pb::DeployedServices::default());
+        if deploy.stack != stack || !deploy.services.names.is_empty() {
+            deploy.report_end();
+            *deploy = DeployProgress { stack: stack.to_owned(), managers, ..DeployProgress::default() };
         }
     }
 
     /// Notes the removal of a service.
     pub(crate) fn prune(&self, spec: &pb::ServiceSpec) {
-        let (stack, services) = &mut *self.lock();
+        let DeployProgress { stack, services, .. } = &mut *self.lock();
         if stack_of(&spec.labels) == Some(stack) {
             remember(&mut services.pruned, &spec.name);
         }
     }
 
-    /// Keeps the prune of this deploy for the next one that sends a service.
-    pub(crate) fn note_refusal(&self, service: &str) {
-        let pruned = std::mem::take(&mut self.lock().1.pruned);
-        if pruned.is_empty() {
-            return;
-        }
-        let mut refused = REFUSED.lock().unwrap_or_else(PoisonError::into_inner);
-        if refused.len() >= NAMES_MAX {
-            refused.pop_first();
-        }
-        refused.insert(service.to_owned(), pruned);
+    /// Notes that the client sends a service. The deploy counts as failed until [`Self::confirm`].
+    pub(crate) fn attempt(&self) {
+        self.lock().version = 0;
+    }
+
+    /// Notes that the managers have stored that service.
+    pub(crate) fn confirm(&self, meta: Option<&pb::Meta>) {
+        self.lock().version = meta.map_or(0, |meta| meta.version);
     }
 
     /// Adds a service to the deploy, and returns its services so far. Returns `None` if the service is
     /// no part of a deploy.
     pub(crate) fn add(&self, spec: &pb::ServiceSpec) -> Option<pb::DeployedServices> {
-        let (stack, services) = &mut *self.lock();
+        let DeployProgress { stack, services, .. } = &mut *self.lock();
         if stack_of(&spec.labels) != Some(stack) {
             return None;
         }
@@ -72,9 +114,6 @@ impl StackDeploy {
         if services.pruned.contains(&spec.name) {
             services.pruned.clear();
         }
-        services
-            .pruned
-            .extend(REFUSED.lock().unwrap_or_else(PoisonError::into_inner).remove(&spec.name).unwrap_or_default());
         remember(&mut services.names, &spec.name);
         Some(services.clone())
     }

@@ -28,6 +28,7 @@ mod websocket;
 pub(crate) use attach::{AttachEnd, AttachOptions, attach};
 pub use client::ClientStream;
 pub(crate) use client::{ClientConnection, hang_up};
+pub use deploy::DockerSession;
 pub(crate) use input::Call;
 pub(crate) use limited::ClientIdentity;
 pub use limited::{ChannelSource, LimitedClient};

@@ -25,7 +25,9 @@ impl DockerApi {
         mut request: Request<BoxBody<Bytes, io::Error>>,
         client: LimitedClient,
     ) -> Response<Body> {
-        let (client, upgrade) = (ClientIdentity::from(client), hyper::upgrade::on(&mut request));
+        let deploy = request.extensions_mut().remove().unwrap_or_default();
+        let client = ClientIdentity { deploy, ..client.into() };
+        let upgrade = hyper::upgrade::on(&mut request);
         let revoked = client.revoked(&self.state.config.node);
         let takeover = match dispatch(&self.state, request, None, client).await.into_response() {
             Ok(response) => return response.map(Body::new),

@@ -207,12 +207,7 @@ impl<'a> DataStory<'a> {
                     "a decision, because {text} is new and empty, and its data is in {}",
                     place_of(self.state, old)
                 ),
-                match image_volume_path(&old.source) {
-                    Some(_) if old.service != self.spec.name.folded() => {
-                        format!("deploy service {} again", old.service)
-                    }
-                    _ => "mount that data again".to_owned(),
-                },
+                "mount that data again".to_owned(),
             ),
             (TieCause::Rival(claim), _) => (
                 format!("service {}, which still writes {}", claim.rival, place_of(self.state, claim)),

@@ -91,7 +91,10 @@ impl State {
             return None;
         }
         let in_mounts = || view.unbound_mounts(task, node).filter(|_| !is_tied_to_data(service, service.current()));
-        let content = view.unbound_image_volumes(task, node).or_else(in_mounts)?;
+        let content = match view.claims_image_volumes() {
+            true => view.unbound_image_volumes(task, node).or_else(in_mounts),
+            false => view.loose_content(task, node).max(in_mounts()),
+        }?;
         let is_ordered = node.description.data.marks.first_writes.is_some();
         let delay = if is_ordered { Duration::ZERO } else { REPORT_DELAY };
         let final_at = (!task.holds_resources()).then(|| end_of_wait(task.status.applied_at, delay));

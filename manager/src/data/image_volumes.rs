@@ -14,7 +14,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataMount, Mode, Mount, MountKind, Service, Slot};
 
 use super::tie::is_same_path;
-use super::{DataClaim, DataView, TieCause, repository_of};
+use super::{DataClaim, DataView, TieCause};
 use crate::store::State;
 
 impl State {
@@ -39,27 +39,6 @@ impl State {
         image_volume_path(&claim.source).is_some()
             && self.claimant(claim).is_none()
             && self.claims().of_slot(&claim.service, claim.slot).any(is_later)
-    }
-
-    /// Returns whether a new volume of the image no longer waits for a former service. The volume may stay
-    /// unwritten, so no claim would ever replace this one.
-    pub(super) fn is_ended_wait(&self, claim: &DataClaim) -> bool {
-        claim.only_waits()
-            && image_volume_path(&claim.source).is_some()
-            && (self.service_by_name(&claim.rival).is_some() || self.claimant(claim).is_none())
-    }
-
-    /// Returns the other services of a stack that have the image of a claim on a `VOLUME`, unless it names them as
-    /// partners. They have stood beside its service, so they do not replace it after a removal of the stack.
-    pub(super) fn new_twins(&self, claim: &DataClaim) -> Vec<String> {
-        if image_volume_path(&claim.source).is_none() || claim.stack.is_empty() || !claim.is_filled() {
-            return Vec::new();
-        }
-        let twins =
-            self.services_of_stack(&claim.stack).filter(|it| !it.removing && repository_of(&it.spec) == claim.image);
-        let waits = |name: &String| self.claims().of_service(name).any(DataClaim::only_waits);
-        let names = twins.map(|it| it.spec.name.folded());
-        names.filter(|name| *name != claim.service && !claim.partners.contains(name) && !waits(name)).collect()
     }
 
     /// Returns whether the node of a claim can pass the volume of an image on. A node of version 0.2 cannot.

@@ -125,16 +125,7 @@ impl<'a> DataStory<'a> {
             let target = |old: &DataClaim| before.written_targets().find(|(it, _)| before.is_mount_of(it, old));
             return claims.into_iter().filter_map(|old| Some((old, target(old)?.1))).collect();
         }
-        // Feature level 5 has not marked the abandoned data.
-        let is_last = |old: &DataClaim| {
-            let mut others = self.state.claims().of_slot(&old.service, old.slot).filter(|it| !it.is_abandoned);
-            !others.any(|it| it.since > old.since && is_same_path(&it.target, &old.target))
-        };
-        claims
-            .into_iter()
-            .filter(|old| !old.is_abandoned && is_last(old))
-            .map(|old| (old, old.target.as_str()))
-            .collect()
+        claims.into_iter().filter(|old| self.state.was_last_used(old)).map(|old| (old, old.target.as_str())).collect()
     }
 
     /// Describes a source without files at the path of old data.

@@ -7,7 +7,8 @@
 //!    leaves an empty copy only when no write to it can be unreported (`first_write.rs`).
 //! 2. **A copy has no writer that the user has not declared** (`writers.rs`). The scheduler decides this
 //!    before it places a task, so the origin of a spec does not matter.
-//! 3. **A stack is compared only with itself** (`review.rs`), for every client and for rollbacks.
+//! 3. **A stack is compared only with itself** (`review.rs`), for every client and for rollbacks. That includes
+//!    the services that were removed since its last deploy (`former.rs`, `replacement.rs`).
 //!
 //! - **Input.** Each node reports the identity of its volumes, and of the host paths that services
 //!   mount ([`skep_proto::model::NodeData`]). The leader derives from the reports which data each slot has
@@ -26,6 +27,7 @@
 mod binding;
 pub(crate) mod explain;
 mod first_write;
+mod former;
 mod given_up;
 mod identity;
 mod image_volumes;
@@ -37,7 +39,9 @@ pub(crate) mod overlap;
 mod owners;
 pub(crate) mod rebind;
 pub(crate) mod record;
+mod replacement;
 mod replica_files;
+mod replica_waits;
 pub(crate) mod review;
 pub(crate) mod step_data;
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use skep_proto::model::data::source_text;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, DataMount, DesiredState, Node, Service, Slot, Task};
 use skep_proto::pb::{self, DataChoice};
 
@@ -29,9 +30,20 @@ pub(crate) fn rebind(
     node: Option<&Node>,
 ) -> Result<(Vec<Change>, Vec<String>), String> {
     let choice = request.choice();
+    if let Some(stack) = stack_of(&service.spec.labels).filter(|_| state.wait_of_successor(service).is_some()) {
+        check_free_choice(service, request)?;
+        let changes = state.forget_services(stack, 0, |it| it.id == service.id);
+        return Ok((changes, vec![format!("{} starts without the data of removed services", service.spec.name)]));
+    }
     let view = DataView::of(state, service, service.current());
     let story = DataStory { state, view, spec: &service.spec, task: &service.current().task };
-    let (slots, is_waiting) = chosen_slots(&story, service, request, node)?;
+    let mut permits = state.permits_of_replicas(service);
+    permits.retain(|it| request.slot == 0 || it.slot == Slot::Replica(request.slot));
+    let (slots, is_waiting) = match chosen_slots(&story, service, request, node) {
+        Err(_) if !permits.is_empty() => check_free_choice(service, request).map(|()| (Vec::new(), true))?,
+        chosen => chosen?,
+    };
+    permits.retain(|it| choice == DataChoice::StartEmpty && !slots.contains(&it.slot));
     let results = slots.iter().map(|slot| story.new_claims(*slot, choice, node));
     let (found, failed): (Vec<_>, Vec<_>) = results.partition(Result::is_ok);
     // The chosen node may have the copies of only some slots. The others keep waiting.
@@ -39,7 +51,7 @@ pub(crate) fn rebind(
     if let Some(reason) = failed.into_iter().find_map(Result::err).filter(|_| !is_enough) {
         return Err(reason);
     }
-    let claims: Vec<DataClaim> = found.into_iter().flatten().flatten().collect();
+    let claims: Vec<DataClaim> = found.into_iter().flatten().flatten().chain(permits).collect();
     let sentences = claims.iter().map(|claim| sentence(state, claim)).collect();
     let stops = stop_former_tasks(state, &claims);
     let mut changes = vec![Change::SetDataClaims(claims)];
@@ -50,6 +62,15 @@ pub(crate) fn rebind(
         changes.push(Change::UpdateService { service: service.id, if_version: service.meta.version, spec });
     }
     Ok((changes, sentences))
+}
+
+/// Checks a request for tasks that the scheduler places like new ones.
+fn check_free_choice(service: &Service, request: &pb::RebindDataRequest) -> Result<(), String> {
+    if request.choice() == DataChoice::StartEmpty && request.node.is_empty() {
+        return Ok(());
+    }
+    let name = &service.spec.name;
+    Err(format!("no other node has files for its tasks; run `skep service start-empty {name}` without a node"))
 }
 
 /// Stops the tasks that the waiting slots of these claims still have on lost nodes. If its node returned,
@@ -98,7 +119,8 @@ fn has_placed_task(state: &State, service: &Service, slot: Slot) -> bool {
 fn sentence(state: &State, claim: &DataClaim) -> String {
     let slot = if let Slot::Replica(number) = claim.slot { format!(".{number}") } else { String::new() };
     let what = if claim.is_filled() { "uses the files in" } else { "starts with an empty" };
-    format!("{}{slot} {what} {} on node {}", claim.service, source_text(&claim.source), name_of(state, claim.node))
+    let node = (claim.node != DataClaim::ANY_NODE).then(|| format!(" on node {}", name_of(state, claim.node)));
+    format!("{}{slot} {what} {}{}", claim.service, source_text(&claim.source), node.unwrap_or_default())
 }
 
 impl<'a> DataStory<'a> {

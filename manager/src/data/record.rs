@@ -156,7 +156,7 @@ impl ClaimBatch<'_> {
                 self.add(older.map(DataClaim::key).chain([claim.key()]).map(|key| (key, None)).collect());
                 continue;
             }
-            if state.is_ended_wait(claim) {
+            if state.is_spent_permit(claim) {
                 self.add(vec![(claim.key(), None)]);
                 continue;
             }
@@ -183,7 +183,6 @@ impl ClaimBatch<'_> {
                     }
                 }
             }
-            next.partners.extend(state.new_twins(&next));
             if next != *claim {
                 self.add(vec![(claim.key(), Some(next))]);
             }

@@ -1,18 +1,20 @@
 //! Finds the files that several replicas have in the volumes of their image.
 //!
 //! No claim binds such a replica, because replicas exist to outlive a node. It waits for its files unless their node has
-//! failed or is drained. A deploy that would keep it from them is refused, and `left_files.rs` names them after a failover.
+//! failed (`replica_waits.rs`). A deploy that would keep it from them is refused, and `left_files.rs` names them after a failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{image_volume_path, image_volume_source, is_path, source_text};
+use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Mode, Mount, MountKind, Node, NodeId, Service, Slot, Task, TaskSpec, TaskState};
+use skep_proto::model::{Mode, Mount, MountKind, Node, NodeId, Service, ServiceId, Slot, Task, TaskSpec, TaskState};
 use skep_proto::pb;
 
 use super::binding::used_node;
 use super::explain::DataStory;
 use super::losses::{DataLoss, whereabouts};
+use super::replica_waits::causes_failover;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, mark_on};
 use crate::store::State;
@@ -51,28 +53,7 @@ fn runs_without(task: &Task, node: &Node, source: &str) -> bool {
         && report_on(node, source).is_some_and(|report| !report.mounted.contains(&number_of(task)))
 }
 
-/// Returns whether replicas leave a node, and with it their files.
-fn causes_failover(node: &Node) -> bool {
-    node.must_evict_tasks() || !node.description.trouble.is_empty()
-}
-
 impl State {
-    /// Returns whether a task waits until the node with the last files of its slot can take it.
-    pub(crate) fn waits_for_replica_files(&self, task: &Task, home: &Node) -> bool {
-        let Some(service) = self.service(task.service) else { return false };
-        let view = DataView::of(self, service, service.current());
-        let others = || self.slot(task.service, task.slot).filter(|it| it.id != task.id);
-        let has_left = others().any(|it| it.status.running_since.is_some() && it.node != Some(home.id));
-        let stays = !causes_failover(home) || (view.is_only_replica_of(home) && !has_left);
-        // Only a new spec may exclude the node, because no review sees a change of its labels.
-        let mut former = others().filter(|it| it.node == Some(home.id)).filter_map(|it| service.revision_of(it));
-        let is_meant = view.task.placement.allows(home)
-            || home.meta.version > task.meta.version
-            || former.any(|it| view.has_node_rules_of(&it.task));
-        // A predecessor that goes on has no such volume, and may hold the room.
-        stays && is_meant && !others().any(Task::is_live)
-    }
-
     /// Returns whether a replica may have a volume of its image without a claim, with or without files.
     pub(crate) fn has_loose_image_volume(&self, task: &Task) -> bool {
         let Some(node) = used_node(task).and_then(|node| self.node(node)) else { return false };
@@ -111,11 +92,32 @@ impl State {
         view.files_in_use().iter().map(|files| view.as_claim(files)).collect()
     }
 
-    /// Like [`Self::loose_copies`], for all replicas on a node.
-    pub(crate) fn loose_copies_on(&self, node: NodeId) -> Vec<DataClaim> {
-        let services: BTreeSet<_> = self.tasks_on(node).map(|task| task.service).collect();
-        let all = services.into_iter().filter_map(|id| self.service(id)).flat_map(|it| self.loose_copies(it));
-        all.filter(|copy| copy.node == node).collect()
+    /// Returns the files without a claim that a service has in the volumes of its image, also after its removal.
+    pub(super) fn unclaimed_files_of(&self, former: &pb::FormerService) -> Vec<DataClaim> {
+        let Some(id) = ServiceId::from_bytes(&former.id).ok().filter(|_| former.keeps_data) else { return Vec::new() };
+        let named = self.image_sources_of(&former.stack).filter(|(_, name)| name.eq_ignore_ascii_case(&former.name));
+        let copy = |source: &str| {
+            let path = image_volume_path(source)
+                .filter(|path| !former.unused_paths.iter().any(|it| is_same_path(it, path)))?;
+            let node = self.node(self.data_holders(source).next()?.0)?;
+            let claim = pb::DataClaim {
+                source: source.to_owned(),
+                service: former.name.clone(),
+                stack: former.stack.clone(),
+                image: former.image.clone(),
+                target: path.to_owned(),
+                node: node.id.to_bytes(),
+                hostname: node.description.hostname.clone(),
+                since: former.index,
+                ..Default::default()
+            };
+            claim.try_into().ok().filter(|_| !self.claims().on_source(source).any(DataClaim::is_filled))
+        };
+        named
+            .map(|(source, _)| source)
+            .chain(self.reported_sources(&image_volume_source(id, "")))
+            .filter_map(copy)
+            .collect()
     }
 
     /// Returns the written volumes of images that belong to a stack, each with the name of its service.
@@ -134,8 +136,31 @@ impl<'a> DataView<'a> {
         self.task.container.mounts.iter().find(|it| is_same_path(&it.target, path) && !is_anonymous(it))
     }
 
+    /// Returns the paths at which the tasks have no volume of their image, although a node may keep an earlier one.
+    pub(super) fn paths_without_image_volume(&self) -> Vec<String> {
+        let all = self.replica_files();
+        let is_unused = |files: &&ReplicaFiles<'_>| {
+            let runs_there =
+                |task: &Task| task.node == Some(files.node.id) && runs_without(task, files.node, files.source);
+            self.live_tasks(files.slot).any(runs_there)
+                && !all.iter().any(|it| it.path == files.path && self.is_in_use(it))
+        };
+        let targets = self.task.container.mounts.iter().map(|it| it.target.as_str());
+        let covered = targets.filter(|path| self.mount_over(path).is_some());
+        let paths: BTreeSet<&str> = covered.chain(all.iter().filter(is_unused).map(|it| it.path)).collect();
+        paths.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Returns the content of the volumes that one of several replicas has got from its image.
+    pub(super) fn loose_content(&self, task: &Task, node: &Node) -> Option<DataContent> {
+        let prefix = self.state.has_loose_image_volume(task).then(|| image_volume_source(self.id, ""))?;
+        let mut own = node.description.data.marks.sources.keys().filter(|source| source.starts_with(&prefix));
+        let has_files = own.any(|source| self.has_files_for(task.slot, node.id, source));
+        Some(if has_files { DataContent::Filled } else { DataContent::Empty })
+    }
+
     /// Returns whether this service has written files on a node, and now has a single replica, which never fails over.
-    fn is_only_replica_of(&self, home: &Node) -> bool {
+    pub(super) fn is_only_replica_of(&self, home: &Node) -> bool {
         let prefix = image_volume_source(self.id, "");
         self.claims_image_volumes() && home.description.data.marks.sources.keys().any(|it| it.starts_with(&prefix))
     }
@@ -148,7 +173,7 @@ impl<'a> DataView<'a> {
             && self.state.node(node).is_some_and(|it| !it.description.data.marks.hands_over)
     }
 
-    fn has_node_rules_of(&self, other: &TaskSpec) -> bool {
+    pub(super) fn has_node_rules_of(&self, other: &TaskSpec) -> bool {
         let own = &self.task.placement;
         own.constraints == other.placement.constraints && own.platforms == other.placement.platforms
     }
@@ -276,7 +301,7 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns the claim that a single replica would have on these files. It is never stored.
-    fn as_claim(&self, files: &ReplicaFiles<'_>) -> DataClaim {
+    pub(super) fn as_claim(&self, files: &ReplicaFiles<'_>) -> DataClaim {
         let mark = mark_on(files.node, files.source).unwrap_or_default();
         DataClaim { mark, ..self.new_claim(files.source, files.path, Slot::Replica(files.slot), files.node.id) }
     }
@@ -339,7 +364,7 @@ impl DataStory<'_> {
             Mode::Replicated { .. } if !keeps_rules && !self.task.placement.allows(files.node) => {
                 Some("allow that node in its constraints")
             }
-            Mode::Replicated { .. } if fails_over => Some("make that node ready and active"),
+            Mode::Replicated { .. } if fails_over => Some("make that node ready"),
             Mode::Replicated { .. } if !is_leaving && is_tied_elsewhere() => {
                 Some("move its other volumes to that node")
             }

@@ -6,23 +6,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::data::{image_volume_path, image_volume_source, is_path, source_text};
+use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
-use skep_proto::model::{Mount, Service, ServiceId, ServiceSpec};
+use skep_proto::model::{Service, ServiceId, ServiceSpec};
 
-use super::explain::{DataStory, name_of, place_of};
+use super::explain::{DataStory, place_of};
 use super::losses::{DataLoss, is_provided_path, whereabouts};
 use super::overlap::{is_database, new_overlap};
 use super::record::stack_shape;
-use super::tie::{is_same_path, short_name};
+use super::replacement::{Replacement, StackComparison};
+use super::tie::short_name;
 use super::unsaved::unsaved_copy;
 use super::writers::{FIRST, OtherWriter};
 use super::{DataClaim, DataView};
 use crate::feature;
-use crate::store::State;
-
-/// The cure after Docker has pruned a service with files in a volume of its image.
-const UNDER_FORMER_NAME: &str = "deploy that service again";
+use crate::store::{Change, State};
 
 /// Says where new specs come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,18 +63,15 @@ pub(crate) struct DataReview {
     pub(crate) notices: Vec<(String, String)>,
     /// The claims that belong into the same transaction.
     pub(crate) claims: Vec<DataClaim>,
+    /// Like `claims`, for the records of removed services.
+    pub(crate) records: Vec<Change>,
 }
 
 /// Finds what a change would do to data.
 pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
-    let removed = change.removed.iter().filter(|name| !change.declared.contains(*name));
-    let removed = removed.filter_map(|name| state.service_by_name(name));
-    let loose: Vec<DataClaim> = removed.flat_map(|live| state.loose_copies(live)).collect();
     let mut reviewer = DataReviewer { state, change, found: DataReview::default() };
     let stack = change.specs.first().and_then(|(_, spec)| stack_of(&spec.labels)).filter(|_| change.is_deploy());
-    let adds_service = change.specs.iter().any(|(_, spec)| state.service_by_name(spec.name.as_str()).is_none());
-    let mut dropped = stack.filter(|_| adds_service).map(|stack| reviewer.dropped_data(stack)).unwrap_or_default();
-    dropped.extend(loose.iter().map(|claim| DroppedData { claim, is_certain: true }));
+    let comparison = stack.and_then(|stack| StackComparison::of(state, change, stack));
     for (id, spec) in &change.specs {
         let story = DataStory::of_spec(state, *id, spec);
         reviewer.check_own_tasks(&story);
@@ -96,15 +91,26 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
         }
         if change.is_deploy() {
             losses.extend(story.unreported_files(has_image_volume));
-            losses.extend(reviewer.replaced_service(&story, &dropped).or_else(|| reviewer.removed_replicas(&story)));
+        }
+        match comparison.as_ref().and_then(|it| it.decide(&story)) {
+            Some(Replacement::Loses(loss)) => losses.push(loss),
+            Some(Replacement::Waits(changes, message)) => {
+                reviewer.found.records.extend(changes);
+                reviewer.notice(spec, &format!("would get {message}, so it waits"));
+            }
+            None => {}
         }
         reviewer.decide(spec, losses);
         reviewer.announce_unsaved(*id, spec);
         reviewer.check_writers(&story);
     }
     reviewer.announce_removals();
-    if let Some(stack) = stack.filter(|_| change.origin == SpecOrigin::Files && !change.hides_other_stacks) {
-        reviewer.announce_removed_twin(stack);
+    if let Some(stack) = stack.filter(|_| change.origin == SpecOrigin::Files) {
+        let is_reviewed = |it: &Service| change.declared.contains(&it.spec.name.folded());
+        reviewer.found.records = state.forget_services(stack, u64::MAX, is_reviewed);
+        if !change.hides_other_stacks {
+            reviewer.announce_removed_twin(stack);
+        }
     }
     reviewer.found
 }
@@ -117,29 +123,6 @@ impl SpecChange<'_> {
     fn is_rollback(&self) -> bool {
         matches!(self.origin, SpecOrigin::Rollback | SpecOrigin::AutomaticRollback)
     }
-}
-
-/// Data of a service that the files of its stack no longer have.
-struct DroppedData<'a> {
-    claim: &'a DataClaim,
-    /// Whether this deploy drops the service for certain. Otherwise it may be in other files, or come later.
-    is_certain: bool,
-}
-
-impl DroppedData<'_> {
-    /// Returns whether the service of another claim was removed while this one went on.
-    fn has_outlived(&self, other: &DataClaim) -> bool {
-        let DataClaim { left, since, .. } = *self.claim;
-        // `docker stack rm` removes the services one after the other.
-        let is_later = if self.is_certain { left == 0 || left > other.left } else { since >= other.left };
-        other.stack == self.claim.stack && other.left > 0 && is_later && !is_from_last_stop(self.claim)
-    }
-}
-
-/// Returns whether the first file of a claim came after the removal of its service. Its indexes then say nothing
-/// about the order of two services.
-fn is_from_last_stop(claim: &DataClaim) -> bool {
-    (1..claim.since).contains(&claim.left)
 }
 
 struct DataReviewer<'a> {
@@ -183,10 +166,6 @@ impl<'a> DataReviewer<'a> {
                     format!("{cure}, or use `skep stack deploy --allow-new-data={short}`")
                 }
                 (Some(_), Err(reason)) => reason,
-                (None, Ok(permit)) if !permit.is_empty() && stack_of(&spec.labels).is_some() => {
-                    self.found.claims.extend(permit.into_iter().filter(DataClaim::only_waits));
-                    return self.notice(spec, &format!("would get {message}, so it waits"));
-                }
                 (cure, permit) => {
                     self.found.claims.extend(permit.into_iter().flatten().filter(|_| cure.is_some()));
                     // A service with many slots would fill the screen.
@@ -198,171 +177,6 @@ impl<'a> DataReviewer<'a> {
             };
             return self.refuse(spec, format!("it would get {message}; {reason}"));
         }
-    }
-
-    /// Returns the data that no service of a stack would mount any more.
-    fn dropped_data(&self, stack: &str) -> Vec<DroppedData<'a>> {
-        let (state, change) = (self.state, self.change);
-        let all = state.claims().iter().map(|it| &**it);
-        let claims: Vec<&DataClaim> =
-            all.filter(|it| it.stack.eq_ignore_ascii_case(stack) && !it.only_waits()).collect();
-        let is_whole = change.origin == SpecOrigin::Files;
-        let is_removed = state.services_of_stack(stack).all(|it| it.removing);
-        let last_removal = claims.iter().map(|it| it.left).max();
-        let is_dropped = |name: &String| !change.declared.contains(name);
-        let is_mounted = |old: &DataClaim| {
-            let mounts = |(id, spec): &(ServiceId, &ServiceSpec)| {
-                spec.task.data_mounts().any(|it| DataView::of_spec(state, *id, spec).is_mount_of(&it, old))
-            };
-            let stays = |it: &Service| !it.removing && stack_of(&it.spec.labels) != Some(stack);
-            change.specs.iter().any(mounts) || state.data_users(&old.source).any(stays)
-        };
-        let dropped = |claim: &'a DataClaim| {
-            let is_certain = match state.service_by_name(&claim.service) {
-                Some(live) => {
-                    state
-                        .claimant(claim)
-                        .filter(|_| is_whole && live.spec.task.placement.volume_move_after.is_none())?;
-                    change.removed.contains(&claim.service) && !live.spec.mode.is_job()
-                }
-                None => {
-                    let is_replaced = |it: &&DataClaim| {
-                        it.since > claim.left && !is_from_last_stop(it) && is_same_path(&it.target, &claim.target)
-                    };
-                    let is_last = !claim.is_abandoned && !claims.iter().any(is_replaced) && (is_removed || !is_whole);
-                    // Docker may still send a service that mounts a named volume of the pruned one.
-                    let is_pruned = change.removed.contains(&claim.service) && state.has_image_volume(claim);
-                    is_last.then_some(is_pruned || (is_whole && Some(claim.left) == last_removal))?
-                }
-            };
-            Some(DroppedData { claim, is_certain: is_certain && !is_provided_path(state, claim) })
-        };
-        let with_data =
-            claims.iter().copied().filter(|it| it.is_filled() && it.rival.is_empty() && is_dropped(&it.service));
-        with_data.filter(|it| !is_mounted(it)).filter_map(dropped).collect()
-    }
-
-    /// Returns the loss if a new service starts without data, while the deploy drops one with data.
-    fn replaced_service(&self, story: &DataStory<'a>, dropped: &[DroppedData<'a>]) -> Option<DataLoss> {
-        if story.live().is_some() || story.task.placement.volume_move_after.is_some() {
-            return None;
-        }
-        let own = || self.state.claims().of_service(&story.spec.name.folded()).filter(|it| !it.only_waits());
-        let counts = |old: &&DroppedData<'a>| {
-            let was_beside = image_volume_path(&old.claim.source).is_some()
-                && old.claim.left > 0
-                && !self.change.removed.contains(&old.claim.service)
-                && own().next().is_none()
-                && old.claim.partners.contains(&story.spec.name.folded());
-            !was_beside && !self.change.new_data.contains(&old.claim.service) && own().all(|it| old.has_outlived(it))
-        };
-        let losses = dropped.iter().filter(counts).filter_map(|old| Some((old, self.new_data_for(story, old)?)));
-        let (&DroppedData { claim: old, is_certain }, (what, source)) = losses.max_by_key(|(old, _)| {
-            (
-                old.is_certain && self.change.removed.contains(&old.claim.service),
-                story.view.is_twin(&old.claim.target, old.claim),
-            )
-        })?;
-        let place = whereabouts(self.state, old);
-        let mut cure = story.cure(old, &source);
-        if self.change.origin == SpecOrigin::PartOfFiles && is_certain {
-            cure = UNDER_FORMER_NAME.to_owned();
-        } else if self.change.origin == SpecOrigin::PartOfFiles {
-            // Docker sends one service at a time, so after `stack rm` the former one may still follow.
-            let is_older = self.state.claims().on_source(&source).any(DataClaim::is_filled);
-            if !is_older && !self.was_running(&old.stack) {
-                let message = format!("{what}; the data of the removed service {} stays in {place}", old.service);
-                // Docker prints no warning for a new service, so the task waits for the former one.
-                let source = if source.is_empty() { image_volume_source(story.view.id, &old.target) } else { source };
-                let claim = story.view.new_claim(&source, &old.target, FIRST, DataClaim::ANY_NODE);
-                let hold = DataClaim { rival: old.service.clone(), ..claim };
-                return Some(DataLoss { message, cure: None, permit: Ok(vec![hold]) });
-            }
-            if source.is_empty() && !self.change.removed.contains(&old.service) {
-                return None;
-            }
-            cure = format!("deploy with `skep stack deploy` if the files still have that service, or {cure}");
-        }
-        let message = format!("{what}, while the data is in {place}, which service {} leaves", old.service);
-        Some(DataLoss::new(message, Some(cure)))
-    }
-
-    /// Names the files of replicas that a stack no longer has, if a new service has none. No report says when
-    /// the stack dropped them, so only a prune in this deploy is a reason for a refusal.
-    fn removed_replicas(&self, story: &DataStory<'a>) -> Option<DataLoss> {
-        let state = self.state;
-        let stack = stack_of(&story.spec.labels)?;
-        let is_whole = self.change.origin == SpecOrigin::Files;
-        let name = story.spec.name.folded();
-        let keeps_data = !story.spec.mode.is_job() && story.task.placement.volume_move_after.is_none();
-        let may_replace = if is_whole { state.services_of_stack(stack).all(|it| it.removing) } else { keeps_data };
-        let is_new = may_replace
-            && story.live().is_none()
-            && state.claims().of_service(&name).next().is_none()
-            && story.view.replica_files().is_empty();
-        is_new.then(|| state.image_sources_of(stack))?.find_map(|(source, service)| {
-            let path = image_volume_path(source)?;
-            let former = service.to_ascii_lowercase();
-            let is_dropped = !self.change.declared.contains(&former)
-                && (is_whole || self.change.removed.contains(&former))
-                && state.claims().on_source(source).next().is_none();
-            let has_volume = self.change.image_volumes.contains(&name)
-                || story.view.written_targets().any(|(_, target)| is_same_path(target, path));
-            let (node, _) = state.data_holders(source).next().filter(|_| is_dropped && has_volume)?;
-            let place = whereabouts(state, &story.view.new_claim(source, path, FIRST, node));
-            let more: String = state
-                .data_holders(source)
-                .skip(1)
-                .map(|(other, _)| format!(", and on node {}", name_of(state, other)))
-                .collect();
-            let message =
-                format!("new data; the files of the removed service {} stay in {place}{more}", service.escape_debug());
-            Some(DataLoss::new(message, (!is_whole).then(|| UNDER_FORMER_NAME.to_owned())))
-        })
-    }
-
-    /// Returns whether a stack has a service that this deploy has not created.
-    fn was_running(&self, stack: &str) -> bool {
-        let is_created = |it: &Service| it.spec_version == 1 && self.change.declared.contains(&it.spec.name.folded());
-        self.state.services_of_stack(stack).any(|it| !it.removing && !is_created(it))
-    }
-
-    /// Describes the data that a new service gets in place of dropped data, and returns its source. Unless
-    /// the drop is certain, only the same image at the same path counts.
-    fn new_data_for(&self, story: &DataStory<'a>, dropped: &DroppedData<'a>) -> Option<(String, String)> {
-        let (state, view, old) = (self.state, story.view, dropped.claim);
-        let is_certain = dropped.is_certain && !story.spec.mode.is_job();
-        for (mount, target) in view.written_targets() {
-            let source = view.source_in(&mount, FIRST);
-            let is_in_place = view.is_twin(target, old) || (is_certain && is_same_path(target, &old.target));
-            let is_created = state.data_holders(&source).next().is_some();
-            let mut filled = state.claims().on_source(&source).filter(|it| it.is_filled()).peekable();
-            let kind = match filled.peek() {
-                _ if state.data_users(&source).any(|it| !it.removing) => continue,
-                Some(_) if !is_in_place => continue,
-                Some(_) => filled.all(|it| dropped.has_outlived(it)).then_some("the older data of"),
-                None if view.is_filled(&source) => continue,
-                None if is_path(&source) => is_in_place.then_some("a new, perhaps empty"),
-                // An earlier task of the stack has created this volume, so it has stood beside the dropped one.
-                None if !is_certain && is_created && !mount.is_external(story.spec) => continue,
-                None => (is_in_place || is_certain).then_some("a new, empty"),
-            };
-            if let Some(kind) = kind {
-                return Some((format!("{kind} {} at {}", source_text(&source), target.escape_debug()), source));
-            }
-        }
-        let covers = |mount: &Mount| is_same_path(&mount.target, &old.target) && !mount.source.is_empty();
-        let is_covered = story.task.container.mounts.iter().any(covers);
-        let is_twin = view.is_twin(&old.target, old) && !is_covered && !story.spec.mode.is_job();
-        let has_volume =
-            self.change.image_volumes.contains(&story.spec.name.folded()) && view.image_volumes().is_empty();
-        let is_gone = self.change.origin == SpecOrigin::Files || self.change.removed.contains(&old.service);
-        let is_new = if has_volume && is_gone {
-            is_twin || is_certain
-        } else {
-            is_twin && image_volume_path(&old.source).is_some()
-        };
-        is_new.then(|| ("a new, empty volume from its image".to_owned(), String::new()))
     }
 
     /// Decides on the services that write data which a spec begins to write.
@@ -379,9 +193,6 @@ impl<'a> DataReviewer<'a> {
                 other.is_some_and(|(_, other)| change.allows_second_writer || is_declared(other))
             };
             self.found.claims.extend(holds().filter(is_released).map(|hold| state.released(hold)));
-            if change.new_data.contains(&name) && view.awaited_data(&mount).is_some() {
-                self.found.claims.push(view.new_claim(&source, target, FIRST, DataClaim::ANY_NODE));
-            }
             let is_held = holds().any(|it| it.service == name);
             let is_writer = story.live().is_some_and(|live| {
                 let view = DataView::of(state, live, live.current());

@@ -3,6 +3,7 @@
 mod deploys;
 mod first_writes;
 mod image_volumes;
+mod replacements;
 mod slots;
 mod writers;
 
@@ -19,7 +20,7 @@ use skep_proto::model::{
 };
 use skep_proto::pb::{self, DataChoice};
 
-use crate::api::data::{admit, admit_rollback, rebind};
+use crate::api::data::{admit, admit_rollback, admit_service, rebind, removal};
 use crate::api::service_progress::placement_reason;
 use crate::api::single_writer::check_removal;
 use crate::fixture::{World, node_id, nodes, replicated};
@@ -244,7 +245,7 @@ impl Swarm {
     }
 
     fn remove(&mut self, service: ServiceId) {
-        self.world.remove(service);
+        self.world.apply(removal(&self.world.state, self.world.service(service)));
         self.settle();
     }
 
@@ -293,16 +294,20 @@ impl Swarm {
             names: before.iter().map(|name| (*name).to_owned()).collect(),
             ..Default::default()
         };
+        self.send_with(spec, &deployed).unwrap()
+    }
+
+    fn send_with(&mut self, spec: ServiceSpec, deployed: &pb::DeployedServices) -> Result<ServiceId, String> {
         let live = self.world.state.service_by_name(spec.name.as_str()).map(|it| (it.id, it.meta.version));
         let service = live.map_or_else(|| ServiceId::new(self.world.seed.draw()), |(id, _)| id);
-        let claims = admit(&self.world.state, (service, &spec), Some(&deployed)).unwrap().0;
+        let claims = admit_service(&self.world.state, (service, &spec), Some(deployed)).map_err(|it| it.to_string())?.0;
         let change = match live {
             Some((_, if_version)) => Change::UpdateService { service, if_version, spec: Box::new(spec) },
             None => crate::fixture::service(service, spec),
         };
         self.world.apply([change].into_iter().chain(claims).collect());
         self.settle();
-        service
+        Ok(service)
     }
 
     /// Returns the managers to an older state, in a new epoch.

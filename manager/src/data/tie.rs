@@ -96,9 +96,6 @@ impl<'a> DataView<'a> {
         if let Some(node) = self.moved_from(source).filter(|_| !self.spec.mode.is_global()) {
             return Some(TieCause::Moved(node));
         }
-        if let Some(old) = self.awaited_data(mount) {
-            return Some(TieCause::Replaces(old));
-        }
         let replaced = |slot| self.replaced_claim(source, target, slot);
         // A further replica must not make the decision for which the first one waits.
         let is_further = matches!(slot, Slot::Replica(2..)) && !mount.is_per_slot;
@@ -192,17 +189,6 @@ impl<'a> DataView<'a> {
         let rival = self.state.service_by_name(&claim.rival)?;
         let writes = DataView::of(self.state, rival, rival.current()).writes_data_of(claim);
         (writes && self.state.may_write(rival)).then_some(claim)
-    }
-
-    /// Returns the data of a removed service whose place a new, empty source would take. The review names that
-    /// service in a claim if it may still follow in the same `docker stack deploy`.
-    pub(super) fn awaited_data(&self, mount: &DataMount) -> Option<&'a DataClaim> {
-        let own = self.own_claim(mount, Slot::Replica(1)).filter(|it| it.only_waits())?;
-        let is_replaced = |old: &&DataClaim| {
-            old.is_filled() && !old.is_abandoned && old.source != own.source && is_same_path(&old.target, &own.target)
-        };
-        let old = self.state.claims().of_service(&own.rival).find(is_replaced);
-        old.filter(|_| !self.is_filled(&own.source) && self.state.service_by_name(&own.rival).is_none())
     }
 
     /// Returns the claim of another service whose data a new slot uses: that of a single replica

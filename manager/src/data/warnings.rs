@@ -17,6 +17,11 @@ const CHECKED_MAX: usize = 256;
 
 /// Returns a message if a task waits for its data.
 pub(crate) fn wait_reason(state: &State, service: &Service, task: &Task) -> Option<String> {
+    let by_mounts = || wait_for_mounts(state, service, task);
+    state.wait_of_successor(service).or_else(by_mounts).or_else(|| state.wait_of_replica(service, task))
+}
+
+fn wait_for_mounts(state: &State, service: &Service, task: &Task) -> Option<String> {
     let revision = service.revision_of(task)?;
     let view = DataView::of(state, service, revision);
     if revision.task.data_mounts().next().is_none() && !view.writes_data() {

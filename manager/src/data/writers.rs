@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::model::data::image_volume_path;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Service, Slot, Task};
 
@@ -86,12 +85,7 @@ impl<'a> DataView<'a> {
 
     /// Returns whether a claim records that this service may write beside another one.
     pub(super) fn are_partners(&self, other: &Service) -> bool {
-        let names = |of: &str, name: &String| {
-            self.state
-                .claims()
-                .of_service(of)
-                .any(|it| image_volume_path(&it.source).is_none() && it.partners.contains(name))
-        };
+        let names = |of: &str, name: &String| self.state.claims().of_service(of).any(|it| it.partners.contains(name));
         let (own, other) = (self.spec.name.folded(), other.spec.name.folded());
         names(&own, &other) || names(&other, &own)
     }

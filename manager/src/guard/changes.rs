@@ -97,6 +97,7 @@ impl ChangeCheck<'_> {
             | Change::SetMoveStatus { service, .. } => own(*service),
             // The filter of the call has checked the host.
             Change::SetCertificates(change) if change.0.issuers.is_none() => Ok(()),
+            Change::SetFormerService(former) => scope.require_stack(Some(&former.stack), "service", &former.name),
             Change::SetRoutePause(pause) => scope.require_stack(Some(&pause.stack), "stack", &pause.stack),
             // The filters of the calls have checked the stack. The end of a follower also ends its token.
             Change::SetFollower(_) => self.deployer("change a follower"),

@@ -88,7 +88,7 @@ fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut P
     }
     let mut changes = Vec::new();
     for task in tasks.wanted().filter(|task| is_misplaced(view, task)) {
-        if !view.revision(task).is_some_and(must_not_overlap) && !view.state.has_unbound_image_volume(task) {
+        if !view.revision(task).is_some_and(must_not_overlap) && !view.state.has_loose_image_volume(task) {
             changes.push(Change::Report(vec![verdict(view, task)]));
             continue;
         }

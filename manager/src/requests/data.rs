@@ -9,7 +9,7 @@ use super::{ApiError, lookup};
 use crate::data::review::{DataReview, SpecChange, SpecOrigin, review};
 use crate::store::{Change, State};
 
-/// Checks the spec of a call that creates or updates one service. Returns the changes that belong into
+/// Checks the spec of a call that creates or updates one service. Returns the claims that belong into
 /// the same transaction, and the warnings. `deployed` is set if the call is a part of a deploy.
 ///
 /// # Errors
@@ -19,6 +19,20 @@ pub fn admit(
     (id, spec): (ServiceId, &ServiceSpec),
     deployed: Option<&pb::DeployedServices>,
 ) -> Result<(Option<Change>, Vec<String>), ApiError> {
+    let (changes, warnings) = admit_service(state, (id, spec), deployed)?;
+    Ok((changes.into_iter().find(|it| matches!(it, Change::SetDataClaims(_))), warnings))
+}
+
+/// Like [`admit`], but also returns the changes that let the service wait for a removed one.
+///
+/// # Errors
+/// As for [`admit`].
+#[doc(hidden)]
+pub fn admit_service(
+    state: &State,
+    (id, spec): (ServiceId, &ServiceSpec),
+    deployed: Option<&pb::DeployedServices>,
+) -> Result<(Vec<Change>, Vec<String>), ApiError> {
     let origin = if deployed.is_some() { SpecOrigin::PartOfFiles } else { SpecOrigin::Command };
     let others = deployed.iter().flat_map(|it| &it.names).map(|name| name.to_ascii_lowercase());
     let declared = others.chain([spec.name.folded()]).collect();
@@ -30,9 +44,17 @@ pub fn admit(
     let change =
         SpecChange { origin, specs: vec![(id, spec)], declared, removed, image_volumes, ..SpecChange::default() };
     let action = if state.service_by_name(spec.name.as_str()).is_some() { "update" } else { "create" };
-    let DataReview { claims, notices, .. } = accepted(review(state, &change), action)?;
+    let DataReview { claims, notices, records, .. } = accepted(review(state, &change), action)?;
     let claims = (!claims.is_empty()).then_some(Change::SetDataClaims(claims));
-    Ok((claims, notices.into_iter().map(|(_, text)| text).collect()))
+    Ok((claims.into_iter().chain(records).collect(), notices.into_iter().map(|(_, text)| text).collect()))
+}
+
+/// Returns the changes with which a user removes one service.
+#[doc(hidden)]
+#[must_use]
+pub fn removal(state: &State, service: &Service) -> Vec<Change> {
+    let removal = Change::RemoveService { service: service.id, if_version: service.meta.version };
+    [removal].into_iter().chain(state.remember_services(&[service])).collect()
 }
 
 /// Checks a change that may be the rollback of a service. Returns the warnings.
@@ -78,14 +100,12 @@ pub(crate) fn awaits_last_files(state: &State, stack: &str, spec: &pb::ServiceSp
     if (has_volume == Some(false) && !has_mounts) || state.service_by_name(&spec.name).is_some() {
         return false;
     }
-    state.removed_services().filter(|old| stack_of(&old.spec.labels) == Some(stack)).any(|old| {
-        // A node of this version passes the files on to a namesake.
-        let is_other = old.spec.name.as_str() != spec.name;
-        state.tasks_of(old.id).any(|task| {
-            let is_reachable = task.node.and_then(|node| state.node(node)).is_some_and(|node| node.has_contact());
-            state.nameless_copy(task).is_some() || (is_other && is_reachable && state.has_loose_image_volume(task))
-        })
-    })
+    // A node of this version passes the files on to a namesake.
+    let is_new = state.former_services(stack).all(|it| !it.name.eq_ignore_ascii_case(&spec.name));
+    let mut removed = state.removed_services().filter(|old| stack_of(&old.spec.labels) == Some(stack));
+    state.unreported_namesake(&spec.name).is_some()
+        || (is_new
+            && removed.any(|old| old.spec.name.as_str() != spec.name && !state.unsaved_files_of(old.id).is_empty()))
 }
 
 /// Returns whether a deploy mounts a volume that a user has created, but whose files no node has reported.

@@ -80,9 +80,8 @@ pub(super) fn explain_homes(
     };
     let obstacles: Vec<String> = homes.iter().filter_map(obstacle).take(NAMED_MAX).collect();
     format!(
-        "waits for the node with its files in a VOLUME of the image: {}; let that node take the task, or give the \
-         files up by removing the node, or the replica's stopped container and volume there (`skep volume ls -f \
-         label=skep.kept.service={} -f label=skep.kept.slot=NUMBER`)",
+        "waits for the node with its files in a VOLUME of the image: {}; let that node take the task, or start \
+         without these files with `skep service start-empty {}`",
         obstacles.join(", "),
         service.spec.name
     )

@@ -113,6 +113,7 @@ const BUSY_VOLUMES: &str = "waits for a task of the removed service to release t
 const OTHER_WRITER: &str = "waits for the previous task of its slot to release the volumes";
 const OTHER_REPLICA: &str = "waits for another replica to stop and release the volumes";
 const FORMER_WRITER: &str = "waits for a task of another service to stop and release the volumes";
+const FORMER_SERVICE: &str = "waits for a decision on the data of a removed service";
 const NO_REPORTS: &str = "waits for the nodes to report which of them has its host paths";
 const SNAPSHOT_FIRST: &str = "waits for a snapshot of the data, for 30 seconds at most";
 const PARTNER_FIRST: &str = "waits for the node of a service with the same data";
@@ -335,6 +336,9 @@ impl<'a> PassBuilder<'a> {
         // The removal of a service drops the claims that have kept its tasks from the data of others.
         if service.removing && service.spec.task.data_mounts().next().is_some() {
             return Some("the service is being removed");
+        }
+        if self.state.wait_of_successor(service).is_some() {
+            return Some(FORMER_SERVICE);
         }
         if let Some(end) = need.data.ends_at {
             self.wake_at(end);

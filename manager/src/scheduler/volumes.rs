@@ -48,7 +48,7 @@ fn node_of_predecessor(state: &State, task: &Task) -> Option<NodeId> {
 pub(super) fn may_get_room_at_files(state: &State, task: &Task) -> bool {
     let stops = |old: &&Task| !old.is_live() && old.holds_resources() && state.has_loose_image_volume(old);
     let mut nodes = state.slot(task.service, task.slot).filter(stops).filter_map(|old| state.node(old.node?));
-    nodes.any(|node| node.has_contact() && !node.must_evict_tasks())
+    nodes.any(|node| node.has_contact())
 }
 
 /// Returns whether a task would start at once beside another task of its slot, on the same volumes.

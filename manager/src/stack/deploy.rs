@@ -310,5 +310,6 @@ pub fn remove(state: &State, name: &str, seed: Seed) -> Option<Vec<Change>> {
         rollout,
         ..Default::default()
     });
-    Some(draft.live.values().map(|service| removal(service)).chain([mark]).collect())
+    let records = state.remember_services(&Vec::from_iter(draft.live.values().copied()));
+    Some(draft.live.values().map(|service| removal(service)).chain(records).chain([mark]).collect())
 }

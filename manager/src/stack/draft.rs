@@ -56,7 +56,9 @@ pub(super) enum Stage {
     /// Service updates that publish a port that another service of the stack used before.
     PortMoves,
     Creations,
+    /// This stage and the next one need no new revision.
     Logins,
+    FormerServices,
 }
 
 /// An unfinished plan to change a stack.
@@ -326,7 +328,7 @@ impl<'a> StackDraft<'a> {
 
     /// Returns whether the draft needs a new revision. It needs none if a running deploy has the same goal.
     fn has_changes(&self, graph: &[pb::ServiceDependencies]) -> bool {
-        if self.changes.iter().any(|(stage, _)| *stage != Stage::Logins) {
+        if self.changes.iter().any(|(stage, _)| *stage < Stage::Logins) {
             return true;
         }
         let waits = |rollout: &pb::StackRollout| -> BTreeSet<Vec<u8>> {

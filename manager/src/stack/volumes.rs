@@ -69,13 +69,15 @@ impl StackDraft<'_> {
         let wanted = self.wanted.iter().filter(|(key, _)| change.declared.contains(*key));
         let specs = wanted.map(|(_, (id, spec))| (*id, spec)).collect();
         let removed = self.live.keys().filter(|key| !self.wanted.contains_key(*key)).cloned().collect();
-        let DataReview { refusals, notices, claims } = review(self.state, &SpecChange { specs, removed, ..change });
+        let DataReview { refusals, notices, claims, records } =
+            review(self.state, &SpecChange { specs, removed, ..change });
         for (name, reason) in refusals {
             self.problem(&name, format!("start service {name}: {reason}"), false);
         }
         if !claims.is_empty() {
             self.add(Stage::Creations, Change::SetDataClaims(claims));
         }
+        records.into_iter().for_each(|record| self.add(Stage::FormerServices, record));
         notices.iter().for_each(|(service, text)| self.notice_for(service, text));
         notices.into_iter().map(|(_, text)| text).collect()
     }

@@ -37,6 +37,7 @@ enum UndoEntry {
     Pause(Box<skep_proto::pb::RoutePause>),
     Follower(Box<skep_proto::pb::Follower>),
     Release(Box<skep_proto::pb::ReleaseRecord>),
+    Former(Box<skep_proto::pb::FormerService>),
     Service(ServiceId, Option<Arc<Service>>),
     Task(TaskId, Option<Box<Task>>),
     Object((ObjectKind, ObjectId), Option<Arc<Object>>),
@@ -188,6 +189,10 @@ impl<'a> ApplyContext<'a> {
                 self.write_release_record(*record);
                 Ok(())
             }
+            Change::SetFormerService(record) => {
+                self.write_former_service(*record);
+                Ok(())
+            }
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),
             Change::RemoveNode { node, if_version } => self.remove_node(node, if_version),
             Change::CreateService { service, spec } => self.create_service(service, *spec),
@@ -243,6 +248,7 @@ impl<'a> ApplyContext<'a> {
                 UndoEntry::Pause(pause) => drop(self.state.set_pause(*pause)),
                 UndoEntry::Follower(follower) => drop(self.state.set_follower(*follower)),
                 UndoEntry::Release(record) => drop(self.state.set_release_record(*record)),
+                UndoEntry::Former(record) => drop(self.state.set_former_service(*record)),
                 UndoEntry::Service(id, service) => drop(self.state.set_service(id, service)),
                 UndoEntry::Task(id, task) => self.undo_task(id, task),
                 UndoEntry::Object(key, object) => drop(self.state.objects.set(key, object)),
@@ -294,6 +300,15 @@ impl<'a> ApplyContext<'a> {
     fn write_release_record(&mut self, record: skep_proto::pb::ReleaseRecord) {
         let before = self.state.set_release_record(record);
         self.push_undo(UndoEntry::Release(Box::new(before)));
+    }
+
+    fn write_former_service(&mut self, record: skep_proto::pb::FormerService) {
+        let before = self.state.set_former_service(record);
+        self.push_undo(UndoEntry::Former(Box::new(before)));
+        self.freed = true;
+        if let Some(oldest) = self.state.surplus_former_service() {
+            self.write_former_service(oldest);
+        }
     }
 
     /// Writes a follower. Subscribers see it as a change of the cluster.

@@ -73,7 +73,7 @@ impl Change {
             Self::SetRoutePause(_) => true,
             // A release waits for its baseline, and may be the cure of the full disk.
             Self::SetReleaseRecord(_) => true,
-            Self::SetBackupRecord(_) | Self::SetFollower(_) => true,
+            Self::SetBackupRecord(_) | Self::SetFollower(_) | Self::SetFormerService(_) => true,
             // A move can free the disk, and stops tasks until it ends.
             Self::SetVolumeMove(_) | Self::SetDataClaims(_) | Self::UpdateClaims(_) => true,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => true,
@@ -140,6 +140,9 @@ pub enum Change {
     /// Stores or removes a fact about a release.
     #[doc(hidden)]
     SetReleaseRecord(Box<skep_proto::pb::ReleaseRecord>),
+    /// Stores or forgets a service that a user has removed from its stack.
+    #[doc(hidden)]
+    SetFormerService(Box<skep_proto::pb::FormerService>),
     /// Adds records to the audit log. It must be the last change of its transaction.
     Audit(Box<skep_proto::pb::AuditBatch>),
     /// Creates a node if `meta.version` is 0. Replaces it otherwise.
@@ -376,6 +379,7 @@ impl Change {
             Self::SetRoutePause(_) => feature::SITE_OPTIONS,
             Self::SetFollower(_) => feature::FOLLOWERS,
             Self::SetReleaseRecord(_) => feature::RELEASE_RECORDS,
+            Self::SetFormerService(_) => feature::LEADER_CLAIMS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.image().is_some() => feature::LOCAL_DATA,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,

@@ -63,6 +63,7 @@ pub(super) struct HeadChunks {
     pauses: IntoIter<Arc<pb::RoutePause>>,
     followers: IntoIter<Arc<pb::Follower>>,
     releases: IntoIter<Arc<pb::ReleaseRecord>>,
+    former: IntoIter<Arc<pb::FormerService>>,
     claims: IntoIter<Arc<DataClaim>>,
 }
 
@@ -85,6 +86,7 @@ impl HeadChunks {
             pauses: frozen.pauses.into_iter(),
             followers: frozen.followers.into_iter(),
             releases: frozen.releases.into_iter(),
+            former: frozen.former.into_iter(),
             claims: claims.into_iter(),
         }
     }
@@ -125,6 +127,12 @@ impl HeadChunks {
         {
             bytes += record.encoded_len();
             chunk.release_records.push(Arc::unwrap_or_clone(record));
+        }
+        while bytes < CHUNK_BYTES
+            && let Some(record) = self.former.next()
+        {
+            bytes += record.encoded_len();
+            chunk.former_services.push(Arc::unwrap_or_clone(record));
         }
         while bytes < CHUNK_BYTES
             && let Some(record) = self.audit.next()
@@ -245,6 +253,9 @@ impl StateBuilder {
         }
         for record in chunk.release_records {
             self.state.set_release_record(record);
+        }
+        for record in chunk.former_services {
+            self.state.set_former_service(record);
         }
         for record in chunk.backups {
             self.state.backups.set(record);

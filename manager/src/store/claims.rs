@@ -50,8 +50,7 @@ pub struct DataClaim {
     pub rival: String,
     /// Whether the service has ceased to mount the data. It is then no longer one of its writers.
     pub is_abandoned: bool,
-    /// The services beside which this one may write, in lower case. For a volume of the image, those of its
-    /// stack that have had the same image.
+    /// The services beside which this one may write, in lower case.
     pub partners: Vec<String>,
     /// A hash of the names of the stack's services, or 0.
     pub stack_shape: u64,

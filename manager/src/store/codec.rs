@@ -95,6 +95,7 @@ impl From<&Change> for Wire {
             Change::SetRoutePause(pause) => Self::SetRoutePause(pause.clone()),
             Change::SetFollower(follower) => Self::SetFollower(follower.clone()),
             Change::SetReleaseRecord(record) => Self::SetReleaseRecord(record.clone()),
+            Change::SetFormerService(record) => Self::SetFormerService(record.clone()),
             Change::PutNode(node) => Self::PutNode(Box::new((&**node).into())),
             Change::SetNodeSpec { node, if_version, spec } => Self::SetNodeSpec(pb::NodeSpecChange {
                 r#ref: some_ref(node.to_bytes(), *if_version),
@@ -214,6 +215,7 @@ impl TryFrom<Wire> for Change {
             Wire::SetRoutePause(pause) => Self::SetRoutePause(pause),
             Wire::SetFollower(follower) => Self::SetFollower(follower),
             Wire::SetReleaseRecord(record) => Self::SetReleaseRecord(record),
+            Wire::SetFormerService(record) => Self::SetFormerService(record),
             Wire::PutNode(node) => Self::PutNode(Box::new((*node).try_into()?)),
             Wire::SetNodeSpec(change) => set_node_spec(change)?,
             Wire::SetNodeStatus(change) => set_node_status(change)?,

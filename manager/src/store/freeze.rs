@@ -52,6 +52,7 @@ pub(super) struct FrozenState {
     pub(super) pauses: Vec<Arc<skep_proto::pb::RoutePause>>,
     pub(super) followers: Vec<Arc<skep_proto::pb::Follower>>,
     pub(super) releases: Vec<Arc<skep_proto::pb::ReleaseRecord>>,
+    pub(super) former: Vec<Arc<skep_proto::pb::FormerService>>,
     pub(super) claims: Vec<Arc<DataClaim>>,
     /// Length of the task table when the state was frozen. Records at later positions were added
     /// afterwards.
@@ -80,6 +81,7 @@ impl State {
             pauses: self.pauses.values().cloned().collect(),
             followers: self.followers().cloned().collect(),
             releases: self.releases.values().cloned().collect(),
+            former: self.former.values().cloned().collect(),
             claims: self.claims.iter().cloned().collect(),
             positions: self.tasks.positions(),
             preserved: BTreeMap::new(),
@@ -100,6 +102,7 @@ impl State {
             pauses: Vec::new(),
             followers: Vec::new(),
             releases: Vec::new(),
+            former: Vec::new(),
             preserved: BTreeMap::new(),
             ..frozen
         };

@@ -76,6 +76,7 @@ mod files;
 mod fit;
 #[cfg(test)]
 pub(crate) mod fixture;
+mod former;
 mod freeze;
 mod hosts;
 mod index;
@@ -122,6 +123,7 @@ pub use claims::{ClaimUpdate, DataClaim};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{FileError, ResolvedFiles};
 pub use fit::ResolvedAffinity;
+pub(crate) use former::forgotten;
 pub use index::{NodeCapacity, NodeUsage};
 pub use job_index::JobIndex;
 pub use leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGroup};

@@ -44,6 +44,7 @@ pub struct State {
     pub(super) pauses: super::pauses::PauseTable,
     pub(super) followers: super::rule::followers::FollowerTable,
     pub(super) releases: super::releases::ReleaseTable,
+    pub(super) former: super::former::FormerTable,
     pub(super) networks: NetworkIndex,
     pub(super) backups: super::backup_table::BackupTable,
     pub(super) data: DataIndex,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_manager::api::data::{admit, rebind};
+use skep_manager::api::data::{admit_service, rebind, removal};
 use skep_manager::store::{Change, State};
 use skep_manager::volumes::start;
 use skep_proto::model::data::is_path;
@@ -177,16 +177,14 @@ pub(crate) fn changes(ctx: &mut SimContext, request: &DataRequest, state: &State
             let service = before.map_or_else(|| ServiceId::new(ctx.rng.bits()), |it| it.id);
             let mut spec = spec.clone();
             spec.labels.insert(SEEN_LABEL.to_owned(), state.services().map(|it| it.id.to_string()).collect());
-            let (claims, _) = admit(state, (service, &spec), Some(&pb::DeployedServices::default())).ok()?;
+            let (claims, _) = admit_service(state, (service, &spec), Some(&pb::DeployedServices::default())).ok()?;
             let change = match before {
                 Some(before) => Change::UpdateService { service, if_version: before.meta.version, spec },
                 None => Change::CreateService { service, spec },
             };
             [change].into_iter().chain(claims).collect()
         }
-        DataRequest::DockerRemove(id) => {
-            vec![Change::RemoveService { service: *id, if_version: state.service(*id)?.meta.version }]
-        }
+        DataRequest::DockerRemove(id) => removal(state, state.service(*id)?),
     };
     Some(changes).filter(|changes| !changes.is_empty())
 }

@@ -4,10 +4,11 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::container::generated_name;
 use skep_image::registry::Credentials;
+use skep_proto::model::ApiRole;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
-use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
+use super::daemon::{DaemonConnection, is_command_line, list_reply, object_reply, requested_version};
 use super::image::{ImageFindings, pin_images};
 use crate::call::{Call, Reply, now_ns};
 use crate::endpoint::Answer;
@@ -38,8 +39,12 @@ pub(super) async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::Ser
 
 async fn list(call: Call) -> Answer {
     let (filters, has_status) = (service_filters(&call.query)?, call.query.flag("status"));
-    filters.values("label").for_each(|label| call.client.deploy.begin(label));
     let daemon = DaemonConnection::to_manager(&call).await?;
+    // In a dashboard, a user changes a single service of such a list.
+    let may_deploy = is_command_line(&call) && call.client.has_role(ApiRole::Deployer);
+    for label in filters.values("label") {
+        call.client.deploy.begin(label, may_deploy.then(|| daemon.control()));
+    }
     let [id_prefixes, name_prefixes] = ["id", "name"].map(|name| filters.values(name).map(str::to_owned).collect());
     let request = pb::ListServicesRequest { refs: Vec::new(), id_prefixes, name_prefixes };
     let entries = daemon.control().list_services(request).await?.into_inner();
@@ -67,6 +72,7 @@ async fn inspect(call: Call) -> Answer {
 }
 
 async fn create(mut call: Call) -> Answer {
+    call.client.deploy.attempt();
     // Start with a generated name, in case the request has none. Its numeric suffix makes a
     // collision very unlikely.
     let mut spec = pb::ServiceSpec { name: generated_name(now_ns(), u32::MAX), ..Default::default() };
@@ -84,6 +90,7 @@ async fn create(mut call: Call) -> Answer {
     };
     match daemon.control().create_service(request).await.map(tonic::Response::into_inner) {
         Ok(reply) => {
+            call.client.deploy.confirm(reply.meta.as_ref());
             let created =
                 json!({"ID": meta_id(reply.meta.as_ref()), "Warnings": or_null([unpinned, reply.warnings].concat())});
             Ok(Reply::json_with(StatusCode::CREATED, &created))
@@ -93,10 +100,7 @@ async fn create(mut call: Call) -> Answer {
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service {name} already exists"
             )))
         }
-        Err(status) => {
-            call.client.deploy.note_refusal(&name);
-            Err(write_error(status))
-        }
+        Err(status) => Err(write_error(status)),
     }
 }
 
@@ -122,6 +126,7 @@ fn registry_login(call: &Call) -> Option<pb::RegistryLogin> {
 /// Updates a service's spec, or rolls back to the previous spec. The conflict check uses the spec
 /// version, not the version of the whole service. So a concurrent status change is not a conflict.
 async fn update(mut call: Call) -> Answer {
+    call.client.deploy.attempt();
     let body: ServiceBody = call.json().await?;
     let spec_version = requested_version(&call, "service")?;
     let is_rollback = match call.query.text("rollback") {
@@ -156,6 +161,7 @@ async fn update(mut call: Call) -> Answer {
         };
         match written {
             Ok(reply) => {
+                call.client.deploy.confirm(reply.get_ref().service.as_ref().and_then(|it| it.meta.as_ref()));
                 return Ok(Reply::json(
                     &json!({"Warnings": or_null([unpinned, reply.into_inner().warnings].concat())}),
                 ));

@@ -189,7 +189,7 @@ impl Control for ControlService {
         let request = self.authorize(request)?;
         service::await_former_services(&self.store, &request).await;
         let deployed = request.deployed_with.as_ref().and(request.spec.as_deref());
-        let _turn = service::turn_of_writer(&self.writers, deployed).await;
+        let _turn = service::turn_of_writer(&self.store, &self.writers, deployed).await;
         Ok(Response::new(service::create(&self.store, request).await?))
     }
 
@@ -197,7 +197,7 @@ impl Control for ControlService {
         let request = self.authorize(request)?;
         let _awake = self.wake(&request.r#ref).await;
         let deployed = request.deployed_with.as_ref().and(request.spec.as_ref());
-        let _turn = service::turn_of_writer(&self.writers, deployed).await;
+        let _turn = service::turn_of_writer(&self.store, &self.writers, deployed).await;
         Ok(Response::new(service::update(&self.store, request).await?))
     }
 
@@ -272,6 +272,13 @@ impl Control for ControlService {
 
     async fn rebalance_service(&self, request: Request<pb::RebalanceRequest>) -> RpcResult<pb::RebalanceReply> {
         Ok(Response::new(service::rebalance(&self.store, &self.authorize(request)?).await?))
+    }
+
+    async fn end_deploy(&self, request: Request<pb::EndDeployRequest>) -> RpcResult<pb::Empty> {
+        let request = self.authorize(request)?;
+        let _turn = self.writers.acquire().await;
+        service::end_deploy(&self.store, &request).await?;
+        Ok(Response::new(pb::Empty {}))
     }
 
     async fn rebind_data(&self, request: Request<pb::RebindDataRequest>) -> RpcResult<pb::RebindDataReply> {

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::control::{ReplyStream, propose, propose_newest, stream_entries};
+use super::control::{ReplyStream, propose, propose_all_newest, propose_newest, stream_entries};
 use super::specs;
 use super::verdict::ProgressWatch;
 use crate::api::changes::login_change;
@@ -38,17 +38,22 @@ const PAUSE_FACTOR: u32 = 10;
 /// report.
 pub(super) const REPORT_WAIT: Duration = Duration::from_secs(3);
 
-/// Waits until no other deploy stores a service with mounts. Two deploys at the same moment would not see
-/// each other's writers.
+/// Waits until no other deploy stores a service with mounts, or the records of removed services. Two deploys at
+/// the same moment would not see each other's changes.
 pub(super) async fn turn_of_writer<'a>(
+    store: &Store,
     writers: &'a Semaphore,
     deployed: Option<&pb::ServiceSpec>,
 ) -> Option<SemaphorePermit<'a>> {
-    deployed?.task.as_ref()?.container.as_ref()?.mounts.first()?;
+    let spec = deployed?;
+    if stack_of(&spec.labels).is_none_or(|stack| store.read().former_services(stack).next().is_none()) {
+        spec.task.as_ref()?.container.as_ref()?.mounts.first()?;
+    }
     writers.acquire().await.ok()
 }
 
-/// Waits while the tasks of removed services may still save files that the review must know.
+/// Waits while the tasks of removed services may still save files that the review must know. After the
+/// deadline, the review counts these files as saved.
 pub(super) async fn await_last_files(store: &Store, are_due: impl Fn(&State) -> bool) {
     const WAIT_MAX: Duration = Duration::from_secs(60);
     let deadline = tokio::time::Instant::now() + WAIT_MAX;
@@ -88,7 +93,8 @@ pub(super) async fn create(
     let login = login_change(service, &spec, request.registry_login)?;
     // Outside a deploy, a new service without data needs no lock on the state.
     let deployed = request.deployed_with.as_ref();
-    let admitted = (needs_state || deployed.is_some()).then(|| data::admit(&store.read(), (service, &spec), deployed));
+    let admitted =
+        (needs_state || deployed.is_some()).then(|| data::admit_service(&store.read(), (service, &spec), deployed));
     let (claims, conflicts) = admitted.transpose()?.unwrap_or_default();
     idle.extend(conflicts);
     let changes = [Change::CreateService { service, spec }].into_iter().chain(login).chain(claims).collect();
@@ -118,7 +124,7 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
         return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
     let login = login_change(service, &spec, request.registry_login)?;
-    let (claims, conflicts) = data::admit(&store.read(), (service, &spec), request.deployed_with.as_ref())?;
+    let (claims, conflicts) = data::admit_service(&store.read(), (service, &spec), request.deployed_with.as_ref())?;
     let idle = [spec.ineffective_warnings(), forgotten, Vec::from_iter(kept), conflicts].concat();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
@@ -134,11 +140,15 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
 }
 
 pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {
-    let change = |state: &State| {
-        let service = lookup::service(state, word)?;
-        Ok(Change::RemoveService { service: service.id, if_version: service.meta.version })
-    };
-    propose_newest(store, change).await.map(|_| ())
+    propose_all_newest(store, |state| Ok(data::removal(state, lookup::service(state, word)?))).await.map(|_| ())
+}
+
+pub(super) async fn end_deploy(store: &Store, request: &pb::EndDeployRequest) -> Result<(), ApiError> {
+    let changes = store.read().end_deploy(request);
+    if !changes.is_empty() {
+        store.propose(Transaction { changes, at: sys::now() }).await?;
+    }
+    Ok(())
 }
 
 pub(super) fn get(store: &Store, word: &str) -> Result<pb::ServiceReply, ApiError> {

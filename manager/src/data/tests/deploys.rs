@@ -141,15 +141,16 @@ fn deploy_after_a_rollback_does_not_call_the_later_volume_older() {
 
 #[test]
 fn docker_may_send_a_service_whose_volume_has_stayed_empty_before_its_twin() {
-    let (mut swarm, (home, _)) = Swarm::with_stack(&[in_stack("a", "db", "a_data")]);
-    swarm.remove_stack("a");
     let spare = in_stack("a", "spare", "a_spare");
+    let specs = [in_stack("a", "db", "a_data"), ServiceSpec { mode: replicas(0), ..spare.clone() }];
+    let (mut swarm, _) = Swarm::with_stack(&specs[..1]);
+    swarm.remove_stack("a");
     let sent = |swarm: &Swarm| {
         admit(&swarm.world.state, (ServiceId::new(99), &spare), Some(&pb::DeployedServices::default())).map(|it| it.1)
     };
-    assert!(sent(&swarm).unwrap()[0].contains("removed service a_db stays in volume a_data"), "it may be renamed");
-    swarm.put(home, "a_spare", DataContent::Empty);
-    swarm.settle();
+    assert!(sent(&swarm).unwrap()[0].contains("which service a_db leaves, so it waits"), "it may be renamed");
+    swarm.deploy(&specs, pruning()).unwrap();
+    swarm.remove_stack("a");
     assert_eq!(sent(&swarm).unwrap(), Vec::<String>::new());
 }
 
@@ -338,6 +339,7 @@ fn docker_may_not_replace_the_pruned_database_of_a_running_stack_with_an_empty_o
         }
         let deployed = pb::DeployedServices {
             names: before.iter().map(|name| (*name).to_owned()).collect(),
+            pruned: vec!["a_db".into()],
             ..Default::default()
         };
         let next = (ServiceId::new(99), &in_stack("a", "pg", "a_pg"));

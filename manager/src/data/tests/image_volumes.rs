@@ -30,9 +30,57 @@ fn several_replicas_do_not_wait_for_the_volumes_of_their_image() {
 }
 
 #[test]
+fn replica_waits_for_its_drained_node_also_during_a_reboot() {
+    let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(2)));
+    let before = swarm.copies(service);
+    swarm.world.set_availability(home, Availability::Drain);
+    swarm.settle();
+    swarm.lose(home);
+    assert!(swarm.reason(service).contains("has anonymous volume /d and is drained"), "{}", swarm.reason(service));
+    swarm.world.set_availability(home, Availability::Active);
+    swarm.settle();
+    swarm.world.set_node_state(home, NodeState::Ready);
+    swarm.settle();
+    assert_eq!(swarm.copies(service), before);
+}
+
+#[test]
+fn start_empty_lets_a_replica_leave_one_drained_node() {
+    let (mut swarm, service, _) = Swarm::with(unmounted(replicas(2)));
+    for _ in 0..2 {
+        swarm.world.set_availability(swarm.copies(service)[0].0, Availability::Drain);
+        swarm.settle();
+        assert_eq!(swarm.copies(service).len(), 1);
+        swarm.choose("a_db", DataChoice::StartEmpty, "").unwrap();
+        assert_eq!(swarm.copies(service).len(), 2);
+    }
+}
+
+#[test]
+fn start_empty_lets_replicas_leave_a_paused_node() {
+    let (mut swarm, service) = with_reported_slots(&[1, 2, 3]);
+    swarm.scale(service, 0);
+    swarm.world.set_availability(1, Availability::Pause);
+    swarm.scale(service, 2);
+    swarm.choose("a_db", DataChoice::StartEmpty, "").unwrap();
+    assert_eq!(swarm.world.running(service).len(), 2);
+}
+
+#[test]
+fn node_for_whose_files_a_replica_waits_is_not_removed() {
+    let (mut swarm, _, (home, _)) = Swarm::with(unmounted(replicas(2)));
+    swarm.world.set_availability(home, Availability::Drain);
+    swarm.settle();
+    swarm.lose(home);
+    let state = &swarm.world.state;
+    let refusal = check_removal(state, state.node(node_id(home)).unwrap(), false).unwrap_err().to_string();
+    assert!(refusal.contains("anonymous volume /d of service a_db"), "{refusal}");
+}
+
+#[test]
 fn files_that_several_replicas_leave_are_named_unless_they_are_a_cache() {
     type Step = fn(&mut World, ServiceId, u32);
-    let drain: Step = |world, _, home| world.set_availability(home, Availability::Drain);
+    let fail: Step = |world, _, home| world.set_node_state(home, NodeState::Down);
     let shrink: Step = |world, service, _| world.update(service, |spec| spec.mode = replicas(2));
     let volume: Step = |world, service, _| world.update(service, |spec| spec.task = db("d{{.Task.Slot}}").task);
     let tmpfs: Step = |world, service, home| {
@@ -40,10 +88,12 @@ fn files_that_several_replicas_leave_are_named_unless_they_are_a_cache() {
         world.update(service, |spec| spec.task.container.mounts = vec![mount]);
         world.set_availability(home, Availability::Drain);
     };
-    for (row, (step, count)) in [(drain, 1), (shrink, 0), (volume, 3), (tmpfs, 0)].into_iter().enumerate() {
+    for (row, (step, count)) in [(fail, 1), (shrink, 0), (volume, 3), (tmpfs, 0)].into_iter().enumerate() {
         let (mut swarm, service, (home, _)) = Swarm::with(unmounted(replicas(3)));
         step(&mut swarm.world, service, home);
-        (0..2).for_each(|_| swarm.settle());
+        swarm.settle();
+        swarm.world.set_node_state(home, NodeState::Ready);
+        swarm.settle();
         assert_eq!(swarm.world.state.left_files(swarm.world.service(service)).len(), count, "row {row}");
     }
 }
@@ -202,7 +252,7 @@ fn files_of_another_replica_on_an_old_node_are_no_copy() {
 #[test]
 fn service_that_docker_adds_after_an_earlier_prune_never_waits_for_the_pruned_one() {
     let (mut swarm, _) = Swarm::with_stack(&[unmounted(replicas(1)), stateless("a", "web")]);
-    swarm.remove(swarm.named("a_db"));
+    swarm.deploy(&[stateless("a", "web")], pruning()).unwrap();
     swarm.send(renamed(0), &[]);
     swarm.remove_stack("a");
     let service = swarm.send(renamed(1), &[]);
@@ -287,14 +337,23 @@ fn deploy_after_a_removal_names_only_the_files_that_no_replica_gets() {
     }
 }
 
+/// Gives node 1 an availability, or lets it fail.
+fn close_first_node(swarm: &mut Swarm, availability: Option<Availability>) {
+    match availability {
+        Some(availability) => swarm.world.set_availability(1, availability),
+        None => swarm.world.set_node_state(1, NodeState::Down),
+    }
+}
+
 #[test]
 fn returning_replicas_leave_their_files_only_in_a_failover() {
+    let drain = Some(Availability::Drain);
     for (availability, count, running) in
-        [(Availability::Drain, 1, 0), (Availability::Drain, 2, 2), (Availability::Pause, 2, 0)]
+        [(None, 1, 0), (None, 2, 2), (drain, 1, 0), (drain, 2, 0), (Some(Availability::Pause), 2, 0)]
     {
         let (mut swarm, service) = with_reported_slots(&[1, 2, 3]);
         swarm.scale(service, 0);
-        swarm.world.set_availability(1, availability);
+        close_first_node(&mut swarm, availability);
         swarm.scale(service, count);
         assert_eq!(swarm.world.running(service).len(), running, "{count} replicas, {availability:?}");
     }
@@ -303,14 +362,16 @@ fn returning_replicas_leave_their_files_only_in_a_failover() {
 #[test]
 fn deploy_is_refused_if_an_added_replica_would_leave_its_files() {
     let table = [
-        (Availability::Drain, 4, false),
-        (Availability::Drain, 5, true),
-        (Availability::Pause, 5, false),
-        (Availability::Active, 5, false),
+        (None, 4, false),
+        (None, 5, true),
+        (Some(Availability::Drain), 5, false),
+        (Some(Availability::Pause), 5, false),
+        (Some(Availability::Active), 5, false),
     ];
     for (availability, count, is_refused) in table {
         let (mut swarm, _) = with_reported_slots(&[5]);
-        swarm.world.set_availability(1, availability);
+        swarm.report();
+        close_first_node(&mut swarm, availability);
         swarm.settle();
         let result = swarm.deploy(&[unmounted(replicas(count))], pruning());
         assert_eq!(result.is_err(), is_refused, "{count} replicas, {availability:?}: {result:?}");

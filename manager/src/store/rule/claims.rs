@@ -1,6 +1,7 @@
 //! Stores the claims that the leader or a user has decided on.
 
 use skep_proto::model::Service;
+use skep_proto::model::stack::stack_of;
 
 use super::super::apply::ApplyContext;
 use super::super::task_table::Handle;
@@ -35,6 +36,8 @@ impl ApplyContext<'_> {
             self.effects.changed.assignments.insert(claim.node);
             self.freed = true;
         }
+        // A successor may have waited for this service.
+        self.freed |= stack_of(&service.spec.labels).is_some_and(|it| self.state.former_services(it).next().is_some());
         self.ask_for_claims();
     }
 

@@ -16,8 +16,14 @@ const LOAD_AND_SAVE: &str = "busybox mkdir -p /data; cat /store/dump >/data/rows
 trap 'cat /data/rows >/store/dump' EXIT; trap 'exit 0' TERM";
 
 /// Each one gets the stack, and the machine of its second replica.
-const INTERRUPTIONS: [fn(&mut Operator, &str, usize); 3] =
-    [Operator::remove_and_reboot, Operator::restore_managers, Operator::return_to_paused_node];
+const INTERRUPTIONS: [fn(&mut Operator, &str, usize); 6] = [
+    Operator::remove_and_reboot,
+    Operator::restore_managers,
+    Operator::return_to_paused_node,
+    Operator::drain_with_docker,
+    Operator::rename_after_removal,
+    |operator, stack, _| operator.rename_with_docker(stack),
+];
 
 impl Operator {
     pub(super) fn save_first_file_during_stop(&mut self) -> Outcome {
@@ -65,6 +71,27 @@ impl Operator {
         let line = self.deploy_files(stack, &[json!({"services": {"renamed": {"image": "store"}}})], stack);
         let result = self.run(Docker, &format!("{line} -d --prune"));
         assert!(result.err.contains("--allow-new-data=renamed"), "seed {}: {result:?}", self.seed);
+    }
+
+    fn rename_after_removal(&mut self, stack: &str, _: usize) {
+        self.remove_stack(stack, stack);
+        let line = self.deploy_files(stack, &[json!({"services": {"renamed": {"image": "store"}}})], stack);
+        let result = self.run(Skep, &format!("{line} -d"));
+        assert!(result.err.contains("--allow-new-data=renamed"), "seed {}: {result:?}", self.seed);
+        self.harmless(Docker, &format!("{line} -d"));
+        let id = format!("service/{stack}_renamed");
+        wait_for(&id, SOON, || problems(&self.site).remove(&id).filter(|it| it.contains("waits for a decision")));
+        self.remove_stack(stack, stack);
+    }
+
+    fn drain_with_docker(&mut self, stack: &str, node: usize) {
+        let host = self.site.hostname(node).to_owned();
+        self.harmless(Docker, &format!("node update --availability drain {host}"));
+        let id = format!("service/{stack}_db");
+        wait_for(&id, SOON, || problems(&self.site).remove(&id).filter(|it| it.contains("and is drained")));
+        wait_for("the replicas to save", SOON, || self.servers(stack).iter().all(|it| it.node != node).then_some(()));
+        self.harmless(Docker, &format!("node update --availability active {host}"));
+        wait_for("the replicas to return", SOON, || (self.servers(stack).len() == 2).then_some(()));
     }
 
     fn remove_and_reboot(&mut self, stack: &str, node: usize) {

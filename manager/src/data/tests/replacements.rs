@@ -1,0 +1,222 @@
+//! Tests new services in the place of removed ones, for both kinds of clients.
+
+use super::*;
+
+/// Returns a service with data for each way to keep it.
+fn stores(name: &str) -> [ServiceSpec; 4] {
+    let named = in_stack("a", name, &format!("a_{name}"));
+    let of_image = |mode| ServiceSpec { name: named.name.clone(), ..unmounted(mode) };
+    [of_image(replicas(1)), of_image(replicas(2)), of_image(Mode::Global), named.clone()]
+}
+
+fn other_program(mut spec: ServiceSpec) -> ServiceSpec {
+    spec.task.container.image = "mysql".into();
+    spec
+}
+
+fn web() -> ServiceSpec {
+    stateless("a", "web")
+}
+
+fn has_unmounted_volume(spec: &ServiceSpec) -> bool {
+    spec.task.container.image != "web" && spec.task.container.mounts.is_empty()
+}
+
+impl Swarm {
+    /// Plays `docker stack deploy --prune`, which sends the specs in this order.
+    fn docker_deploy(&mut self, specs: &[ServiceSpec]) -> Result<(), String> {
+        let living = self.world.state.services_of_stack("a").filter(|it| !it.removing).map(|it| &it.spec.name);
+        let pruned = living.filter(|name| specs.iter().all(|it| it.name != **name)).map(ToString::to_string).collect();
+        let mut sent = pb::DeployedServices { pruned, ..Default::default() };
+        sent.pruned.iter().for_each(|name| self.remove(self.named(name)));
+        let result = specs.iter().try_for_each(|spec| {
+            sent.names.push(spec.name.to_string());
+            sent.has_unmounted_volume = Some(has_unmounted_volume(spec));
+            self.send_with(spec.clone(), &sent).map(drop)
+        });
+        let version = if result.is_ok() { self.world.state.index() } else { 0 };
+        let end = pb::EndDeployRequest { stack: "a".into(), services: Some(sent), version };
+        self.world.apply(self.world.state.end_deploy(&end));
+        self.settle();
+        result
+    }
+
+    fn skep_deploy(&mut self, specs: &[ServiceSpec]) -> Result<(), String> {
+        let mut request = pruning();
+        for spec in specs {
+            let order = request.open_orders.entry(spec.name.to_string()).or_default();
+            order.image.get_or_insert_default().has_unmounted_volume = has_unmounted_volume(spec);
+        }
+        self.deploy(specs, request).map(drop)
+    }
+
+    fn remove_one_by_one(&mut self) {
+        let all: Vec<_> = self.world.state.services().filter(|it| !it.removing).map(|it| it.id).collect();
+        all.into_iter().for_each(|service| self.remove(service));
+    }
+
+    fn runs(&self, name: &str) -> bool {
+        self.world.state.service_by_name(name).is_some_and(|it| !self.world.running(it.id).is_empty())
+    }
+}
+
+type Client = fn(&mut Swarm, &[ServiceSpec]) -> Result<(), String>;
+
+const CLIENTS: [(&str, Client); 2] = [("skep", Swarm::skep_deploy), ("docker", Swarm::docker_deploy)];
+
+type Prelude = (&'static str, fn(&mut Swarm));
+
+/// What may happen between two deploys.
+const PRELUDES: [Prelude; 4] = [
+    ("nothing", |_| ()),
+    ("stack rm", |swarm| swarm.remove_stack("a")),
+    ("docker stack rm", Swarm::remove_one_by_one),
+    ("service rm", |swarm| swarm.remove(swarm.named("a_db"))),
+];
+
+/// Calls `check` for each prelude, client and kind of data, with the specs of `a_db` and `a_pg`.
+fn for_each_case(preludes: &[Prelude], check: impl Fn(&mut Swarm, Client, [ServiceSpec; 2]) -> Result<(), String>) {
+    for (before, prelude) in preludes {
+        for (name, client) in CLIENTS {
+            for (kind, (db, pg)) in stores("db").into_iter().zip(stores("pg")).enumerate() {
+                let (mut swarm, _) = Swarm::with_stack(&[db.clone(), web()]);
+                prelude(&mut swarm);
+                assert_eq!(check(&mut swarm, client, [db, pg]), Ok(()), "{name} after {before}, kind {kind}");
+            }
+        }
+    }
+}
+
+/// Deploys `a_pg` twice, and once more after a removal of the stack.
+fn never_starts(swarm: &mut Swarm, client: Client, pg: &ServiceSpec) -> Result<(), String> {
+    for round in 0..3 {
+        if round == 2 {
+            swarm.remove_one_by_one();
+        }
+        let told = client(swarm, &[web(), pg.clone()]).err().unwrap_or_else(|| swarm.reason(swarm.named("a_pg")));
+        if swarm.runs("a_pg") || !told.contains("service a_db") {
+            return Err(format!("round {round}: {told:?}"));
+        }
+    }
+    Ok(())
+}
+
+fn all_start(swarm: &mut Swarm, client: Client, specs: &[ServiceSpec]) -> Result<(), String> {
+    client(swarm, specs)?;
+    let idle = specs.iter().map(|spec| spec.name.as_str()).find(|name| !swarm.runs(name));
+    idle.map_or(Ok(()), |name| Err(format!("{name}: {}", swarm.reason(swarm.named(name)))))
+}
+
+#[test]
+fn renamed_service_never_starts_empty() {
+    for_each_case(&PRELUDES, |swarm, client, [_, pg]| never_starts(swarm, client, &pg));
+}
+
+#[test]
+fn other_program_never_starts_empty_in_the_deploy_that_drops_data() {
+    for_each_case(&PRELUDES[..3], |swarm, client, [_, pg]| never_starts(swarm, client, &other_program(pg)));
+}
+
+#[test]
+fn other_program_starts_after_the_removal_of_a_single_service() {
+    for_each_case(&PRELUDES[3..], |swarm, client, [_, pg]| all_start(swarm, client, &[web(), other_program(pg)]));
+}
+
+#[test]
+fn further_service_starts_although_it_comes_before_the_one_with_data() {
+    for_each_case(&PRELUDES, |swarm, client, [db, pg]| all_start(swarm, client, &[pg, web(), db]));
+}
+
+#[test]
+fn service_starts_if_an_earlier_deploy_has_dropped_the_data() {
+    for_each_case(&PRELUDES, |swarm, client, [_, pg]| {
+        client(swarm, &[web()])?;
+        all_start(swarm, client, &[pg, web()])
+    });
+}
+
+#[test]
+fn former_name_returns_after_a_rename_was_stopped() {
+    for_each_case(&PRELUDES, |swarm, client, [db, pg]| {
+        never_starts(swarm, client, &pg)?;
+        all_start(swarm, client, &[db, web()])
+    });
+}
+
+#[test]
+fn service_that_has_stood_beside_the_dropped_one_is_not_new() {
+    for_each_case(&PRELUDES[..1], |swarm, client, [db, _]| {
+        let idle = ServiceSpec { mode: replicas(0), ..in_stack("a", "pg", "a_pg") };
+        client(swarm, &[db, idle])?;
+        swarm.remove_one_by_one();
+        all_start(swarm, client, &[in_stack("a", "pg", "a_pg")])
+    });
+}
+
+#[test]
+fn new_service_starts_when_a_later_one_mounts_the_dropped_volume() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data")]);
+    let specs = [other_program(in_stack("a", "cache", "cache")), in_stack("a", "pg", "data")];
+    assert_eq!(all_start(&mut swarm, Swarm::docker_deploy, &specs), Ok(()));
+}
+
+#[test]
+fn backup_service_on_the_old_volume_hides_no_rename() {
+    let mut backup = other_program(in_stack("a", "backup", "data"));
+    backup.task.container.mounts[0].read_only = true;
+    for (name, client) in CLIENTS {
+        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data"), backup.clone()]);
+        assert!(client(&mut swarm, &[backup.clone(), in_stack("a", "pg", "other")]).is_err(), "{name}");
+    }
+}
+
+#[test]
+fn start_empty_releases_only_the_named_successor() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data")]);
+    swarm.remove_stack("a");
+    swarm.docker_deploy(&[in_stack("a", "pg", "pg"), in_stack("a", "spare", "spare")]).unwrap();
+    swarm.choose("a_spare", DataChoice::StartEmpty, "").unwrap();
+    assert_eq!(["a_pg", "a_spare"].map(|name| swarm.runs(name)), [false, true]);
+}
+
+#[test]
+fn start_empty_of_another_service_lets_no_refused_rename_pass() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data")]);
+    let specs = [other_program(in_stack("a", "cache", "cache")), in_stack("a", "pg", "pg")];
+    swarm.docker_deploy(&specs).unwrap_err();
+    swarm.choose("a_cache", DataChoice::StartEmpty, "").unwrap();
+    assert!(swarm.docker_deploy(&specs).unwrap_err().contains("which service a_db leaves"));
+}
+
+#[test]
+fn late_end_of_a_deploy_forgets_no_later_removal() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data")]);
+    let end = pb::EndDeployRequest { stack: "a".into(), services: None, version: swarm.world.state.index() };
+    swarm.remove_stack("a");
+    assert_eq!(swarm.world.state.end_deploy(&end), []);
+}
+
+#[test]
+fn stack_that_an_earlier_version_has_removed_is_known_by_its_claims() {
+    for (name, client) in CLIENTS {
+        let (mut swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
+        swarm.world.remove(service);
+        swarm.settle();
+        assert_eq!(never_starts(&mut swarm, client, &in_stack("a", "pg", "other")), Ok(()), "{name}");
+    }
+}
+
+#[test]
+fn rename_is_refused_while_the_former_task_may_save_its_first_file() {
+    let mut swarm = Swarm::new();
+    let service = swarm.world.create(in_stack("a", "db", "data"));
+    for _ in 0..4 {
+        swarm.plan();
+        swarm.world.run_agents();
+    }
+    swarm.put(swarm.uses(service)[0].0, "data", DataContent::Empty);
+    swarm.plan();
+    swarm.world.apply(removal(&swarm.world.state, swarm.world.service(service)));
+    let refusal = swarm.skep_deploy(&[in_stack("a", "pg", "other")]).unwrap_err();
+    assert!(refusal.contains("a_db may still save files"), "{refusal}");
+}
