@@ -291,6 +291,78 @@ fn replica_keeps_its_first_file_when_docker_closes_its_node() {
     }
 }
 
+/// Returns replicas with saved files, and their stack with an image that has its `VOLUME` at another path.
+fn before_moved_volume(count: usize) -> (Swarm, String) {
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let tar = manager.scratch("busybox.tar");
+    for machine in &swarm.machines {
+        machine.skep(&["image", "import", "--change", "VOLUME /other", tar.to_str().unwrap(), "moved"]).ok();
+    }
+    let text = REPLICAS.replace("replicas: 3", &format!("replicas: {count}"));
+    deploy_text(manager, &text).ok();
+    expect_stops(manager, &vec![0; count]);
+    skep(manager, "service update --force s_db").ok();
+    (swarm, text.replace("image: store", "image: moved"))
+}
+
+#[test]
+fn deploy_is_refused_if_the_next_image_lacks_the_written_volume() {
+    if !can_run() {
+        return;
+    }
+    for count in [1, 2] {
+        let (swarm, moved) = before_moved_volume(count);
+        let manager = &swarm.machines[0];
+        for line in ["stack ls", "stack rm s"] {
+            skep(manager, line).ok();
+            let by_skep = deploy_text(manager, &moved);
+            for result in [by_skep, docker(manager, "stack deploy -d --resolve-image never -c compose.yaml s")] {
+                assert!(result.code == 1 && result.err.contains("no such VOLUME"), "{count}, {line}: {result:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn update_to_an_image_without_the_written_volume_is_told_once() {
+    if !can_run() {
+        return;
+    }
+    for count in [1, 2] {
+        let (swarm, moved) = before_moved_volume(count);
+        let manager = &swarm.machines[0];
+        let update = skep(manager, "service update --image moved s_db");
+        assert!(update.code == 0 && update.err.contains("starts with no volume at /data"), "{update:?}");
+        wait_for_value("the problem", true, || skep(manager, "problems").out.contains("has left files"));
+        for _ in 0..2 {
+            skep(manager, "stack rm s").ok();
+            deploy_text(manager, &moved).ok();
+        }
+    }
+}
+
+#[test]
+fn global_service_gets_no_empty_volume_over_the_files_of_its_image() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let global = format!("{STACK}      mode: global\n").replace("start-", "stop-");
+    let count = |text: &str| skep(manager, "service logs s_db").out.matches(text).count();
+    deploy_text(manager, &global).ok();
+    wait_for_value("both programs", 2, || count("found:"));
+    for line in ["service update --force s_db", "stack rm s"] {
+        skep(manager, line).ok();
+        let refusal =
+            deploy_text(manager, &format!("{global}    volumes: ['data:/data']\nvolumes: {{data: {{}}}}\n")).refused(1);
+        assert!(refusal.contains("in place of anonymous volume /data"), "{line}: {refusal}");
+        deploy_text(manager, &global).ok();
+        wait_for_value("both files", 2, || count("found: rows"));
+    }
+}
+
 #[test]
 fn worker_with_the_files_of_a_replica_does_not_simply_leave() {
     if !can_run() {

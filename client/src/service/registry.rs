@@ -119,7 +119,7 @@ pub(crate) async fn built_content(daemon: &Daemon, stack: &str, image: &str) -> 
 }
 
 /// Warns about each `VOLUME` of an image at which its service mounts nothing. The specs must be pinned.
-/// Returns the traits of the images that could be read, by service name.
+/// Returns the volumes of the images, by service name.
 ///
 /// # Errors
 /// If the warning cannot be printed.
@@ -127,7 +127,7 @@ pub(crate) async fn warn_of_image_volumes<'a>(
     daemon: &Daemon,
     specs: impl IntoIterator<Item = &'a pb::ServiceSpec>,
     asks_registry: bool,
-) -> anyhow::Result<BTreeMap<String, pb::ImageTraits>> {
+) -> anyhow::Result<BTreeMap<String, pb::ImageVolumes>> {
     let image = |spec: &pb::ServiceSpec| {
         let pb::ListImageVolumesRequest { reference, content, .. } = spec.image_volumes_request();
         (reference, content)
@@ -145,7 +145,7 @@ pub(crate) async fn warn_of_image_volumes<'a>(
     let found: BTreeMap<_, _> = lookups.buffer_unordered(LOOKUPS_MAX).collect().await;
     let mut warnings = specs.iter().flat_map(|spec| spec.image_volume_warnings(&found[&image(spec)].paths));
     warnings.try_for_each(|warning| print_to_stderr(&format!("WARNING: {warning}")))?;
-    Ok(specs.iter().filter_map(|spec| Some((spec.name.clone(), spec.image_traits(&found[&image(spec)])?))).collect())
+    Ok(specs.iter().map(|spec| (spec.name.clone(), found[&image(spec)].clone())).collect())
 }
 
 /// Returns the cluster's images in the repository of a name.

@@ -134,6 +134,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
     };
     let networks = flags.networks.resolve(daemon).await?;
     let (missing, keeps_tasks) = (RefCell::new(Vec::new()), Cell::new(false));
+    let keeps_image = Cell::new(true);
     let edit = |spec: &mut ServiceSpec| -> anyhow::Result<()> {
         let before = spec.clone();
         if let Some(digest) = &named {
@@ -143,10 +144,11 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         missing.borrow_mut().extend(networks.apply(spec));
         flags.edit(spec, &client_variable)?;
         keeps_tasks.set(flags.needs_no_new_tasks(&before, spec));
+        keeps_image.set(has_same_image(&before, spec));
         reject_ineffective(spec, Some(&before))
     };
     let updated = change_with_login(daemon, &flags.service, &edit, &flags.registry).await?;
-    if !keeps_tasks.get() {
+    if !keeps_tasks.get() && keeps_image.get() {
         warn_of_image_volumes(daemon, &updated.spec, named.is_some() && !flags.registry.no_resolve_image).await?;
     }
     missing
@@ -236,7 +238,10 @@ async fn change_with_login(
         if !spec.task.container.images().eq(before.task.container.images()) {
             registry.pin(daemon, &mut sent, PinnedImages::Others).await?;
         }
+        let with_new_image = Some(&sent).filter(|_| !has_same_image(&before, &spec));
+        let images = warn_of_image_volumes(daemon, with_new_image, !registry.no_resolve_image).await?;
         let request = pb::UpdateServiceRequest {
+            volume_paths: images.values().find_map(pb::ImageVolumes::volume_paths),
             deployed_with: None,
             zeros: pb::Zeros::Literal.into(),
             r#ref: super::id(&current),
@@ -250,6 +255,11 @@ async fn change_with_login(
             Err(status) => return Err(status.into()),
         }
     }
+}
+
+fn has_same_image(before: &ServiceSpec, after: &ServiceSpec) -> bool {
+    let [old, new] = [before, after].map(|spec| (&spec.task.container.image, &spec.task.container.image_digest));
+    old == new
 }
 
 pub(super) fn accepted(reply: pb::ServiceReply) -> anyhow::Result<pb::Service> {

@@ -157,11 +157,10 @@ async fn send(
 fn with_open_orders(
     mut request: pb::DeployStackRequest,
     stack: &Stack,
-    images: &BTreeMap<String, pb::ImageTraits>,
+    images: &BTreeMap<String, pb::ImageVolumes>,
 ) -> pb::DeployStackRequest {
-    for (service, order) in &stack.open_orders {
-        request.open_orders.insert(service.clone(), pb::OpenOrder { image: images.get(service).copied(), ..*order });
-    }
+    request.open_orders.clone_from(&stack.open_orders);
+    images.iter().for_each(|(service, image)| request.describe_image(service, image));
     request
 }
 
@@ -205,9 +204,13 @@ pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<E
     let (builds, mut spec) = (StackBuilds::of(&stack, &running)?, stack.spec.clone());
     let images = resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, true).await?;
     let preparation = builds.plan_lines() + &files.iter().map(TravellingFiles::plan_line).collect::<String>();
+    let specs = spec.services.iter().flat_map(|it| &it.spec);
+    let built: Vec<String> = specs.filter(|it| builds.makes(image(Some(it)))).map(|it| it.name.clone()).collect();
     let unbuilt = flags.request.unbuilt_images(&stack, &spec, &running);
     stack.remarks.missing.extend(unbuilt);
-    let request = with_open_orders(flags.request.of(spec, &files), &stack, &images);
+    let mut request = with_open_orders(flags.request.of(spec, &files), &stack, &images);
+    // The next build may declare other volumes than the last one.
+    request.volume_paths.retain(|service, _| !built.contains(service));
     check_size("plan", &request)?;
     let mut planned = control(daemon).get_stack_plan(request).await?.into_inner();
     refuse_problems("plan", &stack, planned.problems.iter().filter(|problem| !problem.missing))?;
@@ -300,14 +303,14 @@ async fn follow(
 
 /// Resolves each image name to its current digest or id, and stores the result in the specs. If the
 /// lookup fails and the image name has not changed, the service keeps its previous digest.
-/// Returns the traits of the images by service name.
+/// Returns the volumes of the images by service name.
 async fn resolve_images(
     daemon: &Daemon,
     stack: &mut pb::StackSpec,
     (builds, running): (&StackBuilds<'_>, &RunningServices),
     when: ResolveImage,
     dry_run: bool,
-) -> anyhow::Result<BTreeMap<String, pb::ImageTraits>> {
+) -> anyhow::Result<BTreeMap<String, pb::ImageVolumes>> {
     let live = if when == ResolveImage::Always { Vec::new() } else { list::specs_of(daemon, &stack.name).await? };
     let kept = builds.kept(daemon, running).await?;
     let is_unchanged = |spec: &pb::ServiceSpec| {

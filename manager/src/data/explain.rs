@@ -3,9 +3,11 @@
 use skep_common::duration::human_duration;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::DataContent;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
     Availability, DataKind, Mode, Moment, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, TaskId, TaskSpec,
 };
+use skep_proto::pb;
 
 use super::{DataClaim, DataNeed, DataTie, DataView, TieCause, mark_on};
 use crate::feature;
@@ -70,6 +72,12 @@ impl<'a> DataStory<'a> {
     /// Returns the service that has this name before the change.
     pub(super) fn live(&self) -> Option<&'a Service> {
         self.state.service_by_name(self.spec.name.as_str()).map(AsRef::as_ref)
+    }
+
+    /// Returns the record of the removed service with this name.
+    pub(super) fn former(&self) -> Option<&'a pb::FormerService> {
+        let mut all = self.state.former_services(stack_of(&self.spec.labels)?);
+        all.find(|it| it.name == self.spec.name.folded()).map(AsRef::as_ref)
     }
 
     /// Returns the slots that the spec asks for.
@@ -170,7 +178,15 @@ impl<'a> DataStory<'a> {
         let claim = self.state.claims().get(source, slot, &self.spec.name.folded());
         let stale = claim.filter(|it| self.state.is_given_up(it)).map(|it| self.state.nodes_with_data(it));
         let stale = stale.unwrap_or_default();
-        holders.filter(is_usable).find(|node| !stale.contains(node) && self.view.has_files_for(slot, *node, source))
+        let is_full = |node: NodeId| {
+            let others =
+                self.state.tasks_on(node).filter(|it| it.service == self.view.id && it.is_live() && it.slot != slot);
+            self.task.placement.max_replicas_per_node.is_some_and(|limit| others.count() >= limit as usize)
+        };
+        holders
+            .filter(is_usable)
+            .filter(|node| !is_full(*node))
+            .find(|node| !stale.contains(node) && self.view.has_files_for(slot, *node, source))
     }
 
     fn wait_for_node(&self, node: NodeId, hostname: &str, source: &str) -> Option<Wait> {
@@ -178,7 +194,9 @@ impl<'a> DataStory<'a> {
         let mut cures = vec![cure.to_owned()];
         let can_move = !is_path(source) && image_volume_path(source).is_none();
         if can_move && self.state.node(node).is_some_and(|node| node.has_contact()) {
-            cures.push(format!("move the data with `skep volume move {} --to NODE`", source.escape_debug()));
+            let from =
+                self.view.local_holders(source).nth(1).map(|_| format!(" --from {hostname}")).unwrap_or_default();
+            cures.push(format!("move the data with `skep volume move {}{from} --to NODE`", source.escape_debug()));
         }
         let subject = format!("node {hostname}, which has {} and {what}", source_text(source));
         Some(Wait { subject, source: source.to_owned(), cures, may_end: true })

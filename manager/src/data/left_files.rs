@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 
 use skep_common::terminal::quote;
-use skep_proto::model::data::source_text;
+use skep_proto::model::data::{image_volume_source, source_text};
 use skep_proto::model::data_mark::DataContent;
-use skep_proto::model::{DataMount, Node, NodeId, Service, Slot, Task, TaskState};
+use skep_proto::model::{DataMount, Mode, Node, NodeId, Service, Slot, Task, TaskState};
 
-use super::replica_files::ReplicaFiles;
+use super::replica_files::{ReplicaFiles, may_have_used};
 use super::{DataView, mark_on};
 use crate::store::State;
 
@@ -20,6 +20,12 @@ impl State {
     /// Returns a node, and a sentence with advice, for each replica that runs without the files of an earlier task.
     pub(crate) fn left_files(&self, service: &Service) -> Vec<(NodeId, String)> {
         let view = DataView::of(self, service, service.current());
+        if service.spec.mode == Mode::Global && !service.removing {
+            let skipped = |(_, tasks): (Slot, Vec<&Task>)| {
+                tasks.split_last().and_then(|(head, earlier)| view.skipped_files(head, earlier))
+            };
+            return self.slots(service.id).filter_map(skipped).collect();
+        }
         let mut unused = view.replica_files();
         // The mount of a single replica has got a copy of the files.
         unused.retain(|files| !view.claims_image_volumes() || view.mount_over(files.path).is_none());
@@ -33,7 +39,11 @@ impl State {
             if head.is_live() && head.status.state == TaskState::Running {
                 let own = unused.iter().filter(|files| files.slot == number);
                 let loose = own.filter_map(|files| view.loose_files(files, earlier));
-                let all = loose.chain(view.late_files(service, number, head, earlier));
+                let all = view
+                    .skipped_files(head, earlier)
+                    .into_iter()
+                    .chain(loose)
+                    .chain(view.late_files(service, number, head, earlier));
                 found.extend(all.map(|(node, sentence)| ((number, node), sentence)));
             }
         }
@@ -60,6 +70,24 @@ impl DataView<'_> {
             slot = files.slot
         );
         is_missed.then_some((files.node.id, sentence))
+    }
+
+    /// Names a volume that the image has ceased to declare, while the slot's history has a task that has used it.
+    fn skipped_files(&self, head: &Task, earlier: &[&Task]) -> Option<(NodeId, String)> {
+        let first = earlier.first().filter(|old| old.spec_version != head.spec_version)?;
+        let prefix = image_volume_source(self.id, "");
+        let sources = self.state.node(head.node?)?.description.data.marks.sources.keys();
+        let mut skipped =
+            sources.filter(|it| it.starts_with(&prefix)).filter_map(|source| self.skipped_volume(head, source));
+        let files = skipped.find(|it| self.mount_over(it.path).is_none() && may_have_used(first, it.used_at))?;
+        let sentence = format!(
+            "{} has left files in {} on node {}, because its image has no such VOLUME; if you need them, \
+             return to the former image",
+            self.spec.name,
+            source_text(files.source),
+            files.node.description.hostname
+        );
+        Some((files.node.id, sentence))
     }
 
     /// Names the files that a node has reported after the slot had left it.

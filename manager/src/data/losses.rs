@@ -158,10 +158,16 @@ impl<'a> DataStory<'a> {
         if image_volume_path(&old.source).is_some() && returns && !self.state.node_hands_over(old) {
             return "upgrade the nodes of version 0.2 first".into();
         }
+        if image_volume_path(&old.source).is_some()
+            && self.spec.mode.is_global()
+            && old.service != self.spec.name.folded()
+        {
+            return "copy the files into a named volume on each node".into();
+        }
         if image_volume_path(&old.source).is_some() {
             let node = if self.state.node_hands_over(old) { "" } else { " on an upgraded node" };
             return format!(
-                "first deploy service {} with one replica{node} and a named volume of its own there",
+                "first deploy service {} with one replica{node}, and then with a named volume of its own there",
                 old.service
             );
         }
@@ -169,7 +175,8 @@ impl<'a> DataStory<'a> {
             "mount that data again {}",
             if is_path(&old.source) { "by its absolute path" } else { "with \"name:\"" }
         );
-        if source.is_empty() || is_path(source) {
+        // A copy would overwrite the files that the source has.
+        if source.is_empty() || is_path(source) || self.view.is_filled(source) {
             return again;
         }
         let writer = self.state.service_by_name(&old.service);

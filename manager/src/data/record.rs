@@ -116,7 +116,7 @@ fn stop_tasks_on_given_up_data(state: &State) -> Vec<Change> {
 }
 
 /// Returns whether the program of a task has started.
-fn has_run(task: &Task) -> bool {
+pub(super) fn has_run(task: &Task) -> bool {
     task.status.running_since.is_some() || matches!(task.status.state, TaskState::Complete | TaskState::Failed)
 }
 

@@ -14,6 +14,7 @@ use skep_proto::pb;
 use super::binding::used_node;
 use super::explain::DataStory;
 use super::losses::{DataLoss, whereabouts};
+use super::record::has_run;
 use super::replica_waits::causes_failover;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, mark_on};
@@ -28,7 +29,7 @@ pub(super) struct ReplicaFiles<'a> {
     /// 0 for the task of a global service.
     pub(super) slot: u32,
     /// Milliseconds since 1970, by the clock of the node.
-    used_at: u64,
+    pub(super) used_at: u64,
 }
 
 impl ReplicaFiles<'_> {
@@ -44,6 +45,11 @@ fn report_on<'a>(node: &'a Node, source: &str) -> Option<&'a pb::ReplicaVolumes>
 
 fn number_of(task: &Task) -> u32 {
     if let Slot::Replica(number) = task.slot { number } else { 0 }
+}
+
+/// Returns whether a task is old enough for a start at this time of a node's clock, which may differ by a minute.
+pub(super) fn may_have_used(task: &Task, used_at: u64) -> bool {
+    task.meta.created_at.0 <= used_at.saturating_add(60_000)
 }
 
 /// Returns whether a task runs without a volume on its node, for example because its image has lost that `VOLUME`.
@@ -138,17 +144,43 @@ impl<'a> DataView<'a> {
 
     /// Returns the paths at which the tasks have no volume of their image, although a node may keep an earlier one.
     pub(super) fn paths_without_image_volume(&self) -> Vec<String> {
-        let all = self.replica_files();
-        let is_unused = |files: &&ReplicaFiles<'_>| {
-            let runs_there =
-                |task: &Task| task.node == Some(files.node.id) && runs_without(task, files.node, files.source);
-            self.live_tasks(files.slot).any(runs_there)
-                && !all.iter().any(|it| it.path == files.path && self.is_in_use(it))
+        let sources: Vec<&str> = self.image_sources().collect();
+        let is_unused_at = |path: &&str| {
+            sources.iter().filter(|it| image_volume_path(it) == Some(*path)).all(|it| self.has_run_without(it))
         };
+        let unused = sources.iter().filter_map(|source| image_volume_path(source)).filter(is_unused_at);
         let targets = self.task.container.mounts.iter().map(|it| it.target.as_str());
         let covered = targets.filter(|path| self.mount_over(path).is_some());
-        let paths: BTreeSet<&str> = covered.chain(all.iter().filter(is_unused).map(|it| it.path)).collect();
+        let paths: BTreeSet<&str> = covered.chain(unused).collect();
         paths.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Returns whether no task mounts a written volume of the image, and a later task has started without it.
+    fn has_run_without(&self, source: &str) -> bool {
+        let reports = self.state.data_holders(source).map(|(node, _)| report_on(self.state.node(node)?, source));
+        let Some(reports) = reports.collect::<Option<Vec<_>>>() else { return false };
+        let used_at = reports.iter().flat_map(|it| it.used_at.values()).max().copied().unwrap_or_default();
+        let is_later = |task: &Task| has_run(task) && !may_have_used(task, used_at);
+        reports.iter().all(|it| it.mounted.is_empty())
+            && self.state.tasks_of(self.id).any(|task| is_later(task) || self.skipped_volume(task, source).is_some())
+    }
+
+    /// Returns the written volume of its slot that a running task does not mount, although its node has it.
+    pub(super) fn skipped_volume(&self, task: &Task, source: &'a str) -> Option<ReplicaFiles<'a>> {
+        let node = self.state.node(task.node?).filter(|node| runs_without(task, node, source))?;
+        let slot = number_of(task);
+        let used_at = *report_on(node, source)?.used_at.get(&slot)?;
+        Some(ReplicaFiles { node, source, path: image_volume_path(source)?, slot, used_at })
+    }
+
+    /// Returns the written volumes of the image, also from before a removal of the stack.
+    fn image_sources(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        let Self { state, spec, .. } = *self;
+        let prefix = image_volume_source(self.id, "");
+        let own = state.reported_sources(&prefix);
+        let of_stack = stack_of(&spec.labels).into_iter().flat_map(|stack| state.image_sources_of(stack));
+        let former = of_stack.filter(move |(source, name)| *name == spec.name.as_str() && !source.starts_with(&prefix));
+        former.map(|(source, _)| source).chain(own)
     }
 
     /// Returns the content of the volumes that one of several replicas has got from its image.
@@ -198,7 +230,8 @@ impl<'a> DataView<'a> {
         self.has_files(node, source) && !is_of_others
     }
 
-    fn is_cache(&self, path: &str) -> bool {
+    /// Returns whether the spec mounts a tmpfs at a path.
+    pub(super) fn is_cache(&self, path: &str) -> bool {
         self.mount_over(path).is_some_and(|it| matches!(it.kind, MountKind::Tmpfs(_)))
     }
 
@@ -209,11 +242,8 @@ impl<'a> DataView<'a> {
         if is_careless || state.reported_sources(":").next().is_none() {
             return Vec::new();
         }
-        let prefix = image_volume_source(self.id, "");
-        let of_stack = stack_of(&self.spec.labels).into_iter().flat_map(|stack| state.image_sources_of(stack));
-        let former = of_stack.filter(|(source, name)| *name == self.spec.name.as_str() && !source.starts_with(&prefix));
         let mut all = Vec::new();
-        for source in former.map(|(source, _)| source).chain(state.reported_sources(&prefix)) {
+        for source in self.image_sources() {
             let Some(path) = image_volume_path(source).filter(|path| !self.is_cache(path)) else { continue };
             for node in state.data_holders(source).filter_map(|(node, _)| state.node(node)) {
                 let slots = self.slots_on(node, source).into_iter();
@@ -262,7 +292,8 @@ impl<'a> DataView<'a> {
         let mounts = |task: &Task| {
             task.is_live() && task.node == Some(files.node.id) && !runs_without(task, files.node, files.source)
         };
-        self.mount_over(files.path).is_none() && self.state.slot(self.id, Slot::Replica(files.slot)).any(mounts)
+        let slot = if files.slot == 0 { Slot::Node(files.node.id) } else { Slot::Replica(files.slot) };
+        self.mount_over(files.path).is_none() && self.state.slot(self.id, slot).any(mounts)
     }
 
     fn files_in_use(&self) -> Vec<ReplicaFiles<'a>> {
@@ -280,7 +311,7 @@ impl<'a> DataView<'a> {
             let mut at_path = claims.filter(|it| !it.is_abandoned && is_same_path(&it.target, files.path));
             at_path.any(|it| it.source != files.source || it.slot == Slot::Replica(files.slot))
         };
-        let of_run = all.iter().filter(|it| it.slot > 0 && Some(it.service_id()) == last && !has_claim(it));
+        let of_run = all.iter().filter(|it| Some(it.service_id()) == last && !has_claim(it));
         of_run.map(|it| ((it.slot, it.path), *it)).collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
@@ -294,7 +325,7 @@ impl<'a> DataView<'a> {
         let is_vacant = |slot: &u32| self.live_tasks(*slot).next().is_none();
         let mut all = self.files_of_last_run();
         all.retain(|files| match is_vacant(&files.slot) {
-            true => added > 0 && (1..files.slot).filter(is_vacant).count() < added as usize,
+            true => added > 0 && files.slot > 0 && (1..files.slot).filter(is_vacant).count() < added as usize,
             false => self.live_tasks(files.slot).all(|task| task.node.is_none()),
         });
         all
@@ -316,6 +347,14 @@ impl DataStory<'_> {
             Some(before) => [before.files_in_use(), before.files_of_idle_slots(self.spec.mode)].concat(),
             None => self.view.files_of_last_run(),
         };
+        // The service may have given these files up before its removal.
+        let former = self.former().filter(|_| before.is_none());
+        all.retain(|files| {
+            !former
+                .iter()
+                .flat_map(|it| &it.unused_paths)
+                .any(|path| is_same_path(path, files.path) && self.view.mount_over(path).is_some())
+        });
         all.retain(|it| !self.view.is_cache(it.path) && before.is_none_or(|view| view.mount_over(it.path).is_none()));
         // The numbers can have gaps, and a scale-down keeps the lowest.
         let mut slots: BTreeSet<u32> = all.iter().map(|files| files.slot).collect();
@@ -343,6 +382,7 @@ impl DataStory<'_> {
             let source = self.view.source_in(&mount, Slot::Replica(files.slot));
             let is_empty = !is_path(&source) && !self.view.is_filled(&source);
             let cure = match is_removed {
+                _ if files.slot == 0 => "copy the files into it on each node",
                 true => "first deploy one replica without that mount, so that it can get a copy",
                 false => "scale it to one replica first, which gets a copy",
             };
@@ -359,6 +399,8 @@ impl DataStory<'_> {
             || self.view.home(Slot::Replica(files.slot), None).is_some_and(|(node, _)| node != files.node.id);
         let cure = match self.spec.mode {
             _ if self.view.mount_over(files.path).is_some() => None,
+            Mode::Global if files.slot == 0 => return None,
+            _ if files.slot == 0 => Some("keep its mode"),
             Mode::Replicated { replicas: 0 } => return None,
             Mode::Replicated { replicas } if is_removed && files.slot > replicas => Some("deploy that many replicas"),
             Mode::Replicated { .. } if !keeps_rules && !self.task.placement.allows(files.node) => {
@@ -371,7 +413,8 @@ impl DataStory<'_> {
             Mode::Replicated { .. } => return None,
             _ => Some("keep its mode"),
         };
-        let message = format!("none of the files that replica {} has in {place}", files.slot);
+        let owner = if files.slot == 0 { "it".to_owned() } else { format!("replica {}", files.slot) };
+        let message = format!("none of the files that {owner} has in {place}");
         Some(DataLoss::new(message, cure.map(str::to_owned)))
     }
 }

@@ -106,7 +106,7 @@ impl State {
         let waiting = self.unassigned().map(|((service, _), _)| service);
         let ids: BTreeSet<_> = self.tasks_on(node).map(|task| task.service).chain(waiting).collect();
         let mut all = Vec::new();
-        for service in ids.into_iter().filter_map(|id| self.service(id)) {
+        for service in ids.into_iter().filter_map(|id| self.service(id)).filter(|it| !it.spec.mode.is_global()) {
             let view = DataView::of(self, service, service.current());
             if self.node(node).is_some_and(|it| !causes_failover(it)) {
                 all.extend(self.loose_copies(service));

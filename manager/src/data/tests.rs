@@ -300,7 +300,8 @@ impl Swarm {
     fn send_with(&mut self, spec: ServiceSpec, deployed: &pb::DeployedServices) -> Result<ServiceId, String> {
         let live = self.world.state.service_by_name(spec.name.as_str()).map(|it| (it.id, it.meta.version));
         let service = live.map_or_else(|| ServiceId::new(self.world.seed.draw()), |(id, _)| id);
-        let claims = admit_service(&self.world.state, (service, &spec), Some(deployed)).map_err(|it| it.to_string())?.0;
+        let claims =
+            admit_service(&self.world.state, (service, &spec), Some(deployed), None).map_err(|it| it.to_string())?.0;
         let change = match live {
             Some((_, if_version)) => Change::UpdateService { service, if_version, spec: Box::new(spec) },
             None => crate::fixture::service(service, spec),

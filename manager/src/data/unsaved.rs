@@ -4,16 +4,25 @@
 //! before the change, so this is a reason for a notice, and never for a refusal.
 
 use skep_proto::model::{Node, Service, ServiceId, ServiceSpec, Task, TaskState};
+use skep_proto::pb;
 
 use super::explain::place_of;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, repository_of};
 use crate::store::State;
 
-/// Returns the place of such a copy, which `next` does not get when it follows `live`.
-pub(super) fn unsaved_copy(state: &State, live: &Service, (id, next): (ServiceId, &ServiceSpec)) -> Option<String> {
+/// Returns the place of such a copy, which `next` does not get when it follows `live`. `has_volume` says that its
+/// image has an unmounted `VOLUME`, and `paths` has all of them.
+pub(super) fn unsaved_copy(
+    state: &State,
+    live: &Service,
+    (id, next): (ServiceId, &ServiceSpec),
+    has_volume: bool,
+    paths: Option<&pb::VolumePaths>,
+) -> Option<String> {
     let is_renamed = live.id != id;
-    let is_other_program = is_renamed && repository_of(next) != repository_of(&live.spec);
+    let has_data = !next.mode.is_job() && (has_volume || next.task.written_volumes().next().is_some());
+    let is_other_program = is_renamed && !has_data && repository_of(next) != repository_of(&live.spec);
     if is_other_program || live.spec.mode.is_job() || next.task.placement.volume_move_after.is_some() {
         return None;
     }
@@ -29,8 +38,11 @@ pub(super) fn unsaved_copy(state: &State, live: &Service, (id, next): (ServiceId
     }
     let is_lost = |node: &Node, path: &str| {
         let is_covered = next.task.data_targets().any(|(_, target)| is_same_path(target, path));
+        let is_undeclared = paths.is_some_and(|it| !it.paths.iter().any(|other| is_same_path(other, path)));
         // A single replica waits for its first file, and a mount gets a copy of it.
-        is_renamed || (!next.mode.is_single() && (is_covered || !next.task.placement.allows(node)))
+        is_renamed
+            || (is_undeclared && DataView::of_spec(state, id, next).mount_over(path).is_none())
+            || (!next.mode.is_single() && (is_covered || !next.task.placement.allows(node)))
     };
     let mut nodes = state.tasks_of(live.id).filter(|task| runs(task)).filter_map(|task| state.node(task.node?));
     let node = nodes.find(|node| node.description.data.unwritten_paths(live.id).any(|path| is_lost(node, path)))?;

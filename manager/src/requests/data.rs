@@ -19,11 +19,12 @@ pub fn admit(
     (id, spec): (ServiceId, &ServiceSpec),
     deployed: Option<&pb::DeployedServices>,
 ) -> Result<(Option<Change>, Vec<String>), ApiError> {
-    let (changes, warnings) = admit_service(state, (id, spec), deployed)?;
+    let (changes, warnings) = admit_service(state, (id, spec), deployed, None)?;
     Ok((changes.into_iter().find(|it| matches!(it, Change::SetDataClaims(_))), warnings))
 }
 
-/// Like [`admit`], but also returns the changes that let the service wait for a removed one.
+/// Like [`admit`], but also returns the changes that let the service wait for a removed one. `paths` are
+/// those of its image.
 ///
 /// # Errors
 /// As for [`admit`].
@@ -32,6 +33,7 @@ pub fn admit_service(
     state: &State,
     (id, spec): (ServiceId, &ServiceSpec),
     deployed: Option<&pb::DeployedServices>,
+    paths: Option<&pb::VolumePaths>,
 ) -> Result<(Vec<Change>, Vec<String>), ApiError> {
     let origin = if deployed.is_some() { SpecOrigin::PartOfFiles } else { SpecOrigin::Command };
     let others = deployed.iter().flat_map(|it| &it.names).map(|name| name.to_ascii_lowercase());
@@ -41,8 +43,17 @@ pub fn admit_service(
     let is_unreported = || state.unreported_namesake(spec.name.as_str()).is_some();
     let has_volume = deployed.is_some_and(|it| it.has_unmounted_volume.unwrap_or_else(is_unreported));
     let image_volumes = has_volume.then(|| spec.name.folded()).into_iter().collect();
-    let change =
-        SpecChange { origin, specs: vec![(id, spec)], declared, removed, image_volumes, ..SpecChange::default() };
+    let paths = paths.or(deployed.and_then(|it| it.volume_paths.as_ref()));
+    let volume_paths = paths.map(|it| (spec.name.folded(), it)).into_iter().collect();
+    let change = SpecChange {
+        origin,
+        specs: vec![(id, spec)],
+        declared,
+        removed,
+        image_volumes,
+        volume_paths,
+        ..SpecChange::default()
+    };
     let action = if state.service_by_name(spec.name.as_str()).is_some() { "update" } else { "create" };
     let DataReview { claims, notices, records, .. } = accepted(review(state, &change), action)?;
     let claims = (!claims.is_empty()).then_some(Change::SetDataClaims(claims));

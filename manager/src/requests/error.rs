@@ -133,7 +133,8 @@ pub enum ApiError {
     #[doc(hidden)]
     #[error(
         "remove node {name}: only this node has {data}; start it and move the data with `skep node update \
-         --availability drain --move-volumes {name}`, or use --force, after which these services wait for their data"
+         --availability drain --move-volumes {name}`, or use --force, after which these services wait for their data, \
+         but several replicas start without their anonymous volumes"
     )]
     NodeHasData {
         /// Hostname of the node.

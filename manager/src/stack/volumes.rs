@@ -58,6 +58,7 @@ impl StackDraft<'_> {
             declared,
             new_data,
             image_volumes: with_volume.map(|(name, _)| name.to_ascii_lowercase()).collect(),
+            volume_paths: request.volume_paths.iter().map(|(name, it)| (name.to_ascii_lowercase(), it)).collect(),
             allows_second_writer: request.allow_second_writer,
             hides_other_stacks: request.hides_other_stacks,
             ..SpecChange::default()

@@ -17,6 +17,27 @@ impl pb::ReplicaVolumes {
     }
 }
 
+impl pb::ImageVolumes {
+    /// Returns the paths for the managers, if they are known.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn volume_paths(&self) -> Option<pb::VolumePaths> {
+        self.is_known.then(|| pb::VolumePaths { paths: self.paths.iter().map(|path| clean_path(path)).collect() })
+    }
+}
+
+impl pb::DeployStackRequest {
+    /// Tells the managers what the client has read in the image of a service.
+    #[doc(hidden)]
+    pub fn describe_image(&mut self, service: &str, image: &pb::ImageVolumes) {
+        let mut specs = self.spec.iter().flat_map(|it| &it.services).flat_map(|it| &it.spec);
+        if let Some(order) = self.open_orders.get_mut(service) {
+            order.image = specs.find(|spec| spec.name == service).and_then(|spec| spec.image_traits(image));
+        }
+        self.volume_paths.extend(image.volume_paths().map(|paths| (service.to_owned(), paths)));
+    }
+}
+
 impl pb::ServiceSpec {
     /// Returns the request for the volumes of the service's image.
     #[doc(hidden)]
@@ -51,8 +72,10 @@ impl pb::ServiceSpec {
         let paths = declared.iter().filter(|_| !self.labels.contains_key(PRE_START_LABEL)).map(|path| clean_path(path));
         let starts_first = self.update.as_ref().is_some_and(|update| update.start_first);
         let effect = match (self.has_replicas(), starts_first) {
-            (true, true) => ", so each replica may stop first; one that moves leaves its files behind",
-            (true, false) => "; a replica that moves leaves its files behind, and they hide those of newer images",
+            (true, true) => ", so each replica may stop first; one whose node fails leaves its files behind",
+            (true, false) => {
+                "; a replica whose node fails leaves its files behind, and they hide those of newer images"
+            }
             (false, true) => {
                 ", so a single replica may stop first; once written, it cannot move, and hides the files of newer images"
             }

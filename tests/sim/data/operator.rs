@@ -177,7 +177,8 @@ pub(crate) fn changes(ctx: &mut SimContext, request: &DataRequest, state: &State
             let service = before.map_or_else(|| ServiceId::new(ctx.rng.bits()), |it| it.id);
             let mut spec = spec.clone();
             spec.labels.insert(SEEN_LABEL.to_owned(), state.services().map(|it| it.id.to_string()).collect());
-            let (claims, _) = admit_service(state, (service, &spec), Some(&pb::DeployedServices::default())).ok()?;
+            let (claims, _) =
+                admit_service(state, (service, &spec), Some(&pb::DeployedServices::default()), None).ok()?;
             let change = match before {
                 Some(before) => Change::UpdateService { service, if_version: before.meta.version, spec },
                 None => Change::CreateService { service, spec },

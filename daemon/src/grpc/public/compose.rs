@@ -145,9 +145,7 @@ async fn resolve_images(
     let mut unmounted = Vec::new();
     for (spec, image) in checks.buffered(LOOKUPS_MAX).collect::<Vec<_>>().await {
         unmounted.extend(spec.image_volume_warnings(&image.paths));
-        if let Some(order) = deploy.open_orders.get_mut(&spec.name) {
-            order.image = spec.image_traits(&image);
-        }
+        deploy.describe_image(&spec.name, &image);
     }
     Ok([remarks, unmounted].concat())
 }

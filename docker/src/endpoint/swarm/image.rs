@@ -94,7 +94,7 @@ async fn correct_digest(
 #[derive(Default)]
 pub(super) struct ImageFindings {
     pub(super) warnings: Vec<String>,
-    pub(super) has_unmounted_volume: Option<bool>,
+    pub(super) volumes: pb::ImageVolumes,
 }
 
 /// Pins the images of a task spec that replaces `old`, and returns warnings. From API version 1.30 on,
@@ -137,18 +137,18 @@ pub(super) async fn pin_images(
             keep_pin(name, before.into_iter().flat_map(pb::ContainerSpec::other_images));
         }
     }
-    let mut has_unmounted_volume = None;
+    let mut volumes = pb::ImageVolumes::default();
     if before != container(spec.task.as_ref()) || is_forced {
         let credentials = call.registry_credentials().map(credentials_message);
         let request =
             pb::ListImageVolumesRequest { credentials, asks_registry: is_new, ..spec.image_volumes_request() };
         if let Ok(reply) = daemon.local().list_image_volumes(request).await {
             warnings.extend(spec.image_volume_warnings(&reply.get_ref().paths));
-            has_unmounted_volume = spec.image_traits(reply.get_ref()).map(|it| it.has_unmounted_volume);
+            volumes = reply.into_inner();
         }
     }
     warnings.retain(|warning| !warning.is_empty());
-    Ok(ImageFindings { warnings, has_unmounted_volume })
+    Ok(ImageFindings { warnings, volumes })
 }
 
 /// Resolves one image of the container `sent`. `asks_registry` concerns only the container's own image.

@@ -79,9 +79,11 @@ async fn create(mut call: Call) -> Answer {
     call.json::<ServiceBody>().await?.apply(&mut spec)?;
     let name = spec.name.clone();
     let daemon = DaemonConnection::to_manager(&call).await?;
-    let ImageFindings { warnings: unpinned, has_unmounted_volume } =
-        pin_images(&call, &daemon, &mut spec, None).await?;
-    let deployed_with = call.client.deploy.add(&spec).map(|sent| pb::DeployedServices { has_unmounted_volume, ..sent });
+    let ImageFindings { warnings: unpinned, volumes } = pin_images(&call, &daemon, &mut spec, None).await?;
+    let has_unmounted_volume = spec.image_traits(&volumes).map(|it| it.has_unmounted_volume);
+    let volume_paths = volumes.volume_paths();
+    let deployed_with =
+        call.client.deploy.add(&spec).map(|sent| pb::DeployedServices { has_unmounted_volume, volume_paths, ..sent });
     let request = pb::CreateServiceRequest {
         spec: Some(Box::new(spec)),
         registry_login: registry_login(&call),
@@ -137,10 +139,11 @@ async fn update(mut call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
     let mut stored = get(&daemon, &call.name).await?;
     let (id, mut spec) = (meta_id(stored.meta.as_ref()), stored.spec.take().unwrap_or_default());
-    let (old, mut unpinned) = (spec.task.clone(), Vec::new());
+    let old = spec.task.clone();
+    let mut found = ImageFindings::default();
     if !is_rollback {
         body.apply(&mut spec)?;
-        unpinned = pin_images(&call, &daemon, &mut spec, old.as_ref()).await?.warnings;
+        found = pin_images(&call, &daemon, &mut spec, old.as_ref()).await?;
     }
     let deployed_with = call.client.deploy.add(&spec);
     for _ in 0..TRIES_MAX {
@@ -151,19 +154,22 @@ async fn update(mut call: Call) -> Answer {
         let written = if is_rollback {
             daemon.control().rollback_service(pb::RollbackServiceRequest { r#ref, version, ..Default::default() }).await
         } else {
-            let (spec, registry_login) = (Some(spec.clone()), registry_login(&call));
-            let deployed_with = deployed_with.clone();
-            let zeros = pb::Zeros::Literal.into();
-            daemon
-                .control()
-                .update_service(pb::UpdateServiceRequest { r#ref, version, spec, registry_login, deployed_with, zeros })
-                .await
+            let request = pb::UpdateServiceRequest {
+                r#ref,
+                version,
+                spec: Some(spec.clone()),
+                registry_login: registry_login(&call),
+                deployed_with: deployed_with.clone(),
+                volume_paths: found.volumes.volume_paths(),
+                zeros: pb::Zeros::Literal.into(),
+            };
+            daemon.control().update_service(request).await
         };
         match written {
             Ok(reply) => {
                 call.client.deploy.confirm(reply.get_ref().service.as_ref().and_then(|it| it.meta.as_ref()));
                 return Ok(Reply::json(
-                    &json!({"Warnings": or_null([unpinned, reply.into_inner().warnings].concat())}),
+                    &json!({"Warnings": or_null([found.warnings, reply.into_inner().warnings].concat())}),
                 ));
             }
             Err(status) if status.code() == Code::Aborted => stored = get(&daemon, &id).await?,

@@ -93,8 +93,8 @@ pub(super) async fn create(
     let login = login_change(service, &spec, request.registry_login)?;
     // Outside a deploy, a new service without data needs no lock on the state.
     let deployed = request.deployed_with.as_ref();
-    let admitted =
-        (needs_state || deployed.is_some()).then(|| data::admit_service(&store.read(), (service, &spec), deployed));
+    let admitted = (needs_state || deployed.is_some())
+        .then(|| data::admit_service(&store.read(), (service, &spec), deployed, None));
     let (claims, conflicts) = admitted.transpose()?.unwrap_or_default();
     idle.extend(conflicts);
     let changes = [Change::CreateService { service, spec }].into_iter().chain(login).chain(claims).collect();
@@ -124,7 +124,12 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
         return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
     let login = login_change(service, &spec, request.registry_login)?;
-    let (claims, conflicts) = data::admit_service(&store.read(), (service, &spec), request.deployed_with.as_ref())?;
+    let (claims, conflicts) = data::admit_service(
+        &store.read(),
+        (service, &spec),
+        request.deployed_with.as_ref(),
+        request.volume_paths.as_ref(),
+    )?;
     let idle = [spec.ineffective_warnings(), forgotten, Vec::from_iter(kept), conflicts].concat();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);

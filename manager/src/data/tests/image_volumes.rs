@@ -215,6 +215,7 @@ fn docker_may_not_prune_the_volume_of_an_image_and_add_an_empty_one() {
                 names: Vec::new(),
                 pruned: vec![pruned.into()],
                 has_unmounted_volume: Some(has_unmounted_volume),
+                volume_paths: None,
             };
             let result = admit(&swarm.world.state, (ServiceId::new(0), &stateless("a", "new")), Some(&deployed));
             assert_eq!(result.is_err(), is_refused, "{deployed:?}: {result:?}");

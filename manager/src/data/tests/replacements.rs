@@ -189,6 +189,46 @@ fn start_empty_of_another_service_lets_no_refused_rename_pass() {
 }
 
 #[test]
+fn refusal_advises_no_copy_over_the_files_of_the_former_name() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "old")]);
+    swarm.deploy(&[in_stack("a", "pg", "new")], pb::DeployStackRequest { allow_new_data: true, ..pruning() }).unwrap();
+    let refusal = swarm.skep_deploy(&[in_stack("a", "db", "old")]).unwrap_err();
+    assert!(refusal.contains("the older data of") && !refusal.contains("cp -a"), "{refusal}");
+}
+
+#[test]
+fn other_program_gets_a_notice_about_the_unsaved_copy_that_it_replaces() {
+    for (next, is_told) in [(other_program(in_stack("a", "pg", "other")), true), (web(), false)] {
+        let notices = with_unsaved_copy().0.deploy(&[next], pruning()).unwrap();
+        assert_eq!(notices.contains("starts without volume data"), is_told, "{notices}");
+    }
+}
+
+#[test]
+fn global_service_needs_consent_to_return_to_nodes_that_pass_no_files_on() {
+    let (mut swarm, _) = Swarm::with_stack(&[unmounted(Mode::Global)]);
+    swarm.hands_over = false;
+    swarm.remove_stack("a");
+    let refusal = swarm.skep_deploy(&[unmounted(Mode::Global)]).unwrap_err();
+    assert!(refusal.contains("upgrade the nodes"), "{refusal}");
+}
+
+#[test]
+fn successor_still_waits_after_a_start_from_a_snapshot() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data")]);
+    swarm.remove_stack("a");
+    swarm.docker_deploy(&[in_stack("a", "pg", "other")]).unwrap();
+    let (store, _) = crate::store::Store::new();
+    let index = swarm.world.state.index();
+    store.install(swarm.world.state);
+    let mut builder = crate::store::StateBuilder::default();
+    store.snapshot().for_each(|chunk| builder.add(chunk.unwrap()).unwrap());
+    swarm.world.state = builder.finish(index);
+    swarm.settle();
+    assert!(!swarm.runs("a_pg"));
+}
+
+#[test]
 fn late_end_of_a_deploy_forgets_no_later_removal() {
     let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data")]);
     let end = pb::EndDeployRequest { stack: "a".into(), services: None, version: swarm.world.state.index() };
@@ -206,8 +246,8 @@ fn stack_that_an_earlier_version_has_removed_is_known_by_its_claims() {
     }
 }
 
-#[test]
-fn rename_is_refused_while_the_former_task_may_save_its_first_file() {
+/// Returns a service that runs, and has written no file yet.
+fn with_unsaved_copy() -> (Swarm, ServiceId) {
     let mut swarm = Swarm::new();
     let service = swarm.world.create(in_stack("a", "db", "data"));
     for _ in 0..4 {
@@ -216,6 +256,12 @@ fn rename_is_refused_while_the_former_task_may_save_its_first_file() {
     }
     swarm.put(swarm.uses(service)[0].0, "data", DataContent::Empty);
     swarm.plan();
+    (swarm, service)
+}
+
+#[test]
+fn rename_is_refused_while_the_former_task_may_save_its_first_file() {
+    let (mut swarm, service) = with_unsaved_copy();
     swarm.world.apply(removal(&swarm.world.state, swarm.world.service(service)));
     let refusal = swarm.skep_deploy(&[in_stack("a", "pg", "other")]).unwrap_err();
     assert!(refusal.contains("a_db may still save files"), "{refusal}");
