@@ -253,6 +253,27 @@ fn rename_right_after_a_removal_waits_for_the_first_file_and_is_refused() {
 }
 
 #[test]
+fn other_volume_right_after_a_removal_waits_for_the_first_file_and_is_refused() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let slow = STACK.replace("trap '", "trap 'sleep 4; ").replace("start-", "stop-");
+    let on = |volume: &str| format!("{slow}    volumes: ['{volume}:/data']\nvolumes: {{{volume}: {{}}}}\n");
+    // A node without a written volume of an image gets the wait of version 0.2 anyway.
+    let writer = "service create --name other --mode global --update-monitor 1ms store sh -c";
+    manager.skep(&Vec::from_iter(writer.split(' ').chain(["touch /data/a; sleep 999"]))).ok();
+    deploy_text(manager, &on("old")).ok();
+    found(manager, "s");
+    wait_for_value("the report", true, || skep(manager, "volume ls --cluster").out.contains("s_old"));
+    fs::write(manager.scratch("new.yaml"), on("new")).unwrap();
+    docker(manager, "service rm s_db").ok();
+    let refusal = docker(manager, "stack deploy -d --resolve-image never -c new.yaml s").refused(1);
+    assert!(refusal.contains("--allow-new-data=db"), "{refusal}");
+}
+
+#[test]
 fn detached_drain_names_the_files_for_which_replicas_will_wait() {
     if !can_run() {
         return;

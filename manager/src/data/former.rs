@@ -6,13 +6,12 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::data::{image_volume_path, image_volume_source};
-use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Service, ServiceId, Task};
 use skep_proto::pb;
 
 use super::tie::is_same_path;
-use super::{DataClaim, DataView, mark_on, repository_of};
+use super::{DataClaim, DataView, repository_of};
 use crate::feature;
 use crate::store::{Change, State, forgotten};
 
@@ -122,10 +121,7 @@ impl State {
             None => self.was_last_used(old),
         };
         // The claim follows the report of a first file a moment later.
-        let has_files = |old: &DataClaim| {
-            let mark = self.node(old.node).and_then(|node| mark_on(node, &old.source));
-            old.is_filled() || mark.is_some_and(|it| it.id == old.mark.id && it.content != DataContent::Empty)
-        };
+        let has_files = |old: &DataClaim| old.is_filled() || self.reported_mark(old).is_some();
         let own = self.claims().of_service(&former.name).filter(|it| it.stack.eq_ignore_ascii_case(&former.stack));
         let claimed = own.filter(|it| it.rival.is_empty() && has_files(it) && is_last(it)).cloned();
         claimed.chain(self.unclaimed_files_of(former)).collect()

@@ -302,7 +302,7 @@ impl State {
     }
 
     /// Returns what the node of a claim has reported on its data, if the claim must follow that.
-    fn reported_mark(&self, claim: &DataClaim) -> Option<DataMark> {
+    pub(crate) fn reported_mark(&self, claim: &DataClaim) -> Option<DataMark> {
         let node = self.node(claim.node).filter(|node| !is_outdated(node, claim.slot))?;
         let mark = node.description.data.marks.sources.get(&claim.source)?;
         let is_news = mark.id.is_some() && mark.id == claim.mark.id && mark.content > claim.mark.content;

@@ -107,16 +107,35 @@ pub fn rebind(state: &State, request: &pb::RebindDataRequest) -> Result<(Vec<Cha
 
 /// Returns whether a service is new, and may lack files that a removed service of its stack can still save.
 pub(crate) fn awaits_last_files(state: &State, stack: &str, spec: &pb::ServiceSpec, has_volume: Option<bool>) -> bool {
-    let has_mounts = spec.task.iter().flat_map(|it| &it.container).any(|it| !it.mounts.is_empty());
-    if (has_volume == Some(false) && !has_mounts) || state.service_by_name(&spec.name).is_some() {
-        return false;
-    }
-    // A node of this version passes the files on to a namesake.
+    let container = spec.task.as_ref().and_then(|it| it.container.as_ref());
+    let Some(next) = container.filter(|_| state.service_by_name(&spec.name).is_none()) else { return false };
+    let may_have_data = has_volume != Some(false) || !next.mounts.is_empty();
     let is_new = state.former_services(stack).all(|it| !it.name.eq_ignore_ascii_case(&spec.name));
-    let mut removed = state.removed_services().filter(|old| stack_of(&old.spec.labels) == Some(stack));
-    state.unreported_namesake(&spec.name).is_some()
-        || (is_new
-            && removed.any(|old| old.spec.name.as_str() != spec.name && !state.unsaved_files_of(old.id).is_empty()))
+    let may_lack_files = |old: &&Service| match old.spec.name.as_str() == spec.name {
+        // A node of this version passes the files on to a namesake.
+        true => !has_same_volumes(&old.spec, next),
+        false => is_new && may_have_data,
+    };
+    let removed = state.removed_services().filter(|old| stack_of(&old.spec.labels) == Some(stack));
+    let is_unrecorded = state
+        .claims()
+        .of_service(&spec.name.to_ascii_lowercase())
+        .any(|it| it.is_void() && state.reported_mark(it).is_some());
+    is_unrecorded
+        || (may_have_data && state.unreported_namesake(&spec.name).is_some())
+        || removed.filter(may_lack_files).any(|old| !state.unsaved_files_of(old.id).is_empty())
+}
+
+/// Returns whether a container has the image and the mounts of a former spec.
+fn has_same_volumes(former: &ServiceSpec, next: &pb::ContainerSpec) -> bool {
+    let old = &former.task.container;
+    old.image == next.image
+        && (next.image_digest.is_empty() || old.image_digest == next.image_digest)
+        && old
+            .mounts
+            .iter()
+            .map(|it| (&it.source, &it.target))
+            .eq(next.mounts.iter().map(|it| (&it.source, &it.target)))
 }
 
 /// Returns whether a deploy mounts a volume that a user has created, but whose files no node has reported.

@@ -16,11 +16,12 @@ const LOAD_AND_SAVE: &str = "busybox mkdir -p /data; cat /store/dump >/data/rows
 trap 'cat /data/rows >/store/dump' EXIT; trap 'exit 0' TERM";
 
 /// Each one gets the stack, and the machine of its second replica.
-const INTERRUPTIONS: [fn(&mut Operator, &str, usize); 6] = [
+const INTERRUPTIONS: [fn(&mut Operator, &str, usize); 7] = [
     Operator::remove_and_reboot,
     Operator::restore_managers,
     Operator::return_to_paused_node,
     Operator::drain_with_docker,
+    Operator::lose_volume_of_image,
     Operator::rename_after_removal,
     |operator, stack, _| operator.rename_with_docker(stack),
 ];
@@ -82,6 +83,15 @@ impl Operator {
         let id = format!("service/{stack}_renamed");
         wait_for(&id, SOON, || problems(&self.site).remove(&id).filter(|it| it.contains("waits for a decision")));
         self.remove_stack(stack, stack);
+    }
+
+    fn lose_volume_of_image(&mut self, stack: &str, _: usize) {
+        self.remove_stack(stack, stack);
+        let service = json!({"image": "database", "deploy": {"replicas": 2}});
+        let line = self.deploy_files(stack, &[json!({"services": {"db": service}})], stack);
+        let client = self.client();
+        let result = self.run(client, &format!("{line} -d"));
+        assert!(result.code == 1 && result.err.contains("no such VOLUME"), "seed {}: {result:?}", self.seed);
     }
 
     fn drain_with_docker(&mut self, stack: &str, node: usize) {
