@@ -1,5 +1,8 @@
 //! Tests programs that write their first file late, as Redis does during its stop.
 
+mod next_images;
+mod older_nodes;
+
 use std::fs;
 
 use crate::docker_swarm::docker;
@@ -23,7 +26,10 @@ fn skep(machine: &Machine, line: &str) -> CommandResult {
 
 /// Returns a swarm with two workers, and an image with a `VOLUME`.
 fn with_image() -> Swarm {
-    let swarm = Swarm::new(1, 2);
+    add_image(Swarm::new(1, 2))
+}
+
+fn add_image(swarm: Swarm) -> Swarm {
     let tar = swarm.machines[0].scratch("busybox.tar");
     busybox_tar(&tar);
     for machine in &swarm.machines {
@@ -261,9 +267,6 @@ fn other_volume_right_after_a_removal_waits_for_the_first_file_and_is_refused() 
     let manager = &swarm.machines[0];
     let slow = STACK.replace("trap '", "trap 'sleep 4; ").replace("start-", "stop-");
     let on = |volume: &str| format!("{slow}    volumes: ['{volume}:/data']\nvolumes: {{{volume}: {{}}}}\n");
-    // A node without a written volume of an image gets the wait of version 0.2 anyway.
-    let writer = "service create --name other --mode global --update-monitor 1ms store sh -c";
-    manager.skep(&Vec::from_iter(writer.split(' ').chain(["touch /data/a; sleep 999"]))).ok();
     deploy_text(manager, &on("old")).ok();
     found(manager, "s");
     wait_for_value("the report", true, || skep(manager, "volume ls --cluster").out.contains("s_old"));
@@ -309,57 +312,6 @@ fn replica_keeps_its_first_file_when_docker_closes_its_node() {
         });
         docker(manager, &format!("node update {open} {home}")).ok();
         expect_stops(manager, &[1, 0, 0]);
-    }
-}
-
-/// Returns replicas with saved files, and their stack with an image that has its `VOLUME` at another path.
-fn before_moved_volume(count: usize) -> (Swarm, String) {
-    let swarm = with_image();
-    let manager = &swarm.machines[0];
-    let tar = manager.scratch("busybox.tar");
-    for machine in &swarm.machines {
-        machine.skep(&["image", "import", "--change", "VOLUME /other", tar.to_str().unwrap(), "moved"]).ok();
-    }
-    let text = REPLICAS.replace("replicas: 3", &format!("replicas: {count}"));
-    deploy_text(manager, &text).ok();
-    expect_stops(manager, &vec![0; count]);
-    skep(manager, "service update --force s_db").ok();
-    (swarm, text.replace("image: store", "image: moved"))
-}
-
-#[test]
-fn deploy_is_refused_if_the_next_image_lacks_the_written_volume() {
-    if !can_run() {
-        return;
-    }
-    for count in [1, 2] {
-        let (swarm, moved) = before_moved_volume(count);
-        let manager = &swarm.machines[0];
-        for line in ["stack ls", "stack rm s"] {
-            skep(manager, line).ok();
-            let by_skep = deploy_text(manager, &moved);
-            for result in [by_skep, docker(manager, "stack deploy -d --resolve-image never -c compose.yaml s")] {
-                assert!(result.code == 1 && result.err.contains("no such VOLUME"), "{count}, {line}: {result:?}");
-            }
-        }
-    }
-}
-
-#[test]
-fn update_to_an_image_without_the_written_volume_is_told_once() {
-    if !can_run() {
-        return;
-    }
-    for count in [1, 2] {
-        let (swarm, moved) = before_moved_volume(count);
-        let manager = &swarm.machines[0];
-        let update = skep(manager, "service update --image moved s_db");
-        assert!(update.code == 0 && update.err.contains("starts with no volume at /data"), "{update:?}");
-        wait_for_value("the problem", true, || skep(manager, "problems").out.contains("has left files"));
-        for _ in 0..2 {
-            skep(manager, "stack rm s").ok();
-            deploy_text(manager, &moved).ok();
-        }
     }
 }
 

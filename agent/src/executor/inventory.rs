@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use skep_engine::container::{ContainerState, Containers};
 use skep_engine::volume::{ANONYMOUS, BoundCopy, Volume};
 use skep_proto::model::data::{
-    DATA_BYTES_MAX, image_volume_path, image_volume_source, is_path, is_system_path, source_text,
+    DATA_BYTES_MAX, image_volume_path, image_volume_source, is_disposable, is_path, source_text,
 };
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark, DataMarks};
 use skep_proto::model::stack::stack_of;
@@ -278,7 +278,6 @@ fn image_volumes(containers: &Containers, volumes: &[Volume]) -> DataMarks {
             continue;
         }
         marks.kept_for.insert(service);
-        marks.hands_over = true;
         if let Some(path) = path {
             // A slot can have several such volumes, and none can move. So the machine identifies them.
             let source = image_volume_source(service, path);
@@ -287,8 +286,8 @@ fn image_volumes(containers: &Containers, volumes: &[Volume]) -> DataMarks {
             marks.sources.insert(source, DataMark { id, generation: 0, content: DataContent::Filled });
         }
     }
-    let first_writes = pb::FirstWrites { unwritten: Vec::from_iter(unwritten), written };
-    DataMarks { first_writes: Some(Box::new(first_writes)), ..marks }
+    let first_writes = pb::FirstWrites { unwritten: Vec::from_iter(unwritten), written, is_inspected: false };
+    DataMarks { hands_over: true, first_writes: Some(Box::new(first_writes)), ..marks }
 }
 
 /// Adds a written volume of an image to the report on its service and path.
@@ -301,13 +300,6 @@ fn add_slot(report: &mut pb::ReplicaVolumes, volume: &Volume, is_mounted: bool) 
     report.mounted.extend(is_mounted.then_some(slot));
     let last = report.used_at.entry(slot).or_default();
     *last = used_at.max(*last);
-}
-
-/// Returns whether an application can do without its files at this path. *Source:* the Filesystem
-/// Hierarchy Standard.
-fn is_disposable(path: &Path) -> bool {
-    is_system_path(path)
-        || ["/tmp", "/var/tmp", "/var/cache", "/var/lock", "/var/log"].iter().any(|it| path.starts_with(it))
 }
 
 /// Returns the stacks after which volumes are named.

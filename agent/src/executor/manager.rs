@@ -160,10 +160,7 @@ impl ManagerLink {
     pub(super) async fn login(&self, task: TaskId, registry: &str) -> Option<Credentials> {
         let request = || pb::TaskLoginRequest { task: task.to_bytes(), registry: registry.to_owned() };
         let reply = self.ask(|mut client| async move { client.get_registry_login(request()).await }).await;
-        Some(match reply.ok()?.into_inner().login? {
-            login if !login.identity_token.is_empty() => Credentials::IdentityToken(login.identity_token),
-            pb::RegistryLogin { username, password, .. } => Credentials::Password { username, password },
-        })
+        reply.ok()?.into_inner().login.map(credentials_of)
     }
 
     /// Retries a call until a manager answers it or refuses it permanently.
@@ -200,6 +197,14 @@ async fn repeat<F: Future<Output = Result<(), Status>>>(listen: impl Fn() -> F) 
             tracing::debug!(%status, "a stream from the manager has ended; will try again");
         }
         sleep(LISTEN_DELAY).await;
+    }
+}
+
+/// Converts the login of a service.
+pub(super) fn credentials_of(login: pb::RegistryLogin) -> Credentials {
+    match login {
+        login if !login.identity_token.is_empty() => Credentials::IdentityToken(login.identity_token),
+        pb::RegistryLogin { username, password, .. } => Credentials::Password { username, password },
     }
 }
 

@@ -25,6 +25,7 @@ use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tonic::transport::Channel;
 
 use self::image_volumes::UnstartedTasks;
+pub(super) use self::images::image_to_pull;
 use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
 use super::describe::{describe, machine_hostname, read_machine_facts};
@@ -73,7 +74,7 @@ impl RuntimeExecutor {
         let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
         let receiver = ImageReceiver::new(runtime.images().clone());
-        let exchange = ImageExchange::new(runtime.images().clone());
+        let exchange = ImageExchange::new(runtime.images().clone(), registries.clone());
         let inventory = Inventory::new(containers.clone());
         let mover = VolumeMover::new(containers.clone());
         Self {
@@ -121,6 +122,7 @@ impl RuntimeExecutor {
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &hostname)?;
+        self.check_retagged_image(order, &config).await?;
         self.add_kept_volumes(order, &mut config).await?;
         self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
         let mut steps =

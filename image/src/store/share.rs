@@ -131,6 +131,15 @@ impl ImageStore {
         self.install_platform((path, digest), None, exported, source).map(drop)
     }
 
+    /// Returns the configuration of the image that [`Self::install_blobs`] would add from this node's blobs.
+    ///
+    /// # Errors
+    /// If there is no image for this machine, or if a document is missing or wrong.
+    #[doc(hidden)]
+    pub fn config_in_blobs(&self, digest: &Digest) -> Result<Document, SearchError> {
+        Ok(find_config(&mut self.cluster_blobs(), digest, &Platform::of_this_processor())?.1)
+    }
+
     /// Like [`Self::install_blobs`], for any platform. Returns the id of the image.
     ///
     /// # Errors
@@ -144,23 +153,7 @@ impl ImageStore {
         source: &mut dyn BlobSource,
     ) -> Result<Digest, SearchError> {
         let platform = wanted.cloned().unwrap_or_else(Platform::of_this_processor);
-        let mut search = ManifestSearch::new(platform.clone());
-        let mut documents = vec![source.document(digest)?];
-        let mut step = search.read(&documents[0])?;
-        let config = loop {
-            step = match step {
-                SearchStep::Fetch(entry) => {
-                    documents.truncate(1);
-                    documents.push(source.document(&entry.digest)?);
-                    search.read(&documents[1])?
-                }
-                SearchStep::Found(config) => {
-                    let config = source.document(&config.digest)?;
-                    let Some(other) = config.other_platform(&platform)? else { break config };
-                    search.reject(&other)?
-                }
-            };
-        };
+        let (mut documents, config) = find_config(source, digest, &platform)?;
         if wanted.is_some() {
             // For tasks, the digest of the index must keep leading to the image for this machine.
             documents.drain(..documents.len() - 1);
@@ -195,4 +188,30 @@ impl ImageStore {
             );
         }
     }
+}
+
+/// Returns the documents that lead from a manifest or an index to a configuration, and that configuration.
+fn find_config(
+    source: &mut dyn BlobSource,
+    digest: &Digest,
+    platform: &Platform,
+) -> Result<(Vec<Document>, Document), SearchError> {
+    let mut search = ManifestSearch::new(platform.clone());
+    let mut documents = vec![source.document(digest)?];
+    let mut step = search.read(&documents[0])?;
+    let config = loop {
+        step = match step {
+            SearchStep::Fetch(entry) => {
+                documents.truncate(1);
+                documents.push(source.document(&entry.digest)?);
+                search.read(&documents[1])?
+            }
+            SearchStep::Found(config) => {
+                let config = source.document(&config.digest)?;
+                let Some(other) = config.other_platform(platform)? else { break config };
+                search.reject(&other)?
+            }
+        };
+    };
+    Ok((documents, config))
 }

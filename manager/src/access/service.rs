@@ -1,6 +1,7 @@
 //! The RPCs for the data of tasks, and the two ends of a tunnel.
 
 mod copies;
+mod older_nodes;
 mod one_offs;
 
 use std::collections::BTreeMap;
@@ -241,7 +242,11 @@ where
 
 /// Reads the report that a node sends through a tunnel. Returns `None` if the report is incomplete,
 /// malformed or too large.
-async fn read_report<Report: Message + Default>(mut parts: Replies<pb::TunnelPart>) -> Option<Report> {
+async fn read_report<Report: Message + Default>(parts: Replies<pb::TunnelPart>) -> Option<Report> {
+    Report::decode(&read_to_end(parts).await?[..]).ok()
+}
+
+async fn read_to_end(mut parts: Replies<pb::TunnelPart>) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     loop {
         let part = parts.next().await?.ok()?;
@@ -250,7 +255,7 @@ async fn read_report<Report: Message + Default>(mut parts: Replies<pb::TunnelPar
             return None;
         }
         if part.end {
-            return Report::decode(&bytes[..]).ok();
+            return Some(bytes);
         }
     }
 }

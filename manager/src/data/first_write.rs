@@ -95,7 +95,7 @@ impl State {
             true => view.unbound_image_volumes(task, node).or_else(in_mounts),
             false => view.loose_content(task, node).max(in_mounts()),
         }?;
-        let is_ordered = node.description.data.marks.first_writes.is_some();
+        let is_ordered = node.description.data.reports_first_writes();
         let delay = if is_ordered { Duration::ZERO } else { REPORT_DELAY };
         let final_at = (!task.holds_resources()).then(|| end_of_wait(task.status.applied_at, delay));
         Some(UnboundCopy { node: node.id, has_files: content != DataContent::Empty, final_at })
@@ -118,6 +118,13 @@ impl State {
         let final_at = (!task.holds_resources()).then(|| end_of_wait(task.status.applied_at, REPORT_DELAY));
         let is_due = self.feature_level() >= feature::LEADER_CLAIMS && view.claims_at_removal(node.id);
         is_due.then_some(UnboundCopy { node: node.id, has_files: false, final_at })
+    }
+
+    /// Returns whether a task replaces one on a node of version 0.2 that may save to a volume of its image.
+    pub(crate) fn follows_inspected_task(&self, task: &Task) -> bool {
+        let node = task.replaces.and_then(|old| self.node(self.task(old)?.node?));
+        let data = node.map(|node| &node.description.data).filter(|data| !data.reports_first_writes());
+        data.is_some_and(|data| data.unwritten_paths(task.service).next().is_some())
     }
 
     /// Returns a removed service with this name, while it has such a task.

@@ -56,10 +56,16 @@ impl State {
 
     /// Returns the changes at the end of a deploy that has sent one service at a time.
     pub(crate) fn end_deploy(&self, request: &pb::EndDeployRequest) -> Vec<Change> {
-        if request.version > 0 {
+        let pb::DeployedServices { names, pruned, .. } = &request.services.clone().unwrap_or_default();
+        // A prune leaves only services of the files, so a client that has not sent them all was interrupted.
+        let mut missing = self.former_services(&request.stack).filter(|it| self.service_by_name(&it.name).is_none());
+        let has_pruned = !pruned.is_empty() || missing.any(|it| it.is_pruned && !it.is_dropped);
+        let is_unsent =
+            |it: &Service| !it.removing && !names.iter().any(|name| name.eq_ignore_ascii_case(it.spec.name.as_str()));
+        let is_interrupted = has_pruned && self.services_of_stack(&request.stack).any(|it| is_unsent(it));
+        if request.version > 0 && !is_interrupted {
             return self.forget_services(&request.stack, request.version, |_| false);
         }
-        let Some(pb::DeployedServices { names, pruned, .. }) = &request.services else { return Vec::new() };
         // The repeat of a failed deploy prunes nothing. A client that removes all and sends nothing has not deployed.
         let is_pruned = |record: &pb::FormerService| {
             pruned.iter().any(|it| it.eq_ignore_ascii_case(&record.name)) && !(record.with_stack && names.is_empty())

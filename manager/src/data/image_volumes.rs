@@ -12,10 +12,7 @@ use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::mount::clean_path;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataMount, Mode, Mount, MountKind, Service, Slot};
-use skep_proto::pb;
 
-use super::explain::DataStory;
-use super::losses::{DataLoss, whereabouts};
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, TieCause};
 use crate::store::State;
@@ -131,52 +128,5 @@ impl<'a> DataView<'a> {
     /// Returns whether tasks write to a volume or a path.
     pub(crate) fn writes_data(&self) -> bool {
         self.written_targets().next().is_some()
-    }
-}
-
-impl DataStory<'_> {
-    /// Returns the files that the service has in a `VOLUME` which is not among those of its next image.
-    pub(super) fn lost_volumes(&self, declared: &[String]) -> Vec<DataLoss> {
-        let Some(before) = self.before_new_image() else { return Vec::new() };
-        let mut all = self.state.last_files_of(&before);
-        all.retain(|old| {
-            self.state.has_image_volume(old)
-                && self.view.mount_over(&old.target).is_none()
-                && !declared.iter().chain(&before.unused_paths).any(|path| is_same_path(path, &old.target))
-        });
-        let loss = |old: &DataClaim| {
-            let at = old.target.escape_debug();
-            let place = whereabouts(self.state, old);
-            let message =
-                format!("no volume at {at}, because its image has no such VOLUME, while the data is in {place}");
-            // A node of version 0.2 does not say whether an earlier image has left these files already.
-            let cure =
-                self.state.node_hands_over(old).then_some("keep the former image until the data is in a named volume");
-            DataLoss::new(message, cure.map(str::to_owned))
-        };
-        all.iter().map(loss).collect()
-    }
-
-    /// Returns the loss if a global service returns to a node of version 0.2, which passes no files on.
-    pub(super) fn stuck_files(&self) -> Option<DataLoss> {
-        let before = (self.live().is_none() && self.spec.mode.is_global()).then(|| self.before_new_image())??;
-        let is_stuck = |old: &DataClaim| !self.state.node_hands_over(old) && !self.view.is_cache(&old.target);
-        let old = self.state.unclaimed_files_of(&before).into_iter().find(is_stuck)?;
-        Some(DataLoss::new(
-            format!("none of the files in {}", whereabouts(self.state, &old)),
-            Some(self.cure(&old, "")),
-        ))
-    }
-
-    /// Describes the service as it has last run, unless it goes on with the same image or may start without its data.
-    fn before_new_image(&self) -> Option<pb::FormerService> {
-        if self.task.placement.volume_move_after.is_some() {
-            return None;
-        }
-        if let Some(live) = self.live() {
-            let [old, new] = [&live.spec.task.container, &self.task.container].map(|it| (&it.image, &it.image_digest));
-            return (old != new).then(|| self.state.as_former(live));
-        }
-        self.former().cloned()
     }
 }

@@ -35,6 +35,7 @@ mod kept;
 mod left_files;
 mod losses;
 mod needs;
+mod next_image;
 pub(crate) mod overlap;
 mod owners;
 pub(crate) mod rebind;

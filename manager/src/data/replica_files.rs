@@ -137,7 +137,7 @@ impl State {
 
 impl<'a> DataView<'a> {
     /// Returns the mount that takes the place of an anonymous volume.
-    pub(super) fn mount_over(&self, path: &str) -> Option<&'a Mount> {
+    pub(crate) fn mount_over(&self, path: &str) -> Option<&'a Mount> {
         let is_anonymous = |it: &Mount| matches!(it.kind, MountKind::Volume(_)) && it.source.is_empty();
         self.task.container.mounts.iter().find(|it| is_same_path(&it.target, path) && !is_anonymous(it))
     }

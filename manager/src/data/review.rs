@@ -52,7 +52,7 @@ pub(crate) struct SpecChange<'a> {
     pub(crate) new_data: BTreeSet<String>,
     /// The services whose image has a `VOLUME` without a mount.
     pub(crate) image_volumes: BTreeSet<String>,
-    /// The paths of each `VOLUME`, for the services whose image the client could read.
+    /// The paths of each `VOLUME`, for the services whose image the client or the leader has tried to read.
     pub(crate) volume_paths: BTreeMap<String, &'a pb::VolumePaths>,
     pub(crate) allows_second_writer: bool,
     pub(crate) hides_other_stacks: bool,
@@ -88,7 +88,7 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
         let mut losses = story.losses(has_image_volume, &is_shared);
         losses.extend(story.left_servers());
         losses.extend(story.left_replica_files());
-        losses.extend(change.volume_paths.get(&spec.name.folded()).iter().flat_map(|it| story.lost_volumes(&it.paths)));
+        losses.extend(change.volume_paths.get(&spec.name.folded()).iter().flat_map(|it| story.lost_volumes(it)));
         losses.extend(story.stuck_files());
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {
@@ -275,7 +275,7 @@ impl<'a> DataReviewer<'a> {
         let removed = self.change.removed.iter().filter(|_| own.is_none()).filter_map(|it| state.service_by_name(it));
         let mut predecessors = own.into_iter().chain(removed);
         let has_volume = self.change.image_volumes.contains(&spec.name.folded());
-        let paths = self.change.volume_paths.get(&spec.name.folded()).copied();
+        let paths = self.change.volume_paths.get(&spec.name.folded()).copied().filter(|it| it.error.is_empty());
         if let Some(place) = predecessors.find_map(|live| unsaved_copy(state, live, (id, spec), has_volume, paths)) {
             let text =
                 format!("starts without {place}; it has no files yet, but keeps what the old task saves at its stop");

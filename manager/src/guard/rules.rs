@@ -86,7 +86,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/RebindData" => Deploy, service_ref, rebound;
         "Control/RollbackService" | "Control/ControlUpdate" => Restore, service_ref, service;
         "Control/RollbackStack" => Restore, stack_ref, plan;
-        "Control/CreateService" => Deploy, _, created;
+        "Control/CreateService" => Deploy, creation, created;
         "Control/RemoveService" | "Control/CreateObject" => Deploy, _, _;
         "Control/UpdateObject" | "Control/AddObjectVersion" | "Control/RemoveObject" => Deploy, object_ref, _;
         "Control/GetStackPlan" | "Control/DeployStack" => Deploy, deploy, plan;

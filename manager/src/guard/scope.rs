@@ -176,6 +176,14 @@ pub(super) fn deploy(scope: &Scope<'_>, request: &mut pb::DeployStackRequest) ->
     Ok(if request.hides_other_stacks { Passage::Edited } else { Passage::Unchanged })
 }
 
+/// A deploy can make nodes read an image before its changes are checked.
+pub(super) fn creation(scope: &Scope<'_>, request: &mut pb::CreateServiceRequest) -> Decision {
+    if let Some(spec) = request.deployed_with.as_ref().and(request.spec.as_deref()) {
+        scope.require_stack(stack_of(&spec.labels), "service", &spec.name)?;
+    }
+    Ok(Passage::Unchanged)
+}
+
 pub(super) fn logs(scope: &Scope<'_>, request: &mut pb::ServiceLogsRequest) -> Decision {
     for word in &request.refs {
         let service = lookup::service(scope.state, word).map(|service| service.id);

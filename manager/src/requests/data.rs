@@ -68,14 +68,20 @@ pub fn removal(state: &State, service: &Service) -> Vec<Change> {
     [removal].into_iter().chain(state.remember_services(&[service])).collect()
 }
 
-/// Checks a change that may be the rollback of a service. Returns the warnings.
+/// Checks a change that may be the rollback of a service. Returns the warnings. `paths` are those of the earlier image.
 ///
 /// # Errors
 /// If the earlier spec would corrupt data, or could not start.
-pub(crate) fn admit_rollback(state: &State, service: &Service, change: &Change) -> Result<Vec<String>, ApiError> {
+pub(crate) fn admit_rollback(
+    state: &State,
+    service: &Service,
+    change: &Change,
+    paths: Option<&pb::VolumePaths>,
+) -> Result<Vec<String>, ApiError> {
     let Change::RollbackService { to, .. } = change else { return Ok(Vec::new()) };
     let specs = service.past_spec(*to).map(|spec| (service.id, spec)).into_iter().collect();
-    let change = SpecChange { origin: SpecOrigin::Rollback, specs, ..SpecChange::default() };
+    let volume_paths = paths.map(|it| (service.spec.name.folded(), it)).into_iter().collect();
+    let change = SpecChange { origin: SpecOrigin::Rollback, specs, volume_paths, ..SpecChange::default() };
     Ok(accepted(review(state, &change), "roll back")?.notices.into_iter().map(|(_, text)| text).collect())
 }
 

@@ -91,10 +91,10 @@ impl ManagerServer {
         let logs = LogBroker::new(store.clone(), stop.clone());
         let dispatcher = Dispatcher::new(store.clone(), consensus.own_id(), leader.clone());
         let peer_status = PeerStatus { leader: leader.clone(), reachable: reachable.clone(), group: consensus.group() };
-        let control = ControlService::new(store.clone(), log_reader(&logs), *node, peer_status);
+        let images = crate::images::ImageService::new(store.clone(), stop.clone());
+        let control = ControlService::with_images(store.clone(), log_reader(&logs), *node, peer_status, images.clone());
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
         let guard = Guard::new(store.clone(), *node);
-        let images = crate::images::ImageService::new(store.clone(), stop.clone());
         let routes = crate::routes::RouteService::new(store.clone());
         let backups = crate::backups::BackupService::new(store.clone(), stop.clone());
         let ca = CaService::new(store.clone());
@@ -105,7 +105,7 @@ impl ManagerServer {
             volume_agent: VolumeAgentServer::new(volumes),
             access: TaskAccessServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             secret_import: SecretImportServer::new(access.clone()),
-            tunnels: TunnelsServer::new(access).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
+            tunnels: TunnelsServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             authority: AuthorityServer::new(ca.clone()),
             backups: BackupsServer::new(backups.clone()),
             backup_holders: BackupHoldersServer::new(backups.clone()),
@@ -134,6 +134,7 @@ impl ManagerServer {
         let tls = TlsSlot::new(server_config(certificate, key, root)?);
         let listener = Listener::bind(listen, tls.clone(), calls.clone()).await?;
         let address = listener.address();
+        tasks.spawn(essential("the inspection of older nodes", access.inspect_older_nodes(leadership.clone())));
         tasks.spawn(essential("the repair of images", images.run(leadership.clone())));
         tasks.spawn(essential("the listener of the manager's port", listener.run(stop.clone())));
         tasks.spawn(essential("the supervisor of the leader's loops", lead(leader_context, leadership, stop.clone())));

@@ -300,8 +300,9 @@ impl<'a> PassBuilder<'a> {
         left: &mut Unplaced,
     ) -> bool {
         let is_single = || self.state.service(task.service).is_some_and(|service| service.spec.mode.is_single());
+        let has_mounts = !need.revision.task.container.mounts.is_empty();
         // The orchestrator protects the data in a move for rebalancing.
-        if task.node.is_some() || (need.revision.task.container.mounts.is_empty() && !is_single()) {
+        if task.node.is_some() || !(has_mounts || is_single() || self.state.follows_inspected_task(task)) {
             return false;
         }
         let writer = self.state.unreported_writer(task, self.now);

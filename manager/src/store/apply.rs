@@ -193,6 +193,7 @@ impl<'a> ApplyContext<'a> {
                 self.write_former_service(*record);
                 Ok(())
             }
+            Change::SetInspectedVolumes(node, sources) => self.set_inspected_volumes(node, sources),
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),
             Change::RemoveNode { node, if_version } => self.remove_node(node, if_version),
             Change::CreateService { service, spec } => self.create_service(service, *spec),

@@ -78,6 +78,7 @@ impl Change {
             Self::SetVolumeMove(_) | Self::SetDataClaims(_) | Self::UpdateClaims(_) => true,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => true,
             Self::SetNodeStatus { .. }
+            | Self::SetInspectedVolumes(..)
             | Self::RemoveNode { .. }
             | Self::RemoveService { .. }
             | Self::SetUpdateStatus { .. }
@@ -143,6 +144,9 @@ pub enum Change {
     /// Stores or forgets a service that a user has removed from its stack.
     #[doc(hidden)]
     SetFormerService(Box<skep_proto::pb::FormerService>),
+    /// Stores the unwritten volumes of a node that does not report them.
+    #[doc(hidden)]
+    SetInspectedVolumes(NodeId, Vec<String>),
     /// Adds records to the audit log. It must be the last change of its transaction.
     Audit(Box<skep_proto::pb::AuditBatch>),
     /// Creates a node if `meta.version` is 0. Replaces it otherwise.
@@ -379,7 +383,7 @@ impl Change {
             Self::SetRoutePause(_) => feature::SITE_OPTIONS,
             Self::SetFollower(_) => feature::FOLLOWERS,
             Self::SetReleaseRecord(_) => feature::RELEASE_RECORDS,
-            Self::SetFormerService(_) => feature::LEADER_CLAIMS,
+            Self::SetFormerService(_) | Self::SetInspectedVolumes(..) => feature::LEADER_CLAIMS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.image().is_some() => feature::LOCAL_DATA,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,

@@ -95,6 +95,9 @@ impl From<&Change> for Wire {
             Change::SetRoutePause(pause) => Self::SetRoutePause(pause.clone()),
             Change::SetFollower(follower) => Self::SetFollower(follower.clone()),
             Change::SetReleaseRecord(record) => Self::SetReleaseRecord(record.clone()),
+            Change::SetInspectedVolumes(node, sources) => {
+                Self::SetInspectedVolumes(pb::InspectedVolumes { node: node.to_bytes(), sources: sources.clone() })
+            }
             Change::SetFormerService(record) => Self::SetFormerService(record.clone()),
             Change::PutNode(node) => Self::PutNode(Box::new((&**node).into())),
             Change::SetNodeSpec { node, if_version, spec } => Self::SetNodeSpec(pb::NodeSpecChange {
@@ -215,6 +218,7 @@ impl TryFrom<Wire> for Change {
             Wire::SetRoutePause(pause) => Self::SetRoutePause(pause),
             Wire::SetFollower(follower) => Self::SetFollower(follower),
             Wire::SetReleaseRecord(record) => Self::SetReleaseRecord(record),
+            Wire::SetInspectedVolumes(it) => Self::SetInspectedVolumes(NodeId::from_bytes(&it.node)?, it.sources),
             Wire::SetFormerService(record) => Self::SetFormerService(record),
             Wire::PutNode(node) => Self::PutNode(Box::new((*node).try_into()?)),
             Wire::SetNodeSpec(change) => set_node_spec(change)?,

@@ -93,6 +93,13 @@ impl NodeData {
         sources.filter_map(move |source| source.strip_prefix(&image_volume_source(service, "")))
     }
 
+    /// Returns whether the node reports the first file of a copy before the end of its task.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reports_first_writes(&self) -> bool {
+        self.marks.first_writes.as_ref().is_some_and(|it| !it.is_inspected)
+    }
+
     /// Drops entries until the names in each list fit into `bytes_max`.
     pub fn truncate(&mut self, bytes_max: usize) {
         let volumes = self.volumes.len();
@@ -229,6 +236,15 @@ pub fn is_shared_filesystem(filesystem: &str) -> bool {
 #[must_use]
 pub fn is_system_path(path: &Path) -> bool {
     SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
+}
+
+/// Returns whether an application can do without its files at this path. *Source:* the Filesystem
+/// Hierarchy Standard.
+#[doc(hidden)]
+#[must_use]
+pub fn is_disposable(path: &Path) -> bool {
+    is_system_path(path)
+        || ["/tmp", "/var/tmp", "/var/cache", "/var/lock", "/var/log"].iter().any(|it| path.starts_with(it))
 }
 
 /// Returns whether a source is a host path and not a volume.

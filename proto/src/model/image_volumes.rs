@@ -22,7 +22,8 @@ impl pb::ImageVolumes {
     #[doc(hidden)]
     #[must_use]
     pub fn volume_paths(&self) -> Option<pb::VolumePaths> {
-        self.is_known.then(|| pb::VolumePaths { paths: self.paths.iter().map(|path| clean_path(path)).collect() })
+        let paths = self.paths.iter().map(|path| clean_path(path)).collect();
+        self.is_known.then(|| pb::VolumePaths { paths, error: String::new() })
     }
 }
 

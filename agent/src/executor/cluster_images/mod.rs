@@ -1,6 +1,6 @@
 //! Does this node's part in storing the images of the cluster, and gets such images for its tasks.
 //!
-//! - **Input and output.** The leader sends orders: find a name, export an image, keep blobs, or send
+//! - **Input and output.** The leader sends orders: find a name, describe or export an image, keep blobs, or send
 //!   them to another node. The node answers each.
 //! - **Owns** no state. The blobs are in the image crate's blob store.
 //! - **Connections.** As in a move of a volume, the receiver listens until the sender has connected.
@@ -11,6 +11,7 @@
 //!
 //! Read next: [`orders`] for the loop, [`receive`] for the copy, and [`sweep`] for the removal.
 
+mod describe;
 mod orders;
 mod receive;
 mod sweep;
@@ -21,7 +22,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use skep_image::blobs::PartsError;
-use skep_image::registry::SearchError;
+use skep_image::registry::{Registries, RegistryError, SearchError};
 use skep_image::{ImageError, ImageStore, InvalidDigest};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tonic::Status;
@@ -42,6 +43,7 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct ImageExchange {
     images: ImageStore,
+    registries: Registries,
     /// Has the current certificate.
     view: OnceLock<watch::Receiver<AgentView>>,
     /// Held while this node listens, so that each copy can use the first port.
@@ -67,6 +69,8 @@ pub(super) enum ExchangeError {
     #[error(transparent)]
     Search(#[from] SearchError),
     #[error(transparent)]
+    Registry(#[from] Box<RegistryError>),
+    #[error(transparent)]
     Parts(#[from] PartsError),
     #[error(transparent)]
     Digest(#[from] InvalidDigest),
@@ -79,9 +83,9 @@ impl From<Status> for ExchangeError {
 }
 
 impl ImageExchange {
-    pub(super) fn new(images: ImageStore) -> Self {
+    pub(super) fn new(images: ImageStore, registries: Registries) -> Self {
         let (view, port, installing) = Default::default();
-        Self { images, view, port, installing, sends: Arc::new(Semaphore::new(SENDS_MAX)) }
+        Self { images, registries, view, port, installing, sends: Arc::new(Semaphore::new(SENDS_MAX)) }
     }
 
     pub(super) fn use_view(&self, view: watch::Receiver<AgentView>) {

@@ -9,6 +9,7 @@ mod changes;
 mod cluster;
 pub mod control;
 mod heartbeat;
+mod next_images;
 mod node;
 mod notify;
 mod object;

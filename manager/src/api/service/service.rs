@@ -13,6 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::control::{ReplyStream, propose, propose_all_newest, propose_newest, stream_entries};
+use super::next_images::ImageReader;
 use super::specs;
 use super::verdict::ProgressWatch;
 use crate::api::changes::login_change;
@@ -106,7 +107,12 @@ pub(super) async fn create(
     Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [idle, warnings].concat() })
 }
 
-pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+pub(super) async fn update(
+    store: &Store,
+    reader: &ImageReader,
+    writers: &Semaphore,
+    mut request: pb::UpdateServiceRequest,
+) -> Result<pb::ServiceReply, ApiError> {
     let zeros = request.zeros();
     let kept = request.spec.as_mut().and_then(|spec| routes::keep_omitted(&store.read(), spec, zeros));
     let forgotten = request.spec.as_mut().map_or(Ok(Vec::new()), |spec| specs::complete_update(store, spec, zeros))?;
@@ -123,13 +129,12 @@ pub(super) async fn update(store: &Store, mut request: pb::UpdateServiceRequest)
     if request.version == 0 {
         return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
-    let login = login_change(service, &spec, request.registry_login)?;
-    let (claims, conflicts) = data::admit_service(
-        &store.read(),
-        (service, &spec),
-        request.deployed_with.as_ref(),
-        request.volume_paths.as_ref(),
-    )?;
+    let login = login_change(service, &spec, request.registry_login.clone())?;
+    let paths = reader.of_spec(&spec, request.registry_login, request.volume_paths).await;
+    let deployed = request.deployed_with.as_ref().map(|_| pb::ServiceSpec::from(&spec));
+    let _turn = turn_of_writer(store, writers, deployed.as_ref()).await;
+    let (claims, conflicts) =
+        data::admit_service(&store.read(), (service, &spec), request.deployed_with.as_ref(), paths.as_ref())?;
     let idle = [spec.ineffective_warnings(), forgotten, Vec::from_iter(kept), conflicts].concat();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
@@ -219,9 +224,13 @@ pub(super) fn reply(store: &Store, id: ServiceId) -> Result<pb::ServiceReply, Ap
     Ok(pb::ServiceReply { service: Some(without_old_revisions(service)), warnings: Vec::new() })
 }
 
-pub(super) async fn rollback(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+pub(super) async fn rollback(
+    store: &Store,
+    reader: &ImageReader,
+    request: pb::RollbackServiceRequest,
+) -> Result<pb::ServiceReply, ApiError> {
     let has_target = request.to_spec_version != 0;
-    let mut reply = restore_spec(store, request).await?;
+    let mut reply = restore_spec(store, reader, request).await?;
     if let Some(spec) = reply.service.as_ref().and_then(|service| service.spec.as_ref()) {
         let state = store.read();
         reply.warnings.extend(routes::just_lost_rules(&state, &spec.name));
@@ -231,35 +240,43 @@ pub(super) async fn rollback(store: &Store, request: pb::RollbackServiceRequest)
     Ok(reply)
 }
 
-async fn restore_spec(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+async fn restore_spec(
+    store: &Store,
+    reader: &ImageReader,
+    request: pb::RollbackServiceRequest,
+) -> Result<pb::ServiceReply, ApiError> {
     let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
     if request.version == 0 {
-        return change_rollout(store, &request.r#ref, |state, service| rollout::checked_rollback(state, service, to))
-            .await;
+        return change_rollout(store, reader, &request.r#ref, |state, service| {
+            rollout::checked_rollback(state, service, to)
+        })
+        .await;
     }
-    let (id, warnings, mut change) = {
-        let state = store.read();
-        let service = lookup::service(&state, &request.r#ref)?;
-        let change = rollout::checked_rollback(&state, service, to)?;
-        (service.id, data::admit_rollback(&state, service, &change)?, change)
-    };
+    let service = Service::clone(lookup::service(&store.read(), &request.r#ref)?);
+    let mut change = rollout::checked_rollback(&store.read(), &service, to)?;
+    let paths = reader.of_rollback(&change).await;
+    let warnings = data::admit_rollback(&store.read(), &service, &change, paths.as_ref())?;
     if let Change::RollbackService { if_version, .. } = &mut change {
         *if_version = request.version;
     }
     propose(store, change).await?;
-    Ok(pb::ServiceReply { warnings, ..reply(store, id)? })
+    Ok(pb::ServiceReply { warnings, ..reply(store, service.id)? })
 }
 
 pub(super) async fn steer_update(
     store: &Store,
+    reader: &ImageReader,
     request: pb::ControlUpdateRequest,
 ) -> Result<pb::ServiceReply, ApiError> {
     let (word, now) = (&request.r#ref, sys::now());
     match request.action() {
-        pb::UpdateAction::Pause => change_rollout(store, word, |state, it| rollout::pause(state, it, now)).await,
-        pb::UpdateAction::Resume => change_rollout(store, word, |_, it| rollout::resume(it, now)).await,
+        pb::UpdateAction::Pause => {
+            change_rollout(store, reader, word, |state, it| rollout::pause(state, it, now)).await
+        }
+        pb::UpdateAction::Resume => change_rollout(store, reader, word, |_, it| rollout::resume(it, now)).await,
         pb::UpdateAction::Abort => {
-            change_rollout(store, word, |state, it| rollout::unless_failed(it, rollout::abort(state, it, now)?)).await
+            change_rollout(store, reader, word, |state, it| rollout::unless_failed(it, rollout::abort(state, it, now)?))
+                .await
         }
         pb::UpdateAction::Unspecified => Err(ConvertError::Missing { message: "request", field: "action" }.into()),
     }
@@ -284,15 +301,21 @@ pub(super) fn usage(store: &Store, word: &str) -> Result<pb::ServiceUsageReply, 
 /// Proposes a change that is computed from the newest version of a service.
 async fn change_rollout<E: Into<ApiError>>(
     store: &Store,
+    reader: &ImageReader,
     word: &str,
     change: impl Fn(&State, &Service) -> Result<Change, E>,
 ) -> Result<pb::ServiceReply, ApiError> {
-    let id = lookup::service(&store.read(), word)?.id;
+    let (id, planned) = {
+        let state = store.read();
+        let service = lookup::service(&state, word)?;
+        (service.id, change(&state, service).map_err(Into::into)?)
+    };
+    let paths = reader.of_rollback(&planned).await;
     let warnings = parking_lot::Mutex::default();
     let change = |state: &State| -> Result<Change, ApiError> {
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
         let change = change(state, service).map_err(Into::into)?;
-        *warnings.lock() = data::admit_rollback(state, service, &change)?;
+        *warnings.lock() = data::admit_rollback(state, service, &change, paths.as_ref())?;
         Ok(change)
     };
     propose_newest(store, change).await?;

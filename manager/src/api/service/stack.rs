@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::control::ReplyStream;
+use super::next_images::ImageReader;
 use super::service::{PROGRESS_MAX, REPORT_WAIT, await_last_files, with_producer};
 use super::verdict::ProgressWatch;
 use crate::api::{ApiError, data, lookup};
@@ -67,9 +68,16 @@ pub(super) async fn apply(store: &Store, request: &pb::DeployStackRequest) -> Re
     propose_stack(store, ("deploy", name), |state| deploy::deploy(state, request, sys::now(), sys::seed())).await
 }
 
-pub(super) async fn restore(store: &Store, request: &pb::RollbackStackRequest) -> Result<pb::StackPlan, ApiError> {
+pub(super) async fn restore(
+    store: &Store,
+    reader: &ImageReader,
+    request: &pb::RollbackStackRequest,
+) -> Result<pb::StackPlan, ApiError> {
     let _awake = store.wake_stack(&request.name).await;
-    let plan = |state: &State| rollback::rollback(state, request, sys::now(), sys::seed());
+    let steps = rollback::rollback(&store.read(), request, sys::now(), sys::seed())?.plan.steps;
+    let specs = steps.into_iter().filter_map(|step| step.after).collect();
+    let images = reader.of_stack(&request.name, specs, &Default::default()).await;
+    let plan = |state: &State| rollback::rollback_with_images(state, request, &images, sys::now(), sys::seed());
     propose_stack(store, ("roll back", &request.name), plan).await
 }
 

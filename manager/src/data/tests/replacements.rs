@@ -266,3 +266,27 @@ fn rename_is_refused_while_the_former_task_may_save_its_first_file() {
     let refusal = swarm.skep_deploy(&[in_stack("a", "pg", "other")]).unwrap_err();
     assert!(refusal.contains("a_db may still save files"), "{refusal}");
 }
+
+#[test]
+fn rename_is_still_refused_after_docker_was_killed_between_two_services() {
+    let api = stateless("a", "api");
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data"), web(), api.clone()]);
+    swarm.remove(swarm.named("a_db"));
+    for pruned in [vec!["a_db".to_owned()], Vec::new()] {
+        let sent = pb::DeployedServices { names: vec!["a_web".into()], pruned, ..Default::default() };
+        let end = pb::EndDeployRequest { stack: "a".into(), services: Some(sent), version: swarm.world.state.index() };
+        swarm.world.apply(swarm.world.state.end_deploy(&end));
+    }
+    let refusal = swarm.docker_deploy(&[web(), api, in_stack("a", "pg", "other")]).unwrap_err();
+    assert!(refusal.contains("which service a_db leaves"), "{refusal}");
+}
+
+#[test]
+fn service_that_an_earlier_deploy_has_dropped_needs_its_volume_when_it_returns() {
+    let db = unmounted(replicas(1));
+    let (mut swarm, _) = Swarm::with_stack(&[db.clone(), web()]);
+    swarm.skep_deploy(&[web()]).unwrap();
+    let volume_paths = [("a_db".to_owned(), pb::VolumePaths::default())].into();
+    let refusal = swarm.deploy(&[db, web()], pb::DeployStackRequest { volume_paths, ..pruning() }).unwrap_err();
+    assert!(refusal.contains("no such VOLUME"), "{refusal}");
+}

@@ -1,10 +1,11 @@
 //! The gRPC services for images. `calls.rs` answers daemons and users, and `orders.rs` talks to nodes.
-//! `copies.rs` brings an image to two nodes, and `repair.rs` keeps it there.
+//! `copies.rs` brings an image to two nodes, and `repair.rs` keeps it there. `volumes.rs` reads an image for a review.
 
 mod calls;
 mod copies;
 mod orders;
 mod repair;
+mod volumes;
 
 use std::sync::Arc;
 

@@ -9,6 +9,7 @@ use skep_proto::model::{
     Availability, Cluster, FeatureLevel, Meta, Node, NodeData, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus,
     ServiceId, TaskState, TaskStatus,
 };
+use skep_proto::pb;
 
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
@@ -113,7 +114,10 @@ impl ApplyContext<'_> {
         let description = description.map(|told| self.with_committed_moves(id, *told));
         let before = self.node(id)?;
         let description = description.unwrap_or_else(|| before.description.clone());
-        let description = self.known_at_level(description);
+        let mut description = self.known_at_level(description);
+        if description.data.marks.first_writes.is_none() && !before.description.data.reports_first_writes() {
+            description.data.marks.first_writes.clone_from(&before.description.data.marks.first_writes);
+        }
         let NodeStatus { state, message, address, .. } = status;
         let status = NodeStatus { state, message, address, ..before.status.clone() };
         let is_same_data = description.data == before.description.data;
@@ -131,6 +135,22 @@ impl ApplyContext<'_> {
             }
         }
         self.record_data_of_node(&before);
+        Ok(())
+    }
+
+    /// Does nothing if the node was upgraded in the meantime.
+    pub(in super::super) fn set_inspected_volumes(
+        &mut self,
+        id: NodeId,
+        unwritten: Vec<String>,
+    ) -> Result<(), Refusal> {
+        let mut node = Node::clone(&*self.node(id)?);
+        if !node.description.data.reports_first_writes() {
+            let found = pb::FirstWrites { unwritten, is_inspected: true, ..Default::default() };
+            node.description.data.marks.first_writes = Some(Box::new(found));
+            self.write_node(id, Some(node));
+            self.mark_services_changed(id);
+        }
         Ok(())
     }
 

@@ -16,7 +16,8 @@ const LOAD_AND_SAVE: &str = "busybox mkdir -p /data; cat /store/dump >/data/rows
 trap 'cat /data/rows >/store/dump' EXIT; trap 'exit 0' TERM";
 
 /// Each one gets the stack, and the machine of its second replica.
-const INTERRUPTIONS: [fn(&mut Operator, &str, usize); 7] = [
+const INTERRUPTIONS: [fn(&mut Operator, &str, usize); 8] = [
+    Operator::roll_back_to_image_without_volume,
     Operator::remove_and_reboot,
     Operator::restore_managers,
     Operator::return_to_paused_node,
@@ -92,6 +93,18 @@ impl Operator {
         let client = self.client();
         let result = self.run(client, &format!("{line} -d"));
         assert!(result.code == 1 && result.err.contains("no such VOLUME"), "seed {}: {result:?}", self.seed);
+    }
+
+    fn roll_back_to_image_without_volume(&mut self, stack: &str, _: usize) {
+        self.remove_stack(stack, stack);
+        self.deploy_store(stack, 2);
+        self.scale_store(stack, 0);
+        for image in ["database", "store"] {
+            self.harmless(Skep, &format!("service update -d --image {image} {stack}_db"));
+        }
+        let client = self.client();
+        let result = self.run(client, &format!("service rollback -d {stack}_db"));
+        assert!(result.code == 0 && result.err.contains("no such VOLUME"), "seed {}: {result:?}", self.seed);
     }
 
     fn drain_with_docker(&mut self, stack: &str, node: usize) {

@@ -1,0 +1,112 @@
+//! Asks nodes for the volumes of the image that a service is about to get.
+//!
+//! The nodes with the service's files come first, because they will run the image. Only they know their own
+//! logins, and what a name without a digest means there.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use prost::Message;
+use skep_image_reference::ImageReference;
+use skep_proto::model::image::digest_in;
+use skep_proto::model::{Node, NodeId, ServiceId, ServiceSpec};
+use skep_proto::pb;
+use skep_proto::pb::image_order::Order;
+use tokio::time::timeout;
+
+use super::ImageService;
+use crate::images::records;
+use crate::store::State;
+use crate::sys;
+
+/// After this time, a node counts as unable to read the image.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+
+impl ImageService {
+    /// Returns the volumes of a spec's image, or `None` if no files depend on them. `own` is this manager.
+    /// Also returns `None` if the client has read the image, and it is the same on all nodes.
+    pub(crate) async fn needed_volumes(
+        &self,
+        spec: &ServiceSpec,
+        login: Option<pb::RegistryLogin>,
+        own: NodeId,
+        is_read: bool,
+    ) -> Option<pb::VolumePaths> {
+        if is_read && is_pinned(spec) {
+            return None;
+        }
+        let homes = self.store.read().nodes_that_need_volumes(ServiceId::new(sys::random_id()), spec);
+        homes.first()?;
+        let (question, holders) = question_about(&self.store.read(), spec, login);
+        let mut answers = self.ask(homes.iter().copied(), &question).await;
+        let has_none = answers.iter().all(Result::is_err);
+        // No other node can say what a name means on a node that will run it.
+        let must_answer = |id: &NodeId| {
+            let is_due = |it: &Node| it.description.data.marks.hands_over && (has_none || it.accepts_tasks());
+            !is_pinned(spec) && self.store.read().node(*id).is_some_and(|it| is_due(it))
+        };
+        let error = homes.iter().zip(&answers).filter(|(id, _)| must_answer(id)).find_map(|(_, it)| it.clone().err());
+        if let Some(error) = error {
+            return Some(pb::VolumePaths { paths: Vec::new(), error });
+        }
+        if has_none {
+            answers.extend(self.ask(holders.into_iter().filter(|it| *it != own).chain([own]), &question).await);
+        }
+        let common = |all: Vec<String>, next: Vec<String>| all.into_iter().filter(|it| next.contains(it)).collect();
+        Some(match answers.iter().flatten().cloned().reduce(common) {
+            Some(paths) => pb::VolumePaths { paths, error: String::new() },
+            None => pb::VolumePaths { paths: Vec::new(), error: answers.into_iter().find_map(Result::err)? },
+        })
+    }
+
+    /// Returns the paths that each node has found, or the reason for users.
+    async fn ask(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        question: &pb::ImageQuestion,
+    ) -> Vec<Result<Vec<String>, String>> {
+        let ask = |node| async move {
+            let has_contact = self.store.read().node(node).is_some_and(|it| it.has_contact());
+            if has_contact {
+                self.until_listening(node).await;
+            }
+            let answer = timeout(ANSWER_TIME_MAX, self.order(node, Order::Describe(question.clone()))).await;
+            let answer = answer.unwrap_or_else(|_| Err("it or the registry does not answer".to_owned()));
+            let host = records::hostname(&self.store.read(), node);
+            answer.map(|it| it.volumes).map_err(|reason| format!("node {host}: {reason}"))
+        };
+        join_all(nodes.into_iter().map(ask)).await
+    }
+}
+
+fn is_pinned(spec: &ServiceSpec) -> bool {
+    !spec.task.container.image_digest.is_empty() || spec.task.container.image.contains('@')
+}
+
+/// Returns the question, and the nodes that store the image for the cluster.
+fn question_about(
+    state: &State,
+    spec: &ServiceSpec,
+    login: Option<pb::RegistryLogin>,
+) -> (pb::ImageQuestion, Vec<NodeId>) {
+    let container = &spec.task.container;
+    let named = pb::ImageQuestion {
+        image: container.image.clone(),
+        image_digest: container.image_digest.clone(),
+        ..Default::default()
+    };
+    let digest = digest_in(&container.image_digest).or_else(|| digest_in(&container.image));
+    let mut stored = records::used_by(state, container).into_iter();
+    if let Some(image) = stored.find(|it| it.pins().any(|pin| Some(pin) == digest)) {
+        return (
+            pb::ImageQuestion { manifest: image.digest().to_owned(), ..named },
+            records::live_holders(state, image),
+        );
+    }
+    let kept_login = || {
+        let name = ImageReference::parse(&container.image).ok()?;
+        state.service_by_name(spec.name.as_str())?.logins.get(name.registry()).map(Into::into)
+    };
+    let login = login.filter(|it| *it != pb::RegistryLogin::default()).or_else(kept_login);
+    (pb::ImageQuestion { login: login.unwrap_or_default().encode_to_vec(), ..named }, Vec::new())
+}
