@@ -105,6 +105,8 @@ impl Operator {
         let client = self.client();
         let result = self.run(client, &format!("service rollback -d {stack}_db"));
         assert!(result.code == 0 && result.err.contains("no such VOLUME"), "seed {}: {result:?}", self.seed);
+        // The next deploy may come from docker, which keeps the image of a service unless its file has changed.
+        self.harmless(Skep, &format!("service update -d --image store {stack}_db"));
     }
 
     fn drain_with_docker(&mut self, stack: &str, node: usize) {
