@@ -52,7 +52,13 @@ fn browse(network: &TestNetwork, node: &Machine, root: &str, url: &str) -> Strin
         --disable-background-networking --host-resolver-rules="MAP shop.* $1, MAP * ~NOTFOUND" --dump-dom "$2""#;
     let home = tempfile::tempdir().unwrap();
     let mut command = network.command(&["sh", "-c", script, root, &node.address, url]);
-    CommandResult::of(command.env("HOME", home.path()).env("TMPDIR", home.path()).output().unwrap()).ok()
+    command.env("HOME", home.path()).env("TMPDIR", home.path());
+    // A new link gets its IPv6 address after some seconds, and Chromium then ends its connections.
+    let result = wait_for("a load on a steady network", SOON, || {
+        Some(CommandResult::of(command.output().unwrap())).filter(|it| !it.err.contains("ERR_NETWORK_CHANGED"))
+    });
+    assert!(!result.out.is_empty(), "{result:?}");
+    result.ok()
 }
 
 #[test]
