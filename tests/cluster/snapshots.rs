@@ -363,6 +363,25 @@ fn volume_of_the_image_is_restored_for_its_slot() {
 }
 
 #[test]
+fn restored_volume_that_the_service_had_given_up_holds_no_task() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    let tar = machine.scratch("image.tar");
+    busybox_tar(&tar);
+    machine.skep(&["import", "--change", "VOLUME /d", tar.to_str().unwrap(), "tools"]).ok();
+    machine.import_busybox("plain");
+    deploy(&machine, DATABASE, "", "").ok();
+    let id = snapshot(&machine, "shop_db:/d");
+    skep(&machine, "service update --no-resolve-image --image plain shop_db").ok();
+    wait_for_value("the report", true, || skep(&machine, "problems").out.contains("has left files"));
+    skep(&machine, &format!("volume snapshot restore shop_db:/d {id}")).ok();
+    skep(&machine, "service update --force shop_db").ok();
+}
+
+#[test]
 fn deployer_reaches_only_the_snapshots_of_its_stacks() {
     if !can_run() {
         return;

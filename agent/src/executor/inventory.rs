@@ -53,9 +53,11 @@ const KEPT_SLOT: &str = "skep.kept.slot";
 /// The label with the path of such a volume in the container.
 const KEPT_PATH: &str = "skep.kept.path";
 /// The label with the name of the service.
-const KEPT_SERVICE: &str = "skep.kept.service";
+pub(super) const KEPT_SERVICE: &str = "skep.kept.service";
 /// The label with the last start of a task on such a volume, in milliseconds since 1970.
 pub(super) const KEPT_USED_AT: &str = "skep.kept.used-at";
+/// The label with the time at which its slot has gone on without such a volume.
+pub(super) const KEPT_LEFT_AT: &str = "skep.kept.left-at";
 
 /// Time between two checks. The kernel sends no event for all the ways in which data can appear or
 /// vanish, such as a mount or a new parent directory.
@@ -298,6 +300,7 @@ fn add_slot(report: &mut pb::ReplicaVolumes, volume: &Volume, is_mounted: bool) 
     let used_at = label(KEPT_USED_AT).parse().unwrap_or(volume.created_s.saturating_mul(1000));
     let slot = label(KEPT_SLOT).parse().unwrap_or(0);
     report.mounted.extend(is_mounted.then_some(slot));
+    report.left_at = label(KEPT_LEFT_AT).parse().unwrap_or(0).max(report.left_at);
     let last = report.used_at.entry(slot).or_default();
     *last = used_at.max(*last);
 }

@@ -25,6 +25,7 @@ use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tonic::transport::Channel;
 
 use self::image_volumes::UnstartedTasks;
+pub(super) use self::image_volumes::note_review;
 pub(super) use self::images::image_to_pull;
 use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
@@ -74,7 +75,7 @@ impl RuntimeExecutor {
         let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
         let receiver = ImageReceiver::new(runtime.images().clone());
-        let exchange = ImageExchange::new(runtime.images().clone(), registries.clone());
+        let exchange = ImageExchange::new(runtime.images().clone(), registries.clone(), containers.volumes().clone());
         let inventory = Inventory::new(containers.clone());
         let mover = VolumeMover::new(containers.clone());
         Self {
@@ -424,6 +425,10 @@ impl Executor for RuntimeExecutor {
 
     async fn recover_volumes(&self, started: &[TaskOrder]) {
         self.keep_lost_volumes(started).await;
+    }
+
+    async fn recover_mounts(&self, running: &[TaskOrder]) {
+        self.note_lost_images(running).await;
     }
 
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use self::bindings::{BindingsFile, Removal};
 pub use self::bindings::{BoundCopy, DataBindings};
 pub use self::identity::VolumeIdentity;
-pub use self::kept::LOST_BY;
+pub use self::kept::{KEPT_IMAGE, LOST_BY, TURN};
 use super::directories::{VolumesDir, file_error};
 use super::fingerprint::Fingerprints;
 use super::record::{ANONYMOUS, VolumeRecord, check};

@@ -15,7 +15,7 @@ use super::restored::{time_notice, utc_time};
 use super::{SnapshotError, sources};
 use crate::requests::Handover;
 use crate::requests::lookup;
-use crate::store::{DataClaim, State};
+use crate::store::{DataClaim, DataView, State};
 
 /// A request to restore, with the snapshots that the targets have.
 pub(super) struct RestoreDraft<'a> {
@@ -237,12 +237,16 @@ impl RestoreDraft<'_> {
             ));
         }
         let mut labels: BTreeMap<String, String> = record.labels.clone();
-        if image_volume_path(&source).is_some() {
-            let user = claims.iter().find(|it| self.state.claimant(it).is_some());
-            let user =
+        if let Some(path) = image_volume_path(&source) {
+            let user = claims.iter().find_map(|it| Some((it, self.state.claimant(it)?)));
+            let (user, service) =
                 user.ok_or("no service uses this volume of an image; start the service, or give a name with --as")?;
             labels.extend(anonymous_labels(user));
             labels.insert("skep.kept.service".to_owned(), user.service.clone());
+            // Without this label, the node would hold the next task for an image with that `VOLUME`.
+            if DataView::of(self.state, service, service.current()).abandoned_paths().contains(path) {
+                labels.insert("skep.kept.image".to_owned(), String::new());
+            }
         }
         let replaced_ids = ids.into_iter().collect();
         Ok(pb::BackupJobVolume { volume: record.volume.clone(), source, labels, replaced_ids, ..Default::default() })

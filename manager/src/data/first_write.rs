@@ -120,11 +120,11 @@ impl State {
         is_due.then_some(UnboundCopy { node: node.id, has_files: false, final_at })
     }
 
-    /// Returns whether a task replaces one on a node of version 0.2 that may save to a volume of its image.
+    /// Returns whether a task follows one on a node of version 0.2 that may save to a volume of its image.
     pub(crate) fn follows_inspected_task(&self, task: &Task) -> bool {
-        let node = task.replaces.and_then(|old| self.node(self.task(old)?.node?));
-        let data = node.map(|node| &node.description.data).filter(|data| !data.reports_first_writes());
-        data.is_some_and(|data| data.unwritten_paths(task.service).next().is_some())
+        let nodes = self.slot(task.service, task.slot).filter_map(|old| self.node(old.node?));
+        let mut older = nodes.map(|node| &node.description.data).filter(|data| !data.reports_first_writes());
+        older.any(|data| data.unwritten_paths(task.service).next().is_some())
     }
 
     /// Returns a removed service with this name, while it has such a task.

@@ -91,6 +91,7 @@ impl DataStory<'_> {
             name: self.spec.name.folded(),
             id: self.view.id.to_bytes(),
             keeps_data: !self.spec.mode.is_job(),
+            unused_paths: Vec::from_iter(self.view.abandoned_paths()),
             ..Default::default()
         }))
     }

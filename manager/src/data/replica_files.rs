@@ -144,15 +144,19 @@ impl<'a> DataView<'a> {
 
     /// Returns the paths at which the tasks have no volume of their image, although a node may keep an earlier one.
     pub(super) fn paths_without_image_volume(&self) -> Vec<String> {
+        let targets = self.task.container.mounts.iter().map(|it| it.target.clone());
+        let mut paths = self.abandoned_paths();
+        paths.extend(targets.filter(|path| self.mount_over(path).is_some()));
+        Vec::from_iter(paths)
+    }
+
+    /// Returns the paths of the written volumes that the service has gone on without.
+    pub(crate) fn abandoned_paths(&self) -> BTreeSet<String> {
         let sources: Vec<&str> = self.image_sources().collect();
         let is_unused_at = |path: &&str| {
             sources.iter().filter(|it| image_volume_path(it) == Some(*path)).all(|it| self.has_run_without(it))
         };
-        let unused = sources.iter().filter_map(|source| image_volume_path(source)).filter(is_unused_at);
-        let targets = self.task.container.mounts.iter().map(|it| it.target.as_str());
-        let covered = targets.filter(|path| self.mount_over(path).is_some());
-        let paths: BTreeSet<&str> = covered.chain(unused).collect();
-        paths.into_iter().map(str::to_owned).collect()
+        sources.iter().filter_map(|source| image_volume_path(source)).filter(is_unused_at).map(str::to_owned).collect()
     }
 
     /// Returns whether no task mounts a written volume of the image, and a later task has started without it.
@@ -161,8 +165,9 @@ impl<'a> DataView<'a> {
         let Some(reports) = reports.collect::<Option<Vec<_>>>() else { return false };
         let used_at = reports.iter().flat_map(|it| it.used_at.values()).max().copied().unwrap_or_default();
         let is_later = |task: &Task| has_run(task) && !may_have_used(task, used_at);
-        reports.iter().all(|it| it.mounted.is_empty())
-            && self.state.tasks_of(self.id).any(|task| is_later(task) || self.skipped_volume(task, source).is_some())
+        let is_left = reports.iter().any(|it| it.left_at > used_at)
+            || self.state.tasks_of(self.id).any(|task| is_later(task) || self.skipped_volume(task, source).is_some());
+        is_left && reports.iter().all(|it| it.mounted.is_empty())
     }
 
     /// Returns the written volume of its slot that a running task does not mount, although its node has it.

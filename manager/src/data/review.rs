@@ -275,10 +275,12 @@ impl<'a> DataReviewer<'a> {
         let removed = self.change.removed.iter().filter(|_| own.is_none()).filter_map(|it| state.service_by_name(it));
         let mut predecessors = own.into_iter().chain(removed);
         let has_volume = self.change.image_volumes.contains(&spec.name.folded());
-        let paths = self.change.volume_paths.get(&spec.name.folded()).copied().filter(|it| it.error.is_empty());
+        let paths = self.change.volume_paths.get(&spec.name.folded()).copied();
         if let Some(place) = predecessors.find_map(|live| unsaved_copy(state, live, (id, spec), has_volume, paths)) {
+            let is_unread = paths.is_some_and(|it| !it.error.is_empty());
+            let verb = if is_unread { "has an image that cannot be read, and may start" } else { "starts" };
             let text =
-                format!("starts without {place}; it has no files yet, but keeps what the old task saves at its stop");
+                format!("{verb} without {place}; it has no files yet, but keeps what the old task saves at its stop");
             self.notice(spec, &text);
         }
     }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
+use skep_proto::model::data::JOB_LABEL;
 use skep_proto::model::{DesiredState, Mode, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
 
@@ -189,11 +190,13 @@ fn template(service: &Service, spec_version: u64) -> Option<pb::TaskTemplate> {
         let own = ["SKEP_JOB_INDEX={{.Task.Index}}".to_owned(), format!("SKEP_JOB_COMPLETIONS={total}")];
         container.env.splice(..0, own);
     }
+    let mut service_labels = service.spec.labels.clone();
+    service_labels.extend(service.spec.mode.is_job().then(|| (JOB_LABEL.to_owned(), String::new())));
     Some(pb::TaskTemplate {
         service_id: service.id.to_bytes(),
         spec_version,
         service_name: service.spec.name.as_str().to_owned(),
-        service_labels: service.spec.labels.clone(),
+        service_labels,
         spec: Some(spec),
         ports: revision.ports.iter().map(Into::into).collect(),
     })

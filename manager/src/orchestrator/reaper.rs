@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
-use skep_proto::model::{ClusterSpec, DesiredState, Moment, Node, NodeState, Seed, Task, TaskState, TaskStatus};
+use skep_proto::model::{
+    ClusterSpec, DesiredState, Moment, Node, NodeState, Seed, Task, TaskId, TaskState, TaskStatus,
+};
 
-use super::plan::{PROPOSED_MAX, PlanDraft, TaskPlan};
+use super::plan::{PROPOSED_MAX, PlanDraft, TaskPlan, stop_task};
 use super::slot::{self, SlotPhase};
 use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
@@ -40,6 +42,38 @@ pub(super) fn remove_service(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     }
 }
 
+/// Removes a slot after a scale-down. An ended task stays if the slot needs it to return to its files.
+pub(super) fn remove_slot(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) {
+    if keeps_for_image_claim(view, tasks, draft) {
+        return;
+    }
+    let witness = witness_of_files(view, tasks, draft);
+    let desired = DesiredState::Remove;
+    let change = |task: &&Task| match witness == Some(task.id) {
+        true => (task.desired < desired).then_some(Change::SetDesired {
+            task: task.id,
+            if_version: task.meta.version,
+            desired,
+        }),
+        false => stop_task(task, desired),
+    };
+    let changes = tasks.all.iter().filter_map(change).collect();
+    draft.add_atomic(changes, || format!("{:?} is removed", tasks.slot));
+}
+
+/// Returns the last task of a slot, if it has ended and nothing else leads to its files. A node of version 0.2
+/// reports them late, and without their slot.
+fn witness_of_files(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> Option<TaskId> {
+    let task = tasks.all.iter().rfind(|it| it.status.running_since.is_some()).filter(|it| !it.holds_resources())?;
+    let node = view.state.node(task.node?).filter(|node| !node.description.data.reports_first_writes())?;
+    match view.state.unbound_copy(task).filter(|copy| copy.may_change(view.now)).and_then(|copy| copy.final_at) {
+        Some(at) => draft.wake_at(at),
+        None if view.state.loose_path(view.service, task.slot, node.id).is_some() => {}
+        None => return None,
+    }
+    Some(task.id)
+}
+
 /// Deletes the ended tasks of a slot if they are marked for removal, or if the slot exceeds the
 /// history limit.
 pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) {
@@ -51,8 +85,10 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     if keeps_for_image_claim(view, tasks, draft) {
         return;
     }
+    let witness = witness_of_files(view, tasks, draft);
     let is_needed = |task: &Task| {
-        monitor::is_fallback(view, tasks, task)
+        witness == Some(task.id)
+            || monitor::is_fallback(view, tasks, task)
             || displaced::needs(view, tasks, task)
             || records_volume_node(view, tasks, task)
             || awaits_claim(view, tasks, task)
@@ -85,7 +121,7 @@ fn awaits_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> b
 }
 
 /// Returns whether the tasks of a slot must stay, because only they lead to the files in a volume of their image.
-pub(super) fn keeps_for_image_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
+fn keeps_for_image_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     /// A new claim does not wake the orchestrator.
     const CHECK_EVERY: Duration = Duration::from_millis(50);
     let has_writer = tasks.wanted().any(Task::holds_resources);

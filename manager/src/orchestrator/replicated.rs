@@ -28,9 +28,7 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> 
     }
     let room = draft.changes_left();
     for &index in &ended {
-        if !reaper::keeps_for_image_claim(view, &slots[index], draft) {
-            slot::remove_tasks(&slots[index], draft);
-        }
+        reaper::remove_slot(view, &slots[index], draft);
     }
     let is_shrinking = draft.changes_left() < room;
     draft.set_stop_limit(drain::allowed_stops(view, judged.iter()));

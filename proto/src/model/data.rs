@@ -14,6 +14,10 @@ use super::spec::{Mode, ServiceSpec, TaskSpec};
 use super::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use super::template::{Piece, Placeholder, pieces};
 
+/// The label that tells a node that a template belongs to a job. No stored service has it.
+#[doc(hidden)]
+pub const JOB_LABEL: &str = "skep.template.job";
+
 /// The paths that describe a machine. They hold no data of an application.
 const SYSTEM_PATHS: [&str; 7] = ["/proc", "/sys", "/dev", "/run", "/var/run", "/etc/localtime", "/etc/timezone"];
 

@@ -13,7 +13,7 @@ impl pb::ReplicaVolumes {
     #[doc(hidden)]
     #[must_use]
     pub fn size(&self) -> usize {
-        16 + self.service.len() + self.stack.len() + 20 * self.used_at.len() + 5 * self.mounted.len()
+        27 + self.service.len() + self.stack.len() + 20 * self.used_at.len() + 5 * self.mounted.len()
     }
 }
 

@@ -55,7 +55,7 @@ fn update_to_an_image_without_the_written_volume_is_told_once() {
 }
 
 /// Gives only the workers an image, so that no client can read it.
-fn import_on_workers(swarm: &Swarm, name: &str, path: &str) {
+pub(super) fn import_on_workers(swarm: &Swarm, name: &str, path: &str) {
     let tar = swarm.machines[0].scratch("busybox.tar");
     for worker in &swarm.machines[1..] {
         worker.skep(&["image", "import", "--change", &format!("VOLUME {path}"), tar.to_str().unwrap(), name]).ok();
@@ -63,7 +63,7 @@ fn import_on_workers(swarm: &Swarm, name: &str, path: &str) {
 }
 
 /// Deploys one replica, and leaves it to the nodes to find its image.
-fn deploy_unresolved(manager: &Machine, image: &str) -> CommandResult {
+pub(super) fn deploy_unresolved(manager: &Machine, image: &str) -> CommandResult {
     let file = manager.scratch("compose.yaml");
     let text = REPLICAS.replace("replicas: 3", "replicas: 1").replace("image: store", &format!("image: {image}"));
     fs::write(&file, text).unwrap();
@@ -166,4 +166,99 @@ fn task_does_not_start_while_the_name_of_its_image_means_one_without_its_volume(
     wait_for_value("the problem", true, || skep(manager, "problems").out.contains("no such VOLUME any more"));
     import_on_workers(&swarm, "hidden", "/data");
     expect_stops(manager, &[1]);
+}
+
+#[test]
+fn volume_that_was_given_up_needs_no_second_consent() {
+    if !can_run() {
+        return;
+    }
+    for count in [1, 2] {
+        let (swarm, moved) = before_moved_volume(count);
+        let manager = &swarm.machines[0];
+        import_on_workers(&swarm, "hidden", "/other");
+        skep(manager, "service update --image moved s_db").ok();
+        skep(manager, "service scale s_db=0").ok();
+        deploy_unresolved(manager, "hidden").ok();
+        deploy_text(manager, "services: {web: {image: skep/hello, scale: 0}}").ok();
+        deploy_text(manager, &moved).ok();
+    }
+}
+
+#[test]
+fn volume_is_guarded_again_after_a_return_to_it() {
+    if !can_run() {
+        return;
+    }
+    let (swarm, moved) = before_moved_volume(2);
+    let manager = &swarm.machines[0];
+    for line in ["update --image moved s_db", "scale s_db=1", "update --image store s_db", "scale s_db=0"] {
+        skep(manager, &format!("service {line}")).ok();
+    }
+    let refusal = deploy_text(manager, &moved).refused(1);
+    assert!(refusal.contains("no such VOLUME"), "{refusal}");
+}
+
+#[test]
+fn deploy_is_refused_if_the_image_lacks_the_volume_on_any_node_with_files() {
+    if !can_run() {
+        return;
+    }
+    let (swarm, _) = before_moved_volume(2);
+    let tar = swarm.machines[0].scratch("busybox.tar");
+    for worker in &swarm.machines[1..] {
+        import_on_workers(&swarm, "hidden", "/data");
+        worker.skep(&["image", "import", tar.to_str().unwrap(), "hidden"]).ok();
+        let refusal = deploy_unresolved(&swarm.machines[0], "hidden").refused(1);
+        assert!(refusal.contains("no such VOLUME"), "{}: {refusal}", worker.hostname);
+    }
+}
+
+#[test]
+fn unreadable_image_gets_a_notice_about_the_unsaved_volume() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    deploy_unresolved(manager, "store").ok();
+    let update = skep(manager, "service update -d --no-resolve-image --image 127.0.0.1:9/store s_db");
+    assert!(update.code == 0 && update.err.contains("may start without the anonymous volume"), "{update:?}");
+}
+
+#[test]
+fn job_runs_although_its_tag_has_moved_to_an_image_without_its_volume() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    import_on_workers(&swarm, "hidden", "/data");
+    let flags = "--name job --mode global-job --constraint node.role==worker --restart-condition none";
+    skep(manager, &format!("service create {flags} --no-resolve-image hidden sh -c echo>/data/file;true")).ok();
+    import_on_workers(&swarm, "hidden", "/other");
+    skep(manager, "service update --force job").ok();
+}
+
+#[test]
+fn returned_service_starts_on_a_moved_tag_only_with_consent() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let file = manager.scratch("compose.yaml");
+    let deploy = format!("stack deploy --resolve-image never -c {} s", file.display());
+    import_on_workers(&swarm, "hidden", "/data");
+    deploy_unresolved(manager, "hidden").ok();
+    expect_stops(manager, &[0]);
+    skep(manager, "stack rm s").ok();
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("replicas: 1", "replicas: 0")).unwrap();
+    skep(manager, &deploy).ok();
+    import_on_workers(&swarm, "hidden", "/other");
+    skep(manager, "service scale -d s_db=1").ok();
+    wait_for_value("the problem", true, || skep(manager, "problems").out.contains("no such VOLUME any more"));
+    skep(manager, "stack rm s").ok();
+    deploy_unresolved(manager, "hidden").refused(1);
+    skep(manager, &format!("{deploy} --allow-new-data=db")).ok();
 }

@@ -1,26 +1,36 @@
 //! Tests first files on workers of the last release. Without `SKEP_TEST_OLD_BINARY`, they have the current version.
 
+use super::next_images::{deploy_unresolved, import_on_workers};
 use super::*;
 use crate::upgrade::last_release;
 
-/// Returns a swarm whose replicas run on older workers, and have saved nothing.
-fn with_unsaved_replicas(count: usize) -> Swarm {
+fn with_older_workers() -> Swarm {
     let mut swarm = with_image();
     for (worker, binary) in swarm.machines[1..].iter_mut().zip(last_release().iter().cycle()) {
         worker.stop();
         worker.binary.clone_from(binary);
         worker.start();
     }
+    swarm
+}
+
+/// Returns a swarm whose replicas run on older workers, and have saved nothing.
+fn with_unsaved_replicas(count: usize) -> Swarm {
+    let swarm = with_older_workers();
     let manager = &swarm.machines[0];
     deploy_text(manager, &REPLICAS.replace("replicas: 3", &format!("replicas: {count}"))).ok();
     expect_stops(manager, &vec![0; count]);
+    await_inspection(manager);
+    swarm
+}
+
+fn await_inspection(manager: &Machine) {
     let file = manager.scratch("renamed.yaml");
     fs::write(&file, STACK.replace("db:", "pg:")).unwrap();
     wait_for_value("the list of unwritten volumes", true, || {
         let plan = skep(manager, &format!("stack plan --prune -c {} s", file.display()));
         format!("{}{}", plan.out, plan.err).contains("no files yet")
     });
-    swarm
 }
 
 #[test]
@@ -49,4 +59,102 @@ fn updated_replica_gets_the_file_that_its_stop_saves() {
         skep(&swarm.machines[0], "service update --force s_db").ok();
         expect_stops(&swarm.machines[0], &vec![1; count]);
     }
+}
+
+#[test]
+fn replicas_return_to_their_files_after_a_scale_down() {
+    if !can_run() {
+        return;
+    }
+    for count in [1, 3] {
+        let swarm = with_unsaved_replicas(count);
+        for stops in 1..=4 {
+            skep(&swarm.machines[0], "service scale s_db=0").ok();
+            skep(&swarm.machines[0], &format!("service scale s_db={count}")).ok();
+            expect_stops(&swarm.machines[0], &vec![stops; count]);
+        }
+    }
+}
+
+/// Returns older workers with a saved file in the volume of an unpinned image.
+fn with_saved_replica() -> Swarm {
+    let swarm = with_older_workers();
+    import_on_workers(&swarm, "hidden", "/data");
+    deploy_unresolved(&swarm.machines[0], "hidden").ok();
+    skep(&swarm.machines[0], "exec s_db busybox touch /data/rows").ok();
+    swarm
+}
+
+fn upgrade_workers(swarm: &mut Swarm, reboots: bool) {
+    let (manager, workers) = swarm.machines.split_first_mut().unwrap();
+    for worker in workers {
+        worker.stop();
+        if reboots {
+            // The stop has written the task list, as some idle seconds would.
+            worker.start();
+            worker.lose_power();
+        }
+        worker.binary.clone_from(&manager.binary);
+        worker.start();
+    }
+}
+
+#[test]
+fn tag_that_has_moved_before_the_upgrade_holds_the_next_task() {
+    if !can_run() {
+        return;
+    }
+    for (replicas, reboots) in [(0, false), (1, false), (1, true)] {
+        let mut swarm = with_saved_replica();
+        skep(&swarm.machines[0], &format!("service scale s_db={replicas}")).ok();
+        import_on_workers(&swarm, "hidden", "/other");
+        upgrade_workers(&mut swarm, reboots);
+        let manager = &swarm.machines[0];
+        skep(manager, "service update -d --force --replicas 1 s_db").ok();
+        wait_for_value("the problem", true, || skep(manager, "problems").out.contains("no such VOLUME any more"));
+    }
+}
+
+#[test]
+fn volume_that_was_left_before_the_upgrade_holds_no_task() {
+    if !can_run() {
+        return;
+    }
+    for reboots in [false, true] {
+        let mut swarm = with_saved_replica();
+        import_on_workers(&swarm, "moved", "/other");
+        skep(&swarm.machines[0], "service update --no-resolve-image --image moved s_db").ok();
+        upgrade_workers(&mut swarm, reboots);
+        skep(&swarm.machines[0], "service update --force s_db").ok();
+    }
+}
+
+#[test]
+fn service_without_tasks_gets_another_image_after_the_upgrade() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = with_saved_replica();
+    skep(&swarm.machines[0], "service scale s_db=0").ok();
+    upgrade_workers(&mut swarm, true);
+    import_on_workers(&swarm, "moved", "/other");
+    let update = skep(&swarm.machines[0], "service update --no-resolve-image --image moved --replicas 1 s_db");
+    assert!(update.code == 0 && update.err.contains("starts with no volume at /data"), "{update:?}");
+}
+
+#[test]
+fn other_anonymous_volume_does_not_replace_the_data_after_a_reboot() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = with_older_workers();
+    let manager = &swarm.machines[0];
+    deploy_text(manager, &(REPLICAS.replace("replicas: 3", "replicas: 1") + "    volumes: [/data, /scratch]")).ok();
+    expect_stops(manager, &[0]);
+    await_inspection(manager);
+    for line in ["service scale s_db=0", "service scale s_db=1", "exec s_db busybox touch /data/rows /scratch/junk"] {
+        skep(manager, line).ok();
+    }
+    upgrade_workers(&mut swarm, true);
+    wait_for_value("the files", "dump\nrows\n", || skep(&swarm.machines[0], "exec s_db busybox ls /data").out);
 }

@@ -9,12 +9,21 @@ use skep_proto::pb;
 
 use super::{ExchangeError, ImageExchange};
 use crate::executor::manager::credentials_of;
-use crate::executor::run::image_to_pull;
+use crate::executor::run::{image_to_pull, note_review};
 
 impl ImageExchange {
+    /// Answers the question of a review, and notes the answer on the volumes of the service.
+    pub(super) async fn describe(&self, question: pb::ImageQuestion) -> Result<Vec<String>, ExchangeError> {
+        let paths = self.declared_volumes(question.clone()).await?;
+        if question.image_digest.is_empty() {
+            note_review(self.volumes.clone(), question, &paths).await;
+        }
+        Ok(paths)
+    }
+
     /// Returns the paths that an image declares as volumes. It looks in the order in which a task gets its image.
-    pub(super) async fn declared_volumes(&self, question: pb::ImageQuestion) -> Result<Vec<String>, ExchangeError> {
-        let pb::ImageQuestion { image, image_digest, manifest, login } = question;
+    async fn declared_volumes(&self, question: pb::ImageQuestion) -> Result<Vec<String>, ExchangeError> {
+        let pb::ImageQuestion { image, image_digest, manifest, login, .. } = question;
         let container = ContainerSpec { image, image_digest, ..ContainerSpec::default() };
         let own = |name: &str| self.images.get(name).map(|image| image.config.volumes);
         let digest = digest_in(&container.image_digest).or_else(|| digest_in(&container.image));

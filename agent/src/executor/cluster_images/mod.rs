@@ -21,6 +21,7 @@ use std::net::TcpStream;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use skep_engine::volume::Volumes;
 use skep_image::blobs::PartsError;
 use skep_image::registry::{Registries, RegistryError, SearchError};
 use skep_image::{ImageError, ImageStore, InvalidDigest};
@@ -44,6 +45,7 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 pub(super) struct ImageExchange {
     images: ImageStore,
     registries: Registries,
+    volumes: Volumes,
     /// Has the current certificate.
     view: OnceLock<watch::Receiver<AgentView>>,
     /// Held while this node listens, so that each copy can use the first port.
@@ -83,9 +85,9 @@ impl From<Status> for ExchangeError {
 }
 
 impl ImageExchange {
-    pub(super) fn new(images: ImageStore, registries: Registries) -> Self {
+    pub(super) fn new(images: ImageStore, registries: Registries, volumes: Volumes) -> Self {
         let (view, port, installing) = Default::default();
-        Self { images, registries, view, port, installing, sends: Arc::new(Semaphore::new(SENDS_MAX)) }
+        Self { images, registries, volumes, view, port, installing, sends: Arc::new(Semaphore::new(SENDS_MAX)) }
     }
 
     pub(super) fn use_view(&self, view: watch::Receiver<AgentView>) {

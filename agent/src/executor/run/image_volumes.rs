@@ -10,21 +10,24 @@
 //! A task is prepared while its predecessor still runs, on the assumption that the predecessor stops
 //! first. The start checks the rule, and prepares the task again if its volumes are the wrong ones.
 
+mod last_image;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
-use skep_engine::volume::{ANONYMOUS, LOST_BY, Volume, VolumeError};
-use skep_proto::model::data::{image_volume_source, is_disposable};
+use skep_engine::volume::{ANONYMOUS, KEPT_IMAGE, LOST_BY, TURN, Volume, VolumeError};
+use skep_proto::model::data::image_volume_source;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Mount, MountKind, TaskId, one_off};
 use skep_runtime::container::MountAccess;
 use skep_runtime::rootfs::targets::clean;
 use tokio::task::spawn_blocking;
 
+use self::last_image::REVIEWED;
+pub(in crate::executor) use self::last_image::note_review;
 use super::RuntimeExecutor;
 use crate::executor::container::{container_id, spec, task_id};
 use crate::executor::inventory::KEPT_USED_AT;
@@ -37,10 +40,6 @@ use crate::task_container::LABEL_PREFIX;
 const KEPT: &str = "skep.kept.";
 const PATH: &str = "skep.kept.path";
 const SERVICE_ID: &str = "skep.kept.service-id";
-/// The image of the last task, as its container names it.
-const IMAGE: &str = "skep.kept.image";
-/// Orders the volumes of a slot and path by their last use.
-const TURN: &str = "skep.kept.turn";
 
 /// A task fails after this many preparations during which other tasks have taken its volumes.
 const PREPARATIONS_MAX: usize = 4;
@@ -99,26 +98,6 @@ impl SlotVolumes {
         all.retain(|it| it.labels.get(SERVICE_ID) == owner.as_ref());
         all.sort_by_key(|it| Reverse(turn(it)));
         all
-    }
-
-    /// Returns a path that is not among `mounted`, and at which an image with the same name has written files.
-    fn left_path(&self, mounted: &[String]) -> Option<String> {
-        let is_own = |volume: &Volume| self.labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value));
-        self.containers.volumes().list().into_iter().filter(is_own).find_map(|volume| {
-            let path = volume.labels.get(PATH).filter(|it| !mounted.contains(it) && !is_disposable(Path::new(it)))?;
-            self.containers.volumes().has_kept_data(&volume.name).then(|| path.clone())
-        })
-    }
-
-    /// Notes that the slot goes on without its volumes at other paths, so that they hold no later task.
-    fn leave_others(&self, mounts: &[VolumeMount]) -> Result<(), VolumeError> {
-        let is_left = |volume: &Volume| {
-            self.labels.iter().all(|(key, value)| key == IMAGE || volume.labels.get(key) == Some(value))
-                && mounts.iter().all(|mount| volume.labels.get(PATH) != Some(&clean(&mount.target)))
-        };
-        let volumes = self.containers.volumes();
-        let mut left = volumes.list().into_iter().filter(is_left);
-        left.try_for_each(|volume| volumes.keep(&volume.name, [(IMAGE.to_owned(), String::new())].into(), false))
     }
 
     /// Returns whether the managers have bound a slot to a kept volume.
@@ -193,6 +172,7 @@ impl SlotVolumes {
         let mut labels = self.labels.clone();
         labels.extend([(PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
         labels.insert(KEPT_USED_AT.to_owned(), wall().0.to_string());
+        labels.insert(REVIEWED.to_owned(), String::new());
         self.containers.volumes().keep(&mount.name, labels, is_unused)
     }
 }
@@ -212,7 +192,7 @@ impl RuntimeExecutor {
         let own = [("service", label("service.name")), ("service-id", label("service.id")), ("slot", slot)];
         let own = own.into_iter().map(|(key, value)| (format!("{KEPT}{key}"), value.to_owned()));
         let stack = config.spec.labels.get(NAMESPACE_LABEL).map(|stack| (NAMESPACE_LABEL.to_owned(), stack.clone()));
-        let labels = own.chain(stack).chain([(IMAGE.to_owned(), config.spec.image.clone())]).collect();
+        let labels = own.chain(stack).chain([(KEPT_IMAGE.to_owned(), config.spec.image.clone())]).collect();
         SlotVolumes { containers: self.containers.clone(), unstarted: self.unstarted.clone(), task, labels }
     }
 
@@ -236,37 +216,6 @@ impl RuntimeExecutor {
         if container.is_ok_and(|container| !self.image_volumes(&container).is_empty()) {
             self.inventory.until_reported().await;
         }
-    }
-
-    /// Refuses a task if the name of its image has come to mean an image without a written `VOLUME`. The spec
-    /// is the same as before, so the managers have reviewed nothing.
-    pub(super) async fn check_retagged_image(
-        &self,
-        order: &TaskOrder,
-        config: &ContainerConfig,
-    ) -> Result<(), ExecError> {
-        let spec = &order.template.spec;
-        let image = &config.spec.image;
-        let is_one_off = one_off::of_container(&order.task.container_id(), &config.spec.labels).is_some();
-        if is_one_off || image.contains('@') || spec.placement.volume_move_after.is_some() {
-            return Ok(());
-        }
-        let Ok(found) = self.runtime.images().get(image) else { return Ok(()) };
-        self.unstarted.edit(order.task, |it| it.order = Some(order.clone()));
-        let is_chosen = |it: &&Mount| !matches!(it.kind, MountKind::Volume(_)) || !it.source.is_empty();
-        let targets = spec.container.mounts.iter().filter(is_chosen).map(|mount| &mount.target);
-        let mounted: Vec<String> = found.config.volumes.iter().chain(targets).map(|path| clean(path)).collect();
-        let slot = self.slot_volumes(order.task, config);
-        let Some(path) = spawn_blocking(move || slot.left_path(&mounted)).await.map_err(failure)? else {
-            return Ok(());
-        };
-        Err(failure(format!(
-            "{DATA_REFUSED}: service {} has its data in anonymous volume {}, but the image named {image} on this node \
-             has no such VOLUME any more; give that name to the former image, or start without this data by updating \
-             the service to another tag of the new one",
-            order.template.service_name,
-            path.escape_debug()
-        )))
     }
 
     /// Mounts the kept volumes of the slot in a new container. The engine adds the missing ones.
@@ -309,25 +258,6 @@ impl RuntimeExecutor {
             let mut mount = VolumeMount { name, ..own.map_or_else(fresh, |at| config.volumes.remove(at)) };
             mount.labels.extend([(ANONYMOUS.to_owned(), String::new()), (PATH.to_owned(), path)]);
             config.volumes.push(mount);
-        }
-        Ok(())
-    }
-
-    /// Lets a slot leave the volumes that its task does not mount. It checks the image again, because the
-    /// predecessor may have saved its first file since the preparation.
-    async fn leave_other_volumes(
-        &self,
-        task: TaskId,
-        config: &ContainerConfig,
-        mounts: Vec<VolumeMount>,
-    ) -> Result<(), ExecError> {
-        let order = self.unstarted.tasks.lock().get(&task).and_then(|it| it.order.clone());
-        if let Some(order) = order {
-            self.check_retagged_image(&order, config).await?;
-        }
-        let slot = self.slot_volumes(task, config);
-        if let Ok(Err(error)) = spawn_blocking(move || slot.leave_others(&mounts)).await {
-            tracing::warn!(task.id = %task, %error, "an anonymous volume cannot be marked as left");
         }
         Ok(())
     }
@@ -417,14 +347,21 @@ impl RuntimeExecutor {
     pub(super) async fn keep_earlier_volumes(&self) {
         let mut started: Vec<_> = self.runtime.list().into_iter().filter(|info| info.started_ms.is_some()).collect();
         started.sort_by_key(|info| info.started_ms);
-        for info in started {
-            let (Some(task), Ok(container)) = (task_id(&info), self.containers.get(info.id.as_str())) else { continue };
-            let label = if container.state == ContainerState::Running { IMAGE } else { TURN };
-            let is_kept =
-                |name: &str| self.containers.volumes().get(name).is_ok_and(|it| it.labels.contains_key(label));
-            for mount in self.image_volumes(&container).into_iter().filter(|mount| !is_kept(&mount.name)) {
-                self.keep_earlier(task, &container.config, mount).await;
+        let with_container = |info| Some((task_id(info)?, self.containers.get(info.id.as_str()).ok()?));
+        let tasks: Vec<_> = started.iter().filter_map(with_container).collect();
+        let is_kept = |name: &str| self.containers.volumes().get(name).is_ok_and(|it| it.labels.contains_key(TURN));
+        for (task, container) in &tasks {
+            for mount in self.image_volumes(container).into_iter().filter(|mount| !is_kept(&mount.name)) {
+                self.keep_earlier(*task, &container.config, mount).await;
             }
+        }
+        if !self.has_volume_without_image() {
+            return;
+        }
+        for (task, container) in tasks.iter().rev() {
+            let mounts = self.image_volumes(container);
+            self.note_earlier_image(*task, &container.config, move |it| mounts.iter().any(|own| own.name == it.name))
+                .await;
         }
     }
 }

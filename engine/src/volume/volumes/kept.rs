@@ -25,17 +25,23 @@ const WRITTEN: &str = "written";
 #[doc(hidden)]
 pub const LOST_BY: &str = "skep.kept.lost-by.";
 
+/// The label with the image of the last task, as its container names it. It is empty once the slot has left the volume.
+#[doc(hidden)]
+pub const KEPT_IMAGE: &str = "skep.kept.image";
+
+/// The label that orders the volumes of a slot and path by their last use.
+#[doc(hidden)]
+pub const TURN: &str = "skep.kept.turn";
+
 impl Volumes {
     /// Keeps the anonymous volumes of a task that a reboot has ended, unless its agent has chosen
-    /// among them already. Earlier versions did not choose.
+    /// among them already. Version 0.1 did not choose. Version 0.2 has noted no image, so the agent must find the
+    /// task of a chosen volume, too.
     pub(crate) fn keep_lost(&self, container: &str, names: &[String]) {
-        let is_chosen = |labels: &BTreeMap<String, String>| {
-            labels.contains_key(INITIAL_FILES) && !labels.keys().any(|key| key.starts_with(LOST_BY))
-        };
-        if names.iter().filter_map(|name| self.stored(name)).any(|volume| is_chosen(&volume.record.labels)) {
-            return;
-        }
-        for (position, name) in names.iter().enumerate() {
+        let has = |name: &str, label: &str| self.stored(name).is_some_and(|it| it.record.labels.contains_key(label));
+        let has_chosen = names.iter().any(|name| has(name, TURN));
+        let needs_task = |name: &str| !has_chosen || (has(name, TURN) && !has(name, KEPT_IMAGE));
+        for (position, name) in names.iter().enumerate().filter(|(_, name)| needs_task(name)) {
             let label = (format!("{LOST_BY}{container}"), position.to_string());
             if let Err(error) = self.keep(name, [label].into(), false) {
                 tracing::warn!(volume = name, %error, "an anonymous volume cannot be kept; it goes with its task");

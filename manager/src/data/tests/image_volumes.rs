@@ -297,7 +297,8 @@ fn refusal_after_a_rollback_does_not_advise_to_remove_the_written_volume() {
 fn with_reported_slots(slots: &[u32]) -> (Swarm, ServiceId) {
     let (mut swarm, service, _) = Swarm::with(unmounted(replicas(3)));
     let used_at = slots.iter().map(|slot| (*slot, u64::MAX)).collect();
-    let volumes = pb::ReplicaVolumes { service: "a_db".into(), stack: "a".into(), used_at, mounted: slots.to_vec() };
+    let volumes =
+        pb::ReplicaVolumes { service: "a_db".into(), stack: "a".into(), used_at, mounted: slots.to_vec(), left_at: 0 };
     let written = [(image_volume_source(service, "/d"), volumes)].into();
     swarm.first_writes = Some(pb::FirstWrites { written, ..Default::default() });
     (swarm, service)

@@ -7,7 +7,7 @@ use skep_proto::pb;
 
 use super::*;
 use crate::fixture::{node_id, service};
-use crate::guard::{describe, short_ids};
+use crate::guard::{describe, scope, short_ids};
 use crate::store::DataView;
 
 type Edit = fn(&mut ServiceSpec);
@@ -74,7 +74,7 @@ fn host_port_of_another_stack_is_reported_as_taken() {
 #[test]
 fn request_without_a_stack_is_told_so() {
     let scope = Scope { state: &swarm().state, rights: &shop(&[]) };
-    let refusal = crate::guard::scope::stack_ref(&scope, &mut pb::RefRequest::default()).err();
+    let refusal = scope::stack_ref(&scope, &mut pb::RefRequest::default()).err();
     assert_eq!(refusal, Some(GuardError::UnnamedStack("shop".into())));
 }
 
@@ -188,6 +188,18 @@ fn errors_show_the_values_of_options_only_to_deployers() {
     ] {
         assert_hidden(&swarm(), &ApiRights::of(ApiRole::Operator), text);
         assert_hidden(&swarm(), &shop(&[]), &text.replace('*', ""));
+    }
+}
+
+#[test]
+fn deploy_of_another_stack_is_refused_before_its_image_is_read() {
+    let world = swarm();
+    for (stack, may_pass) in [("shop", true), ("bank", false)] {
+        let spec = Some(Box::new((&member(stack, "db")).into()));
+        let mut request =
+            pb::CreateServiceRequest { spec, deployed_with: Some(Default::default()), ..Default::default() };
+        let decision = scope::creation(&Scope { state: &world.state, rights: &shop(&[]) }, &mut request);
+        assert_eq!(decision.is_ok(), may_pass, "{stack}");
     }
 }
 

@@ -3,12 +3,14 @@
 //! The nodes with the service's files come first, because they will run the image. Only they know their own
 //! logins, and what a name without a digest means there.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message;
 use skep_image_reference::ImageReference;
 use skep_proto::model::image::digest_in;
+use skep_proto::model::mount::clean_path;
 use skep_proto::model::{Node, NodeId, ServiceId, ServiceSpec};
 use skep_proto::pb;
 use skep_proto::pb::image_order::Order;
@@ -52,11 +54,7 @@ impl ImageService {
         if has_none {
             answers.extend(self.ask(holders.into_iter().filter(|it| *it != own).chain([own]), &question).await);
         }
-        let common = |all: Vec<String>, next: Vec<String>| all.into_iter().filter(|it| next.contains(it)).collect();
-        Some(match answers.iter().flatten().cloned().reduce(common) {
-            Some(paths) => pb::VolumePaths { paths, error: String::new() },
-            None => pb::VolumePaths { paths: Vec::new(), error: answers.into_iter().find_map(Result::err)? },
-        })
+        common_paths(answers)
     }
 
     /// Returns the paths that each node has found, or the reason for users.
@@ -79,6 +77,15 @@ impl ImageService {
     }
 }
 
+/// Returns the paths that all successful answers have. Without such an answer, it returns the first error.
+fn common_paths(answers: Vec<Result<Vec<String>, String>>) -> Option<pb::VolumePaths> {
+    let lists = answers.iter().flatten().map(|paths| paths.iter().map(|path| clean_path(path)).collect());
+    Some(match lists.reduce(|all: BTreeSet<String>, next| &all & &next) {
+        Some(paths) => pb::VolumePaths { paths: Vec::from_iter(paths), error: String::new() },
+        None => pb::VolumePaths { paths: Vec::new(), error: answers.into_iter().find_map(Result::err)? },
+    })
+}
+
 fn is_pinned(spec: &ServiceSpec) -> bool {
     !spec.task.container.image_digest.is_empty() || spec.task.container.image.contains('@')
 }
@@ -93,6 +100,7 @@ fn question_about(
     let named = pb::ImageQuestion {
         image: container.image.clone(),
         image_digest: container.image_digest.clone(),
+        service: spec.name.to_string(),
         ..Default::default()
     };
     let digest = digest_in(&container.image_digest).or_else(|| digest_in(&container.image));
@@ -109,4 +117,25 @@ fn question_about(
     };
     let login = login.filter(|it| *it != pb::RegistryLogin::default()).or_else(kept_login);
     (pb::ImageQuestion { login: login.unwrap_or_default().encode_to_vec(), ..named }, Vec::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_counts_if_each_node_that_reads_the_image_finds_it() {
+        let table = [
+            ([Ok("/data /logs"), Ok("/logs")], "/logs", ""),
+            ([Ok("/data"), Ok("/data/")], "/data", ""),
+            ([Err("down"), Ok("/data")], "/data", ""),
+            ([Err("down"), Err("no login")], "", "down"),
+        ];
+        for (row, paths, error) in table {
+            let answers =
+                row.map(|it| it.map(|all| all.split(' ').map(str::to_owned).collect()).map_err(str::to_owned));
+            let found = common_paths(answers.into()).unwrap();
+            assert_eq!((&*found.paths.join(" "), &*found.error), (paths, error), "{row:?}");
+        }
+    }
 }
