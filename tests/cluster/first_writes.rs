@@ -484,3 +484,20 @@ fn task_saves_its_files_when_its_node_leaves() {
     let folder = skep(home, "volume inspect --format {{.Mountpoint}} s_data").ok();
     assert_eq!(fs::read_to_string(format!("{}/dump", folder.trim())).unwrap(), "rows\n");
 }
+
+#[test]
+fn replica_that_was_scaled_away_does_not_hold_the_deploy_after_a_removal() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    deploy_text(manager, REPLICAS).ok();
+    expect_stops(manager, &[0; 3]);
+    skep(manager, "service scale s_db=1").ok();
+    skep(manager, "service update --force s_db").ok();
+    expect_stops(manager, &[1]);
+    skep(manager, "stack rm s").ok();
+    deploy_text(manager, &REPLICAS.replace("replicas: 3", "replicas: 1")).ok();
+    expect_stops(manager, &[2]);
+}

@@ -69,14 +69,14 @@ impl DataView<'_> {
     /// Returns the content of the volumes that a single replica has got from its image, and has no claim on.
     fn unbound_image_volumes(&self, task: &Task, node: &Node) -> Option<DataContent> {
         let marks = &node.description.data.marks;
-        marks.first_writes.as_ref().filter(|_| self.claims_image_volumes())?;
+        self.state.unwritten_sources(node).filter(|_| self.claims_image_volumes())?;
         let name = self.spec.name.folded();
         let prefix = image_volume_source(self.id, "");
         let mut written = marks.sources.keys().filter(|source| source.starts_with(&prefix));
         if written.any(|source| self.state.claims().get(source, task.slot, &name).is_none()) {
             return Some(DataContent::Filled);
         }
-        node.description.data.unwritten_paths(self.id).next().map(|_| DataContent::Empty)
+        self.state.unwritten_paths(node, self.id).next().map(|_| DataContent::Empty)
     }
 }
 
@@ -116,15 +116,15 @@ impl State {
         let service = self.service(task.service).filter(|it| it.removing && stack_of(&it.spec.labels).is_some())?;
         let view = DataView::of(self, service, service.current());
         let final_at = (!task.holds_resources()).then(|| end_of_wait(task.status.applied_at, REPORT_DELAY));
-        let is_due = self.feature_level() >= feature::LEADER_CLAIMS && view.claims_at_removal(node.id);
+        let is_due = self.feature_level() >= feature::DATA_IDENTITY && view.claims_at_removal(node.id);
         is_due.then_some(UnboundCopy { node: node.id, has_files: false, final_at })
     }
 
     /// Returns whether a task follows one on a node of version 0.2 that may save to a volume of its image.
     pub(crate) fn follows_inspected_task(&self, task: &Task) -> bool {
         let nodes = self.slot(task.service, task.slot).filter_map(|old| self.node(old.node?));
-        let mut older = nodes.map(|node| &node.description.data).filter(|data| !data.reports_first_writes());
-        older.any(|data| data.unwritten_paths(task.service).next().is_some())
+        let mut older = nodes.filter(|node| !node.description.data.reports_first_writes());
+        older.any(|node| self.unwritten_paths(node, task.service).next().is_some())
     }
 
     /// Returns a removed service with this name, while it has such a task.

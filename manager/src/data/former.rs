@@ -148,7 +148,7 @@ impl State {
             let node = self.node(task.node?).filter(|node| node.has_contact())?;
             let claims = self.claims().of_slot(&service.spec.name.folded(), task.slot);
             let named = claims.filter(|it| it.is_void() && image_volume_path(&it.source).is_none()).cloned();
-            let unwritten = node.description.data.unwritten_paths(id).map(|path| view.unsaved_claim(task, path));
+            let unwritten = self.unwritten_paths(node, id).map(|path| view.unsaved_claim(task, path));
             let known = named.chain(unwritten).filter(|_| task.holds_resources());
             Some(Vec::from_iter(known.chain(self.nameless_copy(task).map(|_| view.unsaved_claim(task, "/")))))
         };

@@ -22,7 +22,7 @@ impl State {
         let story = DataStory::of_spec(self, id, spec);
         let Some(before) = story.before_new_image() else { return BTreeSet::new() };
         let used = self.tasks_of(id).filter_map(|task| self.node(task.node?));
-        let unsaved = used.filter(|node| node.description.data.unwritten_paths(id).next().is_some());
+        let unsaved = used.filter(|node| self.unwritten_paths(node, id).next().is_some());
         let files = story.files_of_image(&before);
         let holders = files.iter().flat_map(|old| self.data_holders(&old.source)).map(|(node, _)| node);
         holders.chain(unsaved.map(|node| node.id)).collect()

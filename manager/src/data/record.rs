@@ -281,7 +281,8 @@ impl State {
             && !self.first_image_claims(service, tasks).is_empty()
     }
 
-    fn first_image_claims(&self, service: &Service, tasks: &[&Task]) -> Vec<DataClaim> {
+    /// Returns the first claims on volumes of the image that are due for the tasks of a slot.
+    pub(crate) fn first_image_claims(&self, service: &Service, tasks: &[&Task]) -> Vec<DataClaim> {
         let is_first = |it: &DataClaim| {
             image_volume_path(&it.source).is_some() && self.claims().get(&it.source, it.slot, &it.service).is_none()
         };

@@ -201,11 +201,12 @@ impl<'a> StackComparison<'a> {
         all
     }
 
-    /// Returns whether an earlier deploy has left the service of another claim behind, while this one went on.
+    /// Returns whether an earlier deploy has left another claim or its service behind, while this one went on.
     fn has_outlived(&self, old: &DroppedData, other: &DataClaim) -> bool {
         let is_later = old.is_certain || old.claim.since >= other.left;
         let is_forgotten = self.former.iter().all(|it| it.name != other.service);
-        other.stack == old.claim.stack && other.left > 0 && is_forgotten && is_later
+        let is_given_up = other.service == old.claim.service && other.is_abandoned;
+        is_given_up || (other.stack == old.claim.stack && other.left > 0 && is_forgotten && is_later)
     }
 
     fn new_mount(&self, story: &DataStory<'_>, old: &DroppedData) -> Option<NewData> {

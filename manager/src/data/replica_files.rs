@@ -69,7 +69,7 @@ impl State {
             return self.has_unbound_image_volume(task);
         }
         let marks = &node.description.data.marks;
-        let mut unwritten = node.description.data.unwritten_paths(service.id);
+        let mut unwritten = self.unwritten_paths(node, service.id);
         let is_mounted = |source: &String| {
             let path = image_volume_path(source).filter(|path| *source == image_volume_source(service.id, path));
             path.is_some_and(|path| view.mount_over(path).is_none() && !runs_without(task, node, source))
@@ -363,6 +363,9 @@ impl DataStory<'_> {
         all.retain(|it| !self.view.is_cache(it.path) && before.is_none_or(|view| view.mount_over(it.path).is_none()));
         // The numbers can have gaps, and a scale-down keeps the lowest.
         let mut slots: BTreeSet<u32> = all.iter().map(|files| files.slot).collect();
+        let claims = self.state.claims().of_service(&self.spec.name.folded());
+        let claimed = claims.filter(|it| !it.is_abandoned && self.state.has_image_volume(it));
+        slots.extend(claimed.filter_map(|it| if let Slot::Replica(number) = it.slot { Some(number) } else { None }));
         if let Mode::Replicated { replicas } = self.spec.mode {
             slots = slots.into_iter().take(replicas.max(1) as usize).collect();
         }

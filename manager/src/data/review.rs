@@ -19,7 +19,7 @@ use super::replacement::{Replacement, StackComparison};
 use super::tie::short_name;
 use super::unsaved::unsaved_copy;
 use super::writers::{FIRST, OtherWriter};
-use super::{DataClaim, DataView};
+use super::{DataClaim, DataView, repository_of};
 use crate::feature;
 use crate::store::{Change, State};
 
@@ -273,14 +273,20 @@ impl<'a> DataReviewer<'a> {
         let state = self.state;
         let own = state.service_by_name(spec.name.as_str());
         let removed = self.change.removed.iter().filter(|_| own.is_none()).filter_map(|it| state.service_by_name(it));
-        let mut predecessors = own.into_iter().chain(removed);
+        let stack = stack_of(&spec.labels).filter(|_| own.is_none() && self.change.origin == SpecOrigin::Files);
+        let living = stack.into_iter().flat_map(|it| state.services_of_stack(it)).filter(|it| !it.removing);
+        let unlisted = living.filter(|it| !self.change.declared.contains(&it.spec.name.folded()));
+        let renamed = unlisted.filter(|it| repository_of(&it.spec) == repository_of(spec));
+        let predecessors: Vec<_> = own.into_iter().chain(removed).chain(renamed).collect();
         let has_volume = self.change.image_volumes.contains(&spec.name.folded());
         let paths = self.change.volume_paths.get(&spec.name.folded()).copied();
-        if let Some(place) = predecessors.find_map(|live| unsaved_copy(state, live, (id, spec), has_volume, paths)) {
+        if let Some(place) =
+            predecessors.iter().find_map(|live| unsaved_copy(state, live, (id, spec), has_volume, paths))
+        {
             let is_unread = paths.is_some_and(|it| !it.error.is_empty());
             let verb = if is_unread { "has an image that cannot be read, and may start" } else { "starts" };
             let text =
-                format!("{verb} without {place}; it has no files yet, but keeps what the old task saves at its stop");
+                format!("{verb} without {place}; it has no files yet, and what the old task saves will stay there");
             self.notice(spec, &text);
         }
     }

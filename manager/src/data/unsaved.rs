@@ -45,6 +45,6 @@ pub(super) fn unsaved_copy(
             || (!next.mode.is_single() && (is_covered || !next.task.placement.allows(node)))
     };
     let mut nodes = state.tasks_of(live.id).filter(|task| runs(task)).filter_map(|task| state.node(task.node?));
-    let node = nodes.find(|node| node.description.data.unwritten_paths(live.id).any(|path| is_lost(node, path)))?;
+    let node = nodes.find(|node| state.unwritten_paths(node, live.id).any(|path| is_lost(node, path)))?;
     Some(format!("the anonymous volume on node {}", node.description.hostname))
 }

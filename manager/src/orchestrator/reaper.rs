@@ -11,6 +11,7 @@ use super::plan::{PROPOSED_MAX, PlanDraft, TaskPlan, stop_task};
 use super::slot::{self, SlotPhase};
 use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
+use crate::feature;
 use crate::store::{Change, ObservedStatus, State};
 
 /// How long a node may be down before its tasks are marked as orphaned. Until then, the tasks keep
@@ -128,11 +129,27 @@ fn keeps_for_image_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &
     let mut nameless =
         tasks.all.iter().filter(|_| view.service.removing).filter_map(|task| view.state.nameless_copy(task));
     let awaits_report = nameless.any(|copy| copy.final_at.is_some() && copy.may_change(view.now));
-    let waits = !has_writer && (awaits_report || view.state.awaits_image_claim(view.service, &tasks.all));
+    let awaits_claim = !has_writer && view.state.awaits_image_claim(view.service, &tasks.all);
+    if view.state.feature_level() == feature::DATA_IDENTITY && !has_writer && (awaits_claim || view.service.removing) {
+        add_missed_claims(view, tasks, draft);
+    }
+    let waits = awaits_claim || (awaits_report && !has_writer);
     if waits {
         draft.wake_at(view.now + CHECK_EVERY);
     }
     waits
+}
+
+/// At feature level 5, `apply` derives the claims. It misses those of ended tasks and of several replicas.
+fn add_missed_claims(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) {
+    let mut claims = view.state.first_image_claims(view.service, &tasks.all);
+    // Only the index of their removal tells this level which services a stack has had last.
+    for claim in claims.iter_mut().filter(|_| view.service.removing) {
+        claim.since = view.service.meta.version;
+        claim.left = view.service.meta.version;
+    }
+    let change = (!claims.is_empty()).then_some(Change::SetDataClaims(claims));
+    draft.add_atomic(Vec::from_iter(change), || format!("{:?} leaves files in a volume of its image", tasks.slot));
 }
 
 /// Returns whether the task is neither running nor supposed to run.

@@ -40,7 +40,7 @@ fn node_of_predecessor(state: &State, task: &Task) -> Option<NodeId> {
     let old = state.task(task.replaces?).filter(|old| !old.is_live())?;
     let node = state.node(old.node?).filter(|_| old.status.state != TaskState::Rejected)?;
     let marks = &node.description.data.marks;
-    let may_write = || node.description.data.unwritten_paths(task.service).next().is_some();
+    let may_write = || state.unwritten_paths(node, task.service).next().is_some();
     (marks.kept_for.contains(&task.service) || (old.holds_resources() && may_write())).then_some(node.id)
 }
 

@@ -90,13 +90,6 @@ impl NodeData {
         all.filter(|(_, kind)| *kind != DataKind::Missing).chain(of_images.map(|source| (source, DataKind::Local)))
     }
 
-    /// Returns the paths at which replicas of a service mount a volume of their image that has no files yet.
-    #[doc(hidden)]
-    pub fn unwritten_paths(&self, service: ServiceId) -> impl Iterator<Item = &str> {
-        let sources = self.marks.first_writes.iter().flat_map(|it| &it.unwritten);
-        sources.filter_map(move |source| source.strip_prefix(&image_volume_source(service, "")))
-    }
-
     /// Returns whether the node reports the first file of a copy before the end of its task.
     #[doc(hidden)]
     #[must_use]

@@ -4,10 +4,11 @@ use super::next_images::{deploy_unresolved, import_on_workers};
 use super::*;
 use crate::upgrade::last_release;
 
-fn with_older_workers() -> Swarm {
-    let mut swarm = with_image();
+fn with_older_workers(level: u32) -> Swarm {
+    let mut swarm = add_image(Swarm::with(1, 2, |it| it.options = vec![format!("--feature-level-max={level}")]));
     for (worker, binary) in swarm.machines[1..].iter_mut().zip(last_release().iter().cycle()) {
         worker.stop();
+        worker.options.clear();
         worker.binary.clone_from(binary);
         worker.start();
     }
@@ -15,8 +16,8 @@ fn with_older_workers() -> Swarm {
 }
 
 /// Returns a swarm whose replicas run on older workers, and have saved nothing.
-fn with_unsaved_replicas(count: usize) -> Swarm {
-    let swarm = with_older_workers();
+fn with_unsaved_replicas(count: usize, level: u32) -> Swarm {
+    let swarm = with_older_workers(level);
     let manager = &swarm.machines[0];
     deploy_text(manager, &REPLICAS.replace("replicas: 3", &format!("replicas: {count}"))).ok();
     expect_stops(manager, &vec![0; count]);
@@ -38,8 +39,8 @@ fn drained_replica_waits_for_the_file_that_its_stop_saves() {
     if !can_run() {
         return;
     }
-    for count in [1, 2] {
-        let swarm = with_unsaved_replicas(count);
+    for (count, level) in [(1, 5), (2, 5), (1, 6), (2, 6)] {
+        let swarm = with_unsaved_replicas(count, level);
         let manager = &swarm.machines[0];
         let home = manager.column(&["service", "ps", "s_db"], "{{.Node}}").remove(0);
         docker(manager, &format!("node update --availability drain {home}")).ok();
@@ -54,8 +55,8 @@ fn updated_replica_gets_the_file_that_its_stop_saves() {
     if !can_run() {
         return;
     }
-    for count in [1, 3] {
-        let swarm = with_unsaved_replicas(count);
+    for (count, level) in [(1, 5), (3, 5), (1, 6), (3, 6)] {
+        let swarm = with_unsaved_replicas(count, level);
         skep(&swarm.machines[0], "service update --force s_db").ok();
         expect_stops(&swarm.machines[0], &vec![1; count]);
     }
@@ -66,9 +67,9 @@ fn replicas_return_to_their_files_after_a_scale_down() {
     if !can_run() {
         return;
     }
-    for count in [1, 3] {
-        let swarm = with_unsaved_replicas(count);
-        for stops in 1..=4 {
+    for (count, level) in [(1, 5), (3, 5), (1, 6), (3, 6)] {
+        let swarm = with_unsaved_replicas(count, level);
+        for stops in 1..=3 {
             skep(&swarm.machines[0], "service scale s_db=0").ok();
             skep(&swarm.machines[0], &format!("service scale s_db={count}")).ok();
             expect_stops(&swarm.machines[0], &vec![stops; count]);
@@ -76,9 +77,22 @@ fn replicas_return_to_their_files_after_a_scale_down() {
     }
 }
 
+#[test]
+fn rename_after_a_removal_is_refused_at_the_level_of_the_last_release() {
+    if !can_run() {
+        return;
+    }
+    for count in [1, 2] {
+        let swarm = with_unsaved_replicas(count, 5);
+        skep(&swarm.machines[0], "stack rm s").ok();
+        let refusal = deploy_text(&swarm.machines[0], &REPLICAS.replace("db:", "pg:")).refused(1);
+        assert!(refusal.contains("which service s_db leaves"), "{count}: {refusal}");
+    }
+}
+
 /// Returns older workers with a saved file in the volume of an unpinned image.
 fn with_saved_replica() -> Swarm {
-    let swarm = with_older_workers();
+    let swarm = with_older_workers(6);
     import_on_workers(&swarm, "hidden", "/data");
     deploy_unresolved(&swarm.machines[0], "hidden").ok();
     skep(&swarm.machines[0], "exec s_db busybox touch /data/rows").ok();
@@ -147,7 +161,7 @@ fn other_anonymous_volume_does_not_replace_the_data_after_a_reboot() {
     if !can_run() {
         return;
     }
-    let mut swarm = with_older_workers();
+    let mut swarm = with_older_workers(6);
     let manager = &swarm.machines[0];
     deploy_text(manager, &(REPLICAS.replace("replicas: 3", "replicas: 1") + "    volumes: [/data, /scratch]")).ok();
     expect_stops(manager, &[0]);

@@ -2,6 +2,7 @@
 //!
 //! Such a node reports a volume only after its first file, which is too late for `data/first_write.rs`. So the leader
 //! inspects one container of each spec through a tunnel, and stores the list that a newer node would send.
+//! Feature level 5 stores no such list, so there the leader inspects all nodes, and keeps the lists to itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -51,7 +52,7 @@ impl AccessService {
             let mut findings = Findings::new();
             let mut nodes = self.store.subscribe_to(Topics { nodes: true, ..Topics::NONE });
             while leadership.wait_for(|now| now.is_leader).await.is_ok() {
-                let has_level = self.store.read().feature_level() >= feature::LEADER_CLAIMS;
+                let has_level = self.store.read().feature_level() >= feature::DATA_IDENTITY;
                 if older_nodes(&self.store.read()).next().is_none() {
                     nodes.changed().await;
                 } else if has_level {
@@ -79,10 +80,13 @@ impl AccessService {
     }
 
     async fn store_findings(&self, findings: &Findings) {
-        let changes: Vec<Change> = {
+        let lists: Vec<(NodeId, Vec<String>)> = {
             let state = self.store.read();
-            older_nodes(&state).filter_map(|node| change_of(&state, node, findings)).collect()
+            older_nodes(&state).map(|node| (node.id, unwritten_on(&state, node, findings))).collect()
         };
+        lists.iter().for_each(|(node, sources)| self.store.note_inspected_volumes(*node, sources));
+        let changes: Vec<Change> =
+            lists.into_iter().filter_map(|(node, sources)| change_of(&self.store.read(), node, sources)).collect();
         if !changes.is_empty()
             && let Err(error) = self.store.propose(Transaction { changes, at: sys::now() }).await
         {
@@ -124,18 +128,21 @@ fn used_specs(state: &State, now: Moment) -> BTreeMap<SpecOnNode, TaskId> {
     tasks.into_iter().filter_map(|task| Some(((task.node?, task.service, task.spec_version), task.id))).collect()
 }
 
-/// Returns the change that gives a node its list of unwritten volumes, unless it has that list.
-fn change_of(state: &State, node: &Node, findings: &Findings) -> Option<Change> {
-    let data = &node.description.data;
+fn unwritten_on(state: &State, node: &Node, findings: &Findings) -> Vec<String> {
     let mut sources = BTreeSet::new();
     for (&(_, id, version), found) in findings.iter().filter(|(key, _)| key.0 == node.id) {
         // An earlier leader may have got an answer.
-        let paths = found.clone().unwrap_or_else(|_| data.unwritten_paths(id).map(str::to_owned).collect());
+        let paths = found.clone().unwrap_or_else(|_| state.unwritten_paths(node, id).map(str::to_owned).collect());
         let view = state.service(id).and_then(|it| Some(DataView::of(state, it, it.revisions.get(&version)?)));
         let unmounted = paths.iter().filter(|path| view.is_some_and(|view| view.mount_over(path).is_none()));
         sources.extend(unmounted.map(|path| image_volume_source(id, path)));
     }
-    sources.retain(|source| !data.marks.sources.contains_key(source));
-    let is_stored = sources.iter().eq(data.marks.first_writes.iter().flat_map(|it| &it.unwritten));
-    (!is_stored).then(|| Change::SetInspectedVolumes(node.id, Vec::from_iter(sources)))
+    sources.into_iter().filter(|source| !node.description.data.marks.sources.contains_key(source)).collect()
+}
+
+/// Returns the change that gives a node its list of unwritten volumes, unless it has that list.
+fn change_of(state: &State, node: NodeId, sources: Vec<String>) -> Option<Change> {
+    let stored = state.node(node)?.description.data.marks.first_writes.iter().flat_map(|it| &it.unwritten);
+    let is_due = state.feature_level() >= feature::LEADER_CLAIMS && stored.ne(&sources);
+    is_due.then_some(Change::SetInspectedVolumes(node, sources))
 }

@@ -290,3 +290,23 @@ fn service_that_an_earlier_deploy_has_dropped_needs_its_volume_when_it_returns()
     let refusal = swarm.deploy(&[db, web()], pb::DeployStackRequest { volume_paths, ..pruning() }).unwrap_err();
     assert!(refusal.contains("no such VOLUME"), "{refusal}");
 }
+
+#[test]
+fn rename_is_refused_on_a_volume_that_the_former_name_has_left() {
+    for (name, client) in CLIENTS {
+        let (mut swarm, _) = Swarm::with_stack(&[unmounted(replicas(1))]);
+        swarm.deploy(&[in_stack("a", "db", "data")], pruning()).unwrap();
+        swarm.roll_back("a").unwrap();
+        let refusal = client(&mut swarm, &[in_stack("a", "pg", "data")]).unwrap_err();
+        assert!(refusal.contains("the older data of"), "{name}: {refusal}");
+    }
+}
+
+#[test]
+fn rename_without_a_prune_gets_a_notice_about_the_unsaved_copy() {
+    let renamed = in_stack("a", "pg", "other");
+    for (next, is_told) in [(renamed.clone(), true), (other_program(renamed), false)] {
+        let notices = with_unsaved_copy().0.deploy(&[next], Default::default()).unwrap();
+        assert_eq!(notices.contains("starts without volume data"), is_told, "{notices}");
+    }
+}
