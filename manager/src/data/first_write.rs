@@ -9,7 +9,7 @@ use std::time::Duration;
 use skep_proto::model::data::image_volume_source;
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, Service, Task, TaskState};
+use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, Service, Slot, Task, TaskState};
 
 use super::binding::{end_of_wait, used_node};
 use super::{DataView, is_tied_to_data, mark_on};
@@ -111,12 +111,17 @@ impl State {
     /// Returns the volumes that a task of a removed stack may have got from its image, on a node of version 0.2.
     /// Such a node reports them only after their first file, and without the name of their service.
     pub(crate) fn nameless_copy(&self, task: &Task) -> Option<UnboundCopy> {
+        let service = self.service(task.service).filter(|it| it.removing && stack_of(&it.spec.labels).is_some())?;
+        self.unknown_copy(task)
+            .filter(|copy| DataView::of(self, service, service.current()).claims_at_removal(copy.node))
+    }
+
+    /// Returns the copy that any replica on a node of version 0.2 may have, also before its inspection.
+    pub(crate) fn unknown_copy(&self, task: &Task) -> Option<UnboundCopy> {
         let node =
             self.node(used_node(task)?).filter(|node| node.has_contact() && node.description.data.is_complete)?;
-        let service = self.service(task.service).filter(|it| it.removing && stack_of(&it.spec.labels).is_some())?;
-        let view = DataView::of(self, service, service.current());
         let final_at = (!task.holds_resources()).then(|| end_of_wait(task.status.applied_at, REPORT_DELAY));
-        let is_due = self.feature_level() >= feature::DATA_IDENTITY && view.claims_at_removal(node.id);
+        let is_due = self.feature_level() >= feature::DATA_IDENTITY && matches!(task.slot, Slot::Replica(_));
         is_due.then_some(UnboundCopy { node: node.id, has_files: false, final_at })
     }
 

@@ -501,6 +501,12 @@ impl<'a> DataUse<'a> {
         let original = state.volume_node(service, Slot::Replica(1)).or(service.placement_status.last_node);
         let is_first = || state.claims().on_node(seen.node).all(|other| other.service != seen.service);
         let is_original = original == Some(seen.node) && !service.spec.mode.is_single() && is_first();
-        (is_known && is_used).then_some(DataClaim { since: if is_original { 0 } else { seen.since }, ..seen })
+        let since = match image_volume_path(&seen.source) {
+            // The order of their last reports must not rank the replicas of a removed stack.
+            Some(_) if self.view.claims_at_removal(seen.node) => service.meta.version,
+            _ if is_original => 0,
+            _ => seen.since,
+        };
+        (is_known && is_used).then_some(DataClaim { since, ..seen })
     }
 }

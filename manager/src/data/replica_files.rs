@@ -289,7 +289,16 @@ impl<'a> DataView<'a> {
         let is_alone = || {
             self.state.tasks_of(self.id).all(|it| it.slot == seen.slot) && !self.replica_files().iter().any(is_sibling)
         };
-        self.claims_at_removal(seen.node) || (self.claims_image_volumes() && (stays || is_alone()))
+        match self.claims_at_removal(seen.node) {
+            true => !self.is_scaled_away(seen.slot),
+            false => self.claims_image_volumes() && (stays || is_alone()),
+        }
+    }
+
+    /// Returns whether lower slots have all the replicas of the service.
+    fn is_scaled_away(&self, slot: Slot) -> bool {
+        let Mode::Replicated { replicas: replicas @ 1.. } = self.spec.mode else { return false };
+        self.state.slots(self.id).filter(|(other, _)| *other < slot).count() >= replicas as usize
     }
 
     /// Returns whether a task that should run mounts these files.

@@ -67,7 +67,7 @@ pub(super) fn remove_slot(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: 
 fn witness_of_files(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> Option<TaskId> {
     let task = tasks.all.iter().rfind(|it| it.status.running_since.is_some()).filter(|it| !it.holds_resources())?;
     let node = view.state.node(task.node?).filter(|node| !node.description.data.reports_first_writes())?;
-    match view.state.unbound_copy(task).filter(|copy| copy.may_change(view.now)).and_then(|copy| copy.final_at) {
+    match view.state.unknown_copy(task).filter(|copy| copy.may_change(view.now)).and_then(|copy| copy.final_at) {
         Some(at) => draft.wake_at(at),
         None if view.state.loose_path(view.service, task.slot, node.id).is_some() => {}
         None => return None,
@@ -145,7 +145,6 @@ fn add_missed_claims(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut 
     let mut claims = view.state.first_image_claims(view.service, &tasks.all);
     // Only the index of their removal tells this level which services a stack has had last.
     for claim in claims.iter_mut().filter(|_| view.service.removing) {
-        claim.since = view.service.meta.version;
         claim.left = view.service.meta.version;
     }
     let change = (!claims.is_empty()).then_some(Change::SetDataClaims(claims));

@@ -87,7 +87,8 @@ impl State {
         let is_open =
             |node: &Node| node.spec.availability == Availability::Active && node.status.state != NodeState::Down;
         let has_place = || self.nodes().any(|node| is_open(node) && service.spec.task.placement.allows(node));
-        let mut newest = self.slots(service.id).filter_map(|(_, tasks)| tasks.last().copied());
+        let last = self.slots(service.id).filter_map(|(_, tasks)| tasks.last().copied());
+        let mut newest = last.filter(|task| task.desired != DesiredState::Remove || task.holds_resources());
         !service.spec.mode.is_global()
             && newest.any(|task| match self.volume_binding(service, task) {
                 Some(binding) => !self.node(binding.node).is_some_and(|node| is_open(node)),

@@ -144,7 +144,7 @@ fn rollback_names_the_files_only_if_the_earlier_image_lacks_their_volume() {
 }
 
 /// Returns whether the managers know of files that a rename would leave.
-fn deploy_plan_names_files(manager: &Machine) -> bool {
+pub(super) fn deploy_plan_names_files(manager: &Machine) -> bool {
     let file = manager.scratch("renamed.yaml");
     fs::write(&file, STACK.replace("db:", "pg:")).unwrap();
     skep(manager, &format!("stack plan --prune -c {} s", file.display())).err.contains("the data is in")

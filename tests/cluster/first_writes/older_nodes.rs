@@ -1,6 +1,6 @@
 //! Tests first files on workers of the last release. Without `SKEP_TEST_OLD_BINARY`, they have the current version.
 
-use super::next_images::{deploy_unresolved, import_on_workers};
+use super::next_images::{deploy_plan_names_files, deploy_unresolved, import_on_workers};
 use super::*;
 use crate::upgrade::last_release;
 
@@ -114,6 +114,24 @@ fn upgrade_workers(swarm: &mut Swarm, reboots: bool) {
 }
 
 #[test]
+fn removed_stack_returns_to_the_replica_that_has_stayed_after_a_scale_down() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = with_unsaved_replicas(2, 6);
+    let manager = &swarm.machines[0];
+    skep(manager, "service scale s_db=1").ok();
+    let node = running(manager, "s", "{{.Node}}");
+    skep(manager, "stack rm s").ok();
+    wait_for_value("both claims", true, || deploy_plan_names_files(manager));
+    upgrade_workers(&mut swarm, false);
+    let manager = &swarm.machines[0];
+    let text = REPLICAS.replace("replicas: 3", "replicas: 1");
+    wait_for("the reports of the workers", SOON, || deploy_text(manager, &text).ok_unless(&["upgrade the nodes"]));
+    assert_eq!((running(manager, "s", "{{.Node}}"), found(manager, "s")), (node, "1 1".to_owned()));
+}
+
+#[test]
 fn tag_that_has_moved_before_the_upgrade_holds_the_next_task() {
     if !can_run() {
         return;
@@ -150,6 +168,7 @@ fn service_without_tasks_gets_another_image_after_the_upgrade() {
     }
     let mut swarm = with_saved_replica();
     skep(&swarm.machines[0], "service scale s_db=0").ok();
+    wait_for_value("the claim", true, || deploy_plan_names_files(&swarm.machines[0]));
     upgrade_workers(&mut swarm, true);
     import_on_workers(&swarm, "moved", "/other");
     let update = skep(&swarm.machines[0], "service update --no-resolve-image --image moved --replicas 1 s_db");
