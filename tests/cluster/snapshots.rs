@@ -367,18 +367,21 @@ fn restored_volume_that_the_service_had_given_up_holds_no_task() {
     if !can_run() {
         return;
     }
-    let network = TestNetwork::new();
-    let machine = single(&network);
-    let tar = machine.scratch("image.tar");
+    let swarm = Swarm::new(1, 1);
+    let manager = &swarm.machines[0];
+    add_target(manager, "safe").ok();
+    skep(manager, &format!("node update --availability pause {}", manager.hostname)).ok();
+    let tar = manager.scratch("image.tar");
     busybox_tar(&tar);
-    machine.skep(&["import", "--change", "VOLUME /d", tar.to_str().unwrap(), "tools"]).ok();
-    machine.import_busybox("plain");
-    deploy(&machine, DATABASE, "", "").ok();
-    let id = snapshot(&machine, "shop_db:/d");
-    skep(&machine, "service update --no-resolve-image --image plain shop_db").ok();
-    wait_for_value("the report", true, || skep(&machine, "problems").out.contains("has left files"));
-    skep(&machine, &format!("volume snapshot restore shop_db:/d {id}")).ok();
-    skep(&machine, "service update --force shop_db").ok();
+    manager.skep(&["import", "--change", "VOLUME /d", tar.to_str().unwrap(), "tools"]).ok();
+    // Only the worker has this image, so it stays unpinned.
+    swarm.machines[1].import_busybox("plain");
+    deploy(manager, DATABASE, "", "").ok();
+    let id = snapshot(manager, "shop_db:/d");
+    skep(manager, "service update --no-resolve-image --image plain shop_db").ok();
+    wait_for_value("the report", true, || skep(manager, "problems").out.contains("has left files"));
+    skep(manager, &format!("volume snapshot restore shop_db:/d {id}")).ok();
+    skep(manager, "service update --force shop_db").ok();
 }
 
 #[test]

@@ -195,6 +195,7 @@ fn volume_is_guarded_again_after_a_return_to_it() {
     for line in ["update --image moved s_db", "scale s_db=1", "update --image store s_db", "scale s_db=0"] {
         skep(manager, &format!("service {line}")).ok();
     }
+    wait_for_value("the tasks", "", || skep(manager, "service ps -q s_db").ok());
     let refusal = deploy_text(manager, &moved).refused(1);
     assert!(refusal.contains("no such VOLUME"), "{refusal}");
 }
