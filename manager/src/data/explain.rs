@@ -253,8 +253,12 @@ impl<'a> DataStory<'a> {
             Some(_) if mark.content == DataContent::Empty => "is only an empty directory with the same name",
             Some(_) => "is other data with the same name",
         };
-        let subject = format!("its data: {} on node {} {found}", source_text(source), node.description.hostname);
-        let cures = vec!["mount its disk if it has one".to_owned()];
+        let (age, first) = match node.status.state {
+            NodeState::Down => (" by its last report, and the node is down", "start the node, and "),
+            _ => ("", ""),
+        };
+        let subject = format!("its data: {} on node {} {found}{age}", source_text(source), node.description.hostname);
+        let cures = vec![format!("{first}mount its disk if it has one")];
         Some(Wait { subject, source: source.clone(), cures, may_end: true })
     }
 

@@ -115,7 +115,12 @@ impl Operator {
         // The update does not reach a second replica while the first one waits for its node.
         let is_held = project.replicas > 1 && self.databases[index].is_blocked(&self.site);
         let may_stay = |server: &Server| server.revision == project.revision || (is_held && !server.is_first());
-        wait_for("the server on the other data to end", SOON, || self.servers(name).iter().all(may_stay).then_some(()));
+        // That server may be about to start, so only its successor shows that it has ended.
+        let gets_server = project.replicas > 0 && !self.databases[index].is_blocked(&self.site);
+        wait_for("the server on the other data to end", SOON, || {
+            let servers = self.servers(name);
+            (servers.iter().all(may_stay) && !(gets_server && servers.is_empty())).then_some(())
+        });
         self.databases[index].has_left = false;
     }
 
