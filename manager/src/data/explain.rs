@@ -103,6 +103,23 @@ impl<'a> DataStory<'a> {
     /// Returns a message if a slot cannot start because of its data. `replaced` is the task that the
     /// slot's next task replaces.
     pub(crate) fn reason(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
+        self.reason_of_slot(slot, replaced).or_else(|| self.reason_of_old_copies())
+    }
+
+    /// Explains that each open node has an old copy. No task starts on one, even if it may start without its data.
+    fn reason_of_old_copies(&self) -> Option<String> {
+        let open = || self.state.nodes().filter(|node| node.accepts_tasks() && self.task.placement.allows(node));
+        let is_old = |source: &String| open().all(|node| node.description.data.kind(source) == Some(DataKind::Old));
+        let source = self.view.common_mounts().map(|(_, source)| source).find(is_old)?;
+        let host = &open().next()?.description.hostname;
+        Some(format!(
+            "waits for a node, because the available ones have only an old copy of {}; make another node available, \
+             or make the old copy usable with `skep volume restore --node {host} {source}`",
+            source_text(&source)
+        ))
+    }
+
+    fn reason_of_slot(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
         let ties = self.view.ties(slot);
         let wait = ties.iter().find_map(|tie| self.wait_for_tie(tie));
         let wait = wait.or_else(|| self.wait_by_name(slot, replaced, &ties));

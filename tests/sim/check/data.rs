@@ -328,7 +328,7 @@ fn invariant_database_starts_with_its_rows(key: &SlotKey, required: &[&SlotRows]
 }
 
 /// A database reserves nothing, so only its data can keep it from the active nodes. The operator must
-/// then learn what to do. A cache never waits. The task of a global service has only its own node.
+/// then learn what to do. A cache waits only among old copies. The task of a global service has only its own node.
 fn invariant_waiting_database_names_the_way_out(state: &State, task: &Task) -> Verdict {
     let has_other_reason =
         !state.nodes().any(|node| node.accepts_tasks() && task.node.is_none_or(|own| own == node.id))
@@ -337,6 +337,8 @@ fn invariant_waiting_database_names_the_way_out(state: &State, task: &Task) -> V
         Some(reason) if is_wait_for_data(&reason) => Ok(()),
         // The target of a move has left the swarm before it has installed the copy.
         Some(reason) if reason.contains("is down; start it, or give it up with `skep node rm") => Ok(()),
+        // Even a cache does not start on an old copy, so it has this way out in place of an empty start.
+        Some(reason) if reason.contains("available, or make the old copy usable with `skep volume restore") => Ok(()),
         _ if has_other_reason => Ok(()),
         reason => {
             let name = state.service(task.service).map(|service| &service.spec.name);

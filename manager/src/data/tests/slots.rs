@@ -523,3 +523,11 @@ fn slot_keeps_its_copy_if_another_service_has_claimed_that_name_during_its_start
     swarm.scale(late, 2);
     assert_eq!(swarm.copies(late), copies, "{}", swarm.reason(late));
 }
+
+#[test]
+fn wait_for_missing_data_says_that_its_node_is_down() {
+    let (mut swarm, service, (home, _)) = Swarm::with(spec("db", replicas(1), "data"));
+    swarm.reboot(home, Disk::new());
+    swarm.world.set_node_state(home, NodeState::Down);
+    assert!(swarm.reason(service).contains("the node is down; start the node"), "{}", swarm.reason(service));
+}
