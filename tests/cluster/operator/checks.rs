@@ -87,6 +87,7 @@ impl Operator {
             Some(_) => {
                 database.is_home_forgotten = false;
                 database.runs = true;
+                database.writer.clone_from(&service.name);
                 database.source.clone_from(&service.source);
                 Ok(())
             }

@@ -39,6 +39,8 @@ pub(super) struct Database {
     pub(super) home: Option<usize>,
     /// Whether a restore has taken the managers back to a time when the data was elsewhere.
     pub(super) is_home_forgotten: bool,
+    /// The service that has stored the last row.
+    pub(super) writer: String,
     /// Whether a command has said that the service leaves the source.
     pub(super) has_left: bool,
     /// The source of which a second replica may have filled a copy on another node.
@@ -48,6 +50,11 @@ pub(super) struct Database {
 }
 
 impl Database {
+    /// Returns whether the stack of a service has rows to lose. A new stack that has never had a task has none.
+    pub(super) fn is_used_by(&self, service: &super::reports::Service) -> bool {
+        service.replicas > 0 || self.writer.split('_').next() == service.name.split('_').next()
+    }
+
     fn new((name, storage): (&'static str, Storage)) -> Self {
         Self {
             name,
@@ -59,6 +66,7 @@ impl Database {
             snapshot: None,
             home: None,
             is_home_forgotten: false,
+            writer: String::new(),
             has_left: false,
             scaled_source: None,
             runs: false,

@@ -20,7 +20,8 @@ impl Operator {
     }
 
     pub(super) fn forget_override_file(&mut self) -> Outcome {
-        let project = Project { has_override: false, ..self.project(|_, _| true)? };
+        let project =
+            Project { has_override: false, ..self.project(|database, service| database.is_used_by(service))? };
         self.must_be_refused(&self.deploy(&project, "-d"));
         Some(true)
     }
@@ -35,7 +36,7 @@ impl Operator {
 
     /// Returns a colleague's checkout from before an upgrade.
     fn old_file(&mut self) -> Option<Project> {
-        let project = self.project(|database, _| database.abandoned.is_some())?;
+        let project = self.project(|database, service| database.abandoned.is_some() && database.is_used_by(service))?;
         Some(Project { volume: self.databases[project.database].abandoned.clone()?, ..project })
     }
 
