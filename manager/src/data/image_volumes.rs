@@ -1,7 +1,7 @@
 //! Treats the anonymous volume at a `VOLUME` of an image as a mount, once a single replica has written to it.
 //!
-//! The managers do not read images, so they know such a volume only from the report of a node, or from
-//! a claim. For several replicas, see `replica_files.rs`.
+//! The managers know such a volume from the report of a node, or from a claim. For an unwritten one, see
+//! `first_write.rs`, and for several replicas `replica_files.rs`.
 //!
 //! The source names the id of its service. A node hands the volume over to the next service of a stack with
 //! the same name, and copies it into a named volume that is mounted in its place.

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use skep_proto::pb::audit_intake_server::AuditIntakeServer;
 use skep_proto::pb::authority_server::AuthorityServer;
 use skep_proto::pb::backup_agent_server::BackupAgentServer;
@@ -134,7 +135,11 @@ impl ManagerServer {
         let tls = TlsSlot::new(server_config(certificate, key, root)?);
         let listener = Listener::bind(listen, tls.clone(), calls.clone()).await?;
         let address = listener.address();
-        tasks.spawn(essential("the inspection of older nodes", access.inspect_older_nodes(leadership.clone())));
+        let reader = images.clone();
+        let own_node = *node;
+        let read = move |spec, node| reader.clone().volumes_on(spec, node, own_node).boxed();
+        let inspection = access.inspect_older_nodes(leadership.clone(), Box::new(read));
+        tasks.spawn(essential("the inspection of older nodes", inspection));
         tasks.spawn(essential("the repair of images", images.run(leadership.clone())));
         tasks.spawn(essential("the listener of the manager's port", listener.run(stop.clone())));
         tasks.spawn(essential("the supervisor of the leader's loops", lead(leader_context, leadership, stop.clone())));

@@ -90,6 +90,23 @@ fn rename_after_a_removal_is_refused_at_the_level_of_the_last_release() {
     }
 }
 
+#[test]
+fn anonymous_mount_is_not_taken_for_a_volume_of_the_image() {
+    if !can_run() {
+        return;
+    }
+    for level in [5, 6] {
+        let swarm = with_older_workers(level);
+        let manager = &swarm.machines[0];
+        let text = REPLICAS.replace("replicas: 3", "replicas: 1") + "    volumes: [/node_modules]\n";
+        deploy_text(manager, &text).ok();
+        await_inspection(manager);
+        import_on_workers(&swarm, "next", "/data");
+        let update = skep(manager, "service update --no-resolve-image --image next s_db");
+        assert!(update.code == 0 && !update.err.contains("starts without"), "{level}: {update:?}");
+    }
+}
+
 /// Returns older workers with a saved file in the volume of an unpinned image.
 fn with_saved_replica() -> Swarm {
     let swarm = with_older_workers(6);

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use skep_proto::model::data::{image_volume_source, is_disposable};
 use skep_proto::model::mount::clean_path;
-use skep_proto::model::{Moment, Node, NodeId, ServiceId, Slot, Task, TaskId, TaskState};
+use skep_proto::model::{Moment, Node, NodeId, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -45,9 +46,12 @@ type SpecOnNode = (NodeId, ServiceId, u64);
 /// The paths of each spec's volumes, or the time at which its inspection has failed.
 type Findings = BTreeMap<SpecOnNode, Result<Vec<String>, Moment>>;
 
+/// Returns the paths that the image of a spec declares as volumes on a node, if that image can be read.
+type ReadVolumes = dyn Fn(ServiceSpec, NodeId) -> BoxFuture<'static, Option<Vec<String>>> + Send + Sync;
+
 impl AccessService {
     /// Runs the inspections whenever this manager leads, until the services stop.
-    pub(crate) async fn inspect_older_nodes(self, mut leadership: watch::Receiver<Leadership>) {
+    pub(crate) async fn inspect_older_nodes(self, mut leadership: watch::Receiver<Leadership>, read: Box<ReadVolumes>) {
         let rounds = async {
             let mut findings = Findings::new();
             let mut nodes = self.store.subscribe_to(Topics { nodes: true, ..Topics::NONE });
@@ -56,7 +60,7 @@ impl AccessService {
                 if older_nodes(&self.store.read()).next().is_none() {
                     nodes.changed().await;
                 } else if has_level {
-                    self.inspect_new_specs(&mut findings).await;
+                    self.inspect_new_specs(&mut findings, &*read).await;
                     self.store_findings(&findings).await;
                 }
                 sleep(ROUND_DELAY).await;
@@ -65,7 +69,7 @@ impl AccessService {
         self.stop.run_until_cancelled(rounds).await;
     }
 
-    async fn inspect_new_specs(&self, findings: &mut Findings) {
+    async fn inspect_new_specs(&self, findings: &mut Findings, read: &ReadVolumes) {
         let now = sys::now();
         let specs = used_specs(&self.store.read(), now);
         findings.retain(|key, found| {
@@ -74,9 +78,26 @@ impl AccessService {
         let due: Vec<_> = specs.into_iter().filter(|(key, _)| !findings.contains_key(key)).collect();
         let inspect = |(key, task): (SpecOnNode, TaskId)| async move {
             let found = timeout(ANSWER_TIME_MAX, self.mounted_volumes(key.0, task)).await;
-            (key, found.ok().flatten().ok_or_else(sys::now))
+            let Ok(Some(mut paths)) = found else { return (key, Err(sys::now())) };
+            // If the image cannot be read, each anonymous volume counts.
+            if let Some(spec) = self.spec_with_anonymous_mount(key)
+                && let Ok(Some(declared)) = timeout(ANSWER_TIME_MAX, read(spec, key.0)).await
+            {
+                paths.retain(|path| declared.contains(path));
+            }
+            (key, Ok(paths))
         };
         findings.extend(stream::iter(due).map(inspect).buffer_unordered(INSPECTIONS_MAX).collect::<Vec<_>>().await);
+    }
+
+    /// Returns a spec that asks for an anonymous volume itself. A container does not show who has asked for one.
+    fn spec_with_anonymous_mount(&self, (_, id, version): SpecOnNode) -> Option<ServiceSpec> {
+        let state = self.store.read();
+        let service = state.service(id)?;
+        let revision = service.revisions.get(&version)?;
+        let view = DataView::of(&state, service, revision);
+        let has_one = revision.task.container.mounts.iter().any(|mount| view.mount_over(&mount.target).is_none());
+        has_one.then(|| ServiceSpec { task: revision.task.clone(), ..service.spec.clone() })
     }
 
     async fn store_findings(&self, findings: &Findings) {

@@ -57,6 +57,23 @@ impl ImageService {
         common_paths(answers)
     }
 
+    /// Returns the volumes of the image with which a node runs a spec. Other nodes can answer for a pinned image.
+    pub(crate) async fn volumes_on(self, spec: ServiceSpec, node: NodeId, own: NodeId) -> Option<Vec<String>> {
+        let (question, holders) = question_about(&self.store.read(), &spec, None);
+        // Without a service, no node takes the question for a review.
+        let question = pb::ImageQuestion { service: String::new(), ..question };
+        let mut nodes = vec![node];
+        if is_pinned(&spec) {
+            nodes.extend(holders.into_iter().chain([own]));
+        }
+        for node in nodes {
+            if let Ok(answer) = self.order(node, Order::Describe(question.clone())).await {
+                return Some(answer.volumes.iter().map(|path| clean_path(path)).collect());
+            }
+        }
+        None
+    }
+
     /// Returns the paths that each node has found, or the reason for users.
     async fn ask(
         &self,
