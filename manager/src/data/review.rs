@@ -17,9 +17,9 @@ use super::overlap::{is_database, new_overlap};
 use super::record::stack_shape;
 use super::replacement::{Replacement, StackComparison};
 use super::tie::short_name;
-use super::unsaved::unsaved_copy;
+use super::unsaved::{takes_place_of, unsaved_copy};
 use super::writers::{FIRST, OtherWriter};
-use super::{DataClaim, DataView, repository_of};
+use super::{DataClaim, DataView};
 use crate::feature;
 use crate::store::{Change, State};
 
@@ -276,9 +276,9 @@ impl<'a> DataReviewer<'a> {
         let stack = stack_of(&spec.labels).filter(|_| own.is_none() && self.change.origin == SpecOrigin::Files);
         let living = stack.into_iter().flat_map(|it| state.services_of_stack(it)).filter(|it| !it.removing);
         let unlisted = living.filter(|it| !self.change.declared.contains(&it.spec.name.folded()));
-        let renamed = unlisted.filter(|it| repository_of(&it.spec) == repository_of(spec));
-        let predecessors: Vec<_> = own.into_iter().chain(removed).chain(renamed).collect();
         let has_volume = self.change.image_volumes.contains(&spec.name.folded());
+        let renamed = unlisted.filter(|it| takes_place_of(state, it, spec, has_volume));
+        let predecessors: Vec<_> = own.into_iter().chain(removed).chain(renamed).collect();
         let paths = self.change.volume_paths.get(&spec.name.folded()).copied();
         if let Some(place) =
             predecessors.iter().find_map(|live| unsaved_copy(state, live, (id, spec), has_volume, paths))

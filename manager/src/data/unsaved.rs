@@ -11,6 +11,15 @@ use super::tie::is_same_path;
 use super::{DataClaim, DataView, repository_of};
 use crate::store::State;
 
+/// Returns whether a new service has the image of one that stays, and its own data at the same path.
+pub(super) fn takes_place_of(state: &State, live: &Service, next: &ServiceSpec, has_volume: bool) -> bool {
+    let nodes = state.tasks_of(live.id).filter_map(|task| state.node(task.node?));
+    let of_image = nodes.flat_map(|node| state.unwritten_paths(node, live.id));
+    let mut paths = live.spec.task.data_targets().map(|(_, target)| target).chain(of_image);
+    let is_written = |path| next.task.data_targets().any(|(it, target)| it.is_written && is_same_path(target, path));
+    !next.mode.is_job() && repository_of(next) == repository_of(&live.spec) && (has_volume || paths.any(is_written))
+}
+
 /// Returns the place of such a copy, which `next` does not get when it follows `live`. `has_volume` says that its
 /// image has an unmounted `VOLUME`, and `paths` has all of them.
 pub(super) fn unsaved_copy(

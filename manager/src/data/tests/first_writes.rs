@@ -237,6 +237,27 @@ fn deploy_names_the_empty_copy_that_it_takes_from_a_running_program() {
 }
 
 #[test]
+fn service_that_stays_is_named_only_to_one_that_takes_its_place() {
+    let twin = in_stack("a", "pg", "other");
+    let mut worker = twin.clone();
+    worker.task.container.mounts.clear();
+    let mut elsewhere = twin.clone();
+    elsewhere.task.container.mounts[0].target = "/dumps".into();
+    let job = ServiceSpec { mode: Mode::GlobalJob, ..twin.clone() };
+    for (row, (next, is_named)) in
+        [(twin, true), (worker, false), (elsewhere, false), (job, false)].into_iter().enumerate()
+    {
+        let mut swarm = Swarm::new();
+        (2..=3).for_each(|node| swarm.world.set_availability(node, Availability::Pause));
+        swarm.put(1, "data", DataContent::Empty);
+        swarm.world.create(in_stack("a", "db", "data"));
+        (0..20).for_each(|_| step(&mut swarm));
+        let notices = swarm.deploy(&[next], pb::DeployStackRequest::default()).unwrap();
+        assert_eq!(notices.contains("no files yet"), is_named, "row {row}: {notices}");
+    }
+}
+
+#[test]
 fn files_of_a_lost_node_are_named_when_it_returns() {
     for (content, count) in [(DataContent::Empty, 0), (DataContent::Filled, 1)] {
         let (mut swarm, service) = with_unwritten_volume(false);
