@@ -33,12 +33,23 @@ impl State {
     /// Returns whether a slot has got other data in place of the volume of its image. Its node must then
     /// never copy that volume again.
     pub(super) fn is_handed_over(&self, claim: &DataClaim) -> bool {
-        let is_later = |other: &DataClaim| {
-            other.source != claim.source && other.since >= claim.since && is_same_path(&other.target, &claim.target)
-        };
         image_volume_path(&claim.source).is_some()
             && self.claimant(claim).is_none()
-            && self.claims().of_slot(&claim.service, claim.slot).any(is_later)
+            && self.claims_in_place_of(claim).any(|other| other.since >= claim.since || !other.is_abandoned)
+    }
+
+    /// Returns the `since` of a claim that its slot leaves. If a rollback has returned the slot to the volume of its
+    /// image, that volume follows the mounts before, so that the next mount gets a copy of it.
+    pub(super) fn turn_of_last_use(&self, claim: &DataClaim) -> u64 {
+        let is_image_volume = image_volume_path(&claim.source).is_some();
+        let before = self.claims_in_place_of(claim).filter(|other| is_image_volume && other.is_abandoned);
+        before.map(|other| other.since + 1).fold(claim.since, u64::max)
+    }
+
+    /// Returns the other claims that the slot of a claim has at the same path.
+    fn claims_in_place_of<'a>(&'a self, claim: &'a DataClaim) -> impl Iterator<Item = &'a DataClaim> {
+        let own = self.claims().of_slot(&claim.service, claim.slot);
+        own.filter(|other| other.source != claim.source && is_same_path(&other.target, &claim.target))
     }
 
     /// Returns whether the node of a claim can pass the volume of an image on. A node of version 0.2 cannot.

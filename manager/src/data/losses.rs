@@ -251,6 +251,9 @@ impl<'a> DataStory<'a> {
             };
             let cure = match is_anonymous {
                 true if is_stale_copy => format!("remove {text} to get a new copy"),
+                true if view.can_hand_over(old) => {
+                    "mount a volume with a new name there, which gets a copy of the present files".to_owned()
+                }
                 true => "first save the writes that you need".to_owned(),
                 false => format!("mount {} again", source_text(&old.source)),
             };

@@ -174,6 +174,7 @@ impl ClaimBatch<'_> {
                     }
                     if !claim.is_abandoned && state.claimant(claim).is_none() {
                         next.is_abandoned = true;
+                        next.since = state.turn_of_last_use(claim);
                         // A rollback may return the service to the writers beside which it has run.
                         let others =
                             state.steady_writers(&claim.source).filter(|_| claim.rival.is_empty() && claim.left == 0);

@@ -257,7 +257,8 @@ impl<'a> DataView<'a> {
         let name = self.spec.name.folded();
         let is_replaced =
             |old: &&DataClaim| is_same_path(&old.target, target) && old.is_filled() && !self.writes_data_of(old);
-        let old = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.since)?;
+        // After a rollback, the slot uses an earlier claim again.
+        let old = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| (!old.is_abandoned, old.since))?;
         let is_usable = |node: NodeId| self.allows(node) && !matches!(slot, Slot::Node(own) if own != node);
         // The files that a new slot has written are not the old data.
         let is_new_slot =

@@ -290,7 +290,7 @@ fn refusal_after_a_rollback_does_not_advise_to_remove_the_written_volume() {
     swarm.deploy(&[in_stack("a", "db", "data")], pruning()).unwrap();
     swarm.roll_back("a").unwrap();
     let problem = swarm.deploy(&[in_stack("a", "db", "data")], pruning()).unwrap_err();
-    assert!(problem.contains("first save the writes"), "{problem}");
+    assert!(problem.contains("mount a volume with a new name"), "{problem}");
 }
 
 /// Returns three replicas, and lets node 1 report these slots as the writers of its volumes.
