@@ -1,5 +1,6 @@
 //! Tests programs that write their first file late, as Redis does during its stop.
 
+mod mounts;
 mod next_images;
 mod older_nodes;
 

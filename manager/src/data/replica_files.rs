@@ -362,13 +362,12 @@ impl DataStory<'_> {
             None => self.view.files_of_last_run(),
         };
         // The service may have given these files up before its removal.
-        let former = self.former().filter(|_| before.is_none());
-        all.retain(|files| {
-            !former
-                .iter()
-                .flat_map(|it| &it.unused_paths)
-                .any(|path| is_same_path(path, files.path) && self.view.mount_over(path).is_some())
-        });
+        if before.is_none() {
+            let mut unused = self.view.abandoned_paths();
+            unused.extend(self.former().iter().flat_map(|it| it.unused_paths.clone()));
+            let is_unused = |path| unused.iter().any(|other| is_same_path(other, path));
+            all.retain(|files| !is_unused(files.path) || self.view.mount_over(files.path).is_none());
+        }
         all.retain(|it| !self.view.is_cache(it.path) && before.is_none_or(|view| view.mount_over(it.path).is_none()));
         // The numbers can have gaps, and a scale-down keeps the lowest.
         let mut slots: BTreeSet<u32> = all.iter().map(|files| files.slot).collect();

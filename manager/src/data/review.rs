@@ -285,8 +285,9 @@ impl<'a> DataReviewer<'a> {
         {
             let is_unread = paths.is_some_and(|it| !it.error.is_empty());
             let verb = if is_unread { "has an image that cannot be read, and may start" } else { "starts" };
-            let text =
-                format!("{verb} without {place}; it has no files yet, and what the old task saves will stay there");
+            let text = format!(
+                "{verb} without {place}; that node has reported no files yet, and what the old task saves will stay there"
+            );
             self.notice(spec, &text);
         }
     }

@@ -46,14 +46,17 @@ pub(super) fn unsaved_copy(
         return Some(place_of(state, old));
     }
     let is_lost = |node: &Node, path: &str| {
-        let is_covered = next.task.data_targets().any(|(_, target)| is_same_path(target, path));
+        let mount = next.task.data_targets().find(|(_, target)| is_same_path(target, path));
+        let mut earlier = mount.iter().flat_map(|(it, _)| state.claims().on_source(&it.source));
+        let has_earlier_data = earlier.any(|it| it.is_filled() && is_same_path(&it.target, path));
         let is_undeclared = paths.is_some_and(|it| !it.paths.iter().any(|other| is_same_path(other, path)));
-        // A single replica waits for its first file, and a mount gets a copy of it.
+        // A single replica waits for its first file, and an empty mount gets a copy of it.
         is_renamed
+            || has_earlier_data
             || (is_undeclared && DataView::of_spec(state, id, next).mount_over(path).is_none())
-            || (!next.mode.is_single() && (is_covered || !next.task.placement.allows(node)))
+            || (!next.mode.is_single() && (mount.is_some() || !next.task.placement.allows(node)))
     };
     let mut nodes = state.tasks_of(live.id).filter(|task| runs(task)).filter_map(|task| state.node(task.node?));
     let node = nodes.find(|node| state.unwritten_paths(node, live.id).any(|path| is_lost(node, path)))?;
-    Some(format!("the anonymous volume on node {}", node.description.hostname))
+    Some(format!("the anonymous volume of service {} on node {}", live.spec.name, node.description.hostname))
 }
