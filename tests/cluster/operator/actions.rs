@@ -84,6 +84,7 @@ const WORK: &[Action] = &[
     action!(deploy_unrelated_stack after remove_unrelated_stack),
     action!(remove_unrelated_stack after deploy_unrelated_stack),
     action!(save_first_file_during_stop),
+    action!(mount_volume_after_rollback),
     action!(interrupt_replicas),
     action!(drain),
     action!(drain_with_volumes),

@@ -44,6 +44,21 @@ impl Operator {
         Some(true)
     }
 
+    /// Adds a named volume, rolls that back, and adds another one.
+    pub(super) fn mount_volume_after_rollback(&mut self) -> Outcome {
+        let stack = self.begin_store()?;
+        let rows = [self.number(), self.number()];
+        let first = self.deploy_store(&stack, 1).remove(0);
+        Engine::File.insert(&first, rows[0]).unwrap();
+        self.deploy_store_on(&stack, 1, Some("first"));
+        self.harmless(Skep, &format!("service rollback {stack}_db"));
+        Engine::File.insert(&self.await_store(&stack, first.revision, 1)[0], rows[1]).unwrap();
+        let found = Engine::File.rows(&self.deploy_store_on(&stack, 1, Some("second"))[0]).unwrap();
+        assert_eq!(found, rows.into(), "seed {}: the rows of {stack}", self.seed);
+        self.remove_stack(&stack, &stack);
+        Some(true)
+    }
+
     /// Each of two replicas must find its own rows after each interruption.
     pub(super) fn interrupt_replicas(&mut self) -> Outcome {
         if self.site.hosts.iter().any(|host| host.is_available() && !host.has_disk) {
@@ -164,13 +179,26 @@ impl Operator {
 
     /// Deploys a new revision, and returns its servers in the order of their slots.
     fn deploy_store(&mut self, stack: &str, replicas: usize) -> Vec<Server> {
+        self.deploy_store_on(stack, replicas, None)
+    }
+
+    /// Like [`Self::deploy_store`], with a named volume in place of that of the image.
+    fn deploy_store_on(&mut self, stack: &str, replicas: usize, volume: Option<&str>) -> Vec<Server> {
         let revision = self.number();
         let mut database = database_service(&format!("{LOAD_AND_SAVE}\n{}", Engine::File.script()), stack, revision);
         database["image"] = json!("store");
         database["deploy"]["replicas"] = json!(replicas);
-        let line = self.deploy_files(stack, &[json!({"services": {"db": database}})], stack);
+        let mut files = vec![json!({"services": {"db": database}})];
+        if let Some(name) = volume {
+            files.push(json!({"services": {"db": {"volumes": [format!("{name}:/store")]}}, "volumes": {name: {}}}));
+        }
+        let line = self.deploy_files(stack, &files, stack);
         let client = self.client();
         self.harmless(client, &format!("{line} -d"));
+        self.await_store(stack, revision, replicas)
+    }
+
+    fn await_store(&self, stack: &str, revision: u64, replicas: usize) -> Vec<Server> {
         wait_for("the servers to start", SOON, || {
             let mut servers = self.servers(stack);
             servers.retain(|it| it.revision == revision);
