@@ -17,7 +17,7 @@ fn run_on(manager: &Machine, command: &str, volume: &str) -> CommandResult {
     skep(manager, &format!("stack {command} -c {} s", file.display()))
 }
 
-/// Returns a replica that has left a volume for the volume `left`, and has returned to the first by a rollback.
+/// Returns a replica that has gone to the volume `left`, and has returned to its first one by a rollback.
 /// The first one has the lines of three stops.
 fn after_rollback(first: &str) -> Swarm {
     let swarm = with_image();
@@ -47,6 +47,19 @@ fn new_volume_gets_the_files_that_were_written_after_a_rollback() {
         run_on(manager, "deploy", "new").ok();
         expect_stops(manager, &[4]);
     }
+}
+
+#[test]
+fn empty_volume_waits_for_the_one_in_use_and_gets_no_stale_files() {
+    if !can_run() {
+        return;
+    }
+    let swarm = after_rollback("");
+    let manager = &swarm.machines[0];
+    run_on(manager, "deploy --allow-new-data", "left").ok();
+    expect_stops(manager, &[3]);
+    skep(manager, "service update -d --mount-rm /data --mount-add src=new,dst=/data s_db").ok();
+    wait_for_value("the wait", true, || skep(manager, "problems").out.contains("volume s_left"));
 }
 
 #[test]
