@@ -14,6 +14,8 @@ pub(super) struct Service {
     /// The name of its database. It is empty for other services.
     pub(super) database: String,
     pub(super) revision: u64,
+    /// Changes with each restart, and with its rollback.
+    pub(super) restarts: u64,
     /// A job has none.
     pub(super) replicas: u64,
     /// The volume or path. It is empty without a mount.
@@ -29,6 +31,7 @@ impl Service {
             name: spec["Name"].as_str().unwrap().to_owned(),
             database: variable("DATABASE=").unwrap_or_default().to_owned(),
             revision: variable("REVISION=").map_or(0, |number| number.parse().unwrap()),
+            restarts: spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or_default(),
             replicas: spec["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or_default(),
             source: container["Mounts"][0]["Source"].as_str().unwrap_or_default().to_owned(),
         }

@@ -85,7 +85,7 @@ impl Operator {
     }
 
     fn roll_back(&mut self, database: usize, client: Client, line: &str) -> bool {
-        let result = self.attempt(client, line);
+        let result = self.await_restart(database, || self.attempt(client, line));
         self.return_to_data(database, &result);
         result.code == 0
     }

@@ -9,7 +9,7 @@ use crate::operator::reports::services;
 use crate::operator::servers::{self, Server};
 use crate::operator::site::Client::{Docker, Skep};
 use crate::operator::site::{Host, MANAGER};
-use crate::support::{SOON, wait_for};
+use crate::support::{CommandResult, SOON, wait_for};
 
 impl Operator {
     pub(super) fn deploy_again(&mut self) -> Outcome {
@@ -43,14 +43,26 @@ impl Operator {
 
     pub(super) fn restart_service(&mut self) -> Outcome {
         let project = self.any_project(|_, _, _| true)?;
-        let name = self.databases[project.database].name;
-        let old = self.servers(name).into_iter().find(Server::is_first).map(|server| server.task);
-        self.harmless(Skep, &format!("service restart -d {}", project.service()));
-        // The old server has the same revision, so the checks would accept it.
-        wait_for("the restarted server to end", SOON, || {
-            self.servers(name).iter().all(|server| Some(&server.task) != old.as_ref()).then_some(())
-        });
+        let line = format!("service restart -d {}", project.service());
+        self.await_restart(project.database, || self.harmless(Skep, &line));
         Some(true)
+    }
+
+    /// Runs a command. If it restarts a database, waits for the end of its server. That server has the
+    /// same revision as the next one, so the checks would accept it.
+    pub(super) fn await_restart(&self, database: usize, command: impl FnOnce() -> CommandResult) -> CommandResult {
+        let name = self.databases[database].name;
+        let service = || services(&self.site).into_iter().find(|it| it.database == name);
+        let old = self.servers(name).into_iter().find(Server::is_first).map(|server| server.task);
+        let before = service();
+        let result = command();
+        if before.zip(service()).is_some_and(|(old, new)| old.revision == new.revision && old.restarts != new.restarts)
+        {
+            wait_for("the restarted server to end", SOON, || {
+                self.servers(name).iter().all(|server| Some(&server.task) != old.as_ref()).then_some(())
+            });
+        }
+        result
     }
 
     /// Returns whether a new service could start on the data of a project at once.
