@@ -10,10 +10,11 @@ use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    DataKind, DataMount, DesiredState, Node, NodeState, Service, ServiceId, ServiceSpec, Slot, Task, TaskState,
+    DataKind, DataMount, DesiredState, Mode, Node, NodeState, Service, ServiceId, ServiceSpec, Slot, Task, TaskState,
 };
 
 use super::tie::short_name;
+use super::writers::FIRST;
 use super::{DataClaim, DataView, TieCause, mark_on};
 use crate::feature;
 use crate::store::{Change, ClaimKey, ClaimUpdate, State};
@@ -83,6 +84,7 @@ impl ClaimRecorder {
         }
         if batch.claims.is_empty() {
             batch.prepare_placements();
+            batch.follow_idle_renames();
         }
         if batch.claims.is_empty() { stop_tasks_on_given_up_data(state) } else { vec![batch.into_change()] }
     }
@@ -230,15 +232,39 @@ impl ClaimBatch<'_> {
                 self.add(holds.into_iter().map(|hold| (hold.key(), Some(hold))).collect());
                 continue;
             }
-            for (slot, tie) in tasks.flat_map(|task| view.ties(task.slot).into_iter().map(|tie| (task.slot, tie))) {
-                if let TieCause::Claim(old) = tie.cause
-                    && state.service_by_name(&old.service).is_none()
-                {
-                    let DataClaim { mark, is_shared, lost_at, .. } = *old;
-                    let new = view.new_claim(&tie.source, tie.target, slot, old.node);
-                    let hostname = old.hostname.clone();
-                    self.record(DataClaim { hostname, mark, is_shared, lost_at, ..new }.with_history_of(old));
-                }
+            tasks.for_each(|task| self.take_over(&view, task.slot, |_| true));
+        }
+    }
+
+    /// Lets a service without replicas take over within its stack, so that a rename keeps its data guarded.
+    fn follow_idle_renames(&mut self) {
+        let state = self.state;
+        for service in state.services().filter(|it| !it.removing && it.spec.mode == Mode::Replicated { replicas: 0 }) {
+            let Some(stack) = stack_of(&service.spec.labels) else { continue };
+            let view = DataView::of(state, service, service.current());
+            let is_renamed = |old: &DataClaim| old.stack == stack && view.missing_holds(service).is_empty();
+            // The best copy keeps its slot, so each replica that returns finds its own.
+            let best = view.ties(FIRST).into_iter().find_map(|tie| match tie.cause {
+                TieCause::Claim(old) if matches!(old.slot, Slot::Replica(_)) && old.left > 0 => Some(old.slot),
+                _ => None,
+            });
+            if let Some(slot) = best {
+                self.take_over(&view, slot, is_renamed);
+            }
+        }
+    }
+
+    /// Gives a slot the claims of removed services on its data.
+    fn take_over(&mut self, view: &DataView<'_>, slot: Slot, may_take: impl Fn(&DataClaim) -> bool) {
+        for tie in view.ties(slot) {
+            if let TieCause::Claim(old) = tie.cause
+                && self.state.service_by_name(&old.service).is_none()
+                && may_take(old)
+            {
+                let DataClaim { mark, is_shared, lost_at, .. } = *old;
+                let new = view.new_claim(&tie.source, tie.target, slot, old.node);
+                let hostname = old.hostname.clone();
+                self.record(DataClaim { hostname, mark, is_shared, lost_at, ..new }.with_history_of(old));
             }
         }
     }

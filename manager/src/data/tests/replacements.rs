@@ -310,3 +310,15 @@ fn rename_without_a_prune_gets_a_notice_about_the_unsaved_copy() {
         assert_eq!(notices.contains("starts without volume data"), is_told, "{notices}");
     }
 }
+
+#[test]
+fn service_that_is_renamed_without_replicas_may_not_leave_its_data() {
+    for (name, client) in CLIENTS {
+        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data"), web()]);
+        swarm.scale(swarm.named("a_db"), 0);
+        let idle = |source| [ServiceSpec { mode: replicas(0), ..in_stack("a", "pg", source) }, web()];
+        client(&mut swarm, &idle("data")).unwrap();
+        let refusal = client(&mut swarm, &idle("other")).unwrap_err();
+        assert!(refusal.contains("the data is in volume data"), "{name}: {refusal}");
+    }
+}
