@@ -105,9 +105,12 @@ pub fn awaits_result(service: &Service, new: &Task) -> bool {
     lacks_result(service, new) && service.moves_stop_first(&service.spec.task)
 }
 
-/// Like [`awaits_result`], but also knows the data of the task.
+/// Like [`awaits_result`], but also knows the data of the task. A node reports the empty volume of an image
+/// only while a task runs on it, so a task that has not started, or has ended early, always awaits a result.
 pub(crate) fn awaits_result_in(state: &State, service: &Service, new: &Task) -> bool {
-    lacks_result(service, new) && stops_first(state, service, new)
+    let has_ended_early = |since| !new.is_live() && new.status.applied_at < since + service.rollout().monitor;
+    let is_unproven = new.status.running_since.is_none_or(has_ended_early);
+    lacks_result(service, new) && (is_unproven || stops_first(state, service, new))
 }
 
 fn lacks_result(service: &Service, new: &Task) -> bool {

@@ -351,18 +351,38 @@ fn worker_with_the_files_of_a_replica_does_not_simply_leave() {
     assert!(refusal.contains("anonymous volume /data of service s_db"), "{refusal}");
 }
 
+/// Returns a swarm in which one of two workers runs all three replicas. Each of them needs a second for its stop.
+fn with_uneven_replicas(text: &str) -> Swarm {
+    let swarm = with_image();
+    let manager = &swarm.machines[0];
+    let empty = &swarm.machines[1].hostname;
+    skep(manager, &format!("node update --availability pause {empty}")).ok();
+    deploy_text(manager, &text.replace("trap '", "trap 'sleep 1; ")).ok();
+    expect_stops(manager, &[0; 3]);
+    skep(manager, &format!("node update --availability active {empty}")).ok();
+    swarm
+}
+
+#[test]
+fn rebalance_of_replicas_without_files_ends_when_the_moved_one_runs() {
+    if !can_run() {
+        return;
+    }
+    let swarm = with_uneven_replicas(&REPLICAS.replace(">>/data/dump", ""));
+    let manager = &swarm.machines[0];
+    skep(manager, "service rebalance s_db").ok();
+    let tasks = manager.column(&["service", "ps", "s_db"], "{{.Node}} {{.CurrentState}}");
+    let moved = format!("{} Running", swarm.machines[1].hostname);
+    assert!(tasks.iter().any(|task| task.starts_with(&moved)), "{tasks:?}");
+}
+
 #[test]
 fn rebalance_takes_no_replica_from_the_first_file_that_its_stop_saves() {
     if !can_run() {
         return;
     }
-    let swarm = with_image();
+    let swarm = with_uneven_replicas(REPLICAS);
     let manager = &swarm.machines[0];
-    let empty = &swarm.machines[1].hostname;
-    skep(manager, &format!("node update --availability pause {empty}")).ok();
-    deploy_text(manager, REPLICAS).ok();
-    expect_stops(manager, &[0; 3]);
-    skep(manager, &format!("node update --availability active {empty}")).ok();
     let refusal = skep(manager, "service rebalance s_db").refused(1);
     assert!(refusal.contains("files"), "{refusal}");
     wait_for_value("a replica on its file", true, || {

@@ -127,6 +127,33 @@ fn replica_leaves_without_a_delay_if_its_node_reports_in_order() {
     assert_eq!(swarm.world.running(service).into_iter().filter(|task| number(task) != 1).count(), 2);
 }
 
+#[test]
+fn move_of_a_replica_with_an_unwritten_volume_reports_the_failure_of_its_new_task() {
+    for states in [&[TaskState::Rejected][..], &[TaskState::Running, TaskState::Failed]] {
+        let mut swarm = Swarm::new();
+        let mut spec = unmounted(replicas(2));
+        spec.update.monitor = Duration::from_secs(5);
+        (2..=3).for_each(|node| swarm.world.set_availability(node, Availability::Pause));
+        let service = swarm.world.create(spec);
+        let unwritten = vec![image_volume_source(service, "/d")];
+        swarm.first_writes = Some(pb::FirstWrites { unwritten, ..Default::default() });
+        (0..20).for_each(|_| step(&mut swarm));
+        swarm.world.set_availability(3, Availability::Active);
+        let old = writer(&swarm).id;
+        rebalance(&mut swarm, service);
+        (0..3).for_each(|_| drop(swarm.plan()));
+        swarm.world.report(old, TaskState::Shutdown);
+        (0..3).for_each(|_| drop(swarm.plan()));
+        let new = swarm.world.state.tasks_on(node_id(3)).next().unwrap().id;
+        for state in states {
+            swarm.world.report(new, *state);
+        }
+        swarm.plan();
+        let result = swarm.world.service(service).placement_status.last_move.as_ref().unwrap();
+        assert_eq!(result.error, "the new task on node n3 has ended", "{states:?}");
+    }
+}
+
 /// Starts a single replica on node 1, with a volume of its image that has no files.
 fn with_unwritten_volume(start_first: bool) -> (Swarm, ServiceId) {
     let mut swarm = Swarm::new();
