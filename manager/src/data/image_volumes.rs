@@ -38,11 +38,10 @@ impl State {
             && self.claims_in_place_of(claim).any(|other| other.since >= claim.since || !other.is_abandoned)
     }
 
-    /// Returns the `since` of a claim that its slot leaves. The volume of an image and the mounts in its place
-    /// are ordered by their last use, because the next mount may get a copy of that volume only if it comes last.
+    /// Returns the `since` of a claim that its slot leaves. The claims at one path are ordered by their last use,
+    /// because a rollback returns to an earlier one, and only the last one has the present files.
     pub(super) fn turn_of_last_use(&self, claim: &DataClaim) -> u64 {
-        let is_ordered = |other: &DataClaim| [claim, other].iter().any(|it| image_volume_path(&it.source).is_some());
-        let before = self.claims_in_place_of(claim).filter(|other| other.is_abandoned && is_ordered(other));
+        let before = self.claims_in_place_of(claim).filter(|other| other.is_abandoned);
         before.map(|other| other.since + 1).fold(claim.since, u64::max)
     }
 

@@ -140,6 +140,17 @@ fn deploy_after_a_rollback_does_not_call_the_later_volume_older() {
 }
 
 #[test]
+fn waiting_task_names_the_volume_to_which_a_rollback_had_returned() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    swarm.roll_back("a").unwrap();
+    let service = swarm.named("a_db");
+    swarm.world.update(service, |spec| *spec = in_stack("a", "db", "other"));
+    swarm.settle();
+    assert!(swarm.reason(service).contains("pg15"), "{}", swarm.reason(service));
+}
+
+#[test]
 fn docker_may_send_a_service_whose_volume_has_stayed_empty_before_its_twin() {
     let spare = in_stack("a", "spare", "a_spare");
     let specs = [in_stack("a", "db", "a_data"), ServiceSpec { mode: replicas(0), ..spare.clone() }];
