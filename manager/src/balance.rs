@@ -49,7 +49,7 @@ struct Share<'a> {
 }
 
 const STAYS_WITH_DATA: &str = "each of its tasks stays on the node that has its data";
-const LEAVES_FILES: &str = "its tasks would leave the files in their anonymous volumes; for a cache, mount a tmpfs there, and remove the volumes of earlier images";
+pub(crate) const LEAVES_FILES: &str = "its tasks would leave the files in their anonymous volumes; for a cache, mount a tmpfs there, and remove the volumes of earlier images";
 
 /// Like [`obstacle`], but also knows whether the tasks have written files, and the nodes.
 pub(crate) fn obstacle_in(state: &State, service: &Service) -> Option<&'static str> {
@@ -106,10 +106,12 @@ pub fn awaits_result(service: &Service, new: &Task) -> bool {
 }
 
 /// Like [`awaits_result`], but also knows the data of the task. A node reports the empty volume of an image
-/// only while a task runs on it, so a task that has not started, or has ended early, always awaits a result.
+/// only while a task runs on it, so the times of the two tasks count too.
 pub(crate) fn awaits_result_in(state: &State, service: &Service, new: &Task) -> bool {
+    let old = new.replaces.and_then(|id| state.task(id));
+    let has_followed = |since| old.is_some_and(|old| !old.holds_resources() && old.status.applied_at < since);
     let has_ended_early = |since| !new.is_live() && new.status.applied_at < since + service.rollout().monitor;
-    let is_unproven = new.status.running_since.is_none_or(has_ended_early);
+    let is_unproven = new.status.running_since.is_none_or(|since| has_followed(since) || has_ended_early(since));
     lacks_result(service, new) && (is_unproven || stops_first(state, service, new))
 }
 

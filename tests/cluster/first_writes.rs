@@ -377,6 +377,17 @@ fn rebalance_of_replicas_without_files_ends_when_the_moved_one_runs() {
 }
 
 #[test]
+fn rebalance_succeeds_if_the_moved_replica_writes_its_first_file() {
+    if !can_run() {
+        return;
+    }
+    let writes =
+        REPLICAS.replace(">>/data/dump", "").replace("sleep 999", "[ $$HOST = m2 ] && touch /data/new; sleep 999");
+    let text = writes.replace("{SLOT:", r#"{HOST: "{{.Node.Hostname}}", SLOT:"#).replace("1ms", "3s");
+    skep(&with_uneven_replicas(&text).machines[0], "service rebalance s_db").ok();
+}
+
+#[test]
 fn rebalance_takes_no_replica_from_the_first_file_that_its_stop_saves() {
     if !can_run() {
         return;
@@ -384,7 +395,7 @@ fn rebalance_takes_no_replica_from_the_first_file_that_its_stop_saves() {
     let swarm = with_uneven_replicas(REPLICAS);
     let manager = &swarm.machines[0];
     let refusal = skep(manager, "service rebalance s_db").refused(1);
-    assert!(refusal.contains("files"), "{refusal}");
+    assert!(refusal.contains("has saved files in its stop"), "{refusal}");
     wait_for_value("a replica on its file", true, || {
         skep(manager, "service logs --raw s_db").out.lines().any(|line| line.split(' ').count() == 3)
     });

@@ -109,7 +109,12 @@ fn await_last_report(view: &PlannerView<'_>, new: &Task, draft: &mut PlanDraft) 
     let old = new.replaces.and_then(|id| view.state.task(id)).filter(|old| !old.is_live());
     let copy = old.and_then(|old| view.state.unbound_copy(old));
     match copy.filter(|_| new.desired == DesiredState::Ready) {
-        Some(copy) if copy.has_files => give_up(view, new, "the old task has left files on its node".into(), draft),
+        Some(copy) if copy.has_files => give_up(
+            view,
+            new,
+            "the old task has saved files in its stop, so its replica starts there again".into(),
+            draft,
+        ),
         Some(copy) if copy.may_change(view.now) => copy.final_at.into_iter().for_each(|at| draft.wake_at(at)),
         _ => return false,
     }

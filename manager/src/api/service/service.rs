@@ -462,12 +462,16 @@ fn plan_rebalance(
     request: &pb::RebalanceRequest,
 ) -> Result<(pb::RebalanceReply, Option<Transaction>), ApiError> {
     let service = lookup::service(state, &request.r#ref)?;
-    if let Some(reason) = balance::obstacle_in(state, service) {
-        return Err(not_possible("rebalance", service, reason));
-    }
     let unfinished = balance::unfinished(state, service);
     let moves =
         if unfinished == 0 { balance::moves(state, service, balance::MOVES_MAX, Moment(u64::MAX)) } else { Vec::new() };
+    // A task can write its first file during a move. That hinders only further moves.
+    let hinders = |reason: &&str| *reason != balance::LEAVES_FILES || !moves.is_empty();
+    if let Some(reason) = balance::obstacle_in(state, service).filter(hinders) {
+        let failed = service.placement_status.last_move.as_ref().filter(|last| !last.error.is_empty());
+        let failure = failed.map(|last| format!("; in the last move, {}", last.error)).unwrap_or_default();
+        return Err(not_possible("rebalance", service, &format!("{reason}{failure}")));
+    }
     let begun = if request.dry_run { 0 } else { moves.len().min(balance::moves_at_once_in(state, service)) };
     let name = |node: Option<NodeId>| node.and_then(|id| state.node(id)).map(|node| node.description.hostname.clone());
     let planned = |it: &Move<'_>| pb::PlannedMove {

@@ -146,6 +146,8 @@ fn move_of_a_replica_with_an_unwritten_volume_reports_the_failure_of_its_new_tas
         (0..3).for_each(|_| drop(swarm.plan()));
         let new = swarm.world.state.tasks_on(node_id(3)).next().unwrap().id;
         for state in states {
+            assert_eq!(balance::unfinished(&swarm.world.state, swarm.world.service(service)), 1);
+            swarm.world.wait(Duration::from_secs(1));
             swarm.world.report(new, *state);
         }
         swarm.plan();
