@@ -110,8 +110,8 @@ impl SafetyDraft<'_, '_> {
         let state = self.state;
         let own = state.claims().on_source(&record.source).filter(|it| it.mark.id == DataId::new(record.data_id));
         // The restore of a volume that a service has left must not take its successor back in time.
-        let slots = own.filter(|it| !it.is_abandoned).flat_map(|it| state.claims().of_slot(&it.service, it.slot));
-        let claims = slots.filter(|it| !it.is_abandoned);
+        let slots = own.filter(|it| !it.is_abandoned()).flat_map(|it| state.claims().of_slot(&it.service, it.slot));
+        let claims = slots.filter(|it| !it.is_abandoned());
         let ids: BTreeSet<DataId> = claims.filter_map(|it| it.mark.id).collect();
         let pauses = |it: &pb::VolumeBackup| self.copy(it).is_none_or(|copy| copy.policy.mode == CaptureMode::Pause);
         let is_here = |it: &pb::VolumeBackup| present_on(state, it).is_some_and(|other| other.id == node.id);
@@ -160,7 +160,7 @@ fn unused_on<'a>(state: &'a State, record: &pb::VolumeBackup) -> Option<&'a Node
 /// Returns one last snapshot for the volumes that a service has left, once their tasks have ended.
 pub(super) fn after_leaving(state: &State, now: Moment, seed: &mut Seed) -> Vec<pb::BackupJob> {
     let mut due = BTreeMap::<_, Vec<&pb::VolumeBackup>>::new();
-    for claim in state.claims().iter().filter(|it| it.is_abandoned) {
+    for claim in state.claims().iter().filter(|it| it.is_abandoned()) {
         let Some(record) = claim.mark.id.and_then(|id| state.backup_of_data(id)) else { continue };
         let Some(node) = unused_on(state, record).filter(|it| it.has_contact()) else { continue };
         let Some(service) = state.service_by_name(&claim.service) else { continue };

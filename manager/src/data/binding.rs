@@ -119,6 +119,13 @@ impl State {
         occupied.or_else(|| self.slots_by_data_age(service).first().copied()).unwrap_or(Slot::Replica(1))
     }
 
+    /// Like [`Self::only_slot`], also before a scale-down to one replica, which keeps the oldest copy.
+    pub(super) fn remaining_slot(&self, service: &Service) -> Slot {
+        let oldest =
+            if service.spec.mode.is_single() { None } else { self.slots_by_data_age(service).first().copied() };
+        oldest.unwrap_or_else(|| self.only_slot(service))
+    }
+
     /// Returns the node on which a waiting task must run because the data of its slot is there.
     #[must_use]
     pub fn volume_binding(&self, service: &Service, task: &Task) -> Option<VolumeBinding> {
@@ -176,7 +183,7 @@ impl DataView<'_> {
     #[must_use]
     pub fn only_home(&self) -> Option<(NodeId, String)> {
         let service = self.state.service(self.id).filter(|_| self.spec.mode.is_single())?;
-        self.home(self.state.only_slot(service), None)
+        self.home(self.state.remaining_slot(service), None)
     }
 
     /// Returns the nodes on which a slot may have used its data, the most certain one first. The

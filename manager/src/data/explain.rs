@@ -91,7 +91,7 @@ impl<'a> DataStory<'a> {
             Mode::Replicated { replicas: count } | Mode::ReplicatedJob { total_completions: count, .. } => {
                 let mut slots = service.map(|service| self.state.slots_by_data_age(service)).unwrap_or_default();
                 if let Some(service) = service.filter(|_| self.spec.mode.is_single() && !self.task.has_slot_data()) {
-                    slots.insert(0, self.state.only_slot(service));
+                    slots.insert(0, self.state.remaining_slot(service));
                 }
                 let taken: std::collections::BTreeSet<Slot> = slots.iter().copied().collect();
                 let free = (1..=count.max(1)).map(Slot::Replica).filter(|slot| !taken.contains(slot));

@@ -85,8 +85,26 @@ impl State {
             image: repository_of(spec).to_owned(),
             keeps_data: !spec.mode.is_job() && spec.task.placement.volume_move_after.is_none(),
             unused_paths: DataView::of(self, service, service.current()).paths_without_image_volume(),
+            neighbors: self.neighbors_on_data(service).into_iter().collect(),
             ..Default::default()
         }
+    }
+
+    /// Returns the other services of a stack that mount the data of a service, and do not wait for its removal.
+    fn neighbors_on_data(&self, service: &Service) -> BTreeSet<String> {
+        let name = service.spec.name.folded();
+        let sources: BTreeSet<&String> = self.claims().of_service(&name).map(|claim| &claim.source).collect();
+        let users = sources.into_iter().flat_map(|source| self.data_users(source));
+        let of_stack = users.filter(|it| stack_of(&it.spec.labels) == stack_of(&service.spec.labels));
+        let waits = |other: &String| self.claims().of_service(other).any(|claim| claim.rival == name);
+        of_stack.map(|it| it.spec.name.folded()).filter(|other| *other != name && !waits(other)).collect()
+    }
+
+    /// Returns whether the service of `other` has stood beside the removed service of `old`, which the next deploy
+    /// may still bring back. It is then not that service under a new name.
+    pub(super) fn has_stood_beside(&self, old: &DataClaim, other: &DataClaim) -> bool {
+        let record = |name: &str| self.former_services(&old.stack).find(|it| it.name == name);
+        record(&old.service).is_some_and(|it| it.neighbors.contains(&other.service) || record(&other.service).is_some())
     }
 
     /// Derives the records of a stack from its data. Earlier feature levels have stored nothing else.
@@ -136,8 +154,8 @@ impl State {
     /// Returns whether a removed service has mounted the data of a claim until its end.
     pub(super) fn was_last_used(&self, old: &DataClaim) -> bool {
         // Feature level 5 has not marked the abandoned data.
-        let mut others = self.claims().of_slot(&old.service, old.slot).filter(|it| !it.is_abandoned);
-        !old.is_abandoned && !others.any(|it| it.since > old.since && is_same_path(&it.target, &old.target))
+        let mut others = self.claims().of_slot(&old.service, old.slot).filter(|it| !it.is_abandoned());
+        !old.is_abandoned() && !others.any(|it| it.since > old.since && is_same_path(&it.target, &old.target))
     }
 
     /// Returns the empty copies into which the stopping tasks of a removed service may still save files.

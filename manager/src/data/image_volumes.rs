@@ -35,14 +35,12 @@ impl State {
     pub(super) fn is_handed_over(&self, claim: &DataClaim) -> bool {
         image_volume_path(&claim.source).is_some()
             && self.claimant(claim).is_none()
-            && self.claims_in_place_of(claim).any(|other| other.since >= claim.since || !other.is_abandoned)
+            && self.claims_in_place_of(claim).any(|other| other.last_use() >= claim.last_use() || !other.is_abandoned())
     }
 
-    /// Returns the `since` of a claim that its slot leaves. The claims at one path are ordered by their last use,
-    /// because a rollback returns to an earlier one, and only the last one has the present files.
-    pub(super) fn turn_of_last_use(&self, claim: &DataClaim) -> u64 {
-        let before = self.claims_in_place_of(claim).filter(|other| other.is_abandoned);
-        before.map(|other| other.since + 1).fold(claim.since, u64::max)
+    /// Returns the turn of a claim that its slot leaves now.
+    pub(super) fn next_abandoned_turn(&self, claim: &DataClaim) -> u64 {
+        self.claims_in_place_of(claim).map(|other| other.abandoned_turn).max().unwrap_or(0) + 1
     }
 
     /// Returns the other claims that the slot of a claim has at the same path.
@@ -108,7 +106,7 @@ impl<'a> DataView<'a> {
         let stack = stack_of(&self.spec.labels).filter(|_| matches!(self.spec.mode, Mode::Replicated { .. }));
         let Some(stack) = stack else { return BTreeMap::new() };
         let is_former = |it: &&DataClaim| {
-            it.source.starts_with(':') && it.stack == stack && !it.is_abandoned && self.state.node_hands_over(it)
+            it.source.starts_with(':') && it.stack == stack && !it.is_abandoned() && self.state.node_hands_over(it)
         };
         let mut claims: Vec<&DataClaim> =
             self.state.claims().of_service(&self.spec.name.folded()).filter(is_former).collect();

@@ -6,7 +6,7 @@ use std::path::Path;
 use skep_common::project_volume::PATH_LABEL;
 use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
-use skep_proto::model::{DataKind, Mount, MountKind, Slot};
+use skep_proto::model::{DataKind, Mode, Mount, MountKind, Slot};
 use skep_proto::pb::DataChoice;
 
 use super::explain::{DataStory, name_of, place_of};
@@ -179,7 +179,8 @@ impl<'a> DataStory<'a> {
         if source.is_empty() || is_path(source) || self.view.is_filled(source) {
             return again;
         }
-        let writer = self.state.service_by_name(&old.service);
+        let writer =
+            self.state.service_by_name(&old.service).filter(|it| it.spec.mode != Mode::Replicated { replicas: 0 });
         let stop = writer.map(|it| format!("run `skep service scale {}=0` and ", it.spec.name)).unwrap_or_default();
         let label = stack_of(&self.spec.labels).map(|it| format!(",volume-label={NAMESPACE_LABEL}={it}"));
         format!(
@@ -225,11 +226,19 @@ impl<'a> DataStory<'a> {
             let cure = if is_anonymous { self.cure(old, "") } else { format!("mount it at {at} again") };
             return Some(DataLoss::new(message, again(&cure).filter(|_| !is_remote)));
         };
+        // No task has run on the old data since a rollback. The leader can miss the short run of a job.
+        let is_later = |own: &DataClaim| is_same_path(&own.target, target) && own.last_use() > old.last_use();
+        if old.is_abandoned()
+            && !self.spec.mode.is_job()
+            && state.claims().get(&source, old.slot, &old.service).is_some_and(is_later)
+        {
+            return None;
+        }
         let text = source_text(&source);
         // The service may have given the source up under another name, also in another stack.
         let is_unused = state.steady_writers(&source).next().is_none();
         let is_earlier = |it: &DataClaim| {
-            let is_left = (it.stack == old.stack && it.left > 0) || (it.is_abandoned && is_unused);
+            let is_left = (it.stack == old.stack && it.left > 0) || (it.is_abandoned() && is_unused);
             it.is_filled() && (it.service == old.service || (is_left && it.since < old.since))
         };
         let has_files = view.is_filled(&source);

@@ -13,7 +13,7 @@ use skep_proto::model::{
     DataKind, DataMount, DesiredState, Mode, Node, NodeState, Service, ServiceId, ServiceSpec, Slot, Task, TaskState,
 };
 
-use super::tie::short_name;
+use super::tie::{is_same_path, short_name};
 use super::writers::FIRST;
 use super::{DataClaim, DataView, TieCause, mark_on};
 use crate::feature;
@@ -152,7 +152,7 @@ impl ClaimBatch<'_> {
             if state.is_deleted(claim) {
                 // The data that the slot had left for the deleted copy does not become its data again.
                 let is_older = |it: &&DataClaim| {
-                    it.is_abandoned && !claim.is_abandoned && it.target == claim.target && it.since < claim.since
+                    it.is_abandoned() && !claim.is_abandoned() && it.target == claim.target && it.since < claim.since
                 };
                 let older = state.claims().of_slot(&claim.service, claim.slot).filter(is_older);
                 self.add(older.map(DataClaim::key).chain([claim.key()]).map(|key| (key, None)).collect());
@@ -174,9 +174,8 @@ impl ClaimBatch<'_> {
                         let specs = state.services_of_stack(stack).filter(|it| !it.removing).map(|it| &it.spec);
                         next.stack_shape = *shapes.entry(stack).or_insert_with(|| stack_shape(stack, specs));
                     }
-                    if !claim.is_abandoned && state.claimant(claim).is_none() {
-                        next.is_abandoned = true;
-                        next.since = state.turn_of_last_use(claim);
+                    if !claim.is_abandoned() && state.claimant(claim).is_none() {
+                        next.abandoned_turn = state.next_abandoned_turn(claim);
                         // A rollback may return the service to the writers beside which it has run.
                         let others =
                             state.steady_writers(&claim.source).filter(|_| claim.rival.is_empty() && claim.left == 0);
@@ -232,7 +231,7 @@ impl ClaimBatch<'_> {
                 self.add(holds.into_iter().map(|hold| (hold.key(), Some(hold))).collect());
                 continue;
             }
-            tasks.for_each(|task| self.take_over(&view, task.slot, |_| true));
+            tasks.for_each(|task| self.take_over(&view, task.slot, |_, _| true));
         }
     }
 
@@ -242,7 +241,9 @@ impl ClaimBatch<'_> {
         for service in state.services().filter(|it| !it.removing && it.spec.mode == Mode::Replicated { replicas: 0 }) {
             let Some(stack) = stack_of(&service.spec.labels) else { continue };
             let view = DataView::of(state, service, service.current());
-            let is_renamed = |old: &DataClaim| old.stack == stack && view.missing_holds(service).is_empty();
+            let is_renamed = |old: &DataClaim, target: &str| {
+                old.stack == stack && is_same_path(target, &old.target) && view.missing_holds(service).is_empty()
+            };
             // The best copy keeps its slot, so each replica that returns finds its own.
             let best = view.ties(FIRST).into_iter().find_map(|tie| match tie.cause {
                 TieCause::Claim(old) if matches!(old.slot, Slot::Replica(_)) && old.left > 0 => Some(old.slot),
@@ -255,11 +256,11 @@ impl ClaimBatch<'_> {
     }
 
     /// Gives a slot the claims of removed services on its data.
-    fn take_over(&mut self, view: &DataView<'_>, slot: Slot, may_take: impl Fn(&DataClaim) -> bool) {
+    fn take_over(&mut self, view: &DataView<'_>, slot: Slot, may_take: impl Fn(&DataClaim, &str) -> bool) {
         for tie in view.ties(slot) {
             if let TieCause::Claim(old) = tie.cause
                 && self.state.service_by_name(&old.service).is_none()
-                && may_take(old)
+                && may_take(old, tie.target)
             {
                 let DataClaim { mark, is_shared, lost_at, .. } = *old;
                 let new = view.new_claim(&tie.source, tie.target, slot, old.node);
@@ -270,7 +271,8 @@ impl ClaimBatch<'_> {
     }
 
     /// Adds the claim of a slot that uses its data. The slot's service takes over from the removed
-    /// services that have left this data behind, with the copies of their other slots.
+    /// services that have left this data behind, with the copies of their other slots. A former neighbor
+    /// leaves them their claims, because these guard their return.
     fn record(&mut self, claim: DataClaim) {
         let (state, claims) = (self.state, self.state.claims());
         let is_left =
@@ -280,7 +282,9 @@ impl ClaimBatch<'_> {
         let former: BTreeSet<&String> = former.map(|other| &other.service).collect();
         let mut writes = BTreeMap::new();
         for old in claims.on_source(&claim.source).filter(|other| former.contains(&other.service)) {
-            writes.insert(old.key(), None);
+            if !state.has_stood_beside(old, &claim) {
+                writes.insert(old.key(), None);
+            }
             let is_free = claims.get(&old.source, old.slot, &claim.service).is_none();
             if is_free && old.slot != claim.slot && (old.node != claim.node || old.since > claim.since) {
                 let heir = DataClaim {
@@ -289,7 +293,7 @@ impl ClaimBatch<'_> {
                     left: 0,
                     // Files that are reported late must not outrank the copy on which the service has begun.
                     since: if old.is_filled() { old.since } else { state.index() + 1 },
-                    is_abandoned: false,
+                    abandoned_turn: 0,
                     partners: Vec::new(),
                     ..old.clone()
                 };
@@ -323,7 +327,7 @@ impl State {
             data.marks.sources.get(&claim.source).is_some_and(|it| it.id.is_some() && it.id == claim.mark.id);
         // The list of deleted copies has no anonymous volumes.
         let is_listed = match image_volume_path(&claim.source) {
-            Some(_) => data.is_complete && (claim.is_abandoned || (claim.left > 0 && claim.mark.id.is_some())),
+            Some(_) => data.is_complete && (claim.is_abandoned() || (claim.left > 0 && claim.mark.id.is_some())),
             None => claim.mark.id.is_some_and(|id| data.marks.deleted.contains(&id)),
         };
         is_listed && !is_there
@@ -465,7 +469,7 @@ impl<'a> DataUse<'a> {
         let is_used = self.is_running() && state.claimant(&next).is_some();
         let next = DataClaim {
             left: if self.service.removing { own.map_or(state.index(), |own| own.left) } else { 0 },
-            is_abandoned: stored.is_some_and(|it| it.is_abandoned) && !is_used,
+            abandoned_turn: stored.filter(|_| !is_used).map_or(0, |it| it.abandoned_turn),
             partners: stored.map(|it| it.partners.clone()).unwrap_or_default(),
             stack_shape: stored.map_or(0, |it| it.stack_shape),
             ..next

@@ -322,7 +322,7 @@ impl<'a> DataView<'a> {
         let last = all.last().map(ReplicaFiles::service_id);
         let has_claim = |files: &ReplicaFiles<'_>| {
             let claims = self.state.claims().of_service(&self.spec.name.folded());
-            let mut at_path = claims.filter(|it| !it.is_abandoned && is_same_path(&it.target, files.path));
+            let mut at_path = claims.filter(|it| !it.is_abandoned() && is_same_path(&it.target, files.path));
             at_path.any(|it| it.source != files.source || it.slot == Slot::Replica(files.slot))
         };
         let of_run = all.iter().filter(|it| Some(it.service_id()) == last && !has_claim(it));
@@ -372,7 +372,7 @@ impl DataStory<'_> {
         // The numbers can have gaps, and a scale-down keeps the lowest.
         let mut slots: BTreeSet<u32> = all.iter().map(|files| files.slot).collect();
         let claims = self.state.claims().of_service(&self.spec.name.folded());
-        let claimed = claims.filter(|it| !it.is_abandoned && self.state.has_image_volume(it));
+        let claimed = claims.filter(|it| !it.is_abandoned() && self.state.has_image_volume(it));
         slots.extend(claimed.filter_map(|it| if let Slot::Replica(number) = it.slot { Some(number) } else { None }));
         if let Mode::Replicated { replicas } = self.spec.mode {
             slots = slots.into_iter().take(replicas.max(1) as usize).collect();

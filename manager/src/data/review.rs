@@ -172,10 +172,13 @@ impl<'a> DataReviewer<'a> {
                 }
                 (Some(_), Err(reason)) => reason,
                 (cure, permit) => {
-                    self.found.claims.extend(permit.into_iter().flatten().filter(|_| cure.is_some()));
+                    let permit = permit.unwrap_or_default();
+                    // Without its permit, the task waits for a decision.
+                    let verb = if cure.is_some() || permit.is_empty() { "starts" } else { "would start" };
+                    self.found.claims.extend(permit.into_iter().filter(|_| cure.is_some()));
                     // A service with many slots would fill the screen.
                     if told.len() < 3 && told.insert(message.clone()) {
-                        self.notice(spec, &format!("starts with {message}"));
+                        self.notice(spec, &format!("{verb} with {message}"));
                     }
                     continue;
                 }
@@ -333,7 +336,7 @@ impl<'a> DataReviewer<'a> {
         }
         let shape = stack_shape(stack, specs.iter().map(|(_, spec)| *spec));
         let mut others: BTreeMap<&str, Vec<&DataClaim>> = BTreeMap::new();
-        for claim in state.claims().iter().filter(|it| it.stack_shape == shape && it.left > 0 && !it.is_abandoned) {
+        for claim in state.claims().iter().filter(|it| it.stack_shape == shape && it.left > 0 && !it.is_abandoned()) {
             if claim.slot == FIRST && is_volume(&claim.source) && !claim.stack.eq_ignore_ascii_case(stack) {
                 others.entry(&claim.stack).or_default().push(claim);
             }

@@ -257,8 +257,7 @@ impl<'a> DataView<'a> {
         let name = self.spec.name.folded();
         let is_replaced =
             |old: &&DataClaim| is_same_path(&old.target, target) && old.is_filled() && !self.writes_data_of(old);
-        // After a rollback, the slot uses an earlier claim again.
-        let old = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| (!old.is_abandoned, old.since))?;
+        let old = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.last_use())?;
         let is_usable = |node: NodeId| self.allows(node) && !matches!(slot, Slot::Node(own) if own != node);
         // The files that a new slot has written are not the old data.
         let is_new_slot =
@@ -296,7 +295,7 @@ impl<'a> DataView<'a> {
             lost_at: Moment(0),
             left: 0,
             rival: String::new(),
-            is_abandoned: false,
+            abandoned_turn: 0,
             partners: Vec::new(),
             stack_shape: 0,
         }

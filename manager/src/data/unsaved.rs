@@ -35,11 +35,15 @@ pub(super) fn unsaved_copy(
     if is_other_program || live.spec.mode.is_job() || next.task.placement.volume_move_after.is_some() {
         return None;
     }
-    let runs = |task: &Task| task.is_live() && task.status.state == TaskState::Running;
+    // A task that is told to stop saves its files only then.
+    let runs = |task: &Task| {
+        let has_contact = task.node.and_then(|id| state.node(id)).is_some_and(|node| node.has_contact());
+        task.status.state == TaskState::Running && (task.is_live() || has_contact)
+    };
     let is_left = |old: &&DataClaim| {
         !DataView::of_spec(state, id, next).writes_data_of(old)
             && state.claimant(old).is_some()
-            && state.slot(live.id, old.slot).any(runs)
+            && (state.slot(live.id, old.slot).any(runs) || state.reported_mark(old).is_some())
     };
     let claims = state.claims().of_service(&live.spec.name.folded());
     if let Some(old) = claims.filter(|it| !it.is_filled() && it.mark.id.is_some()).find(is_left) {

@@ -40,8 +40,9 @@ impl State {
 
     /// Returns the names of the services that have used a source, and have mounted it ever since.
     pub(super) fn steady_writers<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a String> + use<'a> {
-        let is_steady =
-            |it: &&DataClaim| it.left == 0 && !it.is_abandoned && it.rival.is_empty() && it.node != DataClaim::ANY_NODE;
+        let is_steady = |it: &&DataClaim| {
+            it.left == 0 && !it.is_abandoned() && it.rival.is_empty() && it.node != DataClaim::ANY_NODE
+        };
         self.claims().on_source(source).filter(is_steady).map(|it| &it.service)
     }
 
@@ -56,7 +57,7 @@ impl State {
             tasks.any(|it| it.holds_resources() && is_reachable(it) && view.is_mounted_by(it, &old.source))
         };
         view.written_targets().any(|(mount, target)| {
-            let abandoned = self.claims().on_source(&view.source_in(&mount, FIRST)).filter(|it| it.is_abandoned);
+            let abandoned = self.claims().on_source(&view.source_in(&mount, FIRST)).filter(|it| it.is_abandoned());
             abandoned.filter(|it| view.is_same_server(target, it) && self.claimant(it).is_none()).any(has_task)
         })
     }
@@ -167,7 +168,7 @@ impl<'a> DataView<'a> {
             }
             let mut others = self.other_writers(&source, target, mount.is_per_slot);
             let returns = service.history.restores.is_some()
-                && state.claims().on_source(&source).any(|it| it.service == name && it.is_abandoned);
+                && state.claims().on_source(&source).any(|it| it.service == name && it.is_abandoned());
             others.retain(|it| self.is_same_server(target, &it.claim) || (returns && self.is_succeeded_by(it)));
             others.retain(|it| !self.is_declared_beside(service, it.service));
             let stored = state.claims().get(&source, FIRST, &name);

@@ -48,8 +48,8 @@ pub struct DataClaim {
     pub left: u64,
     /// The service waits while this other service writes the data. Usually empty.
     pub rival: String,
-    /// Whether the service has ceased to mount the data. It is then no longer one of its writers.
-    pub is_abandoned: bool,
+    /// 0 while the service mounts the data. Then its position among the claims that the slot has left at this path.
+    pub abandoned_turn: u64,
     /// The services beside which this one may write, in lower case.
     pub partners: Vec<String>,
     /// A hash of the names of the stack's services, or 0.
@@ -91,6 +91,17 @@ impl DataClaim {
     /// Returns whether the slot has written files to its copy.
     pub(crate) fn is_filled(&self) -> bool {
         self.mark.content != DataContent::Empty
+    }
+
+    /// Returns whether the service has ceased to mount the data. It is then no longer one of its writers.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.abandoned_turn > 0
+    }
+
+    /// Returns a key that sorts the claims of a slot at one path by their last use. `since` alone does not,
+    /// because a rollback returns to an earlier claim.
+    pub(crate) fn last_use(&self) -> (bool, u64, u64) {
+        (!self.is_abandoned(), self.abandoned_turn, self.since)
     }
 
     /// Returns whether the claim names a rival, and no copy.
@@ -228,7 +239,7 @@ impl From<&DataClaim> for pb::DataClaim {
             epoch: claim.epoch,
             replaces: claim.replaces.map_or(0, DataId::get),
             rival: claim.rival.clone(),
-            is_abandoned: claim.is_abandoned,
+            abandoned_turn: claim.abandoned_turn,
             partners: claim.partners.clone(),
             stack_shape: claim.stack_shape,
         }
@@ -258,7 +269,7 @@ impl TryFrom<pb::DataClaim> for DataClaim {
             epoch: claim.epoch,
             replaces: DataId::new(claim.replaces),
             rival: claim.rival,
-            is_abandoned: claim.is_abandoned,
+            abandoned_turn: claim.abandoned_turn,
             partners: claim.partners,
             stack_shape: claim.stack_shape,
         })

@@ -57,7 +57,7 @@ impl Change {
         }
         if let Self::SetDataClaims(claims) = self
             && level < feature::LEADER_CLAIMS
-            && claims.iter().any(|it| it.is_abandoned || !it.partners.is_empty() || it.stack_shape != 0)
+            && claims.iter().any(|it| it.is_abandoned() || !it.partners.is_empty() || it.stack_shape != 0)
         {
             return Some(feature::LEADER_CLAIMS);
         }

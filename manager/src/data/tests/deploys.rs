@@ -1,6 +1,7 @@
 //! Tests what deploys and rollbacks refuse and announce.
 
 use super::*;
+use crate::store::{ClaimUpdate, DataClaim};
 
 fn allowing(service: &str) -> pb::DeployStackRequest {
     pb::DeployStackRequest { allow_new_data_for: vec![service.to_owned()], ..pruning() }
@@ -148,6 +149,53 @@ fn waiting_task_names_the_volume_to_which_a_rollback_had_returned() {
     swarm.world.update(service, |spec| *spec = in_stack("a", "db", "other"));
     swarm.settle();
     assert!(swarm.reason(service).contains("pg15"), "{}", swarm.reason(service));
+}
+
+#[test]
+fn deploy_may_undo_a_rollback_after_which_no_task_has_run() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    let service = swarm.named("a_db");
+    let newest = swarm.copies(service);
+    swarm.world.update(service, |spec| *spec = ServiceSpec { mode: replicas(0), ..in_stack("a", "db", "pg15") });
+    swarm.settle();
+    let notices = swarm.deploy(&[in_stack("a", "db", "pg16")], pruning());
+    assert_eq!((notices, swarm.copies(service)), (Ok(String::new()), newest));
+}
+
+#[test]
+fn update_to_an_empty_volume_does_not_say_that_the_service_starts() {
+    let (swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
+    let notices = admit(&swarm.world.state, (service, &in_stack("a", "db", "other")), None).unwrap().1;
+    assert!(notices[0].contains("would start with a new, empty volume other"), "{notices:?}");
+}
+
+#[test]
+fn rollbacks_from_another_volume_leave_the_original_copy_first() {
+    let db = || spread(in_stack("a", "db", "pg15"));
+    let (mut swarm, original) = Swarm::with_stack(&[db()]);
+    let service = swarm.named("a_db");
+    swarm.scale(service, 2);
+    swarm.scale(service, 1);
+    for _ in 0..2 {
+        swarm.deploy(&[spread(in_stack("a", "db", "pg16"))], allowing("db")).unwrap();
+        swarm.roll_back("a").unwrap();
+    }
+    swarm.scale(service, 0);
+    swarm.scale(service, 1);
+    assert_eq!(swarm.copies(service), [original]);
+}
+
+#[test]
+fn scale_down_names_the_node_on_which_the_service_stays() {
+    let db = |count| ServiceSpec { mode: replicas(count), ..spread(in_stack("a", "db", "data")) };
+    let (mut swarm, _) = Swarm::with_stack(&[db(2)]);
+    let service = swarm.named("a_db");
+    let before = DataClaim::clone(swarm.world.state.claims().get("data", Slot::Replica(2), "a_db").unwrap());
+    let after = Some(DataClaim { since: 1, ..before.clone() });
+    swarm.world.apply(vec![Change::UpdateClaims(vec![ClaimUpdate { before: Some(before), after }])]);
+    let notices = swarm.deploy(&[db(1)], pruning()).unwrap();
+    assert!(notices.contains(&format!("uses volume data on node n{}", swarm.copies(service)[0].0)), "{notices}");
 }
 
 #[test]

@@ -312,6 +312,17 @@ fn rename_without_a_prune_gets_a_notice_about_the_unsaved_copy() {
 }
 
 #[test]
+fn deploy_during_the_stop_of_a_scale_down_gets_a_notice_about_the_unsaved_copy() {
+    for name in ["db", "pg"] {
+        let mut swarm = with_unsaved_copy().0;
+        swarm.world.update(swarm.named("a_db"), |spec| spec.mode = replicas(0));
+        swarm.plan();
+        let notices = swarm.deploy(&[in_stack("a", name, "other")], pruning()).unwrap();
+        assert!(notices.contains("starts without volume data"), "{name}: {notices}");
+    }
+}
+
+#[test]
 fn service_that_is_renamed_without_replicas_may_not_leave_its_data() {
     for (name, client) in CLIENTS {
         let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data"), web()]);
@@ -320,5 +331,40 @@ fn service_that_is_renamed_without_replicas_may_not_leave_its_data() {
         client(&mut swarm, &idle("data")).unwrap();
         let refusal = client(&mut swarm, &idle("other")).unwrap_err();
         assert!(refusal.contains("the data is in volume data"), "{name}: {refusal}");
+    }
+}
+
+/// Returns a service of another image that mounts the volume of `db` at a path.
+fn neighbor(mode: Mode, target: &str) -> ServiceSpec {
+    let mut spec = ServiceSpec { mode, ..other_program(in_stack("a", "tool", "data")) };
+    spec.task.container.mounts[0].target = target.into();
+    spec
+}
+
+#[test]
+fn neighbor_on_the_volume_of_a_removed_service_does_not_end_its_guard() {
+    for (name, client) in CLIENTS {
+        for (prelude, remove) in PRELUDES {
+            for (count, target) in [(0, "/backup"), (0, "/d"), (1, "/backup"), (1, "/d")] {
+                let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data"), neighbor(replicas(0), target)]);
+                remove(&mut swarm);
+                let tool = neighbor(replicas(count), target);
+                swarm.send(tool.clone(), &[]);
+                let result = client(&mut swarm, &[tool, in_stack("a", "db", "other")]);
+                let is_refused = result.as_ref().is_err_and(|it| it.contains("the data is in volume data"));
+                assert!(is_refused, "{name}, {prelude}, {count} at {target}: {result:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn neighbor_that_has_never_run_may_drop_the_volume_of_a_pruned_service() {
+    for (name, client) in CLIENTS {
+        let tool = neighbor(replicas(0), "/backup");
+        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data"), tool.clone()]);
+        client(&mut swarm, std::slice::from_ref(&tool)).unwrap();
+        let unmounted = ServiceSpec { mode: replicas(0), ..other_program(stateless("a", "tool")) };
+        assert_eq!(client(&mut swarm, &[unmounted]), Ok(()), "{name}");
     }
 }

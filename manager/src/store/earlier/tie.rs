@@ -284,7 +284,7 @@ impl<'a> EarlierView<'a> {
             lost_at: Moment(0),
             left: 0,
             rival: String::new(),
-            is_abandoned: false,
+            abandoned_turn: 0,
             partners: Vec::new(),
             stack_shape: 0,
         }
