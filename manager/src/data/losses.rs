@@ -228,10 +228,8 @@ impl<'a> DataStory<'a> {
         };
         // No task has run on the old data since a rollback. The leader can miss the short run of a job.
         let is_later = |own: &DataClaim| is_same_path(&own.target, target) && own.last_use() > old.last_use();
-        if old.is_abandoned()
-            && !self.spec.mode.is_job()
-            && state.claims().get(&source, old.slot, &old.service).is_some_and(is_later)
-        {
+        let is_idle = old.is_abandoned() && !state.is_used_again(old) && !self.spec.mode.is_job();
+        if is_idle && state.claims().get(&source, old.slot, &old.service).is_some_and(is_later) {
             return None;
         }
         let text = source_text(&source);

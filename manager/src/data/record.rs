@@ -183,6 +183,9 @@ impl ClaimBatch<'_> {
                             others.filter(|it| **it != claim.service).chain(&claim.partners).collect();
                         next.partners = all.into_iter().cloned().collect();
                     }
+                    if claim.is_abandoned() && state.is_used_again(claim) {
+                        next.abandoned_turn = 0;
+                    }
                 }
             }
             if next != *claim {
@@ -318,6 +321,15 @@ impl State {
             image_volume_path(&it.source).is_some() && self.claims().get(&it.source, it.slot, &it.service).is_none()
         };
         DataUse::of_slot(self, service, tasks).iter().flat_map(DataUse::claims).filter(is_first).collect()
+    }
+
+    /// Returns whether a service mounts the data of a claim, and a task runs on it. That need not be the last
+    /// task of its slot, because the rollback of a `start-first` update keeps the old one.
+    pub(super) fn is_used_again(&self, claim: &DataClaim) -> bool {
+        let Some(service) = self.claimant(claim) else { return false };
+        let runs = |task: &&Task| task.is_live() && has_run(task) && (claim.is_shared || task.node == Some(claim.node));
+        let mut revisions = self.slot(service.id, claim.slot).filter(runs).filter_map(|task| service.revision_of(task));
+        revisions.any(|revision| DataView::of(self, service, revision).writes_data_of(claim))
     }
 
     /// Returns whether the node of a claim has said that a user has deleted the data.

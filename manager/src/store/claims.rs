@@ -48,7 +48,7 @@ pub struct DataClaim {
     pub left: u64,
     /// The service waits while this other service writes the data. Usually empty.
     pub rival: String,
-    /// 0 while the service mounts the data. Then its position among the claims that the slot has left at this path.
+    /// 0 while the service uses the data. Then its position among the claims that the slot has left at this path.
     pub abandoned_turn: u64,
     /// The services beside which this one may write, in lower case.
     pub partners: Vec<String>,

@@ -468,7 +468,8 @@ fn plan_rebalance(
     // A task can write its first file during a move. That hinders only further moves.
     let hinders = |reason: &&str| *reason != balance::LEAVES_FILES || !moves.is_empty();
     if let Some(reason) = balance::obstacle_in(state, service).filter(hinders) {
-        let failed = service.placement_status.last_move.as_ref().filter(|last| !last.error.is_empty());
+        let last = service.placement_status.last_move.as_ref();
+        let failed = last.filter(|last| reason == balance::LEAVES_FILES && !last.error.is_empty());
         let failure = failed.map(|last| format!("; in the last move, {}", last.error)).unwrap_or_default();
         return Err(not_possible("rebalance", service, &format!("{reason}{failure}")));
     }

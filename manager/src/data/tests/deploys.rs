@@ -164,6 +164,37 @@ fn deploy_may_undo_a_rollback_after_which_no_task_has_run() {
 }
 
 #[test]
+fn task_that_has_outlived_a_failed_update_keeps_its_data_guarded() {
+    let on = |source| {
+        edited(in_stack("a", "db", source), |spec| {
+            spec.update.start_first = true;
+            spec.update.monitor = Duration::from_secs(5);
+        })
+    };
+    for is_removed in [false, true] {
+        let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
+        let service = swarm.named("a_db");
+        let survivor = swarm.world.running(service)[0].id;
+        swarm.put(home, "new", DataContent::Filled);
+        swarm.world.update(service, |spec| *spec = on("new"));
+        for _ in 0..6 {
+            swarm.plan();
+            swarm.world.run_agents();
+        }
+        let failing = swarm.world.running(service).into_iter().find(|task| task.id != survivor).unwrap().id;
+        swarm.world.report(failing, TaskState::Failed);
+        swarm.world.apply(vec![swarm.service_rollback(service)]);
+        swarm.settle();
+        assert_eq!(swarm.world.running(service)[0].id, survivor);
+        if is_removed {
+            swarm.remove_stack("a");
+        }
+        let refusal = swarm.deploy(&[on("new")], pruning()).unwrap_err();
+        assert!(refusal.contains("later changes in volume old"), "{refusal}");
+    }
+}
+
+#[test]
 fn update_to_an_empty_volume_does_not_say_that_the_service_starts() {
     let (swarm, service, _) = Swarm::with(in_stack("a", "db", "data"));
     let notices = admit(&swarm.world.state, (service, &in_stack("a", "db", "other")), None).unwrap().1;
