@@ -29,7 +29,9 @@ impl State {
         let earlier = self.former_services(stack).filter(|_| with_stack).map(|it| pb::FormerService::clone(it));
         // A service that has only waited must be as new the next time.
         let own = removed.iter().filter(|it| self.wait_of_successor(it).is_none()).map(|it| self.as_former(it));
-        earlier.chain(own).map(|it| stored(pb::FormerService { with_stack, ..it })).collect()
+        let records = earlier.chain(own).map(|it| stored(pb::FormerService { with_stack, ..it }));
+        let claims: Vec<_> = removed.iter().flat_map(|it| self.last_used_at_removal(it)).collect();
+        records.chain((!claims.is_empty()).then_some(Change::SetDataClaims(claims))).collect()
     }
 
     /// Returns the changes that forget the records from before an index, once no service waits for them.

@@ -38,17 +38,6 @@ impl State {
             && self.claims_in_place_of(claim).any(|other| other.last_use() >= claim.last_use() || !other.is_abandoned())
     }
 
-    /// Returns the turn of a claim that its slot leaves now.
-    pub(super) fn next_abandoned_turn(&self, claim: &DataClaim) -> u64 {
-        self.claims_in_place_of(claim).map(|other| other.abandoned_turn).max().unwrap_or(0) + 1
-    }
-
-    /// Returns the other claims that the slot of a claim has at the same path.
-    fn claims_in_place_of<'a>(&'a self, claim: &'a DataClaim) -> impl Iterator<Item = &'a DataClaim> {
-        let own = self.claims().of_slot(&claim.service, claim.slot);
-        own.filter(|other| other.source != claim.source && is_same_path(&other.target, &claim.target))
-    }
-
     /// Returns whether the node of a claim can pass the volume of an image on. A node of version 0.2 cannot.
     pub(super) fn node_hands_over(&self, claim: &DataClaim) -> bool {
         self.node(claim.node).is_none_or(|node| node.description.data.marks.hands_over)

@@ -123,7 +123,17 @@ impl<'a> DataStory<'a> {
         if let Some(live) = self.live() {
             let before = DataView::of(self.state, live, live.current());
             let target = |old: &DataClaim| before.written_targets().find(|(it, _)| before.is_mount_of(it, old));
-            return claims.into_iter().filter_map(|old| Some((old, target(old)?.1))).collect();
+            // An update can fail before any task gets its new source.
+            let is_unreplaced = |old: &DataClaim| {
+                self.state.is_in_use(old)
+                    && before.written_targets().any(|(_, at)| is_same_path(at, &old.target))
+                    && self.state.claims_in_place_of(old).all(|other| target(other).is_none())
+            };
+            let written = |old: &'a DataClaim| match target(old) {
+                Some((_, at)) => Some((self.state.last_used(old), at)),
+                None => is_unreplaced(old).then_some((old, old.target.as_str())),
+            };
+            return claims.into_iter().filter_map(written).collect();
         }
         claims.into_iter().filter(|old| self.state.was_last_used(old)).map(|old| (old, old.target.as_str())).collect()
     }
@@ -226,12 +236,6 @@ impl<'a> DataStory<'a> {
             let cure = if is_anonymous { self.cure(old, "") } else { format!("mount it at {at} again") };
             return Some(DataLoss::new(message, again(&cure).filter(|_| !is_remote)));
         };
-        // No task has run on the old data since a rollback. The leader can miss the short run of a job.
-        let is_later = |own: &DataClaim| is_same_path(&own.target, target) && own.last_use() > old.last_use();
-        let is_idle = old.is_abandoned() && !state.is_used_again(old) && !self.spec.mode.is_job();
-        if is_idle && state.claims().get(&source, old.slot, &old.service).is_some_and(is_later) {
-            return None;
-        }
         let text = source_text(&source);
         // The service may have given the source up under another name, also in another stack.
         let is_unused = state.steady_writers(&source).next().is_none();
@@ -264,7 +268,10 @@ impl<'a> DataStory<'a> {
                 true => "first save the writes that you need".to_owned(),
                 false => format!("mount {} again", source_text(&old.source)),
             };
-            return Some(DataLoss::new(message, again(&cure)));
+            // The service has this source already, and no task stops writing the other one.
+            let is_kept =
+                state.claims().get(&source, old.slot, &old.service).is_some_and(|it| state.claimant(it).is_some());
+            return Some(DataLoss::new(message, again(&cure).filter(|_| !is_kept || state.is_in_use(old))));
         }
         // The user has copied the data, or has chosen a source that the service only reads.
         let cure = again(&self.cure(old, &source)).filter(|_| !has_files);

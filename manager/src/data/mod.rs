@@ -8,7 +8,8 @@
 //! 2. **A copy has no writer that the user has not declared** (`writers.rs`). The scheduler decides this
 //!    before it places a task, so the origin of a spec does not matter.
 //! 3. **A stack is compared only with itself** (`review.rs`), for every client and for rollbacks. That includes
-//!    the services that were removed since its last deploy (`former.rs`, `replacement.rs`).
+//!    the services that were removed since its last deploy (`former.rs`, `replacement.rs`). `last_use.rs` says which
+//!    data a slot has written last.
 //!
 //! - **Input.** Each node reports the identity of its volumes, and of the host paths that services
 //!   mount ([`skep_proto::model::NodeData`]). The leader derives from the reports which data each slot has
@@ -32,6 +33,7 @@ mod given_up;
 mod identity;
 mod image_volumes;
 mod kept;
+mod last_use;
 mod left_files;
 mod losses;
 mod needs;

@@ -174,17 +174,14 @@ impl ClaimBatch<'_> {
                         let specs = state.services_of_stack(stack).filter(|it| !it.removing).map(|it| &it.spec);
                         next.stack_shape = *shapes.entry(stack).or_insert_with(|| stack_shape(stack, specs));
                     }
-                    if !claim.is_abandoned() && state.claimant(claim).is_none() {
-                        next.abandoned_turn = state.next_abandoned_turn(claim);
+                    next.abandoned_turn = state.due_turn(claim);
+                    if next.is_abandoned() && !claim.is_abandoned() {
                         // A rollback may return the service to the writers beside which it has run.
                         let others =
                             state.steady_writers(&claim.source).filter(|_| claim.rival.is_empty() && claim.left == 0);
                         let all: BTreeSet<&String> =
                             others.filter(|it| **it != claim.service).chain(&claim.partners).collect();
                         next.partners = all.into_iter().cloned().collect();
-                    }
-                    if claim.is_abandoned() && state.is_used_again(claim) {
-                        next.abandoned_turn = 0;
                     }
                 }
             }
@@ -321,15 +318,6 @@ impl State {
             image_volume_path(&it.source).is_some() && self.claims().get(&it.source, it.slot, &it.service).is_none()
         };
         DataUse::of_slot(self, service, tasks).iter().flat_map(DataUse::claims).filter(is_first).collect()
-    }
-
-    /// Returns whether a service mounts the data of a claim, and a task runs on it. That need not be the last
-    /// task of its slot, because the rollback of a `start-first` update keeps the old one.
-    pub(super) fn is_used_again(&self, claim: &DataClaim) -> bool {
-        let Some(service) = self.claimant(claim) else { return false };
-        let runs = |task: &&Task| task.is_live() && has_run(task) && (claim.is_shared || task.node == Some(claim.node));
-        let mut revisions = self.slot(service.id, claim.slot).filter(runs).filter_map(|task| service.revision_of(task));
-        revisions.any(|revision| DataView::of(self, service, revision).writes_data_of(claim))
     }
 
     /// Returns whether the node of a claim has said that a user has deleted the data.

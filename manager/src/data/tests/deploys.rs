@@ -153,11 +153,9 @@ fn waiting_task_names_the_volume_to_which_a_rollback_had_returned() {
 
 #[test]
 fn deploy_may_undo_a_rollback_after_which_no_task_has_run() {
-    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
-    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    let mut swarm = with_returned_spec(0);
     let service = swarm.named("a_db");
     let newest = swarm.copies(service);
-    swarm.world.update(service, |spec| *spec = ServiceSpec { mode: replicas(0), ..in_stack("a", "db", "pg15") });
     swarm.settle();
     let notices = swarm.deploy(&[in_stack("a", "db", "pg16")], pruning());
     assert_eq!((notices, swarm.copies(service)), (Ok(String::new()), newest));
@@ -192,6 +190,98 @@ fn task_that_has_outlived_a_failed_update_keeps_its_data_guarded() {
         let refusal = swarm.deploy(&[on("new")], pruning()).unwrap_err();
         assert!(refusal.contains("later changes in volume old"), "{refusal}");
     }
+}
+
+/// Returns a stack whose update to the filled volume `new` has failed and paused, so that it runs on `old` again.
+fn with_paused_update(start_first: bool) -> Swarm {
+    let on = |source| {
+        edited(in_stack("a", "db", source), |spec| {
+            spec.update.start_first = start_first;
+            spec.update.monitor = Duration::from_secs(5);
+        })
+    };
+    let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
+    let service = swarm.named("a_db");
+    swarm.put(home, "new", DataContent::Filled);
+    swarm.world.update(service, |spec| *spec = on("new"));
+    for _ in 0..6 {
+        swarm.plan();
+        swarm.world.run_agents();
+    }
+    let failing = swarm.world.running(service).into_iter().find(|task| task.spec_version == 2).unwrap().id;
+    swarm.world.report(failing, TaskState::Failed);
+    swarm.settle();
+    assert_eq!(swarm.uses(service), [(home, "old".to_owned())]);
+    swarm
+}
+
+#[test]
+fn deploy_after_a_paused_update_is_compared_with_the_volume_on_which_the_service_runs() {
+    for (start_first, is_removed) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut swarm = with_paused_update(start_first);
+        if is_removed {
+            swarm.remove_stack("a");
+        }
+        let refusal = swarm.deploy(&[in_stack("a", "db", "new")], pruning()).unwrap_err();
+        assert!(refusal.contains("later changes in volume old"), "{start_first}, {is_removed}: {refusal}");
+        let notices = swarm.deploy(&[in_stack("a", "db", "old")], pruning());
+        assert_eq!(notices, Ok(String::new()), "{start_first}, {is_removed}");
+    }
+}
+
+#[test]
+fn deploy_after_a_paused_update_and_a_stop_names_the_volume_of_the_last_writes() {
+    let mut swarm = with_paused_update(false);
+    swarm.scale(swarm.named("a_db"), 0);
+    let notices = swarm.deploy(&[in_stack("a", "db", "new")], pruning()).unwrap();
+    assert!(notices.contains("later changes in volume old"), "{notices}");
+}
+
+#[test]
+fn update_whose_task_finds_no_node_leaves_the_volume_of_the_old_task_guarded() {
+    let on = |source| edited(in_stack("a", "db", source), |spec| spec.update.start_first = true);
+    let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
+    let service = swarm.named("a_db");
+    swarm.put(home, "new", DataContent::Filled);
+    let unplaced = edited(on("new"), |spec| spec.task.reservations.nano_cpus = u64::MAX / 2);
+    swarm.world.update(service, |spec| *spec = unplaced);
+    swarm.settle();
+    assert_eq!(swarm.uses(service), [(home, "old".to_owned())]);
+    let refusal = swarm.deploy(&[stateless("a", "db")], pruning()).unwrap_err();
+    assert!(refusal.contains("the data is in volume old"), "{refusal}");
+}
+
+/// Returns a stack that has gone from volume `pg15` to `pg16`, and whose spec has just returned to `pg15`.
+fn with_returned_spec(count: u32) -> Swarm {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    let returned = ServiceSpec { mode: replicas(count), ..in_stack("a", "db", "pg15") };
+    swarm.world.update(swarm.named("a_db"), |spec| *spec = returned);
+    swarm
+}
+
+#[test]
+fn task_that_is_not_healthy_yet_counts_as_a_writer_of_its_volume() {
+    let mut swarm = with_returned_spec(1);
+    let service = swarm.named("a_db");
+    let old = swarm.world.running(service)[0].id;
+    (0..3).for_each(|_| drop(swarm.plan()));
+    swarm.world.report(old, TaskState::Shutdown);
+    (0..3).for_each(|_| drop(swarm.plan()));
+    let new = swarm.world.state.tasks_of(service).find(|task| task.is_live()).unwrap().id;
+    swarm.world.report(new, TaskState::Starting);
+    swarm.plan();
+    let refusal = swarm.deploy(&[in_stack("a", "db", "pg16")], pruning()).unwrap_err();
+    assert!(refusal.contains("later changes in volume pg15"), "{refusal}");
+}
+
+#[test]
+fn stack_that_is_removed_before_a_task_has_run_on_its_volume_keeps_its_guard() {
+    let mut swarm = with_returned_spec(0);
+    swarm.settle();
+    swarm.remove_stack("a");
+    let refusal = swarm.deploy(&[stateless("a", "db")], pruning()).unwrap_err();
+    assert!(refusal.contains("the data is in volume pg16"), "{refusal}");
 }
 
 #[test]

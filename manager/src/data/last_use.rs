@@ -1,0 +1,69 @@
+//! Finds the data that a slot has used last at a path.
+//!
+//! The spec does not tell. After a rollback, no task may have run on its data yet. And after a failed update, a task
+//! of the earlier spec goes on with other data. So the claims at one path are ordered by the runs of their tasks.
+
+use skep_proto::model::{Service, Task, TaskState};
+
+use super::tie::is_same_path;
+use super::{DataClaim, DataView};
+use crate::store::State;
+
+impl State {
+    /// Returns the `abandoned_turn` that a claim must have now.
+    pub(super) fn due_turn(&self, claim: &DataClaim) -> u64 {
+        let others = || self.claims_in_place_of(claim);
+        let next = || others().map(|other| other.abandoned_turn).max().unwrap_or(0) + 1;
+        if !claim.is_abandoned() {
+            let is_idle = || claim.is_filled() && self.live_tasks_on(claim).next().is_none();
+            let is_outrun = || others().any(|other| self.is_in_use(other)) && is_idle();
+            return if self.claimant(claim).is_none() || is_outrun() { next() } else { 0 };
+        }
+        let is_later = |other: &DataClaim| other.abandoned_turn >= claim.abandoned_turn && !self.is_in_use(other);
+        match self.is_in_use(claim) {
+            true if self.claimant(claim).is_some() => 0,
+            true if others().any(is_later) => next(),
+            _ => claim.abandoned_turn,
+        }
+    }
+
+    /// Returns the claim that a slot has used last at the path of a claim which its spec mounts.
+    pub(super) fn last_used<'a>(&'a self, mounted: &'a DataClaim) -> &'a DataClaim {
+        // The leader can miss the short run of a job.
+        let is_job = self.service_by_name(&mounted.service).is_some_and(|it| it.spec.mode.is_job());
+        if !mounted.is_abandoned() || is_job || self.is_in_use(mounted) {
+            return mounted;
+        }
+        let others = self.claims_in_place_of(mounted).filter(|it| it.is_filled() && it.rival.is_empty());
+        others.chain([mounted]).max_by_key(|it| it.last_use()).unwrap_or(mounted)
+    }
+
+    /// Returns the claims that must count as used again when a service is removed, because its spec is then lost.
+    pub(super) fn last_used_at_removal(&self, service: &Service) -> Vec<DataClaim> {
+        let own = self.claims().of_service(&service.spec.name.folded());
+        let last = own.filter(|it| self.claimant(it).is_some()).map(|it| self.last_used(it));
+        last.filter(|it| it.is_abandoned()).map(|it| DataClaim { abandoned_turn: 0, ..it.clone() }).collect()
+    }
+
+    /// Returns whether a program runs on the data of a claim. It can write before its health check has passed.
+    pub(super) fn is_in_use(&self, claim: &DataClaim) -> bool {
+        let is_there = |task: &Task| claim.is_shared || task.node == Some(claim.node);
+        self.live_tasks_on(claim).any(|task| task.status.state >= TaskState::Starting && is_there(task))
+    }
+
+    /// Returns the live tasks of a claim's slot that mount its source.
+    fn live_tasks_on<'a>(&'a self, claim: &'a DataClaim) -> impl Iterator<Item = &'a Task> {
+        self.service_by_name(&claim.service).into_iter().flat_map(move |service| {
+            let mounts = move |task: &&Task| {
+                service.revision_of(task).is_some_and(|it| DataView::of(self, service, it).writes_data_of(claim))
+            };
+            self.slot(service.id, claim.slot).filter(|task| task.is_live()).filter(mounts)
+        })
+    }
+
+    /// Returns the other claims that the slot of a claim has at the same path.
+    pub(super) fn claims_in_place_of<'a>(&'a self, claim: &'a DataClaim) -> impl Iterator<Item = &'a DataClaim> {
+        let own = self.claims().of_slot(&claim.service, claim.slot);
+        own.filter(|other| other.source != claim.source && is_same_path(&other.target, &claim.target))
+    }
+}
