@@ -38,11 +38,29 @@ impl State {
         others.chain([mounted]).max_by_key(|it| it.last_use()).unwrap_or(mounted)
     }
 
-    /// Returns the claims that must count as used again when a service is removed, because its spec is then lost.
+    /// Returns whether a task goes on with the data of a claim, because an update has failed or has not come to it.
+    /// The spec has another source at its path, in which the slot has no files.
+    pub(super) fn is_unreplaced(&self, view: &DataView<'_>, claim: &DataClaim) -> bool {
+        self.is_in_use(claim)
+            && view.written_targets().any(|(_, target)| is_same_path(target, &claim.target))
+            && !self.claims_in_place_of(claim).any(|other| other.is_filled() && view.writes_data_of(other))
+    }
+
+    /// Returns the changed claims that say which data a service has used last. Its removal takes its spec and tasks.
     pub(super) fn last_used_at_removal(&self, service: &Service) -> Vec<DataClaim> {
-        let own = self.claims().of_service(&service.spec.name.folded());
-        let last = own.filter(|it| self.claimant(it).is_some()).map(|it| self.last_used(it));
-        last.filter(|it| it.is_abandoned()).map(|it| DataClaim { abandoned_turn: 0, ..it.clone() }).collect()
+        let view = DataView::of(self, service, service.current());
+        let filled = self.claims().of_service(&service.spec.name.folded()).filter(|it| it.is_filled());
+        let last = filled.filter_map(|claim| match view.writes_data_of(claim) {
+            true => Some(self.last_used(claim)),
+            false => self.is_unreplaced(&view, claim).then_some(claim),
+        });
+        let mut changed = Vec::new();
+        for claim in last.filter(|it| it.is_abandoned()) {
+            let others = self.claims_in_place_of(claim).filter(|it| !it.is_abandoned());
+            changed.extend(others.map(|it| DataClaim { abandoned_turn: 1, ..it.clone() }));
+            changed.push(DataClaim { abandoned_turn: 0, ..claim.clone() });
+        }
+        changed
     }
 
     /// Returns whether a program runs on the data of a claim. It can write before its health check has passed.

@@ -123,12 +123,15 @@ impl<'a> DataStory<'a> {
         if let Some(live) = self.live() {
             let before = DataView::of(self.state, live, live.current());
             let target = |old: &DataClaim| before.written_targets().find(|(it, _)| before.is_mount_of(it, old));
-            // An update can fail before any task gets its new source.
-            let is_unreplaced = |old: &DataClaim| {
-                self.state.is_in_use(old)
-                    && before.written_targets().any(|(_, at)| is_same_path(at, &old.target))
-                    && self.state.claims_in_place_of(old).all(|other| target(other).is_none())
+            // A spec that keeps the new source only continues that update.
+            let is_continued = |old: &DataClaim| {
+                let source = |view: &DataView<'_>| {
+                    let mut mounts = view.written_targets().filter(|(_, at)| is_same_path(at, &old.target));
+                    mounts.next().map(|(mount, _)| view.source_in(&mount, old.slot))
+                };
+                source(&before) == source(&self.view)
             };
+            let is_unreplaced = |old: &DataClaim| self.state.is_unreplaced(&before, old) && !is_continued(old);
             let written = |old: &'a DataClaim| match target(old) {
                 Some((_, at)) => Some((self.state.last_used(old), at)),
                 None => is_unreplaced(old).then_some((old, old.target.as_str())),
@@ -268,10 +271,11 @@ impl<'a> DataStory<'a> {
                 true => "first save the writes that you need".to_owned(),
                 false => format!("mount {} again", source_text(&old.source)),
             };
-            // The service has this source already, and no task stops writing the other one.
-            let is_kept =
-                state.claims().get(&source, old.slot, &old.service).is_some_and(|it| state.claimant(it).is_some());
-            return Some(DataLoss::new(message, again(&cure).filter(|_| !is_kept || state.is_in_use(old))));
+            // The spec has this source already. So the deploy either completes an update, or stops no writer.
+            let own = state.claims().on_source(&source).filter(|it| it.service == old.service);
+            let mut kept = own.filter(|it| state.claimant(it).is_some());
+            let is_decided = kept.any(|it| state.is_in_use(it) || !state.is_in_use(old));
+            return Some(DataLoss::new(message, again(&cure).filter(|_| !is_decided)));
         }
         // The user has copied the data, or has chosen a source that the service only reads.
         let cure = again(&self.cure(old, &source)).filter(|_| !has_files);

@@ -240,15 +240,52 @@ fn deploy_after_a_paused_update_and_a_stop_names_the_volume_of_the_last_writes()
 #[test]
 fn update_whose_task_finds_no_node_leaves_the_volume_of_the_old_task_guarded() {
     let on = |source| edited(in_stack("a", "db", source), |spec| spec.update.start_first = true);
-    let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
+    for (is_copied, is_removed) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
+        let service = swarm.named("a_db");
+        let unplaced = edited(on("new"), |spec| spec.task.reservations.nano_cpus = u64::MAX / 2);
+        if is_copied {
+            swarm.put(home, "new", DataContent::Filled);
+        } else {
+            let view = DataView::of_spec(&swarm.world.state, service, &unplaced);
+            let permit = view.new_claim("new", "/d", Slot::Replica(1), DataClaim::ANY_NODE);
+            let update = Change::UpdateService {
+                service,
+                if_version: swarm.world.service(service).meta.version,
+                spec: Box::new(unplaced.clone()),
+            };
+            swarm.world.apply(vec![update, Change::SetDataClaims(vec![permit])]);
+        }
+        swarm.world.update(service, |spec| *spec = unplaced);
+        swarm.settle();
+        assert_eq!(swarm.uses(service), [(home, "old".to_owned())]);
+        if is_removed {
+            swarm.remove_stack("a");
+        }
+        let result = swarm.deploy(&[stateless("a", "db")], pruning());
+        let is_refused = result.as_ref().is_err_and(|it| it.contains("the data is in volume old"));
+        assert!(is_refused, "{is_copied}, {is_removed}: {result:?}");
+    }
+}
+
+#[test]
+fn deploy_may_be_repeated_while_its_replicas_change_their_volume() {
+    let on = |source| {
+        edited(in_stack("a", "db", source), |spec| {
+            spec.mode = replicas(2);
+            spec.update.delay = Duration::from_secs(3600);
+        })
+    };
+    let (mut swarm, _) = Swarm::with_stack(&[on("old")]);
     let service = swarm.named("a_db");
-    swarm.put(home, "new", DataContent::Filled);
-    let unplaced = edited(on("new"), |spec| spec.task.reservations.nano_cpus = u64::MAX / 2);
-    swarm.world.update(service, |spec| *spec = unplaced);
+    for node in 1..=3 {
+        swarm.put(node, "new", DataContent::Filled);
+    }
+    swarm.world.update(service, |spec| *spec = on("new"));
     swarm.settle();
-    assert_eq!(swarm.uses(service), [(home, "old".to_owned())]);
-    let refusal = swarm.deploy(&[stateless("a", "db")], pruning()).unwrap_err();
-    assert!(refusal.contains("the data is in volume old"), "{refusal}");
+    assert_eq!(swarm.uses(service).iter().filter(|(_, source)| source == "old").count(), 1);
+    let notices = swarm.deploy(&[on("new")], pruning()).unwrap();
+    assert!(!notices.contains("volume old"), "{notices}");
 }
 
 /// Returns a stack that has gone from volume `pg15` to `pg16`, and whose spec has just returned to `pg15`.
