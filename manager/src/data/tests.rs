@@ -3,6 +3,7 @@
 mod deploys;
 mod first_writes;
 mod image_volumes;
+mod last_use;
 mod replacements;
 mod slots;
 mod writers;
@@ -86,6 +87,15 @@ fn stateless(stack: &str, service: &str) -> ServiceSpec {
 
 fn pruning() -> pb::DeployStackRequest {
     pb::DeployStackRequest { prune: true, ..Default::default() }
+}
+
+fn allowing(service: &str) -> pb::DeployStackRequest {
+    pb::DeployStackRequest { allow_new_data_for: vec![service.to_owned()], ..pruning() }
+}
+
+fn edited(mut spec: ServiceSpec, edit: impl FnOnce(&mut ServiceSpec)) -> ServiceSpec {
+    edit(&mut spec);
+    spec
 }
 
 /// Returns a service whose tasks write to a `VOLUME` of their image.
