@@ -3,7 +3,7 @@
 //! A program such as Redis may have all its rows in memory, and save them during its stop. No report shows that
 //! before the change, so this is a reason for a notice, and never for a refusal.
 
-use skep_proto::model::{Node, Service, ServiceId, ServiceSpec, Task, TaskState};
+use skep_proto::model::{DesiredState, Node, Service, ServiceId, ServiceSpec, Task, TaskState};
 use skep_proto::pb;
 
 use super::explain::place_of;
@@ -35,10 +35,14 @@ pub(super) fn unsaved_copy(
     if is_other_program || live.spec.mode.is_job() || next.task.placement.volume_move_after.is_some() {
         return None;
     }
-    // A task that is told to stop saves its files only then.
+    // A task that is told to stop saves its files only then. A node of version 0.2 reports them after its end.
     let runs = |task: &Task| {
-        let has_contact = task.node.and_then(|id| state.node(id)).is_some_and(|node| node.has_contact());
-        task.status.state == TaskState::Running && (task.is_live() || has_contact)
+        let node = task.node.and_then(|id| state.node(id)).filter(|node| node.has_contact());
+        let is_late = node.is_some_and(|node| !node.description.data.reports_first_writes());
+        match task.status.state {
+            TaskState::Running => task.is_live() || node.is_some(),
+            _ => is_late && task.desired == DesiredState::Remove && task.status.running_since.is_some(),
+        }
     };
     let is_left = |old: &&DataClaim| {
         !DataView::of_spec(state, id, next).writes_data_of(old)

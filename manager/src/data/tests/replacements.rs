@@ -323,6 +323,20 @@ fn deploy_during_the_stop_of_a_scale_down_gets_a_notice_about_the_unsaved_copy()
 }
 
 #[test]
+fn deploy_after_a_scale_down_gets_that_notice_until_an_older_node_must_have_reported() {
+    for (seconds, is_told) in [(1, true), (5, false)] {
+        let mut swarm = with_unsaved_copy().0;
+        swarm.world.update(swarm.named("a_db"), |spec| spec.mode = replicas(0));
+        swarm.plan();
+        swarm.world.run_agents();
+        swarm.world.wait(Duration::from_secs(seconds));
+        swarm.plan();
+        let notices = swarm.deploy(&[in_stack("a", "db", "other")], pruning()).unwrap();
+        assert_eq!(notices.contains("starts without volume data"), is_told, "{seconds}: {notices}");
+    }
+}
+
+#[test]
 fn service_that_is_renamed_without_replicas_may_not_leave_its_data() {
     for (name, client) in CLIENTS {
         let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "data"), web()]);
