@@ -21,17 +21,22 @@ pub(super) fn stored(record: pb::FormerService) -> Change {
 }
 
 impl State {
-    /// Returns the changes that belong to a user's removal of services of one stack.
-    pub(crate) fn remember_services(&self, removed: &[&Service]) -> Vec<Change> {
-        let stack = removed.first().and_then(|it| stack_of(&it.spec.labels));
-        let Some(stack) = stack.filter(|_| self.feature_level() >= feature::LEADER_CLAIMS) else { return Vec::new() };
+    /// Returns the changes with which a user removes services of one stack.
+    pub(crate) fn removal_of(&self, removed: &[&Service]) -> Vec<Change> {
+        let removals = removed.iter().map(|it| Change::RemoveService { service: it.id, if_version: it.meta.version });
+        let Some(stack) = removed.first().and_then(|it| stack_of(&it.spec.labels)) else { return removals.collect() };
+        let claims: Vec<_> = removed.iter().flat_map(|it| self.last_used_at_removal(it)).collect();
+        let claims = (!claims.is_empty()).then_some(Change::SetDataClaims(claims));
+        if self.feature_level() < feature::LEADER_CLAIMS {
+            // At that level, only the removal marks the claims as left.
+            return claims.into_iter().chain(removals).collect();
+        }
         let with_stack = self.services_of_stack(stack).filter(|it| !it.removing).nth(removed.len()).is_none();
         let earlier = self.former_services(stack).filter(|_| with_stack).map(|it| pb::FormerService::clone(it));
         // A service that has only waited must be as new the next time.
         let own = removed.iter().filter(|it| self.wait_of_successor(it).is_none()).map(|it| self.as_former(it));
         let records = earlier.chain(own).map(|it| stored(pb::FormerService { with_stack, ..it }));
-        let claims: Vec<_> = removed.iter().flat_map(|it| self.last_used_at_removal(it)).collect();
-        records.chain((!claims.is_empty()).then_some(Change::SetDataClaims(claims))).collect()
+        removals.chain(records).chain(claims).collect()
     }
 
     /// Returns the changes that forget the records from before an index, once no service waits for them.

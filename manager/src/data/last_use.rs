@@ -2,11 +2,13 @@
 //!
 //! The spec does not tell. After a rollback, no task may have run on its data yet. And after a failed update, a task
 //! of the earlier spec goes on with other data. So the claims at one path are ordered by the runs of their tasks.
+//! Feature level 5 stores no such order. The running tasks tell there, and after a removal the age of the claims.
 
 use skep_proto::model::{Service, Task, TaskState};
 
 use super::tie::is_same_path;
 use super::{DataClaim, DataView};
+use crate::feature;
 use crate::store::State;
 
 impl State {
@@ -31,11 +33,17 @@ impl State {
     pub(super) fn last_used<'a>(&'a self, mounted: &'a DataClaim) -> &'a DataClaim {
         // The leader can miss the short run of a job.
         let is_job = self.service_by_name(&mounted.service).is_some_and(|it| it.spec.mode.is_job());
-        if !mounted.is_abandoned() || is_job || self.is_in_use(mounted) {
+        if is_job || self.is_in_use(mounted) {
             return mounted;
         }
         let others = self.claims_in_place_of(mounted).filter(|it| it.is_filled() && it.rival.is_empty());
-        others.chain([mounted]).max_by_key(|it| it.last_use()).unwrap_or(mounted)
+        others.chain([mounted]).max_by_key(|it| self.recency(it)).unwrap_or(mounted)
+    }
+
+    /// Returns a key that sorts the claims of a slot at one path by their last use, also before that is stored.
+    pub(super) fn recency(&self, claim: &DataClaim) -> impl Ord + use<> {
+        let is_current = !claim.is_abandoned() && self.claimant(claim).is_some();
+        (self.is_in_use(claim), is_current, claim.last_use())
     }
 
     /// Returns whether a task goes on with the data of a claim, because an update has failed or has not come to it.
@@ -54,11 +62,26 @@ impl State {
             true => Some(self.last_used(claim)),
             false => self.is_unreplaced(&view, claim).then_some(claim),
         });
+        if self.feature_level() < feature::LEADER_CLAIMS {
+            return last.flat_map(|claim| self.as_youngest(claim)).collect();
+        }
         let mut changed = Vec::new();
         for claim in last.filter(|it| it.is_abandoned()) {
             let others = self.claims_in_place_of(claim).filter(|it| !it.is_abandoned());
             changed.extend(others.map(|it| DataClaim { abandoned_turn: 1, ..it.clone() }));
             changed.push(DataClaim { abandoned_turn: 0, ..claim.clone() });
+        }
+        changed
+    }
+
+    /// Returns the changed claims with which one is the youngest at its path. The others become older, because
+    /// its own age ranks its slot in a scale-down.
+    fn as_youngest(&self, claim: &DataClaim) -> Vec<DataClaim> {
+        let since = claim.since.max(1);
+        let younger = self.claims_in_place_of(claim).filter(|it| it.since >= since);
+        let mut changed: Vec<_> = younger.map(|it| DataClaim { since: since - 1, ..it.clone() }).collect();
+        if since != claim.since && !changed.is_empty() {
+            changed.push(DataClaim { since, ..claim.clone() });
         }
         changed
     }

@@ -257,7 +257,7 @@ impl<'a> DataView<'a> {
         let name = self.spec.name.folded();
         let is_replaced =
             |old: &&DataClaim| is_same_path(&old.target, target) && old.is_filled() && !self.writes_data_of(old);
-        let old = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| old.last_use())?;
+        let old = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| self.state.recency(old))?;
         let is_usable = |node: NodeId| self.allows(node) && !matches!(slot, Slot::Node(own) if own != node);
         // The files that a new slot has written are not the old data.
         let is_new_slot =

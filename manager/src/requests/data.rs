@@ -64,8 +64,7 @@ pub fn admit_service(
 #[doc(hidden)]
 #[must_use]
 pub fn removal(state: &State, service: &Service) -> Vec<Change> {
-    let removal = Change::RemoveService { service: service.id, if_version: service.meta.version };
-    [removal].into_iter().chain(state.remember_services(&[service])).collect()
+    state.removal_of(&[service])
 }
 
 /// Checks a change that may be the rollback of a service. Returns the warnings. `paths` are those of the earlier image.

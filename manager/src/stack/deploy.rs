@@ -11,7 +11,7 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
+use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas};
 use super::objects::{KINDS, ObjectNames};
 use super::progress::stored_progress;
 use crate::feature;
@@ -310,6 +310,6 @@ pub fn remove(state: &State, name: &str, seed: Seed) -> Option<Vec<Change>> {
         rollout,
         ..Default::default()
     });
-    let records = state.remember_services(&Vec::from_iter(draft.live.values().copied()));
-    Some(draft.live.values().map(|service| removal(service)).chain(records).chain([mark]).collect())
+    let removals = state.removal_of(&Vec::from_iter(draft.live.values().copied()));
+    Some(removals.into_iter().chain([mark]).collect())
 }

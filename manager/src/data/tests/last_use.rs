@@ -1,7 +1,54 @@
 //! Tests which data counts as the last written one, after rollbacks, failed updates and scale-downs.
 
+use skep_proto::model::FeatureLevel;
+
 use super::*;
+use crate::feature;
 use crate::store::{ClaimUpdate, DataClaim};
+
+/// A swarm stays at the first level while one manager has version 0.2.
+const LEVELS: [FeatureLevel; 2] = [feature::DATA_IDENTITY, feature::NEWEST];
+
+/// Starts a stack with one service at a feature level, and returns the node of its data.
+fn with_stack_at(feature_level: FeatureLevel, spec: ServiceSpec) -> (Swarm, u32) {
+    let cluster = Cluster::clone(Swarm::new().world.state.cluster().unwrap());
+    let cluster = Cluster { feature_level, meta: Meta::default(), ..cluster };
+    let mut swarm = Swarm { world: World::new(3), ..Swarm::new() };
+    swarm.world.apply(vec![Change::PutCluster(Box::new(cluster))]);
+    swarm.deploy(&[spec], pruning()).unwrap();
+    let (home, _) = swarm.copies(swarm.named("a_db"))[0];
+    (swarm, home)
+}
+
+/// Returns each level with each combination of two choices.
+fn cases() -> impl Iterator<Item = (FeatureLevel, bool, bool)> {
+    let choices = [(false, false), (false, true), (true, false), (true, true)];
+    LEVELS.into_iter().flat_map(move |level| choices.map(|(first, second)| (level, first, second)))
+}
+
+#[test]
+fn deploy_after_a_rollback_is_compared_with_the_volume_to_which_the_service_has_returned() {
+    for (level, is_spread, is_removed) in cases() {
+        let on = |source| match is_spread {
+            true => ServiceSpec { mode: replicas(2), ..spread(in_stack("a", "db", source)) },
+            false => in_stack("a", "db", source),
+        };
+        let (mut swarm, _) = with_stack_at(level, on("pg15"));
+        let original = swarm.copies(swarm.named("a_db"));
+        swarm.deploy(&[on("pg16")], allowing("db")).unwrap();
+        swarm.roll_back("a").unwrap();
+        if is_removed {
+            swarm.remove_stack("a");
+        }
+        let case = format!("{level:?}, {is_spread}, {is_removed}");
+        for other in ["pg16", "pg17"] {
+            let result = swarm.deploy(&[on(other)], pruning());
+            assert!(result.as_ref().is_err_and(|it| it.contains(" in volume pg15")), "{case}: {result:?}");
+        }
+        assert_eq!(swarm.deploy(&[on("pg15")], pruning()).err(), None, "{case}");
+        assert_eq!(swarm.copies(swarm.named("a_db")), original, "{case}");
+    }
+}
 
 #[test]
 fn deploy_after_a_rollback_does_not_call_the_later_volume_older() {
@@ -65,14 +112,14 @@ fn task_that_has_outlived_a_failed_update_keeps_its_data_guarded() {
 }
 
 /// Returns a stack whose update to the filled volume `new` has failed and paused, so that it runs on `old` again.
-fn with_paused_update(start_first: bool) -> Swarm {
+fn with_paused_update(level: FeatureLevel, start_first: bool) -> Swarm {
     let on = |source| {
         edited(in_stack("a", "db", source), |spec| {
             spec.update.start_first = start_first;
             spec.update.monitor = Duration::from_secs(5);
         })
     };
-    let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
+    let (mut swarm, home) = with_stack_at(level, on("old"));
     let service = swarm.named("a_db");
     swarm.put(home, "new", DataContent::Filled);
     swarm.world.update(service, |spec| *spec = on("new"));
@@ -89,31 +136,42 @@ fn with_paused_update(start_first: bool) -> Swarm {
 
 #[test]
 fn deploy_after_a_paused_update_is_compared_with_the_volume_on_which_the_service_runs() {
-    for (start_first, is_removed) in [(false, false), (false, true), (true, false), (true, true)] {
-        let mut swarm = with_paused_update(start_first);
+    for (level, start_first, is_removed) in cases() {
+        let mut swarm = with_paused_update(level, start_first);
         if is_removed {
             swarm.remove_stack("a");
         }
-        let refusal = swarm.deploy(&[in_stack("a", "db", "new")], pruning()).unwrap_err();
-        assert!(refusal.contains("later changes in volume old"), "{start_first}, {is_removed}: {refusal}");
+        let case = format!("{level:?}, {start_first}, {is_removed}");
+        let result = swarm.deploy(&[in_stack("a", "db", "new")], pruning());
+        assert!(result.as_ref().is_err_and(|it| it.contains(" in volume old")), "{case}: {result:?}");
         let notices = swarm.deploy(&[in_stack("a", "db", "old")], pruning());
-        assert_eq!(notices, Ok(String::new()), "{start_first}, {is_removed}");
+        assert_eq!(notices, Ok(String::new()), "{case}");
     }
 }
 
 #[test]
 fn deploy_after_a_paused_update_and_a_stop_names_the_volume_of_the_last_writes() {
-    let mut swarm = with_paused_update(false);
+    let mut swarm = with_paused_update(feature::NEWEST, false);
     swarm.scale(swarm.named("a_db"), 0);
     let notices = swarm.deploy(&[in_stack("a", "db", "new")], pruning()).unwrap();
     assert!(notices.contains("later changes in volume old"), "{notices}");
 }
 
 #[test]
+fn stop_after_a_paused_update_names_the_volume_of_the_last_writes() {
+    for level in LEVELS {
+        let swarm = with_paused_update(level, false);
+        let stopped = ServiceSpec { mode: replicas(0), ..in_stack("a", "db", "new") };
+        let notices = admit(&swarm.world.state, (swarm.named("a_db"), &stopped), None).unwrap().1;
+        assert!(notices.concat().contains("later changes in volume old"), "{level:?}: {notices:?}");
+    }
+}
+
+#[test]
 fn update_whose_task_finds_no_node_leaves_the_volume_of_the_old_task_guarded() {
     let on = |source| edited(in_stack("a", "db", source), |spec| spec.update.start_first = true);
-    for (is_copied, is_removed) in [(false, false), (false, true), (true, false), (true, true)] {
-        let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
+    for (level, is_copied, is_removed) in cases() {
+        let (mut swarm, home) = with_stack_at(level, on("old"));
         let service = swarm.named("a_db");
         let unplaced = edited(on("new"), |spec| spec.task.reservations.nano_cpus = u64::MAX / 2);
         if is_copied {
@@ -136,7 +194,7 @@ fn update_whose_task_finds_no_node_leaves_the_volume_of_the_old_task_guarded() {
         }
         let result = swarm.deploy(&[stateless("a", "db")], pruning());
         let is_refused = result.as_ref().is_err_and(|it| it.contains("the data is in volume old"));
-        assert!(is_refused, "{is_copied}, {is_removed}: {result:?}");
+        assert!(is_refused, "{level:?}, {is_copied}, {is_removed}: {result:?}");
     }
 }
 
