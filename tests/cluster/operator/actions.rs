@@ -7,6 +7,7 @@
 mod backups;
 mod damage;
 mod disaster;
+mod failed_updates;
 mod first_files;
 mod machines;
 mod mistakes;
@@ -86,6 +87,8 @@ const WORK: &[Action] = &[
     action!(save_first_file_during_stop),
     action!(mount_volume_after_rollback),
     action!(interrupt_replicas),
+    action!(rebalance_unsaved_replicas),
+    action!(fail_update_to_earlier_volume),
     action!(drain),
     action!(drain_with_volumes),
     action!(move_volume),

@@ -84,6 +84,35 @@ impl Operator {
         self.back_up()
     }
 
+    /// Starts two replicas on one machine, and asks to spread them while their rows are only in memory.
+    pub(super) fn rebalance_unsaved_replicas(&mut self) -> Outcome {
+        let available = self.site.hosts.iter().filter(|host| host.is_available());
+        let others: Vec<_> = available.skip(1).map(|host| host.machine.hostname.clone()).collect();
+        if others.is_empty() {
+            return None;
+        }
+        let stack = self.begin_store()?;
+        let set_others = |operator: &Self, availability| {
+            for host in &others {
+                operator.harmless(Skep, &format!("node update -d --availability {availability} {host}"));
+            }
+        };
+        set_others(self, "pause");
+        let servers = self.deploy_store(&stack, 2);
+        // A rebalance needs a completed deploy.
+        self.harmless(Skep, &format!("service scale {stack}_db=2"));
+        set_others(self, "active");
+        let rows = [self.number(), self.number()];
+        servers.iter().zip(rows).for_each(|(server, row)| Engine::File.insert(server, row).unwrap());
+        let result = self.run(Skep, &format!("service rebalance {stack}_db"));
+        let has_tried = format!("{result:?}").contains("moving ");
+        assert!(result.code == 1 || !has_tried, "seed {}: a replica has left its rows: {result:?}", self.seed);
+        let found: Vec<_> = self.deploy_store(&stack, 2).iter().map(|it| Engine::File.rows(it).unwrap()).collect();
+        assert_eq!(found, rows.map(|row| BTreeSet::from([row])), "seed {}: the rows of {stack}", self.seed);
+        self.remove_stack(&stack, &stack);
+        Some(has_tried)
+    }
+
     fn rename_with_docker(&self, stack: &str) {
         let line = self.deploy_files(stack, &[json!({"services": {"renamed": {"image": "store"}}})], stack);
         let result = self.run(Docker, &format!("{line} -d --prune"));
@@ -198,7 +227,7 @@ impl Operator {
         self.await_store(stack, revision, replicas)
     }
 
-    fn await_store(&self, stack: &str, revision: u64, replicas: usize) -> Vec<Server> {
+    pub(super) fn await_store(&self, stack: &str, revision: u64, replicas: usize) -> Vec<Server> {
         wait_for("the servers to start", SOON, || {
             let mut servers = self.servers(stack);
             servers.retain(|it| it.revision == revision);
