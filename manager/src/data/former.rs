@@ -23,20 +23,17 @@ pub(super) fn stored(record: pb::FormerService) -> Change {
 impl State {
     /// Returns the changes with which a user removes services of one stack.
     pub(crate) fn removal_of(&self, removed: &[&Service]) -> Vec<Change> {
-        let removals = removed.iter().map(|it| Change::RemoveService { service: it.id, if_version: it.meta.version });
-        let Some(stack) = removed.first().and_then(|it| stack_of(&it.spec.labels)) else { return removals.collect() };
-        let claims: Vec<_> = removed.iter().flat_map(|it| self.last_used_at_removal(it)).collect();
-        let claims = (!claims.is_empty()).then_some(Change::SetDataClaims(claims));
-        if self.feature_level() < feature::LEADER_CLAIMS {
-            // At that level, only the removal marks the claims as left.
-            return claims.into_iter().chain(removals).collect();
-        }
+        let removals = removed.iter().flat_map(|it| self.service_removal(it));
+        let stack = removed.first().and_then(|it| stack_of(&it.spec.labels));
+        let Some(stack) = stack.filter(|_| self.feature_level() >= feature::LEADER_CLAIMS) else {
+            return removals.collect();
+        };
         let with_stack = self.services_of_stack(stack).filter(|it| !it.removing).nth(removed.len()).is_none();
         let earlier = self.former_services(stack).filter(|_| with_stack).map(|it| pb::FormerService::clone(it));
         // A service that has only waited must be as new the next time.
         let own = removed.iter().filter(|it| self.wait_of_successor(it).is_none()).map(|it| self.as_former(it));
         let records = earlier.chain(own).map(|it| stored(pb::FormerService { with_stack, ..it }));
-        removals.chain(records).chain(claims).collect()
+        removals.chain(records).collect()
     }
 
     /// Returns the changes that forget the records from before an index, once no service waits for them.
@@ -147,7 +144,9 @@ impl State {
 
     /// Returns the files that a service has used last.
     pub(super) fn last_files_of(&self, former: &pb::FormerService) -> Vec<DataClaim> {
-        let is_last = |old: &DataClaim| match self.service_by_name(&old.service) {
+        let of_living = self.service_by_name(&former.name).map(|it| self.last_used_by(it));
+        let is_last = |old: &DataClaim| match &of_living {
+            Some(last) if old.is_filled() => last.contains(&old),
             Some(_) => self.claimant(old).is_some(),
             None => self.was_last_used(old),
         };

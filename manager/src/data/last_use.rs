@@ -2,14 +2,15 @@
 //!
 //! The spec does not tell. After a rollback, no task may have run on its data yet. And after a failed update, a task
 //! of the earlier spec goes on with other data. So the claims at one path are ordered by the runs of their tasks.
-//! Feature level 5 stores no such order. The running tasks tell there, and after a removal the age of the claims.
+//! Feature level 5 stores no such order. The tasks tell there, and after a removal the age of the claims.
 
 use skep_proto::model::{Service, Task, TaskState};
 
+use super::record::has_run;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView};
 use crate::feature;
-use crate::store::State;
+use crate::store::{Change, State};
 
 impl State {
     /// Returns the `abandoned_turn` that a claim must have now.
@@ -43,7 +44,9 @@ impl State {
     /// Returns a key that sorts the claims of a slot at one path by their last use, also before that is stored.
     pub(super) fn recency(&self, claim: &DataClaim) -> impl Ord + use<> {
         let is_current = !claim.is_abandoned() && self.claimant(claim).is_some();
-        (self.is_in_use(claim), is_current, claim.last_use())
+        let has_turns = self.feature_level() >= feature::LEADER_CLAIMS;
+        let runs = self.tasks_on_source(claim).filter(|task| !has_turns && has_run(task));
+        (self.is_in_use(claim), runs.map(|task| task.meta.created_at).max(), is_current, claim.last_use())
     }
 
     /// Returns whether a task goes on with the data of a claim, because an update has failed or has not come to it.
@@ -54,24 +57,39 @@ impl State {
             && !self.claims_in_place_of(claim).any(|other| other.is_filled() && view.writes_data_of(other))
     }
 
-    /// Returns the changed claims that say which data a service has used last. Its removal takes its spec and tasks.
-    pub(super) fn last_used_at_removal(&self, service: &Service) -> Vec<DataClaim> {
+    /// Returns the claims on the files that a living service has used last.
+    pub(super) fn last_used_by<'a>(&'a self, service: &Service) -> Vec<&'a DataClaim> {
         let view = DataView::of(self, service, service.current());
         let filled = self.claims().of_service(&service.spec.name.folded()).filter(|it| it.is_filled());
-        let last = filled.filter_map(|claim| match view.writes_data_of(claim) {
+        let last = |claim| match view.writes_data_of(claim) {
             true => Some(self.last_used(claim)),
             false => self.is_unreplaced(&view, claim).then_some(claim),
-        });
-        if self.feature_level() < feature::LEADER_CLAIMS {
-            return last.flat_map(|claim| self.as_youngest(claim)).collect();
+        };
+        filled.filter_map(last).collect()
+    }
+
+    /// Returns the changes that remove a service, and store which data it has used last. Its spec and tasks go with it.
+    pub(crate) fn service_removal(&self, service: &Service) -> Vec<Change> {
+        let removal = Change::RemoveService { service: service.id, if_version: service.meta.version };
+        let has_turns = self.feature_level() >= feature::LEADER_CLAIMS;
+        let as_last = |claim| if has_turns { self.as_unabandoned(claim) } else { self.as_youngest(claim) };
+        let claims: Vec<_> = self.last_used_by(service).into_iter().flat_map(as_last).collect();
+        match claims.is_empty() {
+            true => vec![removal],
+            false if has_turns => vec![removal, Change::SetDataClaims(claims)],
+            // Only the removal marks the claims as left.
+            false => vec![Change::SetDataClaims(claims), removal],
         }
-        let mut changed = Vec::new();
-        for claim in last.filter(|it| it.is_abandoned()) {
-            let others = self.claims_in_place_of(claim).filter(|it| !it.is_abandoned());
-            changed.extend(others.map(|it| DataClaim { abandoned_turn: 1, ..it.clone() }));
-            changed.push(DataClaim { abandoned_turn: 0, ..claim.clone() });
+    }
+
+    /// Returns the changed claims with which only one at its path is not abandoned.
+    fn as_unabandoned(&self, claim: &DataClaim) -> Vec<DataClaim> {
+        if !claim.is_abandoned() {
+            return Vec::new();
         }
-        changed
+        let others = self.claims_in_place_of(claim).filter(|it| !it.is_abandoned());
+        let others = others.map(|it| DataClaim { abandoned_turn: 1, ..it.clone() });
+        others.chain([DataClaim { abandoned_turn: 0, ..claim.clone() }]).collect()
     }
 
     /// Returns the changed claims with which one is the youngest at its path. The others become older, because
@@ -94,11 +112,16 @@ impl State {
 
     /// Returns the live tasks of a claim's slot that mount its source.
     fn live_tasks_on<'a>(&'a self, claim: &'a DataClaim) -> impl Iterator<Item = &'a Task> {
+        self.tasks_on_source(claim).filter(|task| task.is_live())
+    }
+
+    /// Like [`Self::live_tasks_on`], with the earlier tasks.
+    fn tasks_on_source<'a>(&'a self, claim: &'a DataClaim) -> impl Iterator<Item = &'a Task> {
         self.service_by_name(&claim.service).into_iter().flat_map(move |service| {
             let mounts = move |task: &&Task| {
                 service.revision_of(task).is_some_and(|it| DataView::of(self, service, it).writes_data_of(claim))
             };
-            self.slot(service.id, claim.slot).filter(|task| task.is_live()).filter(mounts)
+            self.slot(service.id, claim.slot).filter(mounts)
         })
     }
 

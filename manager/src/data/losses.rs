@@ -6,7 +6,7 @@ use std::path::Path;
 use skep_common::project_volume::PATH_LABEL;
 use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
-use skep_proto::model::{DataKind, Mode, Mount, MountKind, Slot};
+use skep_proto::model::{DataKind, Mode, Mount, MountKind, Slot, UpdateState};
 use skep_proto::pb::DataChoice;
 
 use super::explain::{DataStory, name_of, place_of};
@@ -123,20 +123,20 @@ impl<'a> DataStory<'a> {
         if let Some(live) = self.live() {
             let before = DataView::of(self.state, live, live.current());
             let target = |old: &DataClaim| before.written_targets().find(|(it, _)| before.is_mount_of(it, old));
-            // A spec that keeps the new source only continues that update.
-            let is_continued = |old: &DataClaim| {
-                let source = |view: &DataView<'_>| {
-                    let mut mounts = view.written_targets().filter(|(_, at)| is_same_path(at, &old.target));
-                    mounts.next().map(|(mount, _)| view.source_in(&mount, old.slot))
-                };
-                source(&before) == source(&self.view)
-            };
-            let is_unreplaced = |old: &DataClaim| self.state.is_unreplaced(&before, old) && !is_continued(old);
             let written = |old: &'a DataClaim| match target(old) {
                 Some((_, at)) => Some((self.state.last_used(old), at)),
-                None => is_unreplaced(old).then_some((old, old.target.as_str())),
+                None => self.state.is_unreplaced(&before, old).then_some((old, old.target.as_str())),
             };
-            return claims.into_iter().filter_map(written).collect();
+            // A spec that keeps the new source only continues an update that is under way.
+            let is_updating = live.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Updating);
+            let is_continued = |old: &DataClaim, target: &str| {
+                let source = |view: &DataView<'_>| {
+                    let mut mounts = view.written_targets().filter(|(_, at)| is_same_path(at, target));
+                    mounts.next().map(|(mount, _)| view.source_in(&mount, old.slot))
+                };
+                is_updating && !before.writes_data_of(old) && source(&before) == source(&self.view)
+            };
+            return claims.into_iter().filter_map(written).filter(|(old, at)| !is_continued(old, at)).collect();
         }
         claims.into_iter().filter(|old| self.state.was_last_used(old)).map(|old| (old, old.target.as_str())).collect()
     }

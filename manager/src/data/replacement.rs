@@ -205,7 +205,8 @@ impl<'a> StackComparison<'a> {
     fn has_outlived(&self, old: &DroppedData, other: &DataClaim) -> bool {
         let is_later = old.is_certain || old.claim.since >= other.left;
         let is_forgotten = self.former.iter().all(|it| it.name != other.service);
-        let is_given_up = other.service == old.claim.service && other.is_abandoned();
+        let is_in_place = self.state.claims_in_place_of(&old.claim).any(|it| it == other);
+        let is_given_up = other.service == old.claim.service && (other.is_abandoned() || is_in_place);
         is_given_up || (other.stack == old.claim.stack && other.left > 0 && is_forgotten && is_later)
     }
 

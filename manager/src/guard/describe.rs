@@ -17,7 +17,8 @@ pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
     // A change of an image removes its object and creates it again.
     let is_created = |old| changes.iter().any(|it| matches!(it, Change::CreateObject { id, .. } if id == old));
     let lasting = changes.iter().filter(|it| !matches!(it, Change::RemoveObject { id, .. } if is_created(id)));
-    let mut parts = lasting.filter_map(|change| part(state, change));
+    let mut parts =
+        lasting.filter(|it| !is_note_of_removal(state, it, changes)).filter_map(|change| part(state, change));
     let mut record = match changes.last() {
         Some(Change::ChangeStack { change, .. }) => {
             about(format!("stack {}", change.name), Some(&change.name), stack_detail(state, change))
@@ -36,6 +37,14 @@ pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
         record.detail += &format!("; {}: {}", part.object, part.detail);
     }
     record
+}
+
+/// Returns whether a change only stores which data a service has used last, because it is removed. No user chose that.
+fn is_note_of_removal(state: &State, change: &Change, changes: &[Change]) -> bool {
+    let Change::SetDataClaims(claims) = change else { return false };
+    let owner = claims.first().and_then(|claim| state.service_by_name(&claim.service));
+    let removal = owner.map(|it| state.service_removal(it)).unwrap_or_default();
+    removal.contains(change) && removal.iter().all(|it| changes.contains(it))
 }
 
 /// Returns the records of a transaction. Each backup job has its own, because it may concern another stack.

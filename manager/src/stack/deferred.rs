@@ -7,7 +7,7 @@ use skep_proto::model::stack::StackContent;
 use skep_proto::model::{Moment, OnChange, ServiceId, ServiceSpec};
 use skep_proto::pb;
 
-use super::draft::{keep_scaled_replicas, removal};
+use super::draft::keep_scaled_replicas;
 use super::progress::is_satisfied;
 use super::rollback::last_autoscaled_spec;
 use crate::store::{Change, State};
@@ -44,7 +44,7 @@ pub(super) fn due_changes(
         }
     }
     // The revision has no spec for a service that it removes.
-    changes.extend(due.into_values().map(removal));
+    changes.extend(due.into_values().flat_map(|it| state.service_removal(it)));
     match state.dry_run(&changes, now).first() {
         Some((_, refusal)) => Err(format!("an update that had waited for other services has failed to {refusal}")),
         None => Ok(changes),

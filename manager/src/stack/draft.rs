@@ -222,7 +222,7 @@ impl<'a> StackDraft<'a> {
             }
             self.step("service", name, if removes { StackAction::Remove } else { StackAction::Orphan });
             if removes {
-                self.add(Stage::Removals, removal(service));
+                self.state.service_removal(service).into_iter().for_each(|change| self.add(Stage::Removals, change));
             } else {
                 self.wanted.insert(key, (service.id, service.spec.clone()));
             }

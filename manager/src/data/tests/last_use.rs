@@ -4,7 +4,8 @@ use skep_proto::model::FeatureLevel;
 
 use super::*;
 use crate::feature;
-use crate::store::{ClaimUpdate, DataClaim};
+use crate::guard::leader_record;
+use crate::store::{ClaimUpdate, DataClaim, Transaction};
 
 /// A swarm stays at the first level while one manager has version 0.2.
 const LEVELS: [FeatureLevel; 2] = [feature::DATA_IDENTITY, feature::NEWEST];
@@ -147,6 +148,73 @@ fn deploy_after_a_paused_update_is_compared_with_the_volume_on_which_the_service
         let notices = swarm.deploy(&[in_stack("a", "db", "old")], pruning());
         assert_eq!(notices, Ok(String::new()), "{case}");
     }
+}
+
+#[test]
+fn rename_after_a_paused_update_is_compared_with_the_volume_on_which_the_service_runs() {
+    for (level, start_first, is_pruned_first) in cases() {
+        let mut swarm = with_paused_update(level, start_first);
+        // A service that returns after a prune is compared with itself.
+        let name = if is_pruned_first { "db" } else { "pg" };
+        if is_pruned_first {
+            swarm.deploy(&[stateless("a", "web")], pruning()).unwrap();
+        }
+        let case = format!("{level:?}, {start_first}, {is_pruned_first}");
+        let result = swarm.deploy(&[in_stack("a", name, "new")], pruning());
+        assert!(result.as_ref().is_err_and(|it| it.contains(" in volume old")), "{case}: {result:?}");
+        assert_eq!(swarm.deploy(&[in_stack("a", name, "old")], pruning()).err(), None, "{case}");
+    }
+}
+
+#[test]
+fn deploy_after_a_paused_update_and_a_drain_is_compared_with_the_volume_of_the_last_task() {
+    for level in LEVELS {
+        let mut swarm = with_paused_update(level, false);
+        let (home, _) = swarm.copies(swarm.named("a_db"))[0];
+        swarm.world.set_availability(home, Availability::Drain);
+        swarm.settle();
+        assert_eq!(swarm.deploy(&[in_stack("a", "db", "old")], pruning()).err(), None, "{level:?}");
+    }
+}
+
+#[test]
+fn audit_record_of_a_removal_names_no_choice_of_data() {
+    for level in LEVELS {
+        let swarm = with_paused_update(level, false);
+        let changes = removal(&swarm.world.state, swarm.world.service(swarm.named("a_db")));
+        let transaction = Transaction { at: swarm.world.now, changes };
+        let Some(Change::Audit(batch)) = leader_record(&swarm.world.state, "", &transaction) else { unreachable!() };
+        assert_eq!(batch.records[0].detail, "removed", "{level:?}");
+    }
+}
+
+/// Returns a stack whose task runs on `old`, while its successor on the filled volume `new` is about to start.
+fn with_slow_update() -> (Swarm, ServiceSpec) {
+    let on = |source| edited(in_stack("a", "db", source), |spec| spec.update.start_first = true);
+    let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
+    swarm.put(home, "new", DataContent::Filled);
+    swarm.world.update(swarm.named("a_db"), |spec| *spec = on("new"));
+    (0..6).for_each(|_| drop(swarm.plan()));
+    (swarm, on("new"))
+}
+
+#[test]
+fn deploy_may_be_repeated_while_its_task_is_prepared() {
+    let (mut swarm, spec) = with_slow_update();
+    let result = swarm.deploy(&[spec], pruning());
+    assert!(result.as_ref().is_ok_and(|it| !it.contains("volume old")), "{result:?}");
+}
+
+#[test]
+fn deploy_names_the_volume_of_a_task_whose_successor_has_never_started() {
+    let on = |source| edited(in_stack("a", "db", source), |spec| spec.update.start_first = true);
+    let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
+    let service = swarm.named("a_db");
+    swarm.put(home, "new", DataContent::Filled);
+    swarm.world.update(service, |spec| *spec = edited(on("new"), |it| it.task.reservations.nano_cpus = u64::MAX / 2));
+    (0..4).for_each(|_| swarm.settle());
+    let (Ok(told) | Err(told)) = swarm.deploy(&[on("new")], pruning());
+    assert!(told.contains("in volume old"), "{told}");
 }
 
 #[test]
