@@ -310,10 +310,9 @@ impl<'a> StackDraft<'a> {
         }
         let now = Moment(revision.created_at);
         // Without a revision of its own, a later wait would report the failure of the last deploy.
-        let follows_rollback = revision.origin() == pb::StackOrigin::Deploy
-            && history
-                .is_some_and(|stack| stack.is_automatic_rollback() && stack.state() == Some(StackState::Completed));
-        let record = (self.plan.changes || follows_rollback).then(|| self.record(revision, ended));
+        let follows_failure =
+            revision.origin() == pb::StackOrigin::Deploy && history.is_some_and(|stack| self.has_left_failure(stack));
+        let record = (self.plan.changes || follows_failure).then(|| self.record(revision, ended));
         self.changes.sort_by_key(|(stage, _)| *stage);
         if self.plan.changes && !self.deferred.is_empty() {
             let all: Vec<Change> = self.final_changes().into_iter().chain(record.clone()).collect();
@@ -324,6 +323,14 @@ impl<'a> StackDraft<'a> {
             self.check_changes(&changes, now);
         }
         StackTransaction { changes, plan: self.plan }
+    }
+
+    /// Returns whether the last deploy has failed, and a rollback or a user has since replaced its specs.
+    fn has_left_failure(&self, stack: &StackContent) -> bool {
+        match stack.revisions.last() {
+            Some(newest) if newest.state() == StackState::Failed => !self.has_specs_of(newest),
+            _ => stack.is_automatic_rollback() && stack.state() == Some(StackState::Completed),
+        }
     }
 
     /// Returns whether the draft needs a new revision. It needs none if a running deploy has the same goal.
@@ -355,7 +362,8 @@ impl<'a> StackDraft<'a> {
     fn record(&mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> Change {
         let history = self.history();
         let is_unfinished = history.and_then(StackContent::state) == Some(StackState::Deploying);
-        if let Some(stack) = history.filter(|_| is_unfinished && ended.is_none()) {
+        let is_unproved = !self.plan.changes && history.and_then(StackContent::state) == Some(StackState::Failed);
+        if let Some(stack) = history.filter(|_| (is_unfinished || is_unproved) && ended.is_none()) {
             self.rollout.watched.extend(stack.rollout.watched.iter().cloned());
         }
         let kept: BTreeSet<Vec<u8>> = self.wanted.values().map(|(id, _)| id.to_bytes()).collect();

@@ -90,3 +90,24 @@ fn failed_service_that_is_not_in_the_files_does_not_fail_a_later_revision() {
     assert!(progress.services.iter().any(|it| !it.failure.is_empty()), "{progress:?}");
     assert_eq!(newest_verdict(&progress), (2, Verdict::Done));
 }
+
+#[test]
+fn deploy_succeeds_if_a_user_has_rolled_the_failed_service_back_to_its_files() {
+    let (mut world, good) = (world(), files(app("v1", 1, pb::RestartCondition::Any)));
+    world.deploy(&good);
+    world.deploy(&pb::DeployStackRequest { no_rollback: true, ..files(app("bad", 1, pb::RestartCondition::Any)) });
+    world.apply(vec![crate::api::rollout::rollback(world.named("app"), None).unwrap()]);
+    world.run_stack(50);
+    assert_eq!(first_verdict(&mut world, &good, 0), Verdict::Done);
+}
+
+#[test]
+fn revision_with_the_failing_repair_of_a_user_does_not_complete() {
+    let mut world = world();
+    world.deploy(&files(app("v1", 1, pb::RestartCondition::Any)));
+    world.deploy(&pb::DeployStackRequest { no_rollback: true, ..files(app("bad", 1, pb::RestartCondition::Any)) });
+    world.update(world.named("app").id, |spec| spec.mode = Mode::Replicated { replicas: 2 });
+    world.run_stack(50);
+    world.deploy(&pb::DeployStackRequest { no_rollback: true, ..files(app("bad", 2, pb::RestartCondition::Any)) });
+    assert_eq!(world.stack_states(), [StackState::Completed, StackState::Failed, StackState::Failed]);
+}
