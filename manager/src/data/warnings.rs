@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{is_path, source_text};
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, DataMount, Mode, NodeId, Service, ServiceId, ServiceSpec, Task};
 
 use super::DataView;
@@ -99,6 +100,9 @@ impl DataCheck<'_> {
     /// Returns the other services that mount a source, and whether one of them writes it.
     fn partners(&self, source: &str) -> (Vec<&ServiceSpec>, bool) {
         let stored = self.state.data_users(source).filter(|other| !other.removing).map(|other| &other.spec);
+        // A plan has all services that its stack keeps.
+        let is_outside = |other: &&ServiceSpec| stack_of(&other.labels) != stack_of(&self.spec.labels);
+        let stored = stored.filter(|other| self.planned.is_empty() || is_outside(other));
         let mut by_name: BTreeMap<String, &ServiceSpec> =
             stored.chain(self.planned.iter().copied()).map(|spec| (spec.name.folded(), spec)).collect();
         by_name.remove(&self.spec.name.folded());

@@ -382,3 +382,11 @@ fn neighbor_that_has_never_run_may_drop_the_volume_of_a_pruned_service() {
         assert_eq!(client(&mut swarm, &[unmounted]), Ok(()), "{name}");
     }
 }
+
+#[test]
+fn renamed_service_is_not_said_to_share_its_volume_with_the_pruned_one() {
+    let named = |name| ServiceSpec { mode: replicas(2), ..in_stack("a", name, "data") };
+    let (mut swarm, _) = Swarm::with_stack(&[named("db")]);
+    let notices = swarm.deploy(&[named("pg")], pruning()).unwrap();
+    assert!(!notices.contains("a_db"), "{notices}");
+}
