@@ -2,9 +2,9 @@
 //!
 //! The spec does not tell. After a rollback, no task may have run on its data yet. And after a failed update, a task
 //! of the earlier spec goes on with other data. So the claims at one path are ordered by the runs of their tasks.
-//! Feature level 5 stores no such order. The tasks tell there, and after a removal the age of the claims.
+//! Feature level 5 stores no such order. The tasks tell there, and after their deletion the age of the claims.
 
-use skep_proto::model::{Service, Task, TaskState};
+use skep_proto::model::{Service, Slot, Task, TaskState, UpdateState};
 
 use super::record::has_run;
 use super::tie::is_same_path;
@@ -19,7 +19,11 @@ impl State {
         let next = || others().map(|other| other.abandoned_turn).max().unwrap_or(0) + 1;
         if !claim.is_abandoned() {
             let is_idle = || claim.is_filled() && self.live_tasks_on(claim).next().is_none();
-            let is_outrun = || others().any(|other| self.is_in_use(other)) && is_idle();
+            // The second case carries the order of feature level 5 over.
+            let is_later = |other: &DataClaim| {
+                self.is_in_use(other) || (!other.is_abandoned() && self.recency(other) > self.recency(claim))
+            };
+            let is_outrun = || others().any(is_later) && is_idle();
             return if self.claimant(claim).is_none() || is_outrun() { next() } else { 0 };
         }
         let is_later = |other: &DataClaim| other.abandoned_turn >= claim.abandoned_turn && !self.is_in_use(other);
@@ -43,9 +47,9 @@ impl State {
 
     /// Returns a key that sorts the claims of a slot at one path by their last use, also before that is stored.
     pub(super) fn recency(&self, claim: &DataClaim) -> impl Ord + use<> {
-        let is_current = !claim.is_abandoned() && self.claimant(claim).is_some();
-        let has_turns = self.feature_level() >= feature::LEADER_CLAIMS;
-        let runs = self.tasks_on_source(claim).filter(|task| !has_turns && has_run(task));
+        let is_paused = |it: &Service| it.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Paused);
+        let is_current = !claim.is_abandoned() && self.claimant(claim).is_some_and(|it| !is_paused(it));
+        let runs = self.tasks_on_source(claim).filter(|task| !claim.is_abandoned() && has_run(task));
         (self.is_in_use(claim), runs.map(|task| task.meta.created_at).max(), is_current, claim.last_use())
     }
 
@@ -59,13 +63,30 @@ impl State {
 
     /// Returns the claims on the files that a living service has used last.
     pub(super) fn last_used_by<'a>(&'a self, service: &Service) -> Vec<&'a DataClaim> {
+        self.last_used_among(service, self.claims().of_service(&service.spec.name.folded()))
+    }
+
+    fn last_used_among<'a>(
+        &'a self,
+        service: &Service,
+        own: impl Iterator<Item = &'a DataClaim>,
+    ) -> Vec<&'a DataClaim> {
         let view = DataView::of(self, service, service.current());
-        let filled = self.claims().of_service(&service.spec.name.folded()).filter(|it| it.is_filled());
         let last = |claim| match view.writes_data_of(claim) {
             true => Some(self.last_used(claim)),
             false => self.is_unreplaced(&view, claim).then_some(claim),
         };
-        filled.filter_map(last).collect()
+        own.filter(|it| it.is_filled()).filter_map(last).collect()
+    }
+
+    /// Returns the change that keeps the order of a slot's data at feature level 5, before its tasks are deleted.
+    pub(crate) fn order_of_last_use(&self, service: &Service, slot: Slot) -> Option<Change> {
+        if self.feature_level() != feature::DATA_IDENTITY {
+            return None;
+        }
+        let last = self.last_used_among(service, self.claims().of_slot(&service.spec.name.folded(), slot));
+        let claims: Vec<_> = last.into_iter().flat_map(|claim| self.as_youngest(claim)).collect();
+        (!claims.is_empty()).then_some(Change::SetDataClaims(claims))
     }
 
     /// Returns the changes that remove a service, and store which data it has used last. Its spec and tasks go with it.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
-use skep_proto::model::{Service, ServiceId, ServiceSpec};
+use skep_proto::model::{Mode, Service, ServiceId, ServiceSpec};
 use skep_proto::pb;
 
 use super::explain::{DataStory, place_of};
@@ -174,7 +174,9 @@ impl<'a> DataReviewer<'a> {
                 (cure, permit) => {
                     let permit = permit.unwrap_or_default();
                     // Without its permit, the task waits for a decision.
-                    let verb = if cure.is_some() || permit.is_empty() { "starts" } else { "would start" };
+                    let is_held = cure.is_none() && !permit.is_empty();
+                    let is_stopped = spec.mode == Mode::Replicated { replicas: 0 };
+                    let verb = if is_held || is_stopped { "would start" } else { "starts" };
                     self.found.claims.extend(permit.into_iter().filter(|_| cure.is_some()));
                     // A service with many slots would fill the screen.
                     if told.len() < 3 && told.insert(message.clone()) {

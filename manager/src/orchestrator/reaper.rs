@@ -58,7 +58,8 @@ pub(super) fn remove_slot(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: 
         }),
         false => stop_task(task, desired),
     };
-    let changes = tasks.all.iter().filter_map(change).collect();
+    let order = view.state.order_of_last_use(view.service, tasks.slot);
+    let changes = order.into_iter().chain(tasks.all.iter().filter_map(change)).collect();
     draft.add_atomic(changes, || format!("{:?} is removed", tasks.slot));
 }
 

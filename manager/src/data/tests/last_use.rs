@@ -217,12 +217,45 @@ fn deploy_names_the_volume_of_a_task_whose_successor_has_never_started() {
     assert!(told.contains("in volume old"), "{told}");
 }
 
+/// Returns a stack that was scaled to zero after [`with_paused_update`], and may have been upgraded since.
+fn with_stop_in_pause(level: FeatureLevel, start_first: bool, is_upgraded: bool) -> Swarm {
+    let mut swarm = with_paused_update(level, start_first);
+    let service = swarm.named("a_db");
+    let if_version = swarm.world.service(service).meta.version;
+    swarm.world.apply(vec![Change::ScaleService { service, if_version, replicas: 0, reason: String::new() }]);
+    swarm.settle();
+    assert_eq!(swarm.world.state.tasks_of(service).count(), 0);
+    if is_upgraded && level < feature::NEWEST {
+        swarm.world.apply(vec![Change::RaiseFeatureLevel(feature::NEWEST)]);
+        swarm.settle();
+    }
+    swarm
+}
+
 #[test]
 fn deploy_after_a_paused_update_and_a_stop_names_the_volume_of_the_last_writes() {
-    let mut swarm = with_paused_update(feature::NEWEST, false);
-    swarm.scale(swarm.named("a_db"), 0);
-    let notices = swarm.deploy(&[in_stack("a", "db", "new")], pruning()).unwrap();
-    assert!(notices.contains("later changes in volume old"), "{notices}");
+    for (level, start_first, is_upgraded) in cases() {
+        let mut swarm = with_stop_in_pause(level, start_first, is_upgraded);
+        let notices = swarm.deploy(&[in_stack("a", "db", "new")], pruning()).unwrap();
+        assert!(notices.contains("in volume old"), "{level:?}, {start_first}, {is_upgraded}: {notices}");
+    }
+}
+
+#[test]
+fn deploy_after_a_paused_update_and_a_stop_may_return_to_the_volume_of_the_last_writes() {
+    for (level, start_first, is_upgraded) in cases() {
+        let mut swarm = with_stop_in_pause(level, start_first, is_upgraded);
+        let notices = swarm.deploy(&[in_stack("a", "db", "old")], pruning());
+        assert_eq!(notices, Ok(String::new()), "{level:?}, {start_first}, {is_upgraded}");
+    }
+}
+
+#[test]
+fn stop_does_not_say_that_the_service_starts() {
+    let swarm = with_paused_update(feature::NEWEST, false);
+    let stopped = ServiceSpec { mode: replicas(0), ..in_stack("a", "db", "new") };
+    let notices = admit(&swarm.world.state, (swarm.named("a_db"), &stopped), None).unwrap().1;
+    assert!(notices[0].contains("would start with"), "{notices:?}");
 }
 
 #[test]
