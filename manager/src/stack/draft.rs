@@ -325,14 +325,6 @@ impl<'a> StackDraft<'a> {
         StackTransaction { changes, plan: self.plan }
     }
 
-    /// Returns whether the last deploy has failed, and a rollback or a user has since replaced its specs.
-    fn has_left_failure(&self, stack: &StackContent) -> bool {
-        match stack.revisions.last() {
-            Some(newest) if newest.state() == StackState::Failed => !self.has_specs_of(newest),
-            _ => stack.is_automatic_rollback() && stack.state() == Some(StackState::Completed),
-        }
-    }
-
     /// Returns whether the draft needs a new revision. It needs none if a running deploy has the same goal.
     fn has_changes(&self, graph: &[pb::ServiceDependencies]) -> bool {
         if self.changes.iter().any(|(stage, _)| *stage < Stage::Logins) {
@@ -362,7 +354,9 @@ impl<'a> StackDraft<'a> {
     fn record(&mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> Change {
         let history = self.history();
         let is_unfinished = history.and_then(StackContent::state) == Some(StackState::Deploying);
+        // The repair of a user must still prove itself. But a deploy that changes nothing has nothing to undo.
         let is_unproved = !self.plan.changes && history.and_then(StackContent::state) == Some(StackState::Failed);
+        self.rollout.rolls_back &= !is_unproved;
         if let Some(stack) = history.filter(|_| (is_unfinished || is_unproved) && ended.is_none()) {
             self.rollout.watched.extend(stack.rollout.watched.iter().cloned());
         }

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use prost::Message;
+use skep_proto::model::stack::StackContent;
 use skep_proto::model::{Mode, Moment, OnChange, Service, ServiceSpec, TaskSpec, UpdateState};
 use skep_proto::pb::{self, StackOrigin, StackState};
 
@@ -31,6 +32,22 @@ impl StackDraft<'_> {
     pub(super) fn has_specs_of(&self, revision: &pb::StackRevision) -> bool {
         let live = with_specs(pb::StackRevision::default(), self.live.values().map(|service| &service.spec));
         live.snapshot == revision.snapshot
+    }
+
+    /// Returns whether the error of the last deploy is outdated: the stack has its last working specs again, or a user
+    /// has given other tasks to the service that the error names.
+    pub(super) fn has_left_failure(&self, stack: &StackContent) -> bool {
+        let Some(failed) = stack.revisions.last().filter(|it| it.state() == StackState::Failed) else {
+            return stack.is_automatic_rollback() && stack.state() == Some(StackState::Completed);
+        };
+        let specs = pb::StackSnapshot::decode(failed.snapshot.clone()).unwrap_or_default().services;
+        let named = specs.into_iter().find(|it| failed.message().starts_with(&format!("service {} ", it.name)));
+        let is_repaired = |tried: ServiceSpec| {
+            let live = self.live.get(&tried.name.folded());
+            live.is_some_and(|it| without_counters(&it.spec.task) != without_counters(&tried.task))
+        };
+        let has_returned = stack.last_wanted().is_some_and(|it| self.has_specs_of(it)) && !self.has_specs_of(failed);
+        has_returned || named.and_then(|it| ServiceSpec::try_from(it).ok()).is_some_and(is_repaired)
     }
 
     /// Returns whether the services differ from this revision by more than a restart.

@@ -91,23 +91,49 @@ fn failed_service_that_is_not_in_the_files_does_not_fail_a_later_revision() {
     assert_eq!(newest_verdict(&progress), (2, Verdict::Done));
 }
 
-#[test]
-fn deploy_succeeds_if_a_user_has_rolled_the_failed_service_back_to_its_files() {
-    let (mut world, good) = (world(), files(app("v1", 1, pb::RestartCondition::Any)));
-    world.deploy(&good);
-    world.deploy(&pb::DeployStackRequest { no_rollback: true, ..files(app("bad", 1, pb::RestartCondition::Any)) });
-    world.apply(vec![crate::api::rollout::rollback(world.named("app"), None).unwrap()]);
-    world.run_stack(50);
-    assert_eq!(first_verdict(&mut world, &good, 0), Verdict::Done);
+fn restarting(image: &str) -> pb::DeployStackRequest {
+    files(app(image, 1, pb::RestartCondition::Any))
+}
+
+/// Returns a stack whose update of `app` has failed, and was not rolled back.
+fn with_failed_app() -> World {
+    let mut world = world();
+    world.deploy(&restarting("v1"));
+    world.deploy(&pb::DeployStackRequest { no_rollback: true, ..restarting("bad") });
+    world
 }
 
 #[test]
-fn revision_with_the_failing_repair_of_a_user_does_not_complete() {
-    let mut world = world();
-    world.deploy(&files(app("v1", 1, pb::RestartCondition::Any)));
-    world.deploy(&pb::DeployStackRequest { no_rollback: true, ..files(app("bad", 1, pb::RestartCondition::Any)) });
-    world.update(world.named("app").id, |spec| spec.mode = Mode::Replicated { replicas: 2 });
+fn deploy_succeeds_if_its_files_have_the_repair_of_a_user() {
+    for image in ["v1", "v3"] {
+        let mut world = with_failed_app();
+        let app = world.named("app");
+        match image {
+            "v1" => world.apply(vec![crate::api::rollout::rollback(app, None).unwrap()]),
+            _ => world.update(app.id, |spec| spec.task.container.image = image.into()),
+        }
+        world.run_stack(50);
+        assert_eq!(first_verdict(&mut world, &restarting(image), 0), Verdict::Done, "{image}");
+    }
+}
+
+#[test]
+fn deploy_with_the_failing_repair_of_a_user_fails_without_a_rollback() {
+    let mut world = with_failed_app();
+    world.update(world.named("app").id, |spec| spec.task.container.args = vec!["again".into()]);
     world.run_stack(50);
-    world.deploy(&pb::DeployStackRequest { no_rollback: true, ..files(app("bad", 2, pb::RestartCondition::Any)) });
+    let repaired = edited(app("bad", 1, pb::RestartCondition::Any).unwrap(), |spec| {
+        spec.task.as_mut().unwrap().container.as_mut().unwrap().args = vec!["again".into()];
+    });
+    world.deploy(&files(Some(repaired)));
     assert_eq!(world.stack_states(), [StackState::Completed, StackState::Failed, StackState::Failed]);
+}
+
+#[test]
+fn change_of_another_service_does_not_outdate_the_failure_of_a_deploy() {
+    let mut world = with_failed_app();
+    world.update(world.named("web").id, |spec| spec.task.container.image = "v2".into());
+    world.run_stack(50);
+    world.deploy(&request(vec![app("bad", 1, pb::RestartCondition::Any).unwrap(), service("web", "v2")]));
+    assert_eq!(world.stack_states(), [StackState::Completed, StackState::Failed]);
 }
