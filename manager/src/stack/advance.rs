@@ -98,6 +98,10 @@ pub(super) fn advance_through(
         let stalled = is_deploying.then(|| stall(state, (name, stack), now)).flatten();
         return stalled.map(|why| StackAdvance::of(fail(object, stack, why))).unwrap_or_default();
     };
+    if is_deploying && let ReleaseGate::Uncured(why) = gate {
+        let undo = format!("`skep stack rollback {name}` returns to the last completed revision");
+        return StackAdvance::of(fail(object, stack, format!("{why}; the change stays in force, and {undo}")));
+    }
     if gate.doubts_new_version() {
         return StackAdvance::default();
     }

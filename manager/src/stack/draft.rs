@@ -360,7 +360,11 @@ impl<'a> StackDraft<'a> {
         if let Some(stack) = history.filter(|_| (is_unfinished || is_unproved) && ended.is_none()) {
             self.rollout.watched.extend(stack.rollout.watched.iter().cloned());
         }
-        let kept: BTreeSet<Vec<u8>> = self.wanted.values().map(|(id, _)| id.to_bytes()).collect();
+        let orphans = self.plan.steps.iter().filter(|step| step.action() == StackAction::Orphan);
+        let orphans: Vec<String> = orphans.map(|step| step.name.clone()).collect();
+        let counts = |spec: &ServiceSpec| !is_unproved || !orphans.iter().any(|name| name == spec.name.as_str());
+        let kept = self.wanted.values().filter(|(_, spec)| counts(spec));
+        let kept: BTreeSet<Vec<u8>> = kept.map(|(id, _)| id.to_bytes()).collect();
         self.rollout.watched = kept.into_iter().filter(|id| self.rollout.watched.contains(id)).collect();
         let (removed_volumes, restored_volumes) = self.volume_nodes();
         let mut own = pb::StackRevision {
@@ -370,8 +374,7 @@ impl<'a> StackDraft<'a> {
         };
         own.objects.extend(self.route_secrets().into_iter().map(|id| id.to_bytes()));
         if self.state.feature_level() >= feature::RELEASE_RECORDS {
-            let orphans = self.plan.steps.iter().filter(|step| step.action() == StackAction::Orphan);
-            own.orphans = orphans.map(|step| step.name.clone()).collect();
+            own.orphans = orphans;
         }
         let mut added: Vec<pb::StackRevision> = self.found(Moment(own.created_at)).into_iter().chain([own]).collect();
         for revision in &mut added {

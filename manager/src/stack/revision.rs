@@ -34,20 +34,12 @@ impl StackDraft<'_> {
         live.snapshot == revision.snapshot
     }
 
-    /// Returns whether the error of the last deploy is outdated: the stack has its last working specs again, or a user
-    /// has given other tasks to the service that the error names.
+    /// Returns whether the error of the last deploy is outdated, because the services have other specs by now.
     pub(super) fn has_left_failure(&self, stack: &StackContent) -> bool {
-        let Some(failed) = stack.revisions.last().filter(|it| it.state() == StackState::Failed) else {
-            return stack.is_automatic_rollback() && stack.state() == Some(StackState::Completed);
-        };
-        let specs = pb::StackSnapshot::decode(failed.snapshot.clone()).unwrap_or_default().services;
-        let named = specs.into_iter().find(|it| failed.message().starts_with(&format!("service {} ", it.name)));
-        let is_repaired = |tried: ServiceSpec| {
-            let live = self.live.get(&tried.name.folded());
-            live.is_some_and(|it| without_counters(&it.spec.task) != without_counters(&tried.task))
-        };
-        let has_returned = stack.last_wanted().is_some_and(|it| self.has_specs_of(it)) && !self.has_specs_of(failed);
-        has_returned || named.and_then(|it| ServiceSpec::try_from(it).ok()).is_some_and(is_repaired)
+        match stack.revisions.last().filter(|it| it.state() == StackState::Failed) {
+            Some(failed) => !self.has_specs_of(failed),
+            None => stack.is_automatic_rollback() && stack.state() == Some(StackState::Completed),
+        }
     }
 
     /// Returns whether the services differ from this revision by more than a restart.

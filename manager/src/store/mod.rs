@@ -149,10 +149,8 @@ pub use run::{
 pub(crate) use sleep::sleep_time;
 pub use state::State;
 pub(crate) use traffic::TrafficHistory;
-#[cfg(test)]
-pub(crate) use trials::Trial;
 pub(crate) use trials::{
-    Finding, Findings, Release, ReleaseGate, TrialStage, fallback_spec, release_version, runs_earlier_program,
+    Finding, Findings, Release, ReleaseGate, Trial, TrialStage, fallback_spec, release_version, runs_earlier_program,
     spec_in_force,
 };
 pub use usage::{UsageAnswers, UsageRound};

@@ -66,6 +66,11 @@ impl State {
         self.releases.get(&(release.clone(), ReleaseFact::Baseline))?.baseline.as_ref()
     }
 
+    /// Returns all stored baselines.
+    pub(crate) fn release_baselines(&self) -> impl Iterator<Item = (&Release, &pb::ReleaseBaseline)> {
+        self.releases.iter().filter_map(|((release, _), record)| Some((release, record.baseline.as_ref()?)))
+    }
+
     /// Returns why a wait for a completed update has failed, or an empty text.
     pub(crate) fn release_failure(&self, release: Release) -> &str {
         self.releases.get(&(release, ReleaseFact::Failure)).map_or("", |record| &record.failure)

@@ -45,6 +45,8 @@ pub(crate) enum Finding {
     Passed(TrialStage),
     /// The text names the requests that have failed.
     Failed(String),
+    /// The release has broken nothing, but these requests have failed since an earlier one.
+    Uncured(String),
 }
 
 /// The findings on the current trials.
@@ -59,6 +61,8 @@ pub(crate) enum ReleaseGate {
     Held(TrialStage),
     /// The release has failed for this reason.
     Failed(String),
+    /// The failure is that of an earlier release. The change must stay, because it may be a step of the cure.
+    Uncured(String),
 }
 
 impl ReleaseGate {
@@ -67,6 +71,7 @@ impl ReleaseGate {
         match findings.get(&trial.release) {
             Some(Finding::Passed(stage)) if *stage >= trial.stage => Self::Open,
             Some(Finding::Failed(why)) => Self::Failed(format!("its routes do not work: {why}")),
+            Some(Finding::Uncured(why)) => Self::Uncured(format!("an earlier release has broken its routes: {why}")),
             _ => Self::Held(trial.stage),
         }
     }
@@ -162,7 +167,35 @@ impl State {
         let Some((_, stack)) = self.stack(name) else { return ReleaseGate::Open };
         let mut changed = self.watched(stack).filter(|service| !service.spec.mode.is_job()).peekable();
         let ignores = changed.peek().is_some() && changed.all(ignores_failures);
-        ReleaseGate::of(self.stack_trial(name), findings, ignores)
+        let mut trial = self.stack_trial(name);
+        // A failed revision completes if its services recover, but only after its routes have answered.
+        if let Some(trial) = trial.as_mut().filter(|_| stack.state() == Some(StackState::Failed)) {
+            trial.stage = TrialStage::After;
+        }
+        ReleaseGate::of(trial, findings, ignores)
+    }
+
+    /// Returns the release that must still give the answers from before one that has ended without passing.
+    /// It may be the rollback of a stack, which does not wait for them.
+    pub(crate) fn heir_of(&self, ended: &Release) -> Option<Trial> {
+        let (id, spec_version) = match ended {
+            Release::Stack { name, .. } => return self.stack_heir(name),
+            Release::Service { id, spec_version } => (*id, *spec_version),
+        };
+        let service = self.service(id)?;
+        // After a failure, the old tasks have returned. If that was no cure, the next update must be free to try one.
+        let mut records = service.history.past.iter().filter(|record| record.spec_version >= spec_version);
+        let is_replaced = records.all(|record| record.outcome == SpecOutcome::Unfinished);
+        let stack = stack_of(&service.spec.labels).and_then(|name| self.stack_heir(name));
+        match self.service_trial(service).filter(|_| is_replaced) {
+            Some(own) if !self.is_deploying(service) => Some(own),
+            _ => stack,
+        }
+    }
+
+    fn is_deploying(&self, service: &Service) -> bool {
+        let stack = stack_of(&service.spec.labels).and_then(|name| self.stack(name));
+        stack.is_some_and(|(_, stack)| stack.state() == Some(StackState::Deploying))
     }
 
     fn watched<'a>(&'a self, stack: &'a StackContent) -> impl Iterator<Item = &'a Service> {
@@ -184,8 +217,8 @@ impl State {
         let is_same =
             |(_, old): (u64, &ServiceSpec)| is_same_program(&old.task, &spec.task) && old.routes == spec.routes;
         // During a deploy, the trial of the stack judges its services without routes.
-        let is_deploying = stack.is_some_and(|it| it.state() == Some(StackState::Deploying));
-        let is_judged = !spec.routes.is_empty() || (!is_deploying && name.is_some_and(|it| self.stack_has_routes(it)));
+        let is_judged = !spec.routes.is_empty()
+            || (!self.is_deploying(service) && name.is_some_and(|it| self.stack_has_routes(it)));
         if !is_judged
             || stack.is_some_and(|it| it.jobs_before_update_of(service.id).is_some())
             || fallback_spec(service).is_some_and(is_same)
@@ -204,18 +237,27 @@ impl State {
     }
 
     fn stack_trial(&self, name: &str) -> Option<Trial> {
-        let (object, stack) = self.stack(name).filter(|(_, it)| !it.is_rollback() && !it.rollout.removing)?;
-        let revision = stack.revisions.last()?;
-        if !matches!(revision.state(), StackState::Deploying | StackState::Failed) || !self.stack_has_routes(name) {
-            return None;
-        }
+        self.stack(name).filter(|(_, stack)| !stack.is_rollback())?;
+        self.stack_heir(name)
+    }
+
+    /// Like [`Self::stack_trial`], but also for a rollback.
+    fn stack_heir(&self, name: &str) -> Option<Trial> {
+        let (object, stack) = self.stack(name).filter(|(_, it)| it.is_open() || it.is_rollback())?;
+        let revision = stack.revisions.last().filter(|_| !stack.rollout.removing && self.stack_has_routes(name))?;
+        // A route without a task gets no probe, which would look like a recovery. A deploy must not wait for one.
         let is_over = stack.rollout.waiting.is_empty()
             && stack.rollout.deferred.is_empty()
-            && self.watched(stack).all(|service| self.runs_only_newest(service));
+            && self.watched(stack).all(|service| self.runs_only_newest(service))
+            && (revision.state() == StackState::Deploying && !stack.is_rollback()
+                || !self.services_of_stack(name).any(|service| self.route_awaits_task(service)));
         let stage = if is_over { TrialStage::After } else { TrialStage::Before };
-        let release = Release::Stack { name: object.spec.name.clone(), revision: revision.number };
-        // A failed revision completes if its services recover, but not while its routes fail.
-        (is_over || revision.state() == StackState::Deploying).then_some(Trial { release, stage })
+        Some(Trial { release: Release::Stack { name: object.spec.name.clone(), revision: revision.number }, stage })
+    }
+
+    fn route_awaits_task(&self, service: &Service) -> bool {
+        let tasks = || self.tasks_of(service.id);
+        self.routed.contains(&service.id) && tasks().any(|task| task.desired.is_live()) && !tasks().any(is_ready)
     }
 
     /// Returns whether a service serves as it will after its update. Its monitor time may still last.

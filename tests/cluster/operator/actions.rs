@@ -5,6 +5,7 @@
 //! [`knowledge`](super::knowledge) what must be true afterwards. The checks follow by themselves.
 
 mod backups;
+mod broken_sites;
 mod damage;
 mod disaster;
 mod failed_updates;
@@ -79,6 +80,7 @@ const WORK: &[Action] = &[
     action!(release_failing_code),
     action!(release_wrong_protocol),
     action!(release_bad_migration),
+    action!(deploy_over_broken_backend),
     action!(roll_back_release),
     action!(roll_back_hotfix),
     action!(push_commits),

@@ -82,12 +82,18 @@ pub(super) struct Page {
 
 /// Visits the shop through one machine, from outside the swarm.
 pub(super) fn visit(site: &Site, node: usize, asks_database: bool, patience: Duration) -> io::Result<Page> {
-    let mut stream = site.connect(node, 80, patience)?;
     let path = if asks_database { "/cgi-bin/state" } else { "/version" };
-    write!(stream, "GET {path} HTTP/1.0\r\nHost: shop.test\r\n\r\n")?;
+    let response = request(site, node, ("shop.test", path), patience)?;
+    parse(&response).ok_or_else(|| io::Error::other(format!("{response:?}")))
+}
+
+/// Returns the whole response of any site.
+pub(super) fn request(site: &Site, node: usize, (host, path): (&str, &str), patience: Duration) -> io::Result<String> {
+    let mut stream = site.connect(node, 80, patience)?;
+    write!(stream, "GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n")?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
-    parse(&response).ok_or_else(|| io::Error::other(format!("{response:?}")))
+    Ok(response)
 }
 
 fn parse(response: &str) -> Option<Page> {

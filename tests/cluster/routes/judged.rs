@@ -184,6 +184,25 @@ fn visitors_roll_back_a_backend_that_fails_one_page() {
 }
 
 #[test]
+fn deploys_fail_until_one_cures_a_broken_backend_also_under_a_new_leader() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = swarm_with_app(1, 0);
+    let file = |variables| behind_proxy(variables, "host: shop.test") + "  other: *app\n";
+    deploy(&swarm.machines[0], "shop", &file("VERSION=1")).ok();
+    assert_has(&deploy(&swarm.machines[0], "--no-rollback shop", &file("FAIL=/")).refused(1), "got 500");
+    swarm.machines[0].kill_daemon();
+    swarm.machines[0].start();
+    swarm.leader();
+    let manager = &swarm.machines[0];
+    let message = deploy(manager, "shop", &(file("FAIL=/") + "  another: *app\n")).refused(1);
+    assert_has(&message, "an earlier release has broken its routes");
+    skep(manager, "stack rollback shop").ok();
+    assert_eq!(get(&swarm, 0, "http://shop.test"), "1 /");
+}
+
+#[test]
 fn unjudged_release_that_keeps_failing_is_a_problem_until_its_cure() {
     if !can_run() {
         return;

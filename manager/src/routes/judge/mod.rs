@@ -7,7 +7,8 @@
 //!   at each later stage. So a release is also judged without visitors, and without a second version.
 //! - **Visits.** The access logs show other paths that had an answer before, and only fail ([`visits`]).
 //! - **Invariants.** A release without a failure waits only for its probes. Each wait has a bound. A route
-//!   that has failed before the change, a silent node and a node of an older version fail no release.
+//!   that has failed before the change causes no rollback. A silent node and a node of an older version fail no release.
+//! - **Heirs.** A trial that has not passed goes on after its release. The next one must give those answers again.
 //! - **Leader change.** The baseline is stored before an old task may stop. A new leader judges by it, and first
 //!   gives the nodes time to connect.
 //!

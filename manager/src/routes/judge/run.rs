@@ -15,7 +15,7 @@ use super::probes::ReleaseScope;
 use super::statistic::RequestCounts;
 use super::trial::{CheckKey, ProbeOrder, ReleaseTrial, TrialOrders};
 use super::visits::LogOrder;
-use crate::store::{Change, Findings, Release, Store, Topics, TrafficHistory, Transaction, TrialStage};
+use crate::store::{Change, Finding, Findings, Release, Store, Topics, TrafficHistory, Transaction, TrialStage};
 use crate::{feature, sys};
 
 /// The interval at which open trials are checked without any news.
@@ -57,10 +57,12 @@ struct ReleaseJudge<'a> {
 
 /// Runs until the caller drops the future.
 pub(in crate::routes) async fn run(store: &Store) {
+    let restored = |(release, baseline): (&Release, _)| (release.clone(), ReleaseTrial::restored(baseline, Moment(0)));
+    let trials = store.read().release_baselines().map(restored).collect();
     let mut judge = ReleaseJudge {
         store,
         began: Instant::now(),
-        trials: BTreeMap::new(),
+        trials,
         questions: FuturesUnordered::new(),
         is_counting: false,
         is_writing: false,
@@ -126,13 +128,22 @@ impl ReleaseJudge<'_> {
                 Some(baseline) => changes.push(open.release.store_baseline(baseline)),
                 None => findings.extend(finding.map(|it| (open.release.clone(), it))),
             }
-            let probes = orders.probes.into_iter().map(|it| probe(store, open.release.clone(), it, self.began).boxed());
-            self.questions.extend(probes);
-            self.questions.extend(orders.log.map(|order| read_logs(store, open.release.clone(), order).boxed()));
+            self.ask(&open.release, orders);
             if open.stage == TrialStage::Beside && !std::mem::replace(&mut self.is_counting, true) {
                 self.questions.push(count(store).boxed());
             }
             self.trials.insert(open.release, trial);
+        }
+        for (ended, mut trial) in earlier {
+            let Some(heir) = state.heir_of(&ended) else { continue };
+            let scope = ReleaseScope::new(&state, &heir.release);
+            let mut orders = TrialOrders::default();
+            let Some(finding) = trial.step_for(&heir, &scope, now, &mut orders) else { continue };
+            if let Some(own) = findings.get_mut(&heir.release).filter(|it| **it == Finding::Passed(TrialStage::After)) {
+                *own = finding;
+            }
+            self.ask(&ended, orders);
+            self.trials.insert(ended, trial);
         }
         changes.extend(state.outdated_release_records(|release| self.trials.contains_key(release)));
         drop(state);
@@ -140,6 +151,13 @@ impl ReleaseJudge<'_> {
             self.questions.push(write(store, changes).boxed());
         }
         store.edges().findings.send_if_modified(|known| std::mem::replace(known, findings) != *known);
+    }
+
+    fn ask(&mut self, release: &Release, orders: TrialOrders) {
+        let store = self.store;
+        let probes = orders.probes.into_iter().map(|order| probe(store, release.clone(), order, self.began).boxed());
+        self.questions.extend(probes);
+        self.questions.extend(orders.log.map(|order| read_logs(store, release.clone(), order).boxed()));
     }
 
     fn receive(&mut self, answer: EdgeAnswer) {

@@ -14,7 +14,7 @@ use super::trial::{CheckOutcome, DOUBT_TIME_MAX, PATIENCE, ReleaseTrial, TrialOr
 use super::visits::VisitLog;
 use crate::fixture::{World, node_id, replicated};
 use crate::store::TrialStage::{After, Before, Beside};
-use crate::store::{Change, Finding, Release, TrialStage};
+use crate::store::{Change, Finding, Release, Trial, TrialStage};
 
 const TICK: Duration = Duration::from_millis(250);
 
@@ -53,6 +53,8 @@ struct Shop {
     probes: Vec<pb::TaskProbe>,
     /// The status that visitors get for `/cart`, once in each reading of the logs.
     cart: Option<u32>,
+    /// Whether `release` is a later one than that of the trial.
+    is_heir: bool,
 }
 
 impl Shop {
@@ -71,7 +73,7 @@ impl Shop {
         world.wait(Duration::from_secs(60));
         let release = Release::Service { id: web, spec_version: 2 };
         let trial = ReleaseTrial::new(RequestCounts::new(1_000, 0), Moment(0));
-        Self { world, web, api, release, trial, now: Moment(0), probes: Vec::new(), cart: None }
+        Self { world, web, api, release, trial, now: Moment(0), probes: Vec::new(), cart: None, is_heir: false }
     }
 
     /// Changes the program of a service, and lets the old tasks give this reply.
@@ -101,7 +103,10 @@ impl Shop {
     fn step(&mut self, stage: TrialStage, reply: Reply) -> Option<Finding> {
         let mut orders = TrialOrders::default();
         let scope = ReleaseScope::new(&self.world.state, &self.release);
-        let finding = self.trial.step(&scope, stage, self.now, &mut orders);
+        let finding = match self.is_heir {
+            true => self.trial.step_for(&Trial { release: self.release.clone(), stage }, &scope, self.now, &mut orders),
+            false => self.trial.step(&scope, stage, self.now, &mut orders),
+        };
         if orders.probes.is_empty() && orders.log.is_none() && finding != Some(Finding::Passed(stage)) {
             self.now = self.now + TICK;
         }
@@ -116,6 +121,12 @@ impl Shop {
             self.trial.visits.receive(vec![(node_id(1), Vec::from_iter(record))], self.now);
         }
         finding
+    }
+
+    /// Lets the trial go on for a revision of the stack.
+    fn follow_with(&mut self, revision: u64) {
+        self.release = Release::Stack { name: "shop".into(), revision };
+        self.is_heir = true;
     }
 
     /// Reports the requests of both versions. The earlier one has no failure.
@@ -436,4 +447,38 @@ fn path_that_a_crawler_shares_with_few_visitors_is_no_evidence() {
         }
         assert_eq!(matches!(log.outcome(Moment(0) + PATIENCE), CheckOutcome::Regressed(_)), is_evidence, "{answers}");
     }
+}
+
+#[test]
+fn each_later_deploy_must_cure_what_a_release_has_broken() {
+    for (reply, cart) in [(500, 200), (200, 500)] {
+        let mut shop = Shop::with_new_backend();
+        shop.cart = Some(cart);
+        shop.play(After, Status(reply));
+        for revision in [3, 4] {
+            shop.follow_with(revision);
+            let (finding, time) = shop.play(After, Status(reply));
+            assert!(matches!(finding, Finding::Uncured(_)) && time >= PATIENCE, "{reply}: {finding:?} after {time:?}");
+        }
+    }
+}
+
+#[test]
+fn cure_is_not_blamed_for_the_failures_before_it() {
+    for later in [Some(200), None] {
+        let mut shop = Shop::with_new_backend();
+        shop.cart = Some(500);
+        shop.play(After, Status(500));
+        shop.follow_with(3);
+        shop.cart = later;
+        assert_eq!(shop.play(After, Status(200)).0, Finding::Passed(After), "{later:?}");
+    }
+}
+
+#[test]
+fn trial_that_has_passed_does_not_judge_a_later_deploy() {
+    let mut shop = Shop::with_new_backend();
+    shop.play(After, Status(200));
+    shop.follow_with(3);
+    assert_eq!(shop.step(After, Status(500)), None);
 }

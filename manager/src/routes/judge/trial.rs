@@ -12,7 +12,7 @@ use skep_proto::pb;
 use super::probes::{ProbedRoute, ReleaseScope, explain, is_answer, is_misdirected};
 use super::statistic::{RequestCounts, VersionComparison};
 use super::visits::{LogOrder, VisitLog};
-use crate::store::{Finding, TrialStage};
+use crate::store::{Finding, Release, Trial, TrialStage};
 
 /// A route fails if its probes have only failed for this time, because a program may need to warm up. A
 /// route whose node has been silent for this time passes.
@@ -118,6 +118,10 @@ pub(super) struct ReleaseTrial {
     counts: VersionComparison,
     failing_paths: BTreeMap<String, u64>,
     pub(super) visits: VisitLog,
+    /// Whether the routes have answered after the change.
+    has_passed: bool,
+    /// The later release for which the trial goes on.
+    heir: Option<Release>,
 }
 
 impl ReleaseTrial {
@@ -131,6 +135,8 @@ impl ReleaseTrial {
             counts: VersionComparison { history, ..VersionComparison::default() },
             failing_paths: BTreeMap::new(),
             visits: VisitLog::default(),
+            has_passed: false,
+            heir: None,
         }
     }
 
@@ -178,6 +184,7 @@ impl ReleaseTrial {
             (self.stage, self.stage_since) = (stage, now);
             self.checks.retain(|(stage, ..), _| *stage == TrialStage::Before);
         }
+        self.has_passed = false;
         if stage == TrialStage::Before {
             return Some(Finding::Passed(stage));
         }
@@ -191,7 +198,31 @@ impl ReleaseTrial {
             outcomes.push(CheckOutcome::Open);
         }
         outcomes.extend(scope.newest_routes().iter().map(|route| self.check(scope, route, now, orders)));
-        Some(conclude(stage, outcomes))
+        let finding = conclude(stage, outcomes);
+        self.has_passed = finding == Finding::Passed(TrialStage::After);
+        Some(finding)
+    }
+
+    /// Like [`Self::step`], after the release has ended: compares the end of `heir` with the baseline. `scope` is
+    /// that of the heir. Returns `None` if nothing is left to prove.
+    pub(super) fn step_for(
+        &mut self,
+        heir: &Trial,
+        scope: &ReleaseScope<'_>,
+        now: Moment,
+        orders: &mut TrialOrders,
+    ) -> Option<Finding> {
+        self.baseline_at.filter(|_| !self.has_passed)?;
+        let is_new = self.heir.replace(heir.release.clone()).as_ref() != Some(&heir.release);
+        let stage = if heir.stage == TrialStage::After { TrialStage::After } else { TrialStage::Before };
+        if is_new || self.stage == TrialStage::Before {
+            self.stage = TrialStage::Before;
+            self.visits.begin_again(now);
+        }
+        match (self.step(scope, stage, now, orders)?, &heir.release) {
+            (Finding::Failed(why), Release::Stack { .. }) => Some(Finding::Uncured(why)),
+            (finding, _) => Some(finding),
+        }
     }
 
     /// Returns whether an old task may still answer through another service.

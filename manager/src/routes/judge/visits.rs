@@ -137,6 +137,12 @@ impl VisitLog {
         }
     }
 
+    /// Forgets the failures before a further change. A path that has had them stays in doubt.
+    pub(super) fn begin_again(&mut self, now: Moment) {
+        self.excuse(now);
+        self.readings = self.readings.min(1);
+    }
+
     /// Returns whether a path only fails, or may do so.
     pub(super) fn outcome(&self, now: Moment) -> CheckOutcome {
         let is_late = |run: &FailureRun| run.since.is_some_and(|since| now >= since + PATIENCE);

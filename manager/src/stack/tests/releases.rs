@@ -231,6 +231,68 @@ fn first_deploy_stays_failed_until_its_routes_work() {
     assert_eq!(world.stack_states(), [StackState::Completed]);
 }
 
+/// Returns a stack whose second revision has broken its route through `db`, and may have been rolled back.
+fn with_broken_backend(no_rollback: bool) -> World {
+    let mut world = world();
+    world.deploy(&request(vec![site("1", "a:80"), service("db", "1")]));
+    let files = request(vec![site("1", "a:80"), service("db", "2")]);
+    world.begin_deploy(&pb::DeployStackRequest { no_rollback, ..files });
+    world.run_judged(20, fails_from(TrialStage::After));
+    world
+}
+
+#[test]
+fn deploy_that_does_not_cure_a_route_fails_and_stays() {
+    let mut world = with_broken_backend(true);
+    world.begin_deploy(&request(vec![site("1", "a:80"), service("db", "3")]));
+    world.run_judged(20, |trial| match trial.stage {
+        TrialStage::After => Some(Finding::Uncured("500".to_owned())),
+        _ => passes(trial),
+    });
+    assert_eq!(world.stack_states(), [StackState::Completed, StackState::Failed, StackState::Failed]);
+}
+
+#[test]
+fn trial_of_a_stack_goes_on_until_a_deploy_has_completed() {
+    for no_rollback in [false, true] {
+        let mut world = with_broken_backend(no_rollback);
+        let broken = Release::Stack { name: "shop".into(), revision: 2 };
+        assert!(world.state.heir_of(&broken).is_some(), "{no_rollback}");
+        world.deploy(&request(vec![site("1", "a:80"), service("db", "3")]));
+        assert_eq!(world.state.heir_of(&broken), None, "{no_rollback}");
+    }
+}
+
+#[test]
+fn failed_deploy_does_not_complete_while_its_route_has_no_task() {
+    let mut world = with_broken_backend(true);
+    let task = world.running(world.named("web").id)[0].id;
+    world.report(task, TaskState::Failed);
+    world.run_orchestrator();
+    let findings = world.state.trials().into_iter().map(|it| (it.release, Finding::Passed(it.stage))).collect();
+    assert!(world.state.stack_gate("shop", &findings).doubts_new_version());
+}
+
+#[test]
+fn update_answers_for_one_that_it_has_replaced_but_not_for_one_that_has_failed() {
+    for has_failed in [false, true] {
+        let mut world = world();
+        world.deploy(&request(vec![site("1", "a:80")]));
+        let id = world.named("web").id;
+        world.update(id, |spec| {
+            spec.task.container.image = "2".to_owned();
+            spec.update.failure_action = FailureAction::Pause;
+        });
+        match has_failed {
+            true => world.run_judged(20, fails_from(TrialStage::Beside)),
+            false => world.run_judged(20, is_silent_from(TrialStage::Beside)),
+        }
+        world.update(id, |spec| spec.task.container.image = "3".to_owned());
+        let heir = world.state.heir_of(&Release::Service { id, spec_version: 2 }).map(|it| it.release);
+        assert_eq!(heir, (!has_failed).then_some(Release::Service { id, spec_version: 3 }));
+    }
+}
+
 #[test]
 fn failure_action_decides_about_a_wrong_route_of_one_service() {
     for (action, state, way) in [

@@ -130,10 +130,19 @@ fn deploy_with_the_failing_repair_of_a_user_fails_without_a_rollback() {
 }
 
 #[test]
-fn change_of_another_service_does_not_outdate_the_failure_of_a_deploy() {
+fn change_of_another_service_does_not_end_the_failure_of_a_deploy() {
     let mut world = with_failed_app();
     world.update(world.named("web").id, |spec| spec.task.container.image = "v2".into());
     world.run_stack(50);
     world.deploy(&request(vec![app("bad", 1, pb::RestartCondition::Any).unwrap(), service("web", "v2")]));
-    assert_eq!(world.stack_states(), [StackState::Completed, StackState::Failed]);
+    assert_eq!(world.stack_states(), [StackState::Completed, StackState::Failed, StackState::Failed]);
+}
+
+#[test]
+fn failed_service_that_is_not_in_the_files_does_not_fail_a_deploy_after_another_change() {
+    let mut world = with_failed_app();
+    world.update(world.named("web").id, |spec| spec.task.container.image = "v2".into());
+    world.run_stack(50);
+    let without = pb::DeployStackRequest { prune: false, ..request(vec![service("web", "v2")]) };
+    assert_eq!(first_verdict(&mut world, &without, 0), Verdict::Done);
 }

@@ -1,0 +1,56 @@
+//! Deploys over a release whose backend has broken the site, and which was not rolled back.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::Outcome;
+use crate::operator::knowledge::Operator;
+use crate::operator::project::service;
+use crate::operator::shop::request;
+use crate::operator::site::Client::Skep;
+use crate::operator::site::MANAGER;
+
+const PROXY: &str = "nc -ll -p 80 -e nc -w 5 api 80 &\ntrap 'exit 0' TERM; sleep 1000000 & wait";
+
+const BACKEND: &str = r#"nc -ll -p 80 -e sh -c \
+  'while read line && [ ${#line} -gt 1 ]; do :; done; printf "HTTP/1.0 $STATUS Status\r\nContent-Length: 0\r\n\r\n"' &
+trap 'exit 0' TERM; sleep 1000000 & wait"#;
+
+impl Operator {
+    /// No deploy succeeds until the site answers again, whatever it changes.
+    pub(super) fn deploy_over_broken_backend(&mut self) -> Outcome {
+        let stack = self.site.hosts[MANAGER].is_available().then(|| format!("kiosk{}", self.number()))?;
+        self.harmless(Skep, &self.kiosk_files(&stack, 200, 0));
+        self.must_fail_with_500(&format!("{} --no-rollback", self.kiosk_files(&stack, 500, 0)));
+        if self.dice.coin() {
+            let client = self.client();
+            self.harmless(client, &format!("service scale -d {stack}_worker=1"));
+        }
+        self.must_fail_with_500(&self.kiosk_files(&stack, 500, 1));
+        match self.dice.coin() {
+            true => self.harmless(Skep, &format!("stack rollback {stack}")),
+            false => self.harmless(Skep, &self.kiosk_files(&stack, 200, 1)),
+        };
+        let response = request(&self.site, MANAGER, (&format!("{stack}.test"), "/"), Duration::from_secs(10)).unwrap();
+        assert_eq!(response.split(' ').nth(1), Some("200"), "seed {}: {response}", self.seed);
+        self.remove_stack(&stack, &stack);
+        Some(true)
+    }
+
+    fn must_fail_with_500(&self, line: &str) {
+        let result = self.run(Skep, line);
+        assert!(result.code == 1 && result.err.contains("got 500"), "seed {}: {result:?}", self.seed);
+    }
+
+    /// Returns the command that deploys a proxy, a backend that answers with a status, and some workers.
+    fn kiosk_files(&self, stack: &str, status: u32, workers: u32) -> String {
+        let mut web = service(PROXY);
+        web["x-skep"] = json!({"http": [{"host": format!("{stack}.test"), "port": 80, "tls": "off"}]});
+        let mut api = service(BACKEND);
+        api["environment"] = json!({"STATUS": status.to_string()});
+        let mut worker = service("trap 'exit 0' TERM; sleep 1000000 & wait");
+        worker["deploy"]["replicas"] = json!(workers);
+        self.deploy_files(stack, &[json!({"services": {"web": web, "api": api, "worker": worker}})], stack)
+    }
+}
