@@ -3,8 +3,10 @@
 //! The spec does not tell. After a rollback, no task may have run on its data yet. And after a failed update, a task
 //! of the earlier spec goes on with other data. So the claims at one path are ordered by the runs of their tasks.
 //! Feature level 5 stores no such order. The tasks tell there, and after their deletion the age of the claims.
+//! Version 0.2 has not kept these ages in order. The history then tells, and after a removal nothing does.
 
-use skep_proto::model::{Service, Slot, Task, TaskState, UpdateState};
+use skep_proto::model::data::image_volume_path;
+use skep_proto::model::{Mode, Service, Slot, SpecOutcome, SpecRecord, Task, TaskState, UpdateState};
 
 use super::record::has_run;
 use super::tie::is_same_path;
@@ -24,7 +26,8 @@ impl State {
                 self.is_in_use(other) || (!other.is_abandoned() && self.recency(other) > self.recency(claim))
             };
             let is_outrun = || others().any(is_later) && is_idle();
-            return if self.claimant(claim).is_none() || is_outrun() { next() } else { 0 };
+            let earlier = || others().filter(|it| !it.is_abandoned() && self.recency(it) < self.recency(claim));
+            return if self.claimant(claim).is_none() || is_outrun() { next() + earlier().count() as u64 } else { 0 };
         }
         let is_later = |other: &DataClaim| other.abandoned_turn >= claim.abandoned_turn && !self.is_in_use(other);
         match self.is_in_use(claim) {
@@ -50,7 +53,35 @@ impl State {
         let is_paused = |it: &Service| it.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Paused);
         let is_current = !claim.is_abandoned() && self.claimant(claim).is_some_and(|it| !is_paused(it));
         let runs = self.tasks_on_source(claim).filter(|task| !claim.is_abandoned() && has_run(task));
-        (self.is_in_use(claim), runs.map(|task| task.meta.created_at).max(), is_current, claim.last_use())
+        let last_run = runs.map(|task| task.meta.created_at).max();
+        let has_returned = !claim.is_abandoned() && self.has_returned_to(claim);
+        (self.is_in_use(claim), last_run, has_returned, is_current, claim.last_use())
+    }
+
+    /// Returns whether the last spec with tasks has failed in the slot of a claim, and the spec before it has this data.
+    fn has_returned_to(&self, claim: &DataClaim) -> bool {
+        let Some(service) = self.service_by_name(&claim.service) else { return false };
+        let current = service.current_record();
+        let records = Vec::from_iter(service.history.past.iter().map(AsRef::as_ref).chain([&current]));
+        let has_tasks = |it: &&SpecRecord| it.spec.mode != Mode::Replicated { replicas: 0 };
+        let Some(last) = records.iter().rposition(has_tasks) else { return false };
+        let failure = service.update_status.as_ref().and_then(|it| it.failure.as_ref());
+        let is_slot = records[last].spec.mode.is_single() || failure.is_some_and(|it| it.slot == claim.slot);
+        let mut good =
+            records[..=last].iter().copied().filter(has_tasks).filter(|it| it.outcome == SpecOutcome::Completed);
+        is_slot
+            && records[last..].iter().any(|it| it.outcome == SpecOutcome::Failed)
+            && good.next_back().is_some_and(|it| DataView::of_spec(self, service.id, &it.spec).writes_data_of(claim))
+    }
+
+    /// Returns the data that a removed service has had in place of a claim, if nobody knows which it has used last.
+    pub(super) fn unordered_with<'a>(&'a self, claim: &'a DataClaim) -> impl Iterator<Item = &'a DataClaim> {
+        let is_open = move |it: &DataClaim| {
+            let is_passed_over = it.is_abandoned() || it.image.is_empty();
+            it.is_filled() && !is_passed_over && it.rival.is_empty() && image_volume_path(&it.source).is_none()
+        };
+        let is_removed = claim.left > 0 && self.service_by_name(&claim.service).is_none();
+        self.claims_in_place_of(claim).filter(move |other| is_removed && is_open(claim) && is_open(other))
     }
 
     /// Returns whether a task goes on with the data of a claim, because an update has failed or has not come to it.
@@ -93,7 +124,7 @@ impl State {
     pub(crate) fn service_removal(&self, service: &Service) -> Vec<Change> {
         let removal = Change::RemoveService { service: service.id, if_version: service.meta.version };
         let has_turns = self.feature_level() >= feature::LEADER_CLAIMS;
-        let as_last = |claim| if has_turns { self.as_unabandoned(claim) } else { self.as_youngest(claim) };
+        let as_last = |claim| if has_turns { self.as_unabandoned(claim) } else { self.as_last_left(claim) };
         let claims: Vec<_> = self.last_used_by(service).into_iter().flat_map(as_last).collect();
         match claims.is_empty() {
             true => vec![removal],
@@ -111,6 +142,15 @@ impl State {
         let others = self.claims_in_place_of(claim).filter(|it| !it.is_abandoned());
         let others = others.map(|it| DataClaim { abandoned_turn: 1, ..it.clone() });
         others.chain([DataClaim { abandoned_turn: 0, ..claim.clone() }]).collect()
+    }
+
+    /// Like [`Self::as_youngest`], for a removal. The others lose their image, which shows that the order is known.
+    fn as_last_left(&self, claim: &DataClaim) -> Vec<DataClaim> {
+        let mut changed = self.as_youngest(claim);
+        let older = self.claims_in_place_of(claim).filter(|it| it.since < claim.since.max(1));
+        changed.extend(older.cloned());
+        changed.iter_mut().filter(|it| it.source != claim.source).for_each(|it| it.image.clear());
+        changed
     }
 
     /// Returns the changed claims with which one is the youngest at its path. The others become older, because

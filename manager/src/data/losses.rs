@@ -138,7 +138,28 @@ impl<'a> DataStory<'a> {
             };
             return claims.into_iter().filter_map(written).filter(|(old, at)| !is_continued(old, at)).collect();
         }
-        claims.into_iter().filter(|old| self.state.was_last_used(old)).map(|old| (old, old.target.as_str())).collect()
+        let may_go_on = |old: &DataClaim| self.state.unordered_with(old).any(|other| self.writes_in_place(other));
+        let last = claims.into_iter().filter(|old| self.state.was_last_used(old) && !may_go_on(old));
+        last.map(|old| (old, old.target.as_str())).collect()
+    }
+
+    fn writes_in_place(&self, old: &DataClaim) -> bool {
+        self.view.written_targets().any(|(it, at)| self.view.is_mount_of(&it, old) && is_same_path(at, &old.target))
+    }
+
+    /// Returns a notice if a new service gets one of several sources that a removed one has had at a path.
+    pub(super) fn unordered_data(&self) -> Option<DataLoss> {
+        let stack = stack_of(&self.spec.labels).filter(|_| self.live().is_none())?;
+        let of_stack = self.state.claims().iter().filter(|it| it.stack.eq_ignore_ascii_case(stack));
+        let mut mounted = of_stack.filter(|it| self.writes_in_place(it));
+        let (own, other) = mounted.find_map(|it| Some((it, self.state.unordered_with(it).next()?)))?;
+        let message = format!(
+            "{} at {}, and not with {}, which may have later changes, because version 0.2 has not recorded their order",
+            source_text(&own.source),
+            own.target.escape_debug(),
+            whereabouts(self.state, other)
+        );
+        Some(DataLoss::new(message, None))
     }
 
     /// Describes a source without files at the path of old data.

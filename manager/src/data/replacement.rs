@@ -126,12 +126,10 @@ impl<'a> StackComparison<'a> {
             for (claim, is_saved) in saved.chain(unsaved) {
                 let next = next_use(state, change, &claim);
                 let is_certain = is_dropped && next == NextUse::None && !is_provided_path(state, &claim);
-                dropped.extend((next != NextUse::Continues).then_some(DroppedData {
-                    claim,
-                    owner,
-                    is_certain,
-                    is_saved,
-                }));
+                let continues = |other| next_use(state, change, other) == NextUse::Continues;
+                if next != NextUse::Continues && !state.unordered_with(&claim).any(continues) {
+                    dropped.push(DroppedData { claim, owner, is_certain, is_saved });
+                }
             }
         }
         Self { state, change, former, dropped }

@@ -90,6 +90,7 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
         losses.extend(story.left_replica_files());
         losses.extend(change.volume_paths.get(&spec.name.folded()).iter().flat_map(|it| story.lost_volumes(it)));
         losses.extend(story.stuck_files());
+        losses.extend(story.unordered_data());
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {
             losses.extend(story.lost_data());

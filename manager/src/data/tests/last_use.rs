@@ -386,3 +386,55 @@ fn scale_down_names_the_node_on_which_the_service_stays() {
     let notices = swarm.deploy(&[db(1)], pruning()).unwrap();
     assert!(notices.contains(&format!("uses volume data on node n{}", swarm.copies(service)[0].0)), "{notices}");
 }
+
+/// Lets the orchestrator work without the changes that order claims, as version 0.2 does. Then upgrades the swarm.
+fn settle_as_old_leader(swarm: &mut Swarm, change: Change, level: FeatureLevel) {
+    let claims = Vec::from_iter(swarm.world.state.claims().iter().cloned());
+    swarm.world.apply(vec![change]);
+    swarm.settle();
+    let with_age = |it: &DataClaim| {
+        let old = claims.iter().find(|old| old.key() == it.key())?;
+        Some(DataClaim { since: old.since, ..it.clone() })
+    };
+    let changed = Vec::from_iter(swarm.world.state.claims().iter().filter_map(|it| with_age(it)));
+    if swarm.world.state.service_by_name("a_db").is_some() {
+        swarm.world.apply(vec![Change::SetDataClaims(changed)]);
+    }
+    if level > feature::DATA_IDENTITY {
+        swarm.world.apply(vec![Change::RaiseFeatureLevel(level)]);
+    }
+    swarm.settle();
+}
+
+#[test]
+fn deploy_names_the_other_volume_if_an_old_leader_has_removed_the_service() {
+    for (level, is_renamed, is_older) in cases() {
+        let (mut swarm, _) = with_stack_at(feature::DATA_IDENTITY, in_stack("a", "db", "pg15"));
+        swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+        swarm.roll_back("a").unwrap();
+        let service = swarm.named("a_db");
+        let if_version = swarm.world.service(service).meta.version;
+        settle_as_old_leader(&mut swarm, Change::RemoveService { service, if_version }, level);
+        let (own, other) = if is_older { ("pg15", "pg16") } else { ("pg16", "pg15") };
+        let spec = in_stack("a", if is_renamed { "pg" } else { "db" }, own);
+        let result = swarm.deploy(std::slice::from_ref(&spec), pruning());
+        let case = format!("{level:?}, {is_renamed}, {is_older}");
+        assert!(result.as_ref().is_ok_and(|it| it.contains(&format!("not with volume {other}"))), "{case}: {result:?}");
+        assert_eq!(swarm.uses(swarm.named(spec.name.as_str()))[0].1, own, "{case}");
+    }
+}
+
+#[test]
+fn deploy_knows_the_volume_of_the_last_writes_if_an_old_leader_has_stopped_a_paused_update() {
+    for (level, start_first, returns) in cases() {
+        let mut swarm = with_paused_update(feature::DATA_IDENTITY, start_first);
+        let service = swarm.named("a_db");
+        let if_version = swarm.world.service(service).meta.version;
+        let stop = Change::ScaleService { service, if_version, replicas: 0, reason: String::new() };
+        settle_as_old_leader(&mut swarm, stop, level);
+        let result = swarm.deploy(&[in_stack("a", "db", if returns { "old" } else { "new" })], pruning());
+        let is_right =
+            result.as_ref().is_ok_and(|it| if returns { it.is_empty() } else { it.contains("in volume old") });
+        assert!(is_right, "{level:?}, {start_first}, {returns}: {result:?}");
+    }
+}
