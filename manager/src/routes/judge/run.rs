@@ -140,8 +140,9 @@ impl ReleaseJudge<'_> {
             let mut orders = TrialOrders::default();
             let Some(finding) = trial.step_for(&heir, &scope, now, &mut orders) else { continue };
             if let Some(own) = findings.get_mut(&heir.release).filter(|it| **it == Finding::Passed(TrialStage::After)) {
-                *own = finding;
+                own.clone_from(&finding);
             }
+            findings.insert(ended.clone(), finding);
             self.ask(&ended, orders);
             self.trials.insert(ended, trial);
         }
