@@ -113,7 +113,10 @@ impl Inventory {
     /// Replaces the list of the data to which slots are bound.
     pub(super) fn bind(&self, bound: &pb::BoundCopies) {
         let [given_up, restored] = [&bound.given_up, &bound.restored].map(|list| pb::CopyEvent::read_all(list));
-        self.0.containers.volumes().edit_bindings(|bindings| bindings.add_given_up(given_up, &restored));
+        self.0.containers.volumes().edit_bindings(|bindings| {
+            bindings.forget_given_up(bound.copies.iter().map(|copy| copy.id), &restored);
+            bindings.add_given_up(given_up, &restored);
+        });
         let copies = bound.copies.iter().cloned().map(|pb::BoundCopy { source, service, id, is_filled, is_in_use }| {
             BoundCopy { source, service, id: DataId::new(id), is_filled, is_in_use }
         });

@@ -233,7 +233,7 @@ impl<'a> DataStory<'a> {
                     "a decision, because the managers have an older state, and {} was given up since then",
                     place_of(self.state, claim)
                 ),
-                "find the newer copy with `skep volume ls --cluster`".to_owned(),
+                "find the newer copy with `skep volume ls --cluster`, and mount it if it has another name".to_owned(),
             ),
             (TieCause::Claim(claim), _) => return self.wait_for_lost(claim),
             (TieCause::Moved(node), _) => return Some(self.wait_for_newer(node, &tie.source)),

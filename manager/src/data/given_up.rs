@@ -1,6 +1,6 @@
 //! Keeps restored managers from returning a slot to a copy that a user has given up since their backup.
 //!
-//! The nodes with a copy of the source remember the choice, and report it. A report can only make a slot
+//! That includes a source in whose place the slot has got another one. The nodes with a copy of the source remember the choice, and report it. A report can only make a slot
 //! wait, because the managers do not let a node decide where tasks run.
 
 use skep_proto::model::NodeId;
@@ -36,7 +36,20 @@ impl State {
             let is_used = self.claims().on_source(&claim.source).any(|other| other.mark.id == Some(id));
             (!is_used).then_some((id, (claim.epoch, claim.since)))
         };
-        others.chain(self.claims().on_node(node)).filter_map(given_up).collect()
+        let abandoned = self.claims().on_node(node).filter(|claim| self.has_moved_on_from(claim));
+        let abandoned = abandoned.filter_map(|claim| Some((claim.mark.id?, (claim.epoch, claim.since + 1))));
+        others.chain(self.claims().on_node(node)).filter_map(given_up).chain(abandoned).collect()
+    }
+
+    /// Returns whether a slot has later files at the path of a claim, and nobody else uses its copy.
+    fn has_moved_on_from(&self, claim: &DataClaim) -> bool {
+        let is_later = |other: &DataClaim| other.is_filled() && other.last_use() > claim.last_use();
+        let is_used = |it: &DataClaim| it.mark.id == claim.mark.id && (!it.is_abandoned() || self.is_in_use(it));
+        // A node of version 0.2 would not forget this when the slot returns.
+        claim.is_abandoned()
+            && self.node_hands_over(claim)
+            && self.claims_in_place_of(claim).any(is_later)
+            && !self.claims().on_source(&claim.source).any(is_used)
     }
 
     /// Returns the copies whose newest claim is from an earlier epoch.

@@ -5,6 +5,8 @@
 //! Feature level 5 stores no such order. The tasks tell there, and after their deletion the age of the claims.
 //! Version 0.2 has not kept these ages in order. The history then tells, and after a removal nothing does.
 
+use std::collections::BTreeMap;
+
 use skep_proto::model::data::image_volume_path;
 use skep_proto::model::{Mode, Service, Slot, SpecOutcome, SpecRecord, Task, TaskState, UpdateState};
 
@@ -84,10 +86,12 @@ impl State {
         self.claims_in_place_of(claim).filter(move |other| is_removed && is_open(claim) && is_open(other))
     }
 
-    /// Returns whether a task goes on with the data of a claim, because an update has failed or has not come to it.
+    /// Returns whether a slot has gone on with the data of a claim, because an update has failed or has not come to it.
     /// The spec has another source at its path, in which the slot has no files.
     pub(super) fn is_unreplaced(&self, view: &DataView<'_>, claim: &DataClaim) -> bool {
-        self.is_in_use(claim)
+        let has_stopped =
+            || self.has_returned_to(claim) && !self.claims_in_place_of(claim).any(|it| self.is_in_use(it));
+        (self.is_in_use(claim) || has_stopped())
             && view.written_targets().any(|(_, target)| is_same_path(target, &claim.target))
             && !self.claims_in_place_of(claim).any(|other| other.is_filled() && view.writes_data_of(other))
     }
@@ -124,8 +128,11 @@ impl State {
     pub(crate) fn service_removal(&self, service: &Service) -> Vec<Change> {
         let removal = Change::RemoveService { service: service.id, if_version: service.meta.version };
         let has_turns = self.feature_level() >= feature::LEADER_CLAIMS;
-        let as_last = |claim| if has_turns { self.as_unabandoned(claim) } else { self.as_last_left(claim) };
-        let claims: Vec<_> = self.last_used_by(service).into_iter().flat_map(as_last).collect();
+        let last = self.last_used_by(service);
+        let claims = match has_turns {
+            true => last.into_iter().flat_map(|claim| self.as_unabandoned(claim)).collect(),
+            false => self.as_last_left(service, &last),
+        };
         match claims.is_empty() {
             true => vec![removal],
             false if has_turns => vec![removal, Change::SetDataClaims(claims)],
@@ -144,13 +151,15 @@ impl State {
         others.chain([DataClaim { abandoned_turn: 0, ..claim.clone() }]).collect()
     }
 
-    /// Like [`Self::as_youngest`], for a removal. The others lose their image, which shows that the order is known.
-    fn as_last_left(&self, claim: &DataClaim) -> Vec<DataClaim> {
-        let mut changed = self.as_youngest(claim);
-        let older = self.claims_in_place_of(claim).filter(|it| it.since < claim.since.max(1));
-        changed.extend(older.cloned());
-        changed.iter_mut().filter(|it| it.source != claim.source).for_each(|it| it.image.clear());
-        changed
+    /// Like [`Self::as_youngest`], for a removal. Passed-over claims lose their image, to show that the order is known.
+    fn as_last_left(&self, service: &Service, last: &[&DataClaim]) -> Vec<DataClaim> {
+        let ordered = last.iter().flat_map(|claim| self.as_youngest(claim));
+        let mut changed: BTreeMap<_, _> = ordered.map(|it| (it.key(), it)).collect();
+        let is_passed_over = |it: &&DataClaim| self.claims_in_place_of(it).next().is_some() && !last.contains(it);
+        for claim in self.claims().of_service(&service.spec.name.folded()).filter(is_passed_over) {
+            changed.entry(claim.key()).or_insert_with(|| claim.clone()).image.clear();
+        }
+        changed.into_values().collect()
     }
 
     /// Returns the changed claims with which one is the youngest at its path. The others become older, because

@@ -147,19 +147,23 @@ impl<'a> DataStory<'a> {
         self.view.written_targets().any(|(it, at)| self.view.is_mount_of(&it, old) && is_same_path(at, &old.target))
     }
 
-    /// Returns a notice if a new service gets one of several sources that a removed one has had at a path.
-    pub(super) fn unordered_data(&self) -> Option<DataLoss> {
-        let stack = stack_of(&self.spec.labels).filter(|_| self.live().is_none())?;
-        let of_stack = self.state.claims().iter().filter(|it| it.stack.eq_ignore_ascii_case(stack));
-        let mut mounted = of_stack.filter(|it| self.writes_in_place(it));
-        let (own, other) = mounted.find_map(|it| Some((it, self.state.unordered_with(it).next()?)))?;
-        let message = format!(
-            "{} at {}, and not with {}, which may have later changes, because version 0.2 has not recorded their order",
-            source_text(&own.source),
-            own.target.escape_debug(),
-            whereabouts(self.state, other)
-        );
-        Some(DataLoss::new(message, None))
+    /// Returns a notice for each path at which a new service gets one of several sources of a removed one.
+    pub(super) fn unordered_data(&self) -> Vec<DataLoss> {
+        if self.live().is_some() {
+            return Vec::new();
+        }
+        let name = self.spec.name.folded();
+        let stack = stack_of(&self.spec.labels);
+        let is_own = |it: &DataClaim| it.service == name || stack.is_some_and(|own| it.stack.eq_ignore_ascii_case(own));
+        let mounted = self.state.claims().iter().filter(|it| is_own(it) && self.writes_in_place(it));
+        let message = |own: &DataClaim| {
+            let others = Vec::from_iter(self.state.unordered_with(own).map(|it| whereabouts(self.state, it)));
+            let (text, at) = (source_text(&own.source), own.target.escape_debug());
+            let why = "which may have later changes, because version 0.2 has not recorded their order";
+            (!others.is_empty()).then(|| format!("{text} at {at}, and not with {}, {why}", others.join(" or ")))
+        };
+        let messages: BTreeSet<String> = mounted.filter_map(|it| message(it)).collect();
+        messages.into_iter().map(|message| DataLoss::new(message, None)).collect()
     }
 
     /// Describes a source without files at the path of old data.
@@ -265,7 +269,10 @@ impl<'a> DataStory<'a> {
         let is_unused = state.steady_writers(&source).next().is_none();
         let is_earlier = |it: &DataClaim| {
             let is_left = (it.stack == old.stack && it.left > 0) || (it.is_abandoned() && is_unused);
-            it.is_filled() && (it.service == old.service || (is_left && it.since < old.since))
+            // After a rollback and a rename, the data that the earlier name has abandoned is the younger one.
+            let is_of_predecessor =
+                it.stack == old.stack && it.left > 0 && it.is_abandoned() && is_same_path(&it.target, target);
+            it.is_filled() && (it.service == old.service || is_of_predecessor || (is_left && it.since < old.since))
         };
         let has_files = view.is_filled(&source);
         let is_used = state.claims().on_source(&source).any(is_earlier);

@@ -163,6 +163,10 @@ impl ClaimBatch<'_> {
                 continue;
             }
             let mut next = claim.clone();
+            // The restored state knows that the slot has left this copy, so a return to it needs no further decision.
+            if claim.is_abandoned() && state.is_given_up(claim) {
+                next = DataClaim { epoch: state.epoch_of_claims(), replaces: None, ..next };
+            }
             next.mark.content =
                 state.reported_mark(claim).map_or(next.mark.content, |it| it.content.max(next.mark.content));
             match state.service_by_name(&claim.service) {

@@ -161,7 +161,10 @@ impl Swarm {
             let mut disk = disk.clone();
             disk.entry("/srv/db".to_owned()).or_insert((DataKind::Missing, DataMark::default()));
             let sources = disk.iter().map(|(source, (_, mark))| (source.clone(), *mark)).collect();
-            given_up.extend(pb::CopyEvent::read_all(&self.world.state.bound_copies(id).given_up));
+            let bound = self.world.state.bound_copies(id);
+            let restored = pb::CopyEvent::read_all(&bound.restored);
+            given_up.retain(|id, _| restored.contains_key(id) || bound.copies.iter().all(|copy| copy.id != id.get()));
+            given_up.extend(pb::CopyEvent::read_all(&bound.given_up));
             let marks = DataMarks {
                 sources,
                 given_up: given_up.clone(),

@@ -138,6 +138,7 @@ impl DataDisk {
                 is_in_use,
             };
             let [given_up, restored] = [&bound.given_up, &bound.restored].map(|list| pb::CopyEvent::read_all(list));
+            self.bindings.forget_given_up(bound.copies.iter().map(|copy| copy.id), &restored);
             self.bindings.add_given_up(given_up, &restored);
             self.bindings.copies = bound.copies.into_iter().map(copy).collect();
         }

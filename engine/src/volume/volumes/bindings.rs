@@ -78,6 +78,13 @@ impl DataBindings {
         self.stale = stale.map(|(id, _)| *id).collect();
     }
 
+    /// Forgets that these bound copies were given up, unless their binding is one of the `restored` ones.
+    pub fn forget_given_up(&mut self, bound: impl Iterator<Item = u64>, restored: &CopyEvents) {
+        for id in bound.filter_map(NonZeroU64::new).filter(|id| !restored.contains_key(id)) {
+            self.given_up.remove(&id);
+        }
+    }
+
     /// Checks that no service needs a volume. Returns whether the removal ends the claims on the
     /// volume, so that a service of the same name starts anew.
     pub(super) fn allow(&self, name: &str, volume: &StoredVolume, removal: Removal) -> Result<bool, VolumeError> {

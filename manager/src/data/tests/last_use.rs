@@ -438,3 +438,99 @@ fn deploy_knows_the_volume_of_the_last_writes_if_an_old_leader_has_stopped_a_pau
         assert!(is_right, "{level:?}, {start_first}, {returns}: {result:?}");
     }
 }
+
+#[test]
+fn each_path_gets_its_notice_after_an_old_leader_has_removed_the_service() {
+    let on = |first, second: &str| {
+        edited(in_stack("a", "db", first), |spec| {
+            let mounts = &mut spec.task.container.mounts;
+            mounts.push(Mount { source: second.to_owned(), target: "/e".to_owned(), ..mounts[0].clone() });
+        })
+    };
+    let (mut swarm, home) = with_stack_at(feature::DATA_IDENTITY, in_stack("a", "db", "d1"));
+    for (first, second) in [("d1", "e1"), ("d2", "e2")] {
+        swarm.put(home, second, DataContent::Filled);
+        swarm.report();
+        swarm.deploy(&[on(first, second)], allowing("db")).unwrap();
+    }
+    let service = swarm.named("a_db");
+    let if_version = swarm.world.service(service).meta.version;
+    settle_as_old_leader(&mut swarm, Change::RemoveService { service, if_version }, feature::NEWEST);
+    let notices = swarm.deploy(&[on("d2", "e1")], pruning()).unwrap();
+    assert!(notices.contains("not with volume d1") && notices.contains("not with volume e2"), "{notices}");
+}
+
+#[test]
+fn removal_at_level_5_keeps_the_order_of_a_path_that_is_no_longer_mounted() {
+    let (mut swarm, _) = with_stack_at(feature::DATA_IDENTITY, in_stack("a", "db", "pg15"));
+    for spec in [in_stack("a", "db", "pg16"), stateless("a", "db")] {
+        swarm.deploy(&[spec], allowing("db")).unwrap();
+    }
+    swarm.remove_stack("a");
+    let refusal = swarm.deploy(&[in_stack("a", "db", "pg15")], pruning()).unwrap_err();
+    assert!(refusal.contains("the newer data is in volume pg16"), "{refusal}");
+}
+
+#[test]
+fn stop_after_a_failed_update_to_an_empty_volume_leaves_the_old_one_guarded() {
+    for (level, is_removed, _) in cases() {
+        let on = |source| edited(in_stack("a", "db", source), |spec| spec.update.monitor = Duration::from_secs(5));
+        let (mut swarm, _) = with_stack_at(level, on("old"));
+        let service = swarm.named("a_db");
+        let view =
+            DataView::of(&swarm.world.state, swarm.world.service(service), swarm.world.service(service).current());
+        let permit = view.new_claim("new", "/d", Slot::Replica(1), DataClaim::ANY_NODE);
+        let if_version = swarm.world.service(service).meta.version;
+        let update = Change::UpdateService { service, if_version, spec: Box::new(on("new")) };
+        swarm.world.apply(vec![update, Change::SetDataClaims(vec![permit])]);
+        for _ in 0..6 {
+            swarm.plan();
+            swarm.world.run_agents();
+        }
+        swarm.world.report(swarm.world.running(service)[0].id, TaskState::Failed);
+        swarm.settle();
+        let if_version = swarm.world.service(service).meta.version;
+        swarm.world.apply(vec![Change::ScaleService { service, if_version, replicas: 0, reason: String::new() }]);
+        swarm.settle();
+        if is_removed {
+            swarm.remove_stack("a");
+        }
+        let result = swarm.deploy(&[on("new")], pruning());
+        assert!(result.as_ref().is_err_and(|it| it.contains("in volume old")), "{level:?}, {is_removed}: {result:?}");
+    }
+}
+
+#[test]
+fn renamed_service_does_not_return_to_the_volume_that_its_earlier_name_has_left() {
+    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    swarm.roll_back("a").unwrap();
+    swarm.deploy(&[in_stack("a", "pg", "pg15")], pruning()).unwrap();
+    let refusal = swarm.deploy(&[in_stack("a", "pg", "pg16")], pruning()).unwrap_err();
+    assert!(refusal.contains("later changes in volume pg15"), "{refusal}");
+}
+
+#[test]
+fn restore_does_not_return_a_slot_to_a_volume_that_it_has_left_since() {
+    for (moves_before, moves_after) in [(0, 1), (0, 2), (1, 0), (1, 1), (1, 2), (2, 0)] {
+        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+        let mut sources = ["pg16", "pg15"].into_iter().cycle();
+        let mut change_volume = |swarm: &mut Swarm, count| {
+            for source in sources.by_ref().take(count) {
+                swarm.deploy(&[in_stack("a", "db", source)], allowing("db")).unwrap();
+                swarm.settle();
+            }
+        };
+        change_volume(&mut swarm, moves_before);
+        let backup = swarm.world.state.clone();
+        change_volume(&mut swarm, moves_after);
+        swarm.restore(backup);
+        let service = swarm.named("a_db");
+        let case = format!("{moves_before}, {moves_after}");
+        assert_eq!(swarm.copies(service).is_empty(), moves_after == 1, "{case}");
+        // The user may go on with the other volume.
+        let other = if moves_before == 1 { "pg15" } else { "pg16" };
+        swarm.deploy(&[in_stack("a", "db", other)], allowing("db")).unwrap();
+        assert_eq!(swarm.uses(service)[0].1, other, "{case}");
+    }
+}
