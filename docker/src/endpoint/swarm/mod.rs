@@ -21,3 +21,4 @@ pub(super) mod ready;
 pub(super) mod service;
 pub(super) mod stack;
 pub(super) mod task;
+mod trial;

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use skep_proto::pb;
 use tonic::{Code, Streaming};
 
 use super::daemon::{DaemonConnection, list_reply, object_reply};
-use super::{network, service};
+use super::{network, service, trial};
 use crate::call::{Call, StreamSender, now_ns};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
@@ -35,9 +36,16 @@ async fn list(call: Call) -> Answer {
     let filters = task_filters(&call.query)?;
     let daemon = DaemonConnection::to_manager(&call).await?;
     let networks = network::all(&daemon).await?;
-    let entries = daemon.control().list_tasks(task_request(&filters)).await?.into_inner();
-    list_reply(&call, entries, move |entry| wants_task(&filters, &entry).then(|| task_for_docker(&entry, &networks)))
-        .await
+    let request = task_request(&filters);
+    let must_hold = AtomicBool::new(trial::awaits_verdict(&daemon, &request).await?);
+    let entries = daemon.control().list_tasks(request).await?.into_inner();
+    list_reply(&call, entries, move |mut entry| {
+        if must_hold.load(Ordering::Relaxed) && !entry.node_down && trial::hold(&mut entry) {
+            must_hold.store(false, Ordering::Relaxed);
+        }
+        wants_task(&filters, &entry).then(|| task_for_docker(&entry, &networks))
+    })
+    .await
 }
 
 async fn inspect(call: Call) -> Answer {
