@@ -5,7 +5,7 @@ use skep_proto::model::ServiceSpec;
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb::{self, Zeros};
 
-use crate::store::{Finding, Findings, Release, State};
+use crate::store::State;
 
 /// Keeps the routes that an update leaves out, and returns a warning. A client of an earlier release
 /// drops them when it reads the spec.
@@ -38,17 +38,13 @@ pub(crate) fn just_lost_rules(state: &State, name: &str) -> Vec<String> {
     service.previous_spec.as_ref().map(|before| lost_rules(before, &[&service.spec])).unwrap_or_default()
 }
 
-/// Returns a warning if a service gets other tasks while a deploy has left the routes of its stack broken.
-pub(crate) fn unjudged_update(state: &State, findings: &Findings, spec: &ServiceSpec) -> Option<String> {
+/// Returns a warning if a service gets other tasks while a release has left the routes of its stack broken.
+pub(crate) fn unjudged_update(state: &State, spec: &ServiceSpec) -> Option<String> {
     state.service_by_name(spec.name.as_str()).filter(|live| live.spec.task != spec.task)?;
-    let stack = stack_of(&spec.labels)?;
-    let is_broken = |(release, finding): (&Release, &Finding)| {
-        matches!(release, Release::Stack { name, .. } if name.eq_ignore_ascii_case(stack))
-            && !matches!(finding, Finding::Passed(_))
-    };
-    findings.iter().any(is_broken).then(|| {
-        format!("a deploy has broken a route of stack {stack}, and this update succeeds even if it does not cure that")
-    })
+    let stack = stack_of(&spec.labels).filter(|stack| state.has_broken_routes(stack))?;
+    Some(format!(
+        "a release has broken a route of stack {stack}, and this update succeeds even if it does not cure that"
+    ))
 }
 
 #[cfg(test)]

@@ -309,9 +309,9 @@ impl<'a> StackDraft<'a> {
             self.plan.revision = 0;
         }
         let now = Moment(revision.created_at);
-        // Without a revision of its own, a later wait would report the failure of the last deploy.
-        let follows_failure =
-            revision.origin() == pb::StackOrigin::Deploy && history.is_some_and(|stack| self.has_left_failure(stack));
+        // Without a revision of its own, a later wait would report the outcome of the last deploy.
+        let follows_failure = revision.origin() == pb::StackOrigin::Deploy
+            && history.is_some_and(|stack| self.has_outdated_outcome(stack));
         let record = (self.plan.changes || follows_failure).then(|| self.record(revision, ended));
         self.changes.sort_by_key(|(stage, _)| *stage);
         if self.plan.changes && !self.deferred.is_empty() {

@@ -34,11 +34,12 @@ impl StackDraft<'_> {
         live.snapshot == revision.snapshot
     }
 
-    /// Returns whether the error of the last deploy is outdated, because the services have other specs by now.
-    pub(super) fn has_left_failure(&self, stack: &StackContent) -> bool {
+    /// Returns whether the outcome of the newest revision says nothing about the services as they are now.
+    pub(super) fn has_outdated_outcome(&self, stack: &StackContent) -> bool {
         match stack.revisions.last().filter(|it| it.state() == StackState::Failed) {
             Some(failed) => !self.has_specs_of(failed),
-            None => stack.is_automatic_rollback() && stack.state() == Some(StackState::Completed),
+            None if stack.state() != Some(StackState::Completed) => false,
+            None => stack.is_automatic_rollback() || self.state.has_broken_routes(self.name),
         }
     }
 

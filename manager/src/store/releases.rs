@@ -28,6 +28,11 @@ fn key_of(record: &pb::ReleaseRecord) -> ReleaseKey {
 }
 
 impl Release {
+    /// Returns the release whose failure says that the routes of a stack have not answered since they broke.
+    pub(crate) fn of_routes(stack: &str) -> Self {
+        Self::Stack { name: stack.to_ascii_lowercase(), revision: 0 }
+    }
+
     fn record(&self) -> pb::ReleaseRecord {
         match self {
             Self::Service { id, spec_version } => {
@@ -76,14 +81,18 @@ impl State {
         self.releases.get(&(release, ReleaseFact::Failure)).map_or("", |record| &record.failure)
     }
 
-    /// Returns the changes that remove the baselines of ended trials, and the failures that no history shows.
+    /// Returns whether a release has broken a route of a stack, and it has not answered since.
+    pub(crate) fn has_broken_routes(&self, stack: &str) -> bool {
+        !self.release_failure(Release::of_routes(stack)).is_empty()
+    }
+
+    /// Returns the changes that remove the records of ended trials, and the failures that no history shows.
     pub(crate) fn outdated_release_records(&self, is_on_trial: impl Fn(&Release) -> bool) -> Vec<Change> {
         let is_needed = |key: &ReleaseKey| match key {
-            (release, ReleaseFact::Baseline) => is_on_trial(release),
+            (release, ReleaseFact::Baseline) | (release @ Release::Stack { .. }, _) => is_on_trial(release),
             (Release::Service { id, spec_version }, ReleaseFact::Failure) => self
                 .service(*id)
                 .is_some_and(|it| it.spec_version == *spec_version || it.past_spec(*spec_version).is_some()),
-            (Release::Stack { .. }, ReleaseFact::Failure) => false,
         };
         self.releases.keys().filter(|key| !is_needed(key)).map(|(release, fact)| release.forget(*fact)).collect()
     }

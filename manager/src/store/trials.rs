@@ -71,7 +71,9 @@ impl ReleaseGate {
         match findings.get(&trial.release) {
             Some(Finding::Passed(stage)) if *stage >= trial.stage => Self::Open,
             Some(Finding::Failed(why)) => Self::Failed(format!("its routes do not work: {why}")),
-            Some(Finding::Uncured(why)) => Self::Uncured(format!("an earlier release has broken its routes: {why}")),
+            Some(Finding::Uncured(why)) => {
+                Self::Uncured(format!("its routes have not worked since an earlier release: {why}"))
+            }
             _ => Self::Held(trial.stage),
         }
     }
@@ -138,7 +140,7 @@ impl State {
         earlier.filter(is_dropped).chain(self.routes())
     }
 
-    /// Returns all unfinished releases that have routes. Rollbacks are never judged.
+    /// Returns all unfinished releases that have routes. A rollback is judged only while routes are broken.
     pub(crate) fn trials(&self) -> Vec<Trial> {
         let stacks: BTreeSet<String> =
             self.routed_services().filter_map(|it| stack_of(&it.spec.labels)).map(str::to_ascii_lowercase).collect();
@@ -176,7 +178,7 @@ impl State {
     }
 
     /// Returns the release that must still give the answers from before one that has ended without passing.
-    /// It may be the rollback of a stack, which does not wait for them.
+    /// It may be a rollback or a completed revision, which do not wait for them.
     pub(crate) fn heir_of(&self, ended: &Release) -> Option<Trial> {
         let (id, spec_version) = match ended {
             Release::Stack { name, .. } => return self.stack_heir(name),
@@ -191,6 +193,18 @@ impl State {
             Some(own) if !self.is_deploying(service) => Some(own),
             _ => stack,
         }
+    }
+
+    /// Returns whether requests judge an update of a service that has not failed.
+    pub(crate) fn is_on_trial(&self, service: &Service) -> bool {
+        service.update_status.as_ref().is_none_or(|it| it.failure.is_none()) && self.service_trial(service).is_some()
+    }
+
+    /// Returns whether the update of a release has failed.
+    pub(crate) fn has_update_failed(&self, release: &Release) -> bool {
+        let Release::Service { id, spec_version } = release else { return false };
+        let has_failed = |it: &Service| it.update_status.as_ref().is_some_and(|it| it.failure.is_some());
+        self.service(*id).is_some_and(|it| has_failed(it) || it.has_failed_version(*spec_version))
     }
 
     fn is_deploying(&self, service: &Service) -> bool {
@@ -237,27 +251,32 @@ impl State {
     }
 
     fn stack_trial(&self, name: &str) -> Option<Trial> {
-        self.stack(name).filter(|(_, stack)| !stack.is_rollback())?;
+        // The success of a user's rollback must not suggest that it has cured the routes.
+        let is_judged =
+            |it: &StackContent| !it.is_rollback() || (!it.is_automatic_rollback() && self.has_broken_routes(name));
+        self.stack(name).filter(|(_, stack)| stack.is_open() && is_judged(stack))?;
         self.stack_heir(name)
     }
 
-    /// Like [`Self::stack_trial`], but also for a rollback.
+    /// Like [`Self::stack_trial`], but for any newest revision.
     fn stack_heir(&self, name: &str) -> Option<Trial> {
-        let (object, stack) = self.stack(name).filter(|(_, it)| it.is_open() || it.is_rollback())?;
-        let revision = stack.revisions.last().filter(|_| !stack.rollout.removing && self.stack_has_routes(name))?;
-        // A route without a task gets no probe, which would look like a recovery. A deploy must not wait for one.
-        let is_over = stack.rollout.waiting.is_empty()
-            && stack.rollout.deferred.is_empty()
-            && self.watched(stack).all(|service| self.runs_only_newest(service))
-            && (revision.state() == StackState::Deploying && !stack.is_rollback()
-                || !self.services_of_stack(name).any(|service| self.route_awaits_task(service)));
+        let (object, stack) = self.stack(name).filter(|(_, it)| !it.rollout.removing && self.stack_has_routes(name))?;
+        let revision = stack.revisions.last()?;
+        let is_over = if revision.state() == StackState::Deploying {
+            let waits = !stack.rollout.waiting.is_empty() || !stack.rollout.deferred.is_empty();
+            !waits && self.watched(stack).all(|service| self.runs_only_newest(service))
+        } else {
+            self.watched(stack).all(|service| self.runs_only_newest(service) || self.is_stuck(service))
+        };
         let stage = if is_over { TrialStage::After } else { TrialStage::Before };
         Some(Trial { release: Release::Stack { name: object.spec.name.clone(), revision: revision.number }, stage })
     }
 
-    fn route_awaits_task(&self, service: &Service) -> bool {
-        let tasks = || self.tasks_of(service.id);
-        self.routed.contains(&service.id) && tasks().any(|task| task.desired.is_live()) && !tasks().any(is_ready)
+    /// Returns whether an unfinished update has stopped, or waits for a node or for another service.
+    fn is_stuck(&self, service: &Service) -> bool {
+        service.update_status.as_ref().is_some_and(|it| it.failure.is_some() || it.state == UpdateState::Paused)
+            || self.is_held_by_stack(service)
+            || self.tasks_of(service.id).any(|task| task.is_live() && task.node.is_none())
     }
 
     /// Returns whether a service serves as it will after its update. Its monitor time may still last.

@@ -81,6 +81,7 @@ const WORK: &[Action] = &[
     action!(release_wrong_protocol),
     action!(release_bad_migration),
     action!(deploy_over_broken_backend),
+    action!(release_failing_backend_with_docker),
     action!(roll_back_release),
     action!(roll_back_hotfix),
     action!(push_commits),

@@ -197,8 +197,8 @@ fn deploys_fail_until_one_cures_a_broken_backend_also_under_a_new_leader() {
     swarm.leader();
     let manager = &swarm.machines[0];
     let message = deploy(manager, "shop", &(file("FAIL=/") + "  another: *app\n")).refused(1);
-    assert_has(&message, "an earlier release has broken its routes");
-    assert_has(&skep(manager, "service update -d --env-add A=1 shop_another").err, "a deploy has broken a route");
+    assert_has(&message, "its routes have not worked since an earlier release");
+    assert_has(&skep(manager, "service update -d --env-add A=1 shop_another").err, "a release has broken a route");
     skep(manager, "stack rollback shop").ok();
     assert_eq!(get(&swarm, 0, "http://shop.test"), "1 /");
 }

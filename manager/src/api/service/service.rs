@@ -135,8 +135,7 @@ pub(super) async fn update(
     let _turn = turn_of_writer(store, writers, deployed.as_ref()).await;
     let (claims, conflicts) =
         data::admit_service(&store.read(), (service, &spec), request.deployed_with.as_ref(), paths.as_ref())?;
-    let findings = store.edges().findings.borrow().clone();
-    let unjudged = routes::unjudged_update(&store.read(), &findings, &spec);
+    let unjudged = routes::unjudged_update(&store.read(), &spec);
     let idle =
         [spec.ineffective_warnings(), forgotten, Vec::from_iter(kept.into_iter().chain(unjudged)), conflicts].concat();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use skep_proto::model::moment::millis;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskState, UpdateState};
+use skep_proto::model::{
+    FailureAction, Mode, NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskState, UpdateState,
+};
 use skep_proto::pb::{self, ProbeFailure, RouteTls, StackState};
 
 use crate::routes::table::port_in;
-use crate::store::{Release, State, is_ready, runs_earlier_program};
+use crate::store::{Release, State, is_ready, runs_earlier_program, spec_in_force};
 
 /// A route that is slower before the change counts as broken.
 const EARLIER_LIMIT: Duration = Duration::from_secs(3);
@@ -56,6 +58,8 @@ pub(super) struct ReleaseScope<'a> {
     others: Vec<&'a Service>,
     /// Whether a failure of their routes would be the fault of this release.
     answers_for_others: bool,
+    /// Whether the release is a revision of a stack that has already failed or completed.
+    pub(super) is_at_rest: bool,
 }
 
 fn is_completed(service: &Service) -> bool {
@@ -77,15 +81,19 @@ impl<'a> ReleaseScope<'a> {
                 others.push(service);
             }
         }
-        let is_alone = |own: &Service| {
-            let stack = stack.and_then(|name| state.stack(name));
-            let has_rested = |other: &&Service| {
-                let completed_at = other.update_status.as_ref().and_then(|status| status.completed_at);
-                completed_at.is_some() && completed_at <= own.history.changed_at
+        let stack = stack.and_then(|name| state.stack(name));
+        let is_deploying = stack.is_some_and(|(_, stack)| stack.state() == Some(StackState::Deploying));
+        let is_to_blame = |own: &Service| {
+            let is_meant_to_break = |other: &&Service| {
+                let spec = &other.spec;
+                let may_break = spec.mode == Mode::Replicated { replicas: 0 }
+                    || (spec.update.failure_action == FailureAction::Continue && !spec.routes.is_empty());
+                may_break && other.history.changed_at > own.history.changed_at
             };
-            stack.is_none_or(|(_, stack)| stack.state() != Some(StackState::Deploying)) && others.iter().all(has_rested)
+            !is_deploying && !others.iter().any(is_meant_to_break)
         };
-        Self { state, own, answers_for_others: own.is_none_or(is_alone), others }
+        let is_at_rest = own.is_none() && stack.is_some() && !is_deploying;
+        Self { state, own, answers_for_others: own.is_none_or(is_to_blame), others, is_at_rest }
     }
 
     fn judged(&self) -> impl Iterator<Item = &'a Service> {
@@ -108,15 +116,31 @@ impl<'a> ReleaseScope<'a> {
         routes
     }
 
-    /// Returns the routes that have a task of their newest spec.
-    pub(super) fn newest_routes(&self) -> Vec<ProbedRoute<'a>> {
+    /// Returns the services with a route that is judged.
+    pub(super) fn routed_services(&self) -> impl Iterator<Item = &'a Service> {
+        self.judged().filter(|service| service.spec.routes.iter().any(|route| !route.is_unjudged))
+    }
+
+    /// Returns the routes that have a task of their newest spec. Outside a deploy, the earlier routes of other
+    /// services may serve instead.
+    pub(super) fn judged_routes(&self) -> Vec<ProbedRoute<'a>> {
+        let may_be_earlier = |id: ServiceId| self.own.map_or(self.is_at_rest, |own| own.id != id);
         let mut routes = Vec::new();
-        for service in self.judged().filter(|service| !service.spec.routes.is_empty()) {
+        for service in self.routed_services().filter(|it| !may_be_earlier(it.id) || spec_in_force(it).is_none()) {
             let is_new = |task: &Task| !runs_earlier_program(service, task);
             routes.extend(self.routes_of((service, &service.spec), &is_new, NEWEST_LIMIT));
         }
         routes.retain(|it| !it.route.is_unjudged);
+        let mut earlier = self.earlier_routes();
+        earlier.retain(|old| may_be_earlier(old.service) && routes.iter().all(|new| new.service != old.service));
+        routes.extend(earlier);
         routes
+    }
+
+    /// Returns whether another service is updated at the same time. Its routes then judge that update first.
+    pub(super) fn has_rival(&self, id: ServiceId) -> bool {
+        let other = self.own.filter(|own| own.id != id).and_then(|_| self.state.service(id));
+        other.is_some_and(|it| self.state.is_on_trial(it))
     }
 
     fn routes_of(
@@ -137,7 +161,11 @@ impl<'a> ReleaseScope<'a> {
     /// Returns the names of the services whose access logs judge the release.
     pub(super) fn logged_services(&self) -> Vec<String> {
         let is_judged = |it: &&Service| !it.spec.routes.is_empty() && it.spec.routes.iter().all(|it| !it.is_unjudged);
-        self.judged().filter(is_judged).map(|service| service.spec.name.to_string()).collect()
+        self.judged()
+            .filter(is_judged)
+            .filter(|it| !self.has_rival(it.id))
+            .map(|service| service.spec.name.to_string())
+            .collect()
     }
 
     /// Returns whether a replaced task still runs, which the route of another service could reach.

@@ -15,7 +15,7 @@ use super::probes::ReleaseScope;
 use super::statistic::RequestCounts;
 use super::trial::{CheckKey, ProbeOrder, ReleaseTrial, TrialOrders};
 use super::visits::LogOrder;
-use crate::store::{Change, Finding, Findings, Release, Store, Topics, TrafficHistory, Transaction, TrialStage};
+use crate::store::{Change, Finding, Findings, Release, State, Store, Topics, TrafficHistory, Transaction, TrialStage};
 use crate::{feature, sys};
 
 /// The interval at which open trials are checked without any news.
@@ -44,6 +44,26 @@ enum EdgeAnswer {
     Logs(Release, Vec<(NodeId, Vec<pb::RequestRecord>)>),
     /// A write of records has ended.
     Written,
+}
+
+/// The stacks with a trial that has not passed, by [`Release::of_routes`]. Each may have a failure.
+#[derive(Default)]
+struct StackDoubts(BTreeMap<Release, Option<String>>);
+
+impl StackDoubts {
+    fn add(&mut self, release: &Release, trial: &ReleaseTrial, finding: Option<&Finding>) {
+        let (Release::Stack { name, .. }, false) = (release, trial.has_passed) else { return };
+        let failure = self.0.entry(Release::of_routes(name)).or_default();
+        if let Some(Finding::Failed(why) | Finding::Uncured(why)) = finding {
+            *failure = Some(why.clone());
+        }
+    }
+
+    fn new_records(self, state: &State) -> impl Iterator<Item = Change> {
+        let can_store = state.feature_level() >= feature::RELEASE_RECORDS;
+        let new = self.0.into_iter().filter(move |(it, _)| can_store && state.release_failure(it.clone()).is_empty());
+        new.filter_map(|(release, why)| Some(release.store_failure(why?)))
+    }
 }
 
 struct ReleaseJudge<'a> {
@@ -112,6 +132,7 @@ impl ReleaseJudge<'_> {
         let mut earlier = std::mem::take(&mut self.trials);
         let mut findings = Findings::new();
         let mut changes = Vec::new();
+        let mut doubts = StackDoubts::default();
         for open in state.trials() {
             let scope = ReleaseScope::new(&state, &open.release);
             let stored = state.release_baseline(&open.release);
@@ -119,10 +140,13 @@ impl ReleaseJudge<'_> {
             let mut trial = known.unwrap_or_else(|| {
                 let name = scope.own.map_or("", |service| service.spec.name.as_str());
                 let (requests, failures) = store.edges().traffic.lock().totals(name, sys::now() - HISTORY_TIME);
-                ReleaseTrial::new(RequestCounts::new(requests, failures), now)
+                let mut trial = ReleaseTrial::new(RequestCounts::new(requests, failures), now);
+                earlier.values().chain(self.trials.values()).for_each(|other| trial.adopt_answers(other, &scope, now));
+                trial
             });
             let mut orders = TrialOrders::default();
             let finding = trial.step(&scope, open.stage, now, &mut orders);
+            doubts.add(&open.release, &trial, finding.as_ref());
             let can_store = stored.is_none() && state.feature_level() >= feature::RELEASE_RECORDS;
             match can_store.then(|| trial.baseline_to_store(now)).flatten() {
                 Some(baseline) => changes.push(open.release.store_baseline(baseline)),
@@ -135,18 +159,22 @@ impl ReleaseJudge<'_> {
             self.trials.insert(open.release, trial);
         }
         for (ended, mut trial) in earlier {
-            let Some(heir) = state.heir_of(&ended) else { continue };
+            // The old tasks have returned after a crash, perhaps long ago.
+            let has_crashed = !trial.has_failed && state.has_update_failed(&ended);
+            let Some(heir) = state.heir_of(&ended).filter(|_| !has_crashed) else { continue };
             let scope = ReleaseScope::new(&state, &heir.release);
             let mut orders = TrialOrders::default();
             let Some(finding) = trial.step_for(&heir, &scope, now, &mut orders) else { continue };
+            doubts.add(&heir.release, &trial, Some(&finding));
             if let Some(own) = findings.get_mut(&heir.release).filter(|it| **it == Finding::Passed(TrialStage::After)) {
-                own.clone_from(&finding);
+                *own = finding;
             }
-            findings.insert(ended.clone(), finding);
             self.ask(&ended, orders);
             self.trials.insert(ended, trial);
         }
-        changes.extend(state.outdated_release_records(|release| self.trials.contains_key(release)));
+        let is_on_trial = |release: &Release| self.trials.contains_key(release) || doubts.0.contains_key(release);
+        changes.extend(state.outdated_release_records(is_on_trial));
+        changes.extend(doubts.new_records(&state));
         drop(state);
         if !changes.is_empty() && !std::mem::replace(&mut self.is_writing, true) {
             self.questions.push(write(store, changes).boxed());

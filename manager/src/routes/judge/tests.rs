@@ -365,13 +365,37 @@ fn backend_is_judged_by_the_route_of_its_proxy() {
 }
 
 #[test]
-fn backend_is_not_blamed_after_a_change_of_its_proxy() {
+fn backend_is_not_blamed_while_its_proxy_is_on_trial() {
+    let mut shop = Shop::with_new_backend();
+    shop.world.update(shop.web, |spec| spec.task.container.image = "new".into());
+    start_task(&mut shop.world, shop.web);
+    while shop.now < Moment(0) + 3 * PATIENCE {
+        assert_eq!(shop.step(After, Status(502)), Some(Finding::Passed(Before)));
+    }
+    assert_eq!(shop.play(After, Status(200)).0, Finding::Passed(After));
+}
+
+#[test]
+fn backend_stays_judged_after_an_update_of_another_service() {
     let mut shop = Shop::with_new_backend();
     shop.world.wait(TICK);
     shop.world.update(shop.web, |spec| spec.task.container.image = "new".into());
     start_task(&mut shop.world, shop.web);
     complete_update(&mut shop.world, shop.web);
-    assert_eq!(shop.play(After, Status(502)).0, Finding::Passed(After));
+    assert!(failure(shop.play(After, Status(502))).contains("got 502"));
+}
+
+#[test]
+fn backend_is_compared_with_the_time_before_an_update_that_has_just_begun() {
+    let mut shop = Shop::new();
+    shop.begin(shop.web, Status(200), |_| {});
+    let of_proxy = std::mem::replace(&mut shop.trial, ReleaseTrial::new(RequestCounts::new(0, 0), shop.now));
+    let backend = Release::Service { id: shop.api, spec_version: 2 };
+    shop.trial.adopt_answers(&of_proxy, &ReleaseScope::new(&shop.world.state, &backend), shop.now);
+    shop.begin(shop.api, Status(502), |_| {});
+    start_task(&mut shop.world, shop.web);
+    complete_update(&mut shop.world, shop.web);
+    assert!(failure(shop.play(After, Status(500))).contains("got 500"));
 }
 
 #[test]
@@ -481,4 +505,16 @@ fn trial_that_has_passed_does_not_judge_a_later_deploy() {
     shop.play(After, Status(200));
     shop.follow_with(3);
     assert_eq!(shop.step(After, Status(500)), None);
+}
+
+#[test]
+fn route_without_tasks_passes_a_deploy_but_is_not_cured() {
+    let mut shop = Shop::with_new_backend();
+    shop.play(After, Status(500));
+    shop.world.report(shop.world.running(shop.web)[0].id, TaskState::Failed);
+    shop.follow_with(3);
+    assert_eq!(shop.play(After, Status(500)).0, Finding::Passed(After));
+    start_task(&mut shop.world, shop.web);
+    shop.follow_with(4);
+    assert!(matches!(shop.play(After, Status(500)).0, Finding::Uncured(_)));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_proto::model::rollout::DEADLINE_DEFAULT;
 use skep_proto::model::text::shorten;
-use skep_proto::model::{Moment, NodeId, Service, ServiceId};
+use skep_proto::model::{Mode, Moment, NodeId, Service, ServiceId};
 use skep_proto::pb;
 
 use super::probes::{ProbedRoute, ReleaseScope, explain, is_answer, is_misdirected};
@@ -118,8 +118,10 @@ pub(super) struct ReleaseTrial {
     counts: VersionComparison,
     failing_paths: BTreeMap<String, u64>,
     pub(super) visits: VisitLog,
-    /// Whether the routes have answered after the change.
-    has_passed: bool,
+    /// Whether all routes have answered after the change. One without tasks fails no deploy, but has not answered.
+    pub(super) has_passed: bool,
+    /// Whether a finding has been a failure.
+    pub(super) has_failed: bool,
     /// The later release for which the trial goes on.
     heir: Option<Release>,
 }
@@ -136,6 +138,7 @@ impl ReleaseTrial {
             failing_paths: BTreeMap::new(),
             visits: VisitLog::default(),
             has_passed: false,
+            has_failed: false,
             heir: None,
         }
     }
@@ -152,6 +155,19 @@ impl ReleaseTrial {
             baseline_at: Some(now),
             visits: VisitLog::restored(baseline),
             ..Self::new(RequestCounts::new(baseline.requests, baseline.failures), now)
+        }
+    }
+
+    /// Takes the answers from before a release that has just begun. Its tasks may have stopped already, as when
+    /// Docker sends one service after the other.
+    pub(super) fn adopt_answers(&mut self, other: &Self, scope: &ReleaseScope<'_>, now: Moment) {
+        let is_young = other.baseline_at.is_some_and(|at| now < at + DOUBT_TIME_MAX);
+        let is_open = scope.own.is_some() && is_young && !other.has_passed && !other.has_failed;
+        for (key, check) in other.checks.iter().filter(|((stage, ..), _)| is_open && *stage == TrialStage::Before) {
+            if check.last.is_some_and(is_answer) && scope.routed_services().any(|it| it.id == key.1) {
+                let adopted = RouteCheck { route: check.route.clone(), last: check.last, ..RouteCheck::default() };
+                self.checks.insert(key.clone(), adopted);
+            }
         }
     }
 
@@ -189,6 +205,7 @@ impl ReleaseTrial {
             return Some(Finding::Passed(stage));
         }
         if let Some((newest, earlier)) = self.counts.proof().filter(|_| stage == TrialStage::Beside) {
+            self.has_failed = true;
             return Some(Finding::Failed(self.explain_counts(newest, earlier)));
         }
         let mut outcomes = Vec::new();
@@ -197,10 +214,23 @@ impl ReleaseTrial {
         } else if self.counts.is_in_doubt() && now < self.stage_since + DOUBT_TIME_MAX {
             outcomes.push(CheckOutcome::Open);
         }
-        outcomes.extend(scope.newest_routes().iter().map(|route| self.check(scope, route, now, orders)));
+        let routes = scope.judged_routes();
+        outcomes.extend(routes.iter().map(|route| self.check(scope, route, now, orders)));
+        let is_unserved = |it: &&Service| self.has_answered(it.id) && routes.iter().all(|route| route.service != it.id);
+        let unserved = Vec::from_iter(scope.routed_services().filter(is_unserved));
+        if scope.is_at_rest && unserved.iter().any(|it| it.spec.mode != Mode::Replicated { replicas: 0 }) {
+            outcomes.push(CheckOutcome::Open);
+        }
         let finding = conclude(stage, outcomes);
-        self.has_passed = finding == Finding::Passed(TrialStage::After);
+        self.has_failed |= matches!(finding, Finding::Failed(_));
+        self.has_passed = finding == Finding::Passed(TrialStage::After) && unserved.is_empty();
         Some(finding)
+    }
+
+    /// Returns whether a route of a service had an answer before the release.
+    fn has_answered(&self, id: ServiceId) -> bool {
+        let mut baseline = self.checks.iter().filter(|((stage, own, _), _)| (*stage, *own) == (TrialStage::Before, id));
+        baseline.any(|(_, check)| check.last.is_some_and(is_answer))
     }
 
     /// Like [`Self::step`], after the release has ended: compares the end of `heir` with the baseline. `scope` is
@@ -320,16 +350,18 @@ impl ReleaseTrial {
         let Some(fails) = self.failure_test(route, is_own) else { return CheckOutcome::Passed };
         let may_reach_old_task = !is_own && self.may_reach_old_task(scope, now);
         let has_excuse = self.has_excuse(scope, now);
+        let has_rival = now < self.stage_since + DEADLINE_DEFAULT && scope.has_rival(route.service);
         let (key, check) = self.check_of(self.stage, route, now);
         if check.is_unsupported || check.last.is_some_and(|result| !fails(result)) {
             return CheckOutcome::Passed;
         }
-        if check.last.is_some_and(|result| !is_misdirected(result)) && has_excuse {
+        if check.last.is_some_and(|result| has_rival || (has_excuse && !is_misdirected(result))) {
             check.since = now;
         }
         let is_late = now >= check.since + PATIENCE;
-        // A node may fall silent after its first results.
-        if is_late && check.results < PROBES_MIN && check.next_at.is_some() && check.sent > check.results {
+        // A node may fall silent after its first results. That fails no release, but cures none either.
+        let is_silent = check.results < PROBES_MIN && check.next_at.is_some() && check.sent > check.results;
+        if is_late && is_silent && !scope.is_at_rest {
             return CheckOutcome::Passed;
         }
         if !may_reach_old_task {

@@ -231,19 +231,13 @@ fn first_deploy_stays_failed_until_its_routes_work() {
     assert_eq!(world.stack_states(), [StackState::Completed]);
 }
 
-/// Returns a stack whose second revision has broken its route through `db`, and may have been rolled back.
-fn with_broken_backend(no_rollback: bool) -> World {
+#[test]
+fn deploy_that_does_not_cure_a_route_fails_and_stays() {
     let mut world = world();
     world.deploy(&request(vec![site("1", "a:80"), service("db", "1")]));
     let files = request(vec![site("1", "a:80"), service("db", "2")]);
-    world.begin_deploy(&pb::DeployStackRequest { no_rollback, ..files });
+    world.begin_deploy(&pb::DeployStackRequest { no_rollback: true, ..files });
     world.run_judged(20, fails_from(TrialStage::After));
-    world
-}
-
-#[test]
-fn deploy_that_does_not_cure_a_route_fails_and_stays() {
-    let mut world = with_broken_backend(true);
     world.begin_deploy(&request(vec![site("1", "a:80"), service("db", "3")]));
     world.run_judged(20, |trial| match trial.stage {
         TrialStage::After => Some(Finding::Uncured("500".to_owned())),
@@ -253,24 +247,41 @@ fn deploy_that_does_not_cure_a_route_fails_and_stays() {
 }
 
 #[test]
-fn trial_of_a_stack_goes_on_until_a_deploy_has_completed() {
-    for no_rollback in [false, true] {
-        let mut world = with_broken_backend(no_rollback);
-        let broken = Release::Stack { name: "shop".into(), revision: 2 };
-        assert!(world.state.heir_of(&broken).is_some(), "{no_rollback}");
-        world.deploy(&request(vec![site("1", "a:80"), service("db", "3")]));
-        assert_eq!(world.state.heir_of(&broken), None, "{no_rollback}");
+fn failed_deploy_is_probed_although_a_service_has_crashed() {
+    let mut world = world();
+    world.deploy(&request(vec![site("1", "a:80"), service("db", "1")]));
+    let files = request(vec![site("1", "a:80"), service("db", "bad")]);
+    world.deploy(&pb::DeployStackRequest { no_rollback: true, ..files });
+    let trial = Trial { release: Release::Stack { name: "shop".into(), revision: 2 }, stage: TrialStage::After };
+    assert!(world.state.trials().contains(&trial), "{:?}", world.state.trials());
+}
+
+#[test]
+fn deploy_without_changes_is_judged_only_while_routes_are_broken() {
+    for (is_broken, revisions) in [(false, 1), (true, 2)] {
+        let mut world = world();
+        let files = request(vec![site("1", "a:80")]);
+        world.deploy(&files);
+        world.apply(Vec::from_iter(is_broken.then(|| Release::of_routes("shop").store_failure("500".into()))));
+        world.deploy(&files);
+        assert_eq!(world.stack_states().len(), revisions);
     }
 }
 
 #[test]
-fn failed_deploy_does_not_complete_while_its_route_has_no_task() {
-    let mut world = with_broken_backend(true);
-    let task = world.running(world.named("web").id)[0].id;
-    world.report(task, TaskState::Failed);
-    world.run_orchestrator();
-    let findings = world.state.trials().into_iter().map(|it| (it.release, Finding::Passed(it.stage))).collect();
-    assert!(world.state.stack_gate("shop", &findings).doubts_new_version());
+fn rollback_is_judged_only_while_routes_are_broken() {
+    for (is_broken, state) in [(false, StackState::Completed), (true, StackState::Failed)] {
+        let mut world = world();
+        for image in ["1", "2"] {
+            world.deploy(&request(vec![site("1", "a:80"), service("db", image)]));
+        }
+        world.apply(Vec::from_iter(is_broken.then(|| Release::of_routes("shop").store_failure("500".into()))));
+        let request = pb::RollbackStackRequest { name: "shop".into(), ..Default::default() };
+        let seed = world.seed();
+        world.apply(rollback(&world.state, &request, world.now, seed).unwrap().changes);
+        world.run_judged(20, fails_from(TrialStage::After));
+        assert_eq!(world.stack_states().last(), Some(&state));
+    }
 }
 
 #[test]
@@ -289,7 +300,7 @@ fn update_answers_for_one_that_it_has_replaced_but_not_for_one_that_has_failed()
         }
         world.update(id, |spec| spec.task.container.image = "3".to_owned());
         let heir = world.state.heir_of(&Release::Service { id, spec_version: 2 }).map(|it| it.release);
-        assert_eq!(heir, (!has_failed).then_some(Release::Service { id, spec_version: 3 }));
+        assert_eq!(heir == Some(Release::Service { id, spec_version: 3 }), !has_failed, "{heir:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Deploys over a release whose backend has broken the site, and which was not rolled back.
+//! Releases whose backend breaks the site behind its proxy, and the deploys that follow them.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::Outcome;
 use crate::operator::knowledge::Operator;
 use crate::operator::project::service;
 use crate::operator::shop::request;
-use crate::operator::site::Client::Skep;
+use crate::operator::site::Client::{Docker, Skep};
 use crate::operator::site::MANAGER;
 
 const PROXY: &str = "nc -ll -p 80 -e nc -w 5 api 80 &\ntrap 'exit 0' TERM; sleep 1000000 & wait";
@@ -32,10 +32,27 @@ impl Operator {
             true => self.harmless(Skep, &format!("stack rollback {stack}")),
             false => self.harmless(Skep, &self.kiosk_files(&stack, 200, 1)),
         };
-        let response = request(&self.site, MANAGER, (&format!("{stack}.test"), "/"), Duration::from_secs(10)).unwrap();
-        assert_eq!(response.split(' ').nth(1), Some("200"), "seed {}: {response}", self.seed);
+        self.expect_status(&stack, "200");
         self.remove_stack(&stack, &stack);
         Some(true)
+    }
+
+    /// Docker updates all services, in any order, and the route must judge the backend among them.
+    pub(super) fn release_failing_backend_with_docker(&mut self) -> Outcome {
+        let stack = self.site.hosts[MANAGER].is_available().then(|| format!("kiosk{}", self.number()))?;
+        let attached = |operator: &Self, status| format!("{} --detach=false", operator.kiosk_files(&stack, status, 1));
+        self.harmless(Docker, &attached(self, 200));
+        let result = self.run(Docker, &attached(self, 500));
+        assert!(result.code == 1 && result.err.contains("failed requests"), "seed {}: {result:?}", self.seed);
+        self.harmless(Docker, &attached(self, 204));
+        self.expect_status(&stack, "204");
+        self.remove_stack(&stack, &stack);
+        Some(true)
+    }
+
+    fn expect_status(&self, stack: &str, status: &str) {
+        let response = request(&self.site, MANAGER, (&format!("{stack}.test"), "/"), Duration::from_secs(10)).unwrap();
+        assert_eq!(response.split(' ').nth(1), Some(status), "seed {}: {response}", self.seed);
     }
 
     fn must_fail_with_500(&self, line: &str) {
@@ -46,7 +63,7 @@ impl Operator {
     /// Returns the command that deploys a proxy, a backend that answers with a status, and some workers.
     fn kiosk_files(&self, stack: &str, status: u32, workers: u32) -> String {
         let mut web = service(PROXY);
-        web["x-skep"] = json!({"http": [{"host": format!("{stack}.test"), "port": 80, "tls": "off"}]});
+        web["deploy"]["labels"] = json!({"skep.http": format!("{stack}.test:80,tls=off")});
         let mut api = service(BACKEND);
         api["environment"] = json!({"STATUS": status.to_string()});
         let mut worker = service("trap 'exit 0' TERM; sleep 1000000 & wait");
