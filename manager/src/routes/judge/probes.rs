@@ -66,6 +66,19 @@ fn is_completed(service: &Service) -> bool {
     service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Completed)
 }
 
+/// Returns whether an update or its rollback goes on.
+fn is_under_way(service: &Service) -> bool {
+    service.update_status.as_ref().is_none_or(|it| it.state == UpdateState::Updating && it.failure.is_none())
+}
+
+/// Returns whether the last change of a service has stopped it, or has changed a route whose failures it ignores.
+fn may_break_routes(service: &Service) -> bool {
+    let (Some(old), new) = (&service.previous_spec, &service.spec) else { return false };
+    let is_stopped = |spec: &ServiceSpec| spec.mode == Mode::Replicated { replicas: 0 };
+    let ignores_failures = new.update.failure_action == FailureAction::Continue && !new.routes.is_empty();
+    (is_stopped(new) && !is_stopped(old)) || (ignores_failures && (&old.task, &old.routes) != (&new.task, &new.routes))
+}
+
 impl<'a> ReleaseScope<'a> {
     pub(super) fn new(state: &'a State, release: &Release) -> Self {
         let (own, stack) = match release {
@@ -84,13 +97,8 @@ impl<'a> ReleaseScope<'a> {
         let stack = stack.and_then(|name| state.stack(name));
         let is_deploying = stack.is_some_and(|(_, stack)| stack.state() == Some(StackState::Deploying));
         let is_to_blame = |own: &Service| {
-            let is_meant_to_break = |other: &&Service| {
-                let spec = &other.spec;
-                let may_break = spec.mode == Mode::Replicated { replicas: 0 }
-                    || (spec.update.failure_action == FailureAction::Continue && !spec.routes.is_empty());
-                may_break && other.history.changed_at > own.history.changed_at
-            };
-            !is_deploying && !others.iter().any(is_meant_to_break)
+            let mut later = others.iter().filter(|other| other.history.changed_at > own.history.changed_at);
+            !is_deploying && !later.any(|other| may_break_routes(other))
         };
         let is_at_rest = own.is_none() && stack.is_some() && !is_deploying;
         Self { state, own, answers_for_others: own.is_none_or(is_to_blame), others, is_at_rest }
@@ -137,6 +145,17 @@ impl<'a> ReleaseScope<'a> {
         routes
     }
 
+    /// Returns whether the release must wait until a service without a ready task has one.
+    pub(super) fn awaits_task_of(&self, service: &Service, is_late: bool) -> bool {
+        let mut tasks = self.state.tasks_of(service.id);
+        let is_starting = tasks.any(|task| task.desired.is_live() && task.status.state < TaskState::Running);
+        let gets_task = is_under_way(service) || (is_starting && !is_completed(service));
+        match self.own {
+            Some(own) => own.id != service.id && gets_task && !is_late,
+            None => self.is_at_rest && service.spec.mode != Mode::Replicated { replicas: 0 },
+        }
+    }
+
     /// Returns whether another service is updated at the same time. Its routes then judge that update first.
     pub(super) fn has_rival(&self, id: ServiceId) -> bool {
         let other = self.own.filter(|own| own.id != id).and_then(|_| self.state.service(id));
@@ -177,10 +196,8 @@ impl<'a> ReleaseScope<'a> {
 
     /// Returns whether another service is starting a new task. A route may fail until that task runs.
     pub(super) fn has_starting_neighbor(&self) -> bool {
-        let is_under_way = |service: &&&Service| {
-            service.update_status.as_ref().is_none_or(|it| it.state == UpdateState::Updating && it.failure.is_none())
-        };
-        let mut tasks = self.others.iter().filter(is_under_way).flat_map(|service| self.state.tasks_of(service.id));
+        let changing = self.others.iter().filter(|service| is_under_way(service));
+        let mut tasks = changing.flat_map(|service| self.state.tasks_of(service.id));
         tasks.any(|task| task.desired.is_live() && task.status.state < TaskState::Running)
     }
 }

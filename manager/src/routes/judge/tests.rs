@@ -277,15 +277,17 @@ fn program_that_says_it_is_unavailable_gets_longer_to_start() {
 
 #[test]
 fn route_may_fail_while_another_service_starts() {
-    let mut shop = Shop::beside(Status(200), |_| {});
-    shop.world.update(shop.api, |spec| spec.task.container.image = "slow".into());
-    let starting = shop.world.task(shop.api, Slot::Replica(1));
-    while shop.now < Moment(0) + 3 * PATIENCE {
-        assert_eq!(shop.step(Beside, Status(502)), Some(Finding::Passed(Before)));
+    for reply in [Status(502), NoResponse(ProbeFailure::Broken)] {
+        let mut shop = Shop::beside(Status(200), |_| {});
+        shop.world.update(shop.api, |spec| spec.task.container.image = "slow".into());
+        let starting = shop.world.task(shop.api, Slot::Replica(1));
+        while shop.now < Moment(0) + 3 * PATIENCE {
+            assert_eq!(shop.step(Beside, reply), Some(Finding::Passed(Before)));
+        }
+        shop.world.place();
+        shop.world.report(starting, TaskState::Running);
+        assert!(failure(shop.play(Beside, reply)).contains("GET a.test/ got"), "{reply:?}");
     }
-    shop.world.place();
-    shop.world.report(starting, TaskState::Running);
-    assert!(failure(shop.play(Beside, Status(502))).contains("got 502"));
 }
 
 #[test]
@@ -373,6 +375,35 @@ fn backend_is_not_blamed_while_its_proxy_is_on_trial() {
         assert_eq!(shop.step(After, Status(502)), Some(Finding::Passed(Before)));
     }
     assert_eq!(shop.play(After, Status(200)).0, Finding::Passed(After));
+}
+
+#[test]
+fn backend_waits_for_the_task_of_a_proxy_that_is_replaced() {
+    for has_next_task in [true, false] {
+        let mut shop = Shop::with_new_backend();
+        let old = shop.world.running(shop.web)[0].id;
+        shop.world.update(shop.web, |spec| spec.task.container.image = "new".into());
+        shop.world.set_desired(old, DesiredState::Shutdown);
+        if has_next_task {
+            shop.world.task(shop.web, Slot::Replica(1));
+        }
+        while shop.now < Moment(0) + 3 * PATIENCE {
+            assert_eq!(shop.step(After, Status(200)), Some(Finding::Passed(Before)), "{has_next_task}");
+        }
+    }
+}
+
+#[test]
+fn backend_is_excused_only_by_a_change_that_stops_another_service() {
+    for (counts, is_judged) in [([1, 0], false), ([0, 0], true)] {
+        let mut shop = Shop::with_new_backend();
+        let labels = shop.world.service(shop.api).spec.labels.clone();
+        let name = ServiceName::new("other").unwrap();
+        let other = shop.world.create(ServiceSpec { name, labels, ..replicated(counts[0]) });
+        shop.world.wait(TICK);
+        shop.world.update(other, |spec| spec.mode = replicated(counts[1]).mode);
+        assert_eq!(failure(shop.play(After, Status(502))).contains("got 502"), is_judged, "{counts:?}");
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_proto::model::rollout::DEADLINE_DEFAULT;
 use skep_proto::model::text::shorten;
-use skep_proto::model::{Mode, Moment, NodeId, Service, ServiceId};
+use skep_proto::model::{Moment, NodeId, Service, ServiceId};
 use skep_proto::pb;
 
 use super::probes::{ProbedRoute, ReleaseScope, explain, is_answer, is_misdirected};
@@ -218,7 +218,10 @@ impl ReleaseTrial {
         outcomes.extend(routes.iter().map(|route| self.check(scope, route, now, orders)));
         let is_unserved = |it: &&Service| self.has_answered(it.id) && routes.iter().all(|route| route.service != it.id);
         let unserved = Vec::from_iter(scope.routed_services().filter(is_unserved));
-        if scope.is_at_rest && unserved.iter().any(|it| it.spec.mode != Mode::Replicated { replicas: 0 }) {
+        let is_late = now >= self.stage_since + DEADLINE_DEFAULT;
+        for service in unserved.iter().filter(|it| stage == TrialStage::After && scope.awaits_task_of(it, is_late)) {
+            // Its next task gets its own time.
+            self.checks.retain(|(stage, id, _), _| *stage == TrialStage::Before || *id != service.id);
             outcomes.push(CheckOutcome::Open);
         }
         let finding = conclude(stage, outcomes);
@@ -351,11 +354,13 @@ impl ReleaseTrial {
         let may_reach_old_task = !is_own && self.may_reach_old_task(scope, now);
         let has_excuse = self.has_excuse(scope, now);
         let has_rival = now < self.stage_since + DEADLINE_DEFAULT && scope.has_rival(route.service);
+        // A proxy may close the connection while its backend starts.
+        let is_unchanged = self.baseline_of(route).is_some_and(|(earlier, _)| earlier == route.route);
         let (key, check) = self.check_of(self.stage, route, now);
         if check.is_unsupported || check.last.is_some_and(|result| !fails(result)) {
             return CheckOutcome::Passed;
         }
-        if check.last.is_some_and(|result| has_rival || (has_excuse && !is_misdirected(result))) {
+        if check.last.is_some_and(|result| has_rival || (has_excuse && (is_unchanged || !is_misdirected(result)))) {
             check.since = now;
         }
         let is_late = now >= check.since + PATIENCE;
