@@ -10,13 +10,26 @@ use super::daemon::{DaemonConnection, collect};
 use super::service;
 use crate::error::HttpError;
 
-/// Returns whether a request is that of the progress display, for an update that routes still judge.
+/// Returns whether a request is that of the progress display, for an update that has no verdict yet.
+///
+/// # Errors
+/// If a failure has rolled the update back. The command would exit with 0.
 pub(super) async fn awaits_verdict(
     daemon: &DaemonConnection,
     request: &pb::ListTasksRequest,
 ) -> Result<bool, HttpError> {
     let ([name], true) = (&request.services[..], request.only_current) else { return Ok(false) };
     let service = service::get(daemon, name).await?;
+    let status = service.update_status.as_ref();
+    if let Some(cause) = status.and_then(|it| it.rollback.as_ref()?.cause.as_ref()) {
+        let name = service.spec.as_ref().map_or(name, |spec| &spec.name);
+        return match status.map(pb::UpdateStatus::state) {
+            Some(pb::UpdateState::RollbackCompleted) => {
+                Err(HttpError::conflict(format!("the update of service {name} was rolled back: {}", cause.reason)))
+            }
+            _ => Ok(true),
+        };
+    }
     let Some(spec) = service.spec.as_ref().filter(|_| is_unfinished_release(&service)) else { return Ok(false) };
     let Some(stack) = stack_of(&spec.labels).filter(|_| spec.routes.is_empty()) else {
         return Ok(!spec.routes.is_empty());

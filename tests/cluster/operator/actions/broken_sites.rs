@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Outcome;
 use crate::operator::knowledge::Operator;
@@ -10,6 +10,7 @@ use crate::operator::project::service;
 use crate::operator::shop::request;
 use crate::operator::site::Client::{Docker, Skep};
 use crate::operator::site::MANAGER;
+use crate::support::{SOON, wait_for};
 
 const PROXY: &str = "nc -ll -p 80 -e nc -w 5 api 80 &\ntrap 'exit 0' TERM; sleep 1000000 & wait";
 
@@ -40,19 +41,33 @@ impl Operator {
     /// Docker updates all services, in any order, and the route must judge the backend among them.
     pub(super) fn release_failing_backend_with_docker(&mut self) -> Outcome {
         let stack = self.site.hosts[MANAGER].is_available().then(|| format!("kiosk{}", self.number()))?;
-        let attached = |operator: &Self, status| format!("{} --detach=false", operator.kiosk_files(&stack, status, 1));
+        let (action, reason) = self.dice.pick([("pause", "failed requests"), ("rollback", "was rolled back")])?;
+        let changes_all = self.dice.coin();
+        let attached = |operator: &Self, status: u32| {
+            let mut services = kiosk(&stack, status, 1);
+            for service in services.as_object_mut().unwrap().values_mut() {
+                service["deploy"]["update_config"]["failure_action"] = json!(action);
+                service["environment"]["RELEASE"] = json!(if changes_all { status } else { 0 }.to_string());
+            }
+            format!("{} --detach=false", operator.deploy_files(&stack, &[json!({"services": services})], &stack))
+        };
         self.harmless(Docker, &attached(self, 200));
         let result = self.run(Docker, &attached(self, 500));
-        assert!(result.code == 1 && result.err.contains("failed requests"), "seed {}: {result:?}", self.seed);
+        assert!(result.code == 1 && result.err.contains(reason), "seed {}: {result:?}", self.seed);
+        wait_for("the earlier backend", SOON, || (self.status_of(&stack)? == "200").then_some(()));
         self.harmless(Docker, &attached(self, 204));
         self.expect_status(&stack, "204");
         self.remove_stack(&stack, &stack);
         Some(true)
     }
 
+    fn status_of(&self, stack: &str) -> Option<String> {
+        let response = request(&self.site, MANAGER, (&format!("{stack}.test"), "/"), Duration::from_secs(10)).ok()?;
+        response.split(' ').nth(1).map(str::to_owned)
+    }
+
     fn expect_status(&self, stack: &str, status: &str) {
-        let response = request(&self.site, MANAGER, (&format!("{stack}.test"), "/"), Duration::from_secs(10)).unwrap();
-        assert_eq!(response.split(' ').nth(1), Some(status), "seed {}: {response}", self.seed);
+        assert_eq!(self.status_of(stack).as_deref(), Some(status), "seed {}", self.seed);
     }
 
     fn must_fail_with_500(&self, line: &str) {
@@ -60,14 +75,18 @@ impl Operator {
         assert!(result.code == 1 && result.err.contains("got 500"), "seed {}: {result:?}", self.seed);
     }
 
-    /// Returns the command that deploys a proxy, a backend that answers with a status, and some workers.
     fn kiosk_files(&self, stack: &str, status: u32, workers: u32) -> String {
-        let mut web = service(PROXY);
-        web["deploy"]["labels"] = json!({"skep.http": format!("{stack}.test:80,tls=off")});
-        let mut api = service(BACKEND);
-        api["environment"] = json!({"STATUS": status.to_string()});
-        let mut worker = service("trap 'exit 0' TERM; sleep 1000000 & wait");
-        worker["deploy"]["replicas"] = json!(workers);
-        self.deploy_files(stack, &[json!({"services": {"web": web, "api": api, "worker": worker}})], stack)
+        self.deploy_files(stack, &[json!({"services": kiosk(stack, status, workers)})], stack)
     }
+}
+
+/// Returns a proxy, a backend that answers with a status, and some workers.
+fn kiosk(stack: &str, status: u32, workers: u32) -> Value {
+    let mut web = service(PROXY);
+    web["deploy"]["labels"] = json!({"skep.http": format!("{stack}.test:80,tls=off")});
+    let mut api = service(BACKEND);
+    api["environment"] = json!({"STATUS": status.to_string()});
+    let mut worker = service("trap 'exit 0' TERM; sleep 1000000 & wait");
+    worker["deploy"]["replicas"] = json!(workers);
+    json!({"web": web, "api": api, "worker": worker})
 }
