@@ -8,7 +8,9 @@ use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, 
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::mount::VolumeOptions;
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
-use skep_proto::model::{DataKind, Moment, MountKind, NodeId, Service, ServiceId, ServiceSpec, Slot, Task, TaskState};
+use skep_proto::model::{
+    DataKind, Moment, MountKind, NodeId, Service, ServiceId, ServiceSpec, Slot, Task, TaskState, UpdateState,
+};
 use skep_proto::pb;
 use skep_proto::pb::backup_record::Record;
 
@@ -16,7 +18,7 @@ use super::retention::{self, KeepPlan};
 use crate::data::explain::bound_data;
 use crate::data::mark_on;
 use crate::feature;
-use crate::store::{Change, DataClaim, DataView, State};
+use crate::store::{Change, DataClaim, DataView, State, fallback_spec};
 
 /// The name of a repository has at most this many characters of the name of its volume.
 const NAME_CHARS_MAX: usize = 100;
@@ -74,9 +76,21 @@ pub(super) fn covered(state: &State) -> BTreeMap<DataId, CoveredCopy<'_>> {
 fn written_copies(state: &State) -> impl Iterator<Item = CoveredCopy<'_>> {
     let claims = state.claims().iter().map(|it| &**it).filter(move |it| has_had_files(state, it) && !it.is_shared);
     claims.filter(|it| it.rival.is_empty()).filter_map(move |claim| {
-        let copy = CoveredCopy::new(state.claimant(claim)?, Cow::Borrowed(claim))?;
+        let (service, spec) = writer_of(state, claim)?;
+        let copy = CoveredCopy::new(service, spec, Cow::Borrowed(claim))?;
         Some(CoveredCopy { claims: vec![claim], ..copy })
     })
+}
+
+/// Returns the service that writes a copy, with its spec. A paused update can leave a task of the earlier spec there.
+fn writer_of<'a>(state: &'a State, claim: &DataClaim) -> Option<(&'a Service, &'a ServiceSpec)> {
+    if let Some(service) = state.claimant(claim) {
+        return Some((service, &service.spec));
+    }
+    let service = state.service_by_name(&claim.service)?;
+    let is_paused = service.update_status.as_ref()?.state == UpdateState::Paused;
+    let (_, spec) = fallback_spec(service).filter(|_| is_paused && state.is_in_use(claim))?;
+    Some((service, spec))
 }
 
 /// Returns the plain volumes that a spec mounts read-only, with their paths.
@@ -109,7 +123,7 @@ fn read_copies<'a>(state: &'a State, service: &'a Service) -> Vec<CoveredCopy<'a
                 && !state.claims().on_source(&source).any(is_written)
             {
                 let claim = DataClaim { mark, ..view.new_claim(&source, path, Slot::Replica(1), node.id) };
-                copies.extend(CoveredCopy::new(service, Cow::Owned(claim)));
+                copies.extend(CoveredCopy::new(service, &service.spec, Cow::Owned(claim)));
             }
         }
     }
@@ -129,8 +143,7 @@ fn excluded<'a>(state: &'a State, covered: &BTreeMap<DataId, CoveredCopy<'_>>) -
 }
 
 impl<'a> CoveredCopy<'a> {
-    fn new(service: &'a Service, claim: Cow<'a, DataClaim>) -> Option<Self> {
-        let spec = &service.spec;
+    fn new(service: &'a Service, spec: &'a ServiceSpec, claim: Cow<'a, DataClaim>) -> Option<Self> {
         let users = vec![(service, policy_text(&spec.labels, &claim.target))];
         let policy = policy_at(spec, &claim.target);
         Some(Self { id: claim.mark.id?, claims: Vec::new(), users, claim, spec, policy })
@@ -300,7 +313,7 @@ pub(super) fn groups<'c, 'a>(
             }
             group.push(copy);
             let claims = copy.claims.iter().flat_map(|it| state.claims().of_slot(&it.service, it.slot));
-            let others = claims.filter(|it| state.claimant(it).is_some()).filter_map(|it| copies.get(&it.mark.id?));
+            let others = claims.filter(|it| writer_of(state, it).is_some()).filter_map(|it| copies.get(&it.mark.id?));
             open.extend(others.filter(|other| joins(copy) && joins(other) && other.claim.node == copy.claim.node));
         }
         if !group.is_empty() {

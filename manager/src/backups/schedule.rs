@@ -171,6 +171,8 @@ fn snapshot_job(
             job.error = format!("node {} is down or was removed", record.node_name);
         } else if copy.node(state).is_none() && copy.is_emptied(state) {
             job.error = format!("volume {} has lost all its files, and no task runs on it", record.volume);
+        } else if state.is_given_up(&copy.claim) {
+            job.error = format!("service {} waits for a decision on volume {}", copy.spec.name, record.volume);
         } else if copy.node(state) != Some(node) {
             job.error = format!("the data of volume {} is no longer on node {}", record.volume, record.node_name);
         }

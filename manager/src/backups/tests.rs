@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
-use skep_proto::model::{DataKind, Mount, Node, NodeState, Slot};
+use skep_proto::model::{DataKind, Mount, Node, NodeState, ServiceId, Slot, TaskState, UpdateState, UpdateStatus};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind as Kind};
 
 use super::restore::RestoreDraft;
-use super::{SnapshotError, jobs, may_use, schedule};
+use super::{SnapshotError, coverage, jobs, may_use, schedule};
 use crate::fixture::{World, node_id, replicated};
 use crate::store::{Change, DataClaim, DataView};
 
@@ -154,6 +154,27 @@ fn unused_copy_of_a_removed_node_fails_no_snapshot_of_its_namesake() {
         let jobs = schedule::requested_snapshots(&world.state, &records, "", world.now, &mut seed).unwrap();
         assert_eq!(jobs.iter().map(|job| job.error.is_empty()).collect::<Vec<_>>(), expected, "{ids:?}");
     }
+}
+
+fn set_update_state(world: &mut World, service: ServiceId, state: UpdateState) {
+    let completed_at = (state == UpdateState::Completed).then_some(world.now);
+    let status = Some(UpdateStatus { state, completed_at, ..UpdateStatus::begun(true, 1, world.now) });
+    let if_version = world.service(service).meta.version;
+    world.apply(vec![Change::SetUpdateStatus { service, if_version, status }]);
+}
+
+#[test]
+fn volume_of_a_task_that_a_paused_update_has_not_replaced_gets_snapshots() {
+    let mut world = database("");
+    let service = world.state.services().next().unwrap().id;
+    world.update(service, |spec| spec.mode = replicated(1).mode);
+    let task = world.task(service, Slot::Replica(1));
+    world.place();
+    world.report(task, TaskState::Running);
+    set_update_state(&mut world, service, UpdateState::Completed);
+    world.update(service, |spec| spec.task.container.mounts[0].source = "other".into());
+    set_update_state(&mut world, service, UpdateState::Paused);
+    assert_eq!(coverage::covered(&world.state).len(), NAMES.len());
 }
 
 #[test]

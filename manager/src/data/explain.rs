@@ -233,7 +233,11 @@ impl<'a> DataStory<'a> {
                     "a decision, because the managers have an older state, and {} was given up since then",
                     place_of(self.state, claim)
                 ),
-                "find the newer copy with `skep volume ls --cluster`, and mount it if it has another name".to_owned(),
+                format!(
+                    "find the newer data with `skep volume ls --cluster`, and deploy the files that mount it if it has \
+                     another name, or go on with a copy of this name with `skep service use-copy {}`",
+                    self.spec.name
+                ),
             ),
             (TieCause::Claim(claim), _) => return self.wait_for_lost(claim),
             (TieCause::Moved(node), _) => return Some(self.wait_for_newer(node, &tie.source)),

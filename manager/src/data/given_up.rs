@@ -36,7 +36,7 @@ impl State {
             let is_used = self.claims().on_source(&claim.source).any(|other| other.mark.id == Some(id));
             (!is_used).then_some((id, (claim.epoch, claim.since)))
         };
-        let abandoned = self.claims().on_node(node).filter(|claim| self.has_moved_on_from(claim));
+        let abandoned = self.claims_concerning(node).into_iter().filter(|claim| self.has_moved_on_from(claim));
         let abandoned = abandoned.filter_map(|claim| Some((claim.mark.id?, (claim.epoch, claim.since + 1))));
         others.chain(self.claims().on_node(node)).filter_map(given_up).chain(abandoned).collect()
     }

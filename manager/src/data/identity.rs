@@ -129,7 +129,7 @@ impl State {
     }
 
     /// Returns the claims that were made on a node, and those whose data the node sees.
-    fn claims_concerning(&self, id: NodeId) -> Vec<&DataClaim> {
+    pub(super) fn claims_concerning(&self, id: NodeId) -> Vec<&DataClaim> {
         let mut all: Vec<&DataClaim> = self.claims().on_node(id).collect();
         for (source, mark) in self.node(id).iter().flat_map(|node| &node.description.data.marks.sources) {
             let claims = self.claims().of_replicas(source);

@@ -175,7 +175,7 @@ impl State {
     }
 
     /// Returns whether a program runs on the data of a claim. It can write before its health check has passed.
-    pub(super) fn is_in_use(&self, claim: &DataClaim) -> bool {
+    pub(crate) fn is_in_use(&self, claim: &DataClaim) -> bool {
         let is_there = |task: &Task| claim.is_shared || task.node == Some(claim.node);
         self.live_tasks_on(claim).any(|task| task.status.state >= TaskState::Starting && is_there(task))
     }
