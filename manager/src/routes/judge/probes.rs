@@ -5,7 +5,7 @@ use std::time::Duration;
 use skep_proto::model::moment::millis;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    FailureAction, Mode, NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskState, UpdateState,
+    DesiredState, FailureAction, Mode, NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskState, UpdateState,
 };
 use skep_proto::pb::{self, ProbeFailure, RouteTls, StackState};
 
@@ -156,6 +156,20 @@ impl<'a> ReleaseScope<'a> {
         }
     }
 
+    /// Returns the last task of an unchanged service that has failed since this update began.
+    pub(super) fn crash_of(&self, service: &Service) -> Option<&'a Task> {
+        let own = self.own.filter(|own| own.id != service.id && is_completed(service))?;
+        let began = own.history.changed_at?;
+        let failed = self.state.tasks_of(service.id).filter(|task| task.status.state == TaskState::Failed);
+        failed.max_by_key(|task| task.status.applied_at).filter(|task| task.status.applied_at >= began)
+    }
+
+    /// Returns whether a node starts a task of a service. The store rarely has the state STARTING.
+    pub(super) fn is_warming_up(&self, service: &Service) -> bool {
+        let mut wanted = self.state.tasks_of(service.id).filter(|task| task.desired == DesiredState::Running);
+        wanted.any(|task| task.node.is_some() && task.status.state < TaskState::Running)
+    }
+
     /// Returns whether another service is updated at the same time. Its routes then judge that update first.
     pub(super) fn has_rival(&self, id: ServiceId) -> bool {
         let other = self.own.filter(|own| own.id != id).and_then(|_| self.state.service(id));
@@ -194,9 +208,11 @@ impl<'a> ReleaseScope<'a> {
         self.judged().filter(|service| self.state.tasks_of(service.id).any(is_stopping)).any(has_front)
     }
 
-    /// Returns whether another service is starting a new task. A route may fail until that task runs.
-    pub(super) fn has_starting_neighbor(&self) -> bool {
-        let changing = self.others.iter().filter(|service| is_under_way(service));
+    /// Returns whether another service is starting a new task. A route may fail until that task runs. A service
+    /// that has never found a node counts only while `is_early`.
+    pub(super) fn has_starting_neighbor(&self, is_early: bool) -> bool {
+        let may_start = |service: &Service| is_early || self.state.tasks_of(service.id).any(|task| task.node.is_some());
+        let changing = self.others.iter().filter(|service| is_under_way(service) && may_start(service));
         let mut tasks = changing.flat_map(|service| self.state.tasks_of(service.id));
         tasks.any(|task| task.desired.is_live() && task.status.state < TaskState::Running)
     }

@@ -10,7 +10,7 @@ use skep_proto::pb::{self, ProbeFailure};
 
 use super::probes::ReleaseScope;
 use super::statistic::RequestCounts;
-use super::trial::{CheckOutcome, DOUBT_TIME_MAX, PATIENCE, ReleaseTrial, TrialOrders};
+use super::trial::{CheckOutcome, DOUBT_TIME_MAX, PATIENCE, ReleaseTrial, START_TIME_MAX, TrialOrders};
 use super::visits::VisitLog;
 use crate::fixture::{World, node_id, replicated};
 use crate::store::TrialStage::{After, Before, Beside};
@@ -391,6 +391,40 @@ fn backend_waits_for_the_task_of_a_proxy_that_is_replaced() {
             assert_eq!(shop.step(After, Status(200)), Some(Finding::Passed(Before)), "{has_next_task}");
         }
     }
+}
+
+#[test]
+fn backend_fails_if_the_task_of_its_proxy_has_failed_and_does_not_return() {
+    let mut shop = Shop::with_new_backend();
+    let task = shop.world.running(shop.web)[0].id;
+    shop.world.report(task, TaskState::Failed);
+    assert!(failure(shop.play(After, Status(200))).contains("all of service web, whose tasks fail"));
+}
+
+#[test]
+fn backend_waits_for_a_proxy_that_starts_slowly_after_a_failure() {
+    let mut shop = Shop::with_new_backend();
+    let task = shop.world.running(shop.web)[0].id;
+    shop.world.report(task, TaskState::Failed);
+    shop.world.set_desired(task, DesiredState::Shutdown);
+    let next = shop.world.task(shop.web, Slot::Replica(1));
+    shop.world.place();
+    while shop.now < Moment(0) + 2 * START_TIME_MAX {
+        assert_eq!(shop.step(After, Status(200)), Some(Finding::Passed(Before)));
+    }
+    shop.world.report(next, TaskState::Running);
+    assert_eq!(shop.play(After, Status(200)).0, Finding::Passed(After));
+}
+
+#[test]
+fn service_that_has_never_found_a_node_excuses_a_route_only_at_first() {
+    let mut shop = Shop::beside(Status(200), |_| {});
+    let labels = shop.world.service(shop.api).spec.labels.clone();
+    let name = ServiceName::new("gpu").unwrap();
+    let unplaced = shop.world.create(ServiceSpec { name, labels, ..replicated(1) });
+    shop.world.task(unplaced, Slot::Replica(1));
+    let (finding, time) = shop.play(Beside, Status(502));
+    assert!(matches!(finding, Finding::Failed(_)) && time > START_TIME_MAX && time < 2 * START_TIME_MAX, "{time:?}");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::store::{Finding, Release, Trial, TrialStage};
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Until this time, the status 503 means that the program still starts.
-const START_TIME_MAX: Duration = Duration::from_secs(60);
+pub(super) const START_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// A route fails only after so many probes.
 const PROBES_MIN: usize = 3;
@@ -218,16 +218,35 @@ impl ReleaseTrial {
         outcomes.extend(routes.iter().map(|route| self.check(scope, route, now, orders)));
         let is_unserved = |it: &&Service| self.has_answered(it.id) && routes.iter().all(|route| route.service != it.id);
         let unserved = Vec::from_iter(scope.routed_services().filter(is_unserved));
-        let is_late = now >= self.stage_since + DEADLINE_DEFAULT;
-        for service in unserved.iter().filter(|it| stage == TrialStage::After && scope.awaits_task_of(it, is_late)) {
-            // Its next task gets its own time.
-            self.checks.retain(|(stage, id, _), _| *stage == TrialStage::Before || *id != service.id);
-            outcomes.push(CheckOutcome::Open);
+        if stage == TrialStage::After {
+            outcomes.extend(unserved.iter().map(|service| self.check_unserved(scope, service, now)));
         }
         let finding = conclude(stage, outcomes);
         self.has_failed |= matches!(finding, Finding::Failed(_));
         self.has_passed = finding == Finding::Passed(TrialStage::After) && unserved.is_empty();
         Some(finding)
+    }
+
+    /// Judges a service whose routes had an answer, and that has no ready task. A proxy's health check may go
+    /// through the changed backend.
+    fn check_unserved(&mut self, scope: &ReleaseScope<'_>, service: &Service, now: Moment) -> CheckOutcome {
+        let is_late = now >= self.stage_since + DEADLINE_DEFAULT;
+        let has_had_time = is_late || (now >= self.stage_since + START_TIME_MAX && !scope.is_warming_up(service));
+        match scope.crash_of(service) {
+            Some(task) if has_had_time => {
+                let error = plain_path(&task.status.error);
+                CheckOutcome::Regressed(vec![format!(
+                    "all of service {}, whose tasks fail ({error})",
+                    service.spec.name
+                )])
+            }
+            None if !scope.awaits_task_of(service, is_late) => CheckOutcome::Passed,
+            _ => {
+                // Its next task gets its own time.
+                self.checks.retain(|(stage, id, _), _| *stage == TrialStage::Before || *id != service.id);
+                CheckOutcome::Open
+            }
+        }
     }
 
     /// Returns whether a route of a service had an answer before the release.
@@ -267,8 +286,9 @@ impl ReleaseTrial {
     fn has_excuse(&self, scope: &ReleaseScope<'_>, now: Moment) -> bool {
         let mut current = self.checks.iter().filter(|((stage, ..), _)| *stage != TrialStage::Before);
         let is_starting = current.any(|(_, check)| check.last.is_some_and(|result| result.status == 503));
-        (is_starting && now < self.stage_since + START_TIME_MAX)
-            || (now < self.stage_since + DEADLINE_DEFAULT && scope.has_starting_neighbor())
+        let is_early = now < self.stage_since + START_TIME_MAX;
+        (is_starting && is_early)
+            || (now < self.stage_since + DEADLINE_DEFAULT && scope.has_starting_neighbor(is_early))
     }
 
     fn check_visits(&mut self, scope: &ReleaseScope<'_>, now: Moment, orders: &mut TrialOrders) -> CheckOutcome {
