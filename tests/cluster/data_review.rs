@@ -94,6 +94,27 @@ fn automatic_rollback_waits_for_the_service_that_has_taken_its_volume() {
 }
 
 #[test]
+fn deploy_refuses_to_leave_the_writes_of_a_task_that_is_not_healthy_yet() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = machine(&network);
+    // The check passes only in the first task on a volume.
+    let check = "healthcheck: {test: '[ $$(busybox wc -l </d/rows) = 1 ]', interval: 100ms, start_period: 1h}";
+    let [old, new] = ["'data:/d'", "'other:/d'"].map(|mount| db(&format!("tools, {check}"), mount));
+    deploy(&machine, &[&old], "s").ok();
+    expect_bound(&machine, "s_db");
+    deploy(&machine, &[&new], "--allow-new-data s").ok();
+    assert_eq!(skep(&machine, "service rollback -d s_db").code, 0);
+    wait_for_value("the row of the returned task", 2, || rows(&volume(&machine, "s_data")));
+
+    let plan = arguments(&machine, &[&new], "s").replace("stack deploy", "stack plan");
+    let refusal = wait_for("the refusal", SOON, || Some(skep(&machine, &plan)).filter(|it| it.code == 1));
+    assert!(refusal.err.contains("later changes in volume s_data"), "{refusal:?}");
+}
+
+#[test]
 fn deploy_refuses_a_database_that_loses_its_mount() {
     if !can_run() {
         return;

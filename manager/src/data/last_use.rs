@@ -180,6 +180,14 @@ impl State {
         self.live_tasks_on(claim).any(|task| task.status.state >= TaskState::Starting && is_there(task))
     }
 
+    /// Returns whether the start of a task decides which of several sources its slot has used last. Its state STARTING
+    /// must then be stored.
+    pub(crate) fn has_choice_of_data(&self, task: &Task) -> bool {
+        let service = self.service(task.service).filter(|_| self.feature_level() >= feature::LEADER_CLAIMS);
+        let Some(name) = service.map(|it| it.spec.name.folded()) else { return false };
+        self.claims().of_slot(&name, task.slot).any(|claim| self.claims_in_place_of(claim).next().is_some())
+    }
+
     /// Returns the live tasks of a claim's slot that mount its source.
     fn live_tasks_on<'a>(&'a self, claim: &'a DataClaim) -> impl Iterator<Item = &'a Task> {
         self.tasks_on_source(claim).filter(|task| task.is_live())

@@ -295,10 +295,11 @@ impl NodeSession {
                 self.sent.task_ended(id);
             }
             let Some(task) = state.task(id) else { continue };
+            let is_first_use = status.state == TaskState::Starting && state.has_choice_of_data(task);
             match (task.node == Some(self.node), status.state > task.status.state) {
                 (false, _) => sorted.refused.note(DispatchError::ForeignTask { task: id, node: self.node }),
                 (true, false) => {}
-                (true, true) if status.state >= TaskState::Running => {
+                (true, true) if status.state >= TaskState::Running || is_first_use => {
                     sorted.stored.push(ObservedStatus { task: id, node: Some(self.node), status });
                 }
                 (true, true) => sorted.in_memory.push((id, status)),

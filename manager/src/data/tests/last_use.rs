@@ -337,6 +337,7 @@ fn task_that_is_not_healthy_yet_counts_as_a_writer_of_its_volume() {
     swarm.world.report(old, TaskState::Shutdown);
     (0..3).for_each(|_| drop(swarm.plan()));
     let new = swarm.world.state.tasks_of(service).find(|task| task.is_live()).unwrap().id;
+    assert!(swarm.world.state.has_choice_of_data(swarm.world.state.task(new).unwrap()), "else STARTING is not stored");
     swarm.world.report(new, TaskState::Starting);
     swarm.plan();
     let refusal = swarm.deploy(&[in_stack("a", "db", "pg16")], pruning()).unwrap_err();
