@@ -535,3 +535,16 @@ fn restore_does_not_return_a_slot_to_a_volume_that_it_has_left_since() {
         assert_eq!(swarm.uses(service)[0].1, other, "{case}");
     }
 }
+
+#[test]
+fn machine_that_has_joined_again_learns_of_a_volume_that_its_slot_has_left() {
+    let (mut swarm, (home, id)) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
+    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
+    swarm.settle();
+    swarm.lose(home);
+    swarm.world.wait(Duration::from_secs(1));
+    swarm.world.apply(nodes(4).split_off(3));
+    *swarm.disk(4) = swarm.disks.remove(&home).unwrap();
+    swarm.settle();
+    assert!(swarm.given_up[&4].keys().any(|it| it.get() == id), "{:?}", swarm.given_up);
+}
