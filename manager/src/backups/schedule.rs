@@ -172,7 +172,11 @@ fn snapshot_job(
         } else if copy.node(state).is_none() && copy.is_emptied(state) {
             job.error = format!("volume {} has lost all its files, and no task runs on it", record.volume);
         } else if state.is_given_up(&copy.claim) {
-            job.error = format!("service {} waits for a decision on volume {}", copy.spec.name, record.volume);
+            let name = &copy.spec.name;
+            job.error = format!(
+                "service {name} waits for a decision on volume {}; see `skep service ps {name}`",
+                record.volume
+            );
         } else if copy.node(state) != Some(node) {
             job.error = format!("the data of volume {} is no longer on node {}", record.volume, record.node_name);
         }
