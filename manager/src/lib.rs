@@ -38,6 +38,7 @@
 //! - [`group`]: the members of the Raft group.
 //! - [`feature`]: feature levels. They let managers of two versions work together.
 //! - `data`: all decisions about the data of tasks.
+//! - `policy`: the rules for releases and for sleep.
 //! - [`balance`]: chooses which tasks to move to rebalance a service.
 //! - [`limits`]: limits on input from outside.
 //! - [`rate_limit`]: limits on how often each caller may cause work.
@@ -78,6 +79,7 @@ pub mod logs;
 pub mod membership;
 pub mod net;
 pub mod orchestrator;
+mod policy;
 pub mod proof;
 pub mod raft;
 pub mod rate_limit;

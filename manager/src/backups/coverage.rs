@@ -18,7 +18,8 @@ use super::retention::{self, KeepPlan};
 use crate::data::explain::bound_data;
 use crate::data::mark_on;
 use crate::feature;
-use crate::store::{Change, DataClaim, DataView, State, fallback_spec};
+use crate::policy::fallback_spec;
+use crate::store::{Change, DataClaim, DataView, State};
 
 /// The name of a repository has at most this many characters of the name of its volume.
 const NAME_CHARS_MAX: usize = 100;

@@ -31,7 +31,8 @@ use super::plan::PlanDraft;
 use super::update::{set_status, under_way};
 use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
-use crate::store::{Change, ReleaseGate, fallback_spec};
+use crate::policy::{ReleaseGate, fallback_spec};
+use crate::store::Change;
 
 /// Records the failure of a new task, or pauses or rolls back the update. Returns `true` if a
 /// change was added to the plan. The caller must then add no other change.

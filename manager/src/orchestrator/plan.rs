@@ -7,7 +7,8 @@ use skep_proto::model::{DesiredState, Moment, Seed, Service, ServiceId, Slot, Ta
 
 use super::view::PlannerView;
 use super::{global, job, reaper, replicated};
-use crate::store::{Change, Findings, State, Transaction};
+use crate::policy::Findings;
+use crate::store::{Change, State, Transaction};
 
 /// Maximum number of changes in one proposal. Applying a change takes about a microsecond, so
 /// readers wait for a few milliseconds at most.

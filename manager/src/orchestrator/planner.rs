@@ -14,9 +14,8 @@ use super::plan::{PROPOSED_MAX, TaskPlan, plan_as_leader};
 use super::reaper::plan_nodes;
 use super::view::CLOCK_TOLERANCE;
 use super::work_queue::WorkQueue;
-use crate::store::{
-    Change, ChangedObjects, FULL_DISK_RETRY, Findings, Refusal, Release, State, Transaction, TransactionResult,
-};
+use crate::policy::Findings;
+use crate::store::{Change, ChangedObjects, FULL_DISK_RETRY, Refusal, Release, State, Transaction, TransactionResult};
 
 /// Delay before a retry after a refused plan or a failed proposal. The retry usually comes sooner:
 /// a plan is refused because the state has changed, and that state change wakes the loop. The delay

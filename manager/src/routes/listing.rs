@@ -9,7 +9,8 @@ use skep_proto::pb::{self, RouteState, RouteTls};
 
 use super::table::{RouteOffer, chosen_routes, is_stopped, item_keys, serving_tasks, stand_in};
 use super::versions::{has_ready_newest, route_for};
-use crate::store::{EdgeReports, RouteTable, State, fallback_spec, spec_in_force};
+use crate::policy::{fallback_spec, spec_in_force};
+use crate::store::{EdgeReports, RouteTable, State};
 
 /// The words of a user name no route.
 #[derive(Debug, thiserror::Error)]

@@ -13,7 +13,8 @@ use super::judge;
 use super::pause::with_pauses;
 use super::table::{items, successor};
 use crate::edge_identity::edge_identity;
-use crate::store::{Findings, State, Store, Topics, update_pause};
+use crate::policy::Findings;
+use crate::store::{State, Store, Topics, update_pause};
 use crate::sys;
 
 /// After each round, the loop pauses for its processor time multiplied by this factor.

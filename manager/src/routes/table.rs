@@ -10,8 +10,9 @@ use skep_proto::pb;
 use skep_proto::pb::edge_item::Item;
 
 use super::versions::{ServiceVersions, VersionedRoute, has_ready_newest, route_for};
+use crate::policy::{fallback_spec, runs_earlier_program};
 use crate::requests::routes::access_rules;
-use crate::store::{RouteTable, State, fallback_spec, is_ready, runs_earlier_program};
+use crate::store::{RouteTable, State, is_ready};
 
 /// A route of a service. `spec` is its current spec, or the previous one.
 #[derive(Clone, Copy)]

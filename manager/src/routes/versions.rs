@@ -10,7 +10,8 @@ use skep_proto::model::{NodeState, Service, ServiceSpec, Task};
 use skep_proto::pb::{self, HttpRoute};
 
 use super::table::{earlier_version, port_in, target};
-use crate::store::{State, fallback_spec, is_ready, release_version, runs_earlier_program, spec_in_force};
+use crate::policy::{fallback_spec, release_version, runs_earlier_program, spec_in_force};
+use crate::store::{State, is_ready};
 
 /// Returns the route of a spec that gets the requests for the host and the path of `place`.
 pub(super) fn route_for<'a>(spec: &'a ServiceSpec, place: &HttpRoute) -> Option<&'a HttpRoute> {

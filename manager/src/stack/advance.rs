@@ -17,7 +17,8 @@ use super::rollback::{mark_as_rollback, restore};
 use super::stall::stall;
 use super::steps::has_running_step;
 use crate::images::rollback::restore_names;
-use crate::store::{Change, ReleaseGate, State};
+use crate::policy::ReleaseGate;
+use crate::store::{Change, State};
 
 /// How long a stack object is kept if a manager of an older version has rolled back the stack's
 /// first deploy. During this time, users can still read why the deploy failed.

@@ -17,12 +17,13 @@ use super::progress::stored_progress;
 use crate::feature;
 use crate::images::records;
 use crate::limits::STACK_PARTS_MAX;
+use crate::policy::sleep_time;
 use crate::requests::ApiError;
 use crate::requests::login::login_change;
 use crate::requests::network::renew_tasks_for_routes;
 use crate::requests::service_progress::check_external_volumes;
 use crate::requests::steps::current_run;
-use crate::store::{Change, State, sleep_time};
+use crate::store::{Change, State};
 
 pub use skep_api::validate::service_problem;
 

@@ -96,15 +96,12 @@ mod restored;
 mod retired;
 mod rule;
 pub mod run;
-mod sleep;
 pub mod state;
 mod task_counts;
 mod task_name;
 mod task_table;
 #[cfg(test)]
 mod tests;
-mod traffic;
-mod trials;
 mod usage;
 mod volume_users;
 
@@ -131,7 +128,7 @@ pub use load::{ClusterLoad, MeasuredLoad};
 pub(crate) use network_index::SMALL_SWARM_MAX;
 pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
 pub use read_guard::ReadGuard;
-pub(crate) use releases::ReleaseFact;
+pub(crate) use releases::{Release, ReleaseFact};
 pub use retired::RetiredReason;
 pub(crate) use rule::route::check_route_overlap;
 pub(crate) use run::edges::{EdgeReports, OpenQuestion, RouteTable};
@@ -146,12 +143,6 @@ pub use run::{
     ChangedTasks, EpochClaim, OutdatedRoot, Proposal, SnapshotReader, SnapshotReplaced, Store, Subscription,
     TransactionResult, Watch,
 };
-pub(crate) use sleep::sleep_time;
 pub use state::State;
-pub(crate) use traffic::TrafficHistory;
-pub(crate) use trials::{
-    Finding, Findings, Release, ReleaseGate, Trial, TrialStage, fallback_spec, release_version, runs_earlier_program,
-    spec_in_force,
-};
 pub use usage::{UsageAnswers, UsageRound};
 pub use volume_users::VolumeUser;

@@ -6,7 +6,16 @@ use std::sync::Arc;
 use skep_proto::model::ServiceId;
 use skep_proto::pb;
 
-use super::{Change, Release, State};
+use super::{Change, State};
+
+/// A change that can break routes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Release {
+    /// The update of a service. `spec_version` is that of `policy::release_version`.
+    Service { id: ServiceId, spec_version: u64 },
+    /// The deploy of a stack.
+    Stack { name: String, revision: u64 },
+}
 
 /// The kinds of records. A release can have one of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

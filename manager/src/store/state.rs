@@ -59,7 +59,7 @@ pub struct State {
     /// Host-mode ports that have a fixed number. Services that are being removed are not included.
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// The services that have a route and are not being removed.
-    pub(super) routed: BTreeSet<ServiceId>,
+    pub(crate) routed: BTreeSet<ServiceId>,
     /// Global services. They are marked as changed whenever a node is added or changes.
     pub(super) globals: BTreeSet<ServiceId>,
     /// The services that are being removed.

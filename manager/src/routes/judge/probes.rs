@@ -9,8 +9,9 @@ use skep_proto::model::{
 };
 use skep_proto::pb::{self, ProbeFailure, RouteTls, StackState};
 
+use crate::policy::{runs_earlier_program, spec_in_force};
 use crate::routes::table::port_in;
-use crate::store::{Release, State, is_ready, runs_earlier_program, spec_in_force};
+use crate::store::{Release, State, is_ready};
 
 /// A route that is slower before the change counts as broken.
 const EARLIER_LIMIT: Duration = Duration::from_secs(3);

@@ -15,7 +15,8 @@ use super::probes::ReleaseScope;
 use super::statistic::RequestCounts;
 use super::trial::{CheckKey, ProbeOrder, ReleaseTrial, TrialOrders};
 use super::visits::LogOrder;
-use crate::store::{Change, Finding, Findings, Release, State, Store, Topics, TrafficHistory, Transaction, TrialStage};
+use crate::policy::{Finding, Findings, TrafficHistory, TrialStage};
+use crate::store::{Change, Release, State, Store, Topics, Transaction};
 use crate::{feature, sys};
 
 /// The interval at which open trials are checked without any news.

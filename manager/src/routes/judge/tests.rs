@@ -13,8 +13,9 @@ use super::statistic::RequestCounts;
 use super::trial::{CheckOutcome, DOUBT_TIME_MAX, PATIENCE, ReleaseTrial, START_TIME_MAX, TrialOrders};
 use super::visits::VisitLog;
 use crate::fixture::{World, node_id, replicated};
-use crate::store::TrialStage::{After, Before, Beside};
-use crate::store::{Change, Finding, Release, Trial, TrialStage};
+use crate::policy::TrialStage::{After, Before, Beside};
+use crate::policy::{Finding, Trial, TrialStage};
+use crate::store::{Change, Release};
 
 const TICK: Duration = Duration::from_millis(250);
 

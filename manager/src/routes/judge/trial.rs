@@ -12,7 +12,8 @@ use skep_proto::pb;
 use super::probes::{ProbedRoute, ReleaseScope, explain, is_answer, is_misdirected};
 use super::statistic::{RequestCounts, VersionComparison};
 use super::visits::{LogOrder, VisitLog};
-use crate::store::{Finding, Release, Trial, TrialStage};
+use crate::policy::{Finding, Trial, TrialStage};
+use crate::store::Release;
 
 /// A route fails if its probes have only failed for this time, because a program may need to warm up. A
 /// route whose node has been silent for this time passes.

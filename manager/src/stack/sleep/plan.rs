@@ -9,10 +9,11 @@ use skep_proto::model::{DesiredState, Moment, ObjectKind, RunState, Seed, Servic
 use skep_proto::pb::{self, BackupJobKind, DependencyCondition};
 
 use crate::feature;
+use crate::policy::sleep_time;
 use crate::stack::draft::StackDraft;
 use crate::stack::order::{changing_dependencies, edges_of};
 use crate::stack::progress::stored_progress;
-use crate::store::{Change, State, sleep_time};
+use crate::store::{Change, State};
 
 /// The interval at which a stop looks for the end of a snapshot.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,10 +6,11 @@ use skep_proto::verdict::Verdict;
 use skep_proto::verdict::stack::verdict;
 
 use super::*;
+use crate::policy::{Finding, Findings, Trial, TrialStage};
 use crate::routes::table::items;
 use crate::stack::advance::advance_through;
 use crate::stack::progress::stack_progress;
-use crate::store::{Finding, Findings, Release, Trial, TrialStage};
+use crate::store::Release;
 
 fn site(image: &str, routes: &str) -> pb::StackService {
     edited(service("web", image), |spec| {

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::Store;
 use super::stack_uses::StackUses;
-use crate::store::{Findings, TrafficHistory};
+use crate::policy::{Findings, TrafficHistory};
 
 /// A node that has not answered a question after this time is left out. A probe gets its own limit too.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, NodeId, Service};
 use skep_proto::pb;
 
-use super::state::State;
+use crate::store::State;
 
 /// Time between two points of a history.
 const STEP_MS: u64 = 10_000;

@@ -8,7 +8,7 @@ use skep_proto::model::{
     Availability, DesiredState, MountKind, Node, NodeState, ObjectKind, Service, ServiceSpec, Task, TaskState,
 };
 
-use super::{NetworkMember, State};
+use crate::store::{NetworkMember, State};
 
 /// Returns the time in the label of a service, unless it means "never".
 fn own_time(spec: &ServiceSpec) -> Option<Duration> {
@@ -57,13 +57,13 @@ impl State {
     }
 
     /// Returns whether some services of a stack are asleep, or wait for their turn to wake.
-    pub(super) fn needs_waking(&self, name: &str) -> bool {
+    pub(crate) fn needs_waking(&self, name: &str) -> bool {
         self.stack(name)
             .is_some_and(|(_, it)| !it.rollout.asleep.is_empty() || (!it.rollout.waiting.is_empty() && !it.is_open()))
     }
 
     /// Returns whether a stack runs again, or cannot.
-    pub(super) fn has_woken(&self, name: &str) -> bool {
+    pub(crate) fn has_woken(&self, name: &str) -> bool {
         let services = || self.services_of_stack(name).filter(|it| !it.removing && !it.spec.mode.is_job());
         let is_starting = |service: &Service| {
             let tasks = || self.tasks_of(service.id);

@@ -1,7 +1,7 @@
 //! The releases that requests can judge, and what the findings on them mean for updates and deploys.
 //!
 //! The findings exist only in the leader's memory, and a new leader judges again by the stored baseline
-//! (`releases.rs`). A failed release is stored as the failure of an update or of a stack's revision.
+//! (`store/releases.rs`). A failed release is stored as the failure of an update or of a stack's revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +9,7 @@ use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{FailureAction, Service, ServiceId, ServiceSpec, SpecOutcome, Task, TaskSpec, UpdateState};
 use skep_proto::pb::{HttpRoute, RouteTls, StackState};
 
-use super::{State, is_ready};
-
-/// A change that can break routes.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Release {
-    /// The update of a service. `spec_version` is that of [`release_version`].
-    Service { id: ServiceId, spec_version: u64 },
-    /// The deploy of a stack.
-    Stack { name: String, revision: u64 },
-}
+use crate::store::{Release, State, is_ready};
 
 /// How far a release has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,0 +1,19 @@
+//! The rules for releases and for sleep that several components ask. Like `data`, they read the state,
+//! and `apply` never calls them. So a mend here needs no feature level.
+//!
+//! - `trials.rs` says which releases requests judge, and whether they may go on. `routes/judge` makes the findings.
+//! - `traffic.rs` has the requests of the last hour.
+//! - `sleep.rs` says which stacks may sleep. `stack/sleep` decides when.
+//!
+//! **Leader change.** The findings and the requests are only in the leader's memory. A new leader collects them again.
+
+mod sleep;
+mod traffic;
+mod trials;
+
+pub(crate) use sleep::sleep_time;
+pub(crate) use traffic::TrafficHistory;
+pub(crate) use trials::{
+    Finding, Findings, ReleaseGate, Trial, TrialStage, fallback_spec, release_version, runs_earlier_program,
+    spec_in_force,
+};
