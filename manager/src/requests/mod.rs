@@ -3,7 +3,8 @@
 //! All files are pure. They read the state, and return changes, errors or reports.
 //!
 //! Files: [`lookup`] finds objects by name, and [`error`] has the errors of requests. [`data`],
-//! [`network`], [`routes`], [`rollout`] and [`single_writer`] check changes of services.
+//! [`network`], [`routes`], [`rollout`] and [`single_writer`] check changes of services, and
+//! `node_removal` checks the removal of a node.
 //! [`service_progress`] and `handover_verdict` report how far a change has come. `handover` and
 //! `room` serve moves and restores. `login`, `owner` and `steps` serve stacks.
 
@@ -14,6 +15,7 @@ mod handover_verdict;
 pub(crate) mod login;
 pub mod lookup;
 pub mod network;
+pub(crate) mod node_removal;
 pub(crate) mod owner;
 pub mod rollout;
 mod room;

@@ -11,9 +11,9 @@ use tonic::Status;
 use super::control::{PAGE_MAX, PeerStatus, ReplyStream, propose, propose_newest, stream_entries};
 use super::service::{PROGRESS_MAX, pause_after, with_producer};
 use crate::api::node_progress::node_progress;
-use crate::api::single_writer::check_removal;
 use crate::api::{ApiError, lookup, validate};
 use crate::data::explain::bound_data;
+use crate::requests::node_removal::check_removal;
 use crate::store::{Change, LeaderState, State, Store};
 use crate::sys;
 

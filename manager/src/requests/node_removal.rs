@@ -1,0 +1,69 @@
+//! Decides whether a node may be removed from the swarm.
+
+use skep_proto::model::{Node, NodeRole, NodeState};
+
+use super::error::ApiError;
+use super::single_writer::count_single_writers;
+use crate::data::explain::bound_data;
+use crate::store::State;
+
+/// Checks whether a node may be removed.
+///
+/// Without `force`, the node must be down and have no files of a service, and all its single-writer tasks must have stopped.
+/// Otherwise the node's containers could keep running while their replacements start on other
+/// nodes. With `force`, the operator confirms that the machine is powered off. That cannot be true
+/// for a node that is still connected. So even `force` does not remove a connected node that has
+/// single-writer tasks.
+///
+/// A manager can be removed only if it is down, and only with `force`. The caller must also check
+/// that the remaining managers keep a quorum.
+///
+/// # Errors
+/// If the node must not be removed. The error contains the reason.
+pub fn check_removal(state: &State, node: &Node, force: bool) -> Result<(), ApiError> {
+    if node.role == NodeRole::Manager && !(force && node.status.state == NodeState::Down) {
+        return Err(ApiError::RemoveManager { node: node.id });
+    }
+    let (is_down, count) = (node.status.state == NodeState::Down, count_single_writers(state, node.id));
+    match (is_down, force) {
+        (false, false) => Err(ApiError::NotDown { node: node.id, state: node.status.state }),
+        (true, false) if count > 0 => Err(ApiError::SingleWriters { node: node.id, count }),
+        (false, true) if count > 0 => Err(ApiError::LiveSingleWriters { node: node.id, count }),
+        (true, false) => check_data(state, node).and_then(|()| check_snapshots(state, node)),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses to remove the only node with the files of a service.
+fn check_data(state: &State, node: &Node) -> Result<(), ApiError> {
+    let loose = state.loose_copies_on(node.id);
+    let data = bound_data(state.claims_bound_to(node.id).into_iter().filter(|claim| claim.is_filled()).chain(&loose))
+        .join(", ");
+    if data.is_empty() { Ok(()) } else { Err(ApiError::NodeHasData { name: node.description.hostname.clone(), data }) }
+}
+
+/// Refuses to remove the holder of a volume's snapshots, unless it has left and cannot pass them on.
+fn check_snapshots(state: &State, node: &Node) -> Result<(), ApiError> {
+    let id = node.id.to_bytes();
+    let mut records = state.volume_backups();
+    let held = records.find(|it| it.repositories.iter().any(|it| it.holder == id || it.former_holders.contains(&id)));
+    let Some(record) = held.filter(|_| !node.has_left()) else { return Ok(()) };
+    Err(ApiError::NodeHasSnapshots { name: node.description.hostname.clone(), volume: record.volume.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{World, node_id};
+
+    #[test]
+    fn manager_cannot_be_removed_while_it_is_running() {
+        let mut world = World::new(1);
+        world.edit_node(1, |node| node.role = NodeRole::Manager);
+        let may =
+            |world: &World, force| check_removal(&world.state, world.state.node(node_id(1)).unwrap(), force).is_ok();
+        assert!(!may(&world, false) && !may(&world, true));
+        world.set_node_state(1, NodeState::Down);
+        assert!(!may(&world, false) && may(&world, true));
+    }
+}
