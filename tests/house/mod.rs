@@ -3,6 +3,7 @@
 //! CONTRIBUTING.md explains the rules.
 
 mod dependencies;
+mod frozen_rules;
 mod pages;
 
 use std::fs;
