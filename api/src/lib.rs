@@ -1,4 +1,5 @@
-//! The code that both ends of the swarm's API share. The crate also runs on macOS.
+//! The code that both ends of the swarm's API share, but not its server (see `skep_manager::api`).
+//! The crate also runs on macOS.
 //!
 //! - `validate` checks specs against `limits`, without the state of a cluster and without I/O.
 //! - `json` converts the swarm's objects to Docker's JSON.

@@ -1,4 +1,4 @@
-//! Types and functions that every part of Skep shares.
+//! The foundation of the swarm, and not only its messages: also the model, TLS, encryption and files.
 //!
 //! - [`pb`]: the messages on the wire.
 //! - [`model`]: validated values.
@@ -17,7 +17,7 @@
 //! - [`reason`]: machine-readable reasons for refused calls.
 //! - [`sys`]: ends the process if an essential part panics.
 //!
-//! This crate depends on no other crate of Skep.
+//! This crate depends on no other crate of Skep than `skep_common`.
 
 pub mod certificate;
 pub mod chain;

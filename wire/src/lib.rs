@@ -1,4 +1,5 @@
-//! The formats that the `skep` command shares with the crates of a node. The crate also runs on macOS.
+//! The formats that the `skep` command shares with a node, but not the gRPC messages (see `skep_proto`).
+//! The crate also runs on macOS.
 //!
 //! - `bodies` has the JSON of Docker's API.
 //! - `build` lists and transfers the context of a build.
