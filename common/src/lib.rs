@@ -9,6 +9,8 @@ pub mod decimal;
 pub mod delay;
 pub mod disk;
 pub mod duration;
+#[doc(hidden)]
+pub mod kept_volume;
 pub mod kernel;
 pub mod label;
 pub mod name;

@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skep_common::kept_volume::{KEPT_LEFT_AT, KEPT_PATH, KEPT_SERVICE, KEPT_SERVICE_ID, KEPT_SLOT, KEPT_USED_AT};
 use skep_engine::container::{ContainerState, Containers};
 use skep_engine::volume::{ANONYMOUS, BoundCopy, Volume};
 use skep_proto::model::data::{
@@ -45,19 +46,6 @@ use self::shared::SharedProbes;
 pub(super) use self::source::create_source;
 use self::source::{MountTable, Sighting, Source};
 use self::tasks::TaskDataTable;
-
-/// The label that names the service of a volume which a task has got from its image.
-const KEPT_FOR: &str = "skep.kept.service-id";
-/// The label with the number of the task's replica, or with its node.
-const KEPT_SLOT: &str = "skep.kept.slot";
-/// The label with the path of such a volume in the container.
-const KEPT_PATH: &str = "skep.kept.path";
-/// The label with the name of the service.
-pub(super) const KEPT_SERVICE: &str = "skep.kept.service";
-/// The label with the last start of a task on such a volume, in milliseconds since 1970.
-pub(super) const KEPT_USED_AT: &str = "skep.kept.used-at";
-/// The label with the time at which its slot has gone on without such a volume.
-pub(super) const KEPT_LEFT_AT: &str = "skep.kept.left-at";
 
 /// Time between two checks. The kernel sends no event for all the ways in which data can appear or
 /// vanish, such as a mount or a new parent directory.
@@ -181,7 +169,7 @@ impl Inventory {
             self.0.delivery.set_unchanged(read);
             let has_work = data.sources().next().is_some()
                 || !data.paths.is_empty()
-                || volumes.list().iter().any(|volume| volume.labels.contains_key(KEPT_FOR))
+                || volumes.list().iter().any(|volume| volume.labels.contains_key(KEPT_SERVICE_ID))
                 || !volumes.bindings().copies.is_empty()
                 || volumes.has_unstored_bindings();
             tokio::select! {
@@ -273,7 +261,7 @@ fn image_volumes(containers: &Containers, volumes: &[Volume]) -> DataMarks {
     let mut written = BTreeMap::new();
     let is_running = |id: &str| containers.get(id).is_ok_and(|it| it.state != ContainerState::Exited);
     for volume @ Volume { name, labels, users, .. } in volumes {
-        let Some(service) = labels.get(KEPT_FOR).and_then(|id| id.parse::<ServiceId>().ok()) else { continue };
+        let Some(service) = labels.get(KEPT_SERVICE_ID).and_then(|id| id.parse::<ServiceId>().ok()) else { continue };
         let path = labels.get(KEPT_PATH).filter(|path| !is_disposable(Path::new(path)));
         let is_replica = labels.get(KEPT_SLOT).is_some_and(|slot| slot.parse::<u32>().is_ok());
         // This comes first, so that no write between the two looks is missed.

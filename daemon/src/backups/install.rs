@@ -6,22 +6,20 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use skep_backup::RepoError;
+use skep_common::kept_volume::{INITIAL_FILES, SLOT_LABELS, TURN, WRITTEN};
 use skep_engine::volume::{ANONYMOUS, Volume, Volumes};
 use skep_proto::model::data::image_volume_path;
 use skep_proto::pb;
 
 use super::{RepoResult, local, refused};
 
-/// The label that orders the anonymous volumes of a slot. Its next task takes the highest.
-const TURN: &str = "skep.kept.turn";
-
 /// The name of a replaced copy has at most this many characters of the name of its volume.
 const NAME_CHARS_MAX: usize = 200;
 
 /// Returns the anonymous volumes of the slot and the path in these labels, ordered by their turns.
 pub(super) fn anonymous_volumes(volumes: &Volumes, labels: &BTreeMap<String, String>) -> Vec<(u64, Volume)> {
-    let keys = ["skep.kept.service-id", "skep.kept.slot", "skep.kept.path"];
-    let own = volumes.list().into_iter().filter(|it| keys.iter().all(|key| it.labels.get(*key) == labels.get(*key)));
+    let own =
+        volumes.list().into_iter().filter(|it| SLOT_LABELS.iter().all(|key| it.labels.get(*key) == labels.get(*key)));
     let mut all: Vec<(u64, Volume)> = own.filter_map(|it| Some((it.labels.get(TURN)?.parse().ok()?, it))).collect();
     all.sort_by_key(|(turn, _)| *turn);
     all
@@ -120,8 +118,7 @@ impl RestoredCopy {
         let mut labels = self.order.labels.clone();
         if self.is_anonymous() {
             let turn = anonymous_volumes(&self.volumes, &labels).last().map_or(0, |(turn, _)| *turn) + 1;
-            let own =
-                [(ANONYMOUS, String::new()), (TURN, turn.to_string()), ("skep.kept.initial-files", "written".into())];
+            let own = [(ANONYMOUS, String::new()), (TURN, turn.to_string()), (INITIAL_FILES, WRITTEN.to_owned())];
             labels.extend(own.map(|(key, value)| (key.to_owned(), value)));
         }
         self.volumes.complete_restore(&self.copy, labels).map_err(local)

@@ -65,4 +65,4 @@ pub use mount_table::{MountEntry, mount_entries};
 pub use record::{ANONYMOUS, PLACEHOLDER};
 pub use volumes::Volumes;
 #[doc(hidden)]
-pub use volumes::{BoundCopy, DataBindings, KEPT_IMAGE, LOST_BY, TURN, VolumeIdentity};
+pub use volumes::{BoundCopy, DataBindings, VolumeIdentity};

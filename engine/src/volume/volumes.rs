@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Condvar, Mutex};
+use skep_common::kept_volume::KEPT_SERVICE;
 use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
 use tokio::sync::watch;
 
 use self::bindings::{BindingsFile, Removal};
 pub use self::bindings::{BoundCopy, DataBindings};
 pub use self::identity::VolumeIdentity;
-pub use self::kept::{KEPT_IMAGE, LOST_BY, TURN};
 use super::directories::{VolumesDir, file_error};
 use super::fingerprint::Fingerprints;
 use super::record::{ANONYMOUS, VolumeRecord, check};
@@ -207,7 +207,7 @@ impl Volumes {
             return Err(VolumeError::Bound { name: name.to_owned(), services: writer.into_iter().collect() });
         }
         if self.has_kept_data(name) {
-            let services = volume.record.labels.get("skep.kept.service").cloned().into_iter().collect();
+            let services = volume.record.labels.get(KEPT_SERVICE).cloned().into_iter().collect();
             return Err(VolumeError::Bound { name: name.to_owned(), services });
         }
         let bytes = self.size_bytes(name).unwrap_or(0);

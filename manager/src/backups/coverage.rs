@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_common::kept_volume::{KEPT_PATH, KEPT_SERVICE_ID, KEPT_SLOT};
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
-use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, source_text};
+use skep_proto::model::data::{ImageVolumeSource, image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::mount::VolumeOptions;
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
@@ -327,12 +328,15 @@ pub(super) fn groups<'c, 'a>(
 /// Returns the labels by which a node knows the anonymous volume of a claim. They are empty for a
 /// named volume.
 pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
-    let (Some(path), Slot::Replica(slot)) = (image_volume_path(&claim.source), claim.slot) else {
+    let (Some(source), Slot::Replica(slot)) = (ImageVolumeSource::parse(&claim.source), claim.slot) else {
         return BTreeMap::new();
     };
-    let service = claim.source.split(':').nth(1).unwrap_or_default();
-    let labels = [("service-id", service.to_owned()), ("slot", slot.to_string()), ("path", path.to_owned())];
-    labels.into_iter().map(|(key, value)| (format!("skep.kept.{key}"), value)).collect()
+    let labels = [
+        (KEPT_SERVICE_ID, source.service.to_string()),
+        (KEPT_SLOT, slot.to_string()),
+        (KEPT_PATH, source.path.to_owned()),
+    ];
+    labels.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 /// Returns whether a service has a mount with these settings already.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_common::kept_volume::{KEPT_IMAGE, KEPT_SERVICE};
 use skep_proto::model::data::{image_volume_path, image_volume_source, source_text};
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Moment, Node, NodeState, Seed};
@@ -242,10 +243,10 @@ impl RestoreDraft<'_> {
             let (user, service) =
                 user.ok_or("no service uses this volume of an image; start the service, or give a name with --as")?;
             labels.extend(anonymous_labels(user));
-            labels.insert("skep.kept.service".to_owned(), user.service.clone());
+            labels.insert(KEPT_SERVICE.to_owned(), user.service.clone());
             // Without this label, the node would hold the next task for an image with that `VOLUME`.
             if DataView::of(self.state, service, service.current()).abandoned_paths().contains(path) {
-                labels.insert("skep.kept.image".to_owned(), String::new());
+                labels.insert(KEPT_IMAGE.to_owned(), String::new());
             }
         }
         let replaced_ids = ids.into_iter().collect();

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use skep_common::kept_volume::SLOT_LABELS;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, Retention};
+use skep_proto::model::data::ImageVolumeSource;
 use skep_proto::model::data_mark::DataId;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Moment, Node, NodeId, Seed};
@@ -22,9 +24,6 @@ use crate::data::mark_on;
 use crate::data::step_data::SNAPSHOT_WAIT_MAX;
 use crate::feature;
 use crate::store::{Change, DataView, State};
-
-/// The labels by which a node knows the anonymous volume of a slot.
-const KEPT_LABELS: [&str; 3] = ["skep.kept.service-id", "skep.kept.path", "skep.kept.slot"];
 
 /// Returns the node of a record, if its last report shows the data.
 pub(super) fn present_on<'a>(state: &'a State, record: &pb::VolumeBackup) -> Option<&'a Node> {
@@ -154,7 +153,8 @@ pub(super) fn plan<'a>(
 /// Returns the node of a named volume that gets no scheduled snapshots only because no service uses it.
 fn unused_on<'a>(state: &'a State, record: &pb::VolumeBackup) -> Option<&'a Node> {
     let is_unused = record.protected_since == 0 && state.data_users(&record.source).all(|it| it.removing);
-    present_on(state, record).filter(|_| is_unused && !is_off(record) && !record.source.starts_with(':'))
+    present_on(state, record)
+        .filter(|_| is_unused && !is_off(record) && ImageVolumeSource::parse(&record.source).is_none())
 }
 
 /// Returns one last snapshot for the volumes that a service has left, once their tasks have ended.
@@ -319,8 +319,7 @@ pub(super) fn before_removal(
     mut seed: Seed,
 ) -> Option<(String, Vec<Change>)> {
     let node = state.node(node).filter(|_| state.feature_level() >= feature::UNDO && !found.is_old)?;
-    let [service, path, _] = KEPT_LABELS.map(|key| found.labels.get(key));
-    let anonymous = service.zip(path).map(|(service, path)| format!(":{service}:{path}"));
+    let anonymous = ImageVolumeSource::from_labels(&found.labels).map(|it| it.to_string());
     let record = record_for_removal(state, node, anonymous.as_ref().unwrap_or(&found.name))?;
     let mut open = state.backup_jobs().filter(|it| it.cause() == Cause::Removal && !it.has_ended());
     if let Some(job) = open.find(|job| job.volumes.iter().any(|it| it.backup == record.name)) {
@@ -333,7 +332,7 @@ pub(super) fn before_removal(
     let mut job = draft.job(&records, node.id, &mut seed).filter(|job| job.volumes[0].backup == record.name)?;
     if anonymous.is_some() {
         job.volumes[0].labels.clone_from(&found.labels);
-        job.volumes[0].labels.retain(|key, _| KEPT_LABELS.contains(&key.as_str()));
+        job.volumes[0].labels.retain(|key, _| SLOT_LABELS.contains(&key.as_str()));
     }
     let id = job.id.clone();
     let mut changes = put(job);
@@ -347,7 +346,7 @@ pub(super) fn before_removal(
 fn record_for_removal(state: &State, node: &Node, source: &str) -> Option<pb::VolumeBackup> {
     let mut known = state.volume_backups().filter(|it| it.source == source && it.node == node.id.to_bytes());
     // A node reports no identity for the anonymous volume of a removed service.
-    let last = || DataId::new(known.find(|it| !it.is_replaced && source.starts_with(':'))?.data_id);
+    let last = || DataId::new(known.find(|it| !it.is_replaced && ImageVolumeSource::parse(source).is_some())?.data_id);
     let id = data_on(node, source).or_else(last)?;
     let claim = state.claims().on_source(source).find(|it| it.mark.id == Some(id) && it.is_filled() && !it.is_shared);
     let stored = state.backup_of_data(id).filter(|it| it.source == source).cloned();
@@ -388,7 +387,8 @@ pub(super) fn outcome(job: &pb::BackupJob) -> pb::SafetySnapshot {
     let is_plain = volume.volume.chars().all(|it| it.is_ascii_alphanumeric() || "_.-:/".contains(it));
     let name = if is_plain { &volume.volume } else { &volume.backup };
     let command = format!("skep volume snapshot restore {name} {}", short_id(&place.snapshot));
-    let needs_service = job.cause() == Cause::Removal && job.volumes.iter().any(|it| it.source.starts_with(':'));
+    let needs_service =
+        job.cause() == Cause::Removal && job.volumes.iter().any(|it| ImageVolumeSource::parse(&it.source).is_some());
     let first = if needs_service { "start the service again, and " } else { "" };
     let message = format!("to get {subject} back as before {step}, {first}run `{command}`");
     pb::SafetySnapshot { volumes, command, message }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::model::data::{image_volume_path, image_volume_source};
+use skep_proto::model::data::ImageVolumeSource;
 use skep_proto::model::data_mark::DataId;
 use skep_proto::model::{NodeId, Task};
 use skep_proto::pb::backup_record::Record;
@@ -171,8 +171,8 @@ impl State {
     pub(crate) fn is_user_of_restore(&self, job: &pb::BackupJob, task: &Task, node: Option<NodeId>) -> bool {
         let user = self.node(job.node_id()).and_then(|node| self.volume_user(task, node));
         job.volumes.iter().any(|volume| {
-            let is_mounted = match image_volume_path(&volume.source) {
-                Some(path) => volume.source == image_volume_source(task.service, path),
+            let is_mounted = match ImageVolumeSource::parse(&volume.source) {
+                Some(source) => source.service == task.service,
                 None => user.as_ref().is_some_and(|user| user.volumes.contains(&volume.source)),
             };
             is_mounted

@@ -2,10 +2,13 @@
 //!
 //! A *source* is the name of a volume or an absolute path. Volume names contain no slash, so one
 //! string identifies both. The anonymous volume for a `VOLUME` of an image has another name on each node,
-//! so its source is `:SERVICE-ID:PATH`, and a node lists it only among its marks.
+//! so its source is an [`ImageVolumeSource`], and a node lists it only among its marks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::Path;
+
+use skep_common::kept_volume::{KEPT_PATH, KEPT_SERVICE_ID};
 
 use super::data_mark::{DELETED_MAX, DataMarks};
 use super::id::ServiceId;
@@ -250,18 +253,52 @@ pub fn is_path(source: &str) -> bool {
     source.starts_with('/')
 }
 
+/// The source of the anonymous volumes that a service has at a `VOLUME` of its image. Its text is `:SERVICE-ID:PATH`.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ImageVolumeSource<'a> {
+    pub service: ServiceId,
+    /// The path in the container.
+    pub path: &'a str,
+}
+
+impl<'a> ImageVolumeSource<'a> {
+    /// Returns `None` for a named volume and for a host path.
+    #[must_use]
+    pub fn parse(source: &'a str) -> Option<Self> {
+        let (service, path) = Self::split(source)?;
+        Some(Self { service: service.parse().ok()?, path })
+    }
+
+    /// Reads the labels that a node has given to such a volume.
+    #[must_use]
+    pub fn from_labels(labels: &'a BTreeMap<String, String>) -> Option<Self> {
+        Some(Self { service: labels.get(KEPT_SERVICE_ID)?.parse().ok()?, path: labels.get(KEPT_PATH)? })
+    }
+
+    fn split(source: &str) -> Option<(&str, &str)> {
+        source.strip_prefix(':')?.split_once(':')
+    }
+}
+
+impl fmt::Display for ImageVolumeSource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, ":{}:{}", self.service, self.path)
+    }
+}
+
 /// Returns the source that stands for the anonymous volume of a service at a `VOLUME` of its image.
 #[doc(hidden)]
 #[must_use]
 pub fn image_volume_source(service: ServiceId, path: &str) -> String {
-    format!(":{service}:{path}")
+    ImageVolumeSource { service, path }.to_string()
 }
 
 /// Returns the path in the container, if a source comes from [`image_volume_source`].
 #[doc(hidden)]
 #[must_use]
 pub fn image_volume_path(source: &str) -> Option<&str> {
-    source.strip_prefix(':')?.split_once(':').map(|(_, path)| path)
+    ImageVolumeSource::split(source).map(|(_, path)| path)
 }
 
 /// Returns the name of a source for a message, such as `volume data` or `path /srv/data`.
@@ -320,6 +357,16 @@ mod tests {
 
     fn bind(path: &str) -> Mount {
         Mount { kind: MountKind::Bind(BindOptions::default()), source: path.to_owned(), ..Mount::default() }
+    }
+
+    #[test]
+    fn only_the_source_of_an_image_volume_has_a_service_and_a_path() {
+        let source = ImageVolumeSource { service: ServiceId::new(36), path: "/a:b" };
+        assert_eq!(source.to_string(), ":0000000000000000000000010:/a:b");
+        assert_eq!(ImageVolumeSource::parse(&source.to_string()), Some(source));
+        for other in ["", "data", "/srv/:a:b", ":web:/data"] {
+            assert_eq!(ImageVolumeSource::parse(other), None, "{other}");
+        }
     }
 
     #[test]

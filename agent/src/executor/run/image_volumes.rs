@@ -17,9 +17,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use skep_common::kept_volume::{
+    KEPT_IMAGE, KEPT_PATH, KEPT_PREFIX, KEPT_SERVICE, KEPT_SERVICE_ID, KEPT_SLOT, KEPT_USED_AT, LOST_BY, TURN,
+};
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
-use skep_engine::volume::{ANONYMOUS, KEPT_IMAGE, LOST_BY, TURN, Volume, VolumeError};
-use skep_proto::model::data::image_volume_source;
+use skep_engine::volume::{ANONYMOUS, Volume, VolumeError};
+use skep_proto::model::data::ImageVolumeSource;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Mount, MountKind, TaskId, one_off};
 use skep_runtime::container::MountAccess;
@@ -30,16 +33,10 @@ use self::last_image::REVIEWED;
 pub(in crate::executor) use self::last_image::note_review;
 use super::RuntimeExecutor;
 use crate::executor::container::{container_id, spec, task_id};
-use crate::executor::inventory::KEPT_USED_AT;
 use crate::order::{DATA_REFUSED, FaultKind, TaskOrder};
 use crate::run::clock::wall;
 use crate::sys::{ExecError, Executor};
 use crate::task_container::LABEL_PREFIX;
-
-/// Prefix of the labels of a kept volume. A service cannot set them.
-const KEPT: &str = "skep.kept.";
-const PATH: &str = "skep.kept.path";
-const SERVICE_ID: &str = "skep.kept.service-id";
 
 /// A task fails after this many preparations during which other tasks have taken its volumes.
 const PREPARATIONS_MAX: usize = 4;
@@ -88,21 +85,20 @@ impl SlotVolumes {
     fn at(&self, path: &str) -> Vec<Volume> {
         let has = |volume: &Volume, key: &str| volume.labels.get(key) == self.labels.get(key);
         let is_in_stack = |it: &Volume| self.labels.contains_key(NAMESPACE_LABEL) && has(it, NAMESPACE_LABEL);
-        let is_former =
-            |it: &Volume| has(it, &format!("{KEPT}service")) && (is_in_stack(it) || self.is_listed(it, path));
+        let is_former = |it: &Volume| has(it, KEPT_SERVICE) && (is_in_stack(it) || self.is_listed(it));
         let mut all = self.containers.volumes().list();
-        all.retain(|it| it.labels.get(PATH).is_some_and(|other| other == path) && has(it, &format!("{KEPT}slot")));
-        all.retain(|it| has(it, SERVICE_ID) || is_former(it));
-        let newest = all.iter().max_by_key(|it| (has(it, SERVICE_ID), it.created_s));
-        let owner = newest.and_then(|it| it.labels.get(SERVICE_ID)).cloned();
-        all.retain(|it| it.labels.get(SERVICE_ID) == owner.as_ref());
+        all.retain(|it| it.labels.get(KEPT_PATH).is_some_and(|other| other == path) && has(it, KEPT_SLOT));
+        all.retain(|it| has(it, KEPT_SERVICE_ID) || is_former(it));
+        let newest = all.iter().max_by_key(|it| (has(it, KEPT_SERVICE_ID), it.created_s));
+        let owner = newest.and_then(|it| it.labels.get(KEPT_SERVICE_ID)).cloned();
+        all.retain(|it| it.labels.get(KEPT_SERVICE_ID) == owner.as_ref());
         all.sort_by_key(|it| Reverse(turn(it)));
         all
     }
 
     /// Returns whether the managers have bound a slot to a kept volume.
-    fn is_listed(&self, volume: &Volume, path: &str) -> bool {
-        let source = volume.labels.get(SERVICE_ID).and_then(|id| Some(image_volume_source(id.parse().ok()?, path)));
+    fn is_listed(&self, volume: &Volume) -> bool {
+        let source = ImageVolumeSource::from_labels(&volume.labels).map(|it| it.to_string());
         source.is_some_and(|source| self.containers.volumes().bindings().copies.iter().any(|it| it.source == source))
     }
 
@@ -111,7 +107,7 @@ impl SlotVolumes {
         let is_named = !mount.name.is_empty() && !mount.labels.contains_key(ANONYMOUS);
         let is_plain = mount.driver_options.is_empty() && mount.subpath.is_empty();
         let path = (is_named && is_plain && mount.access == MountAccess::Writable).then(|| clean(&mount.target))?;
-        let has_data = |it: &Volume| self.is_listed(it, &path) && self.containers.volumes().has_kept_data(&it.name);
+        let has_data = |it: &Volume| self.is_listed(it) && self.containers.volumes().has_kept_data(&it.name);
         self.at(&path).into_iter().find(has_data)
     }
 
@@ -170,7 +166,7 @@ impl SlotVolumes {
         let path = clean(&mount.target);
         let next = self.at(&path).first().map_or(1, |last| turn(last) + u64::from(last.name != mount.name));
         let mut labels = self.labels.clone();
-        labels.extend([(PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
+        labels.extend([(KEPT_PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
         labels.insert(KEPT_USED_AT.to_owned(), wall().0.to_string());
         labels.insert(REVIEWED.to_owned(), String::new());
         self.containers.volumes().keep(&mount.name, labels, is_unused)
@@ -189,8 +185,8 @@ impl RuntimeExecutor {
     fn slot_volumes(&self, task: TaskId, config: &ContainerConfig) -> SlotVolumes {
         let label = |key: &str| config.spec.labels.get(&format!("{LABEL_PREFIX}{key}")).map_or("", String::as_str);
         let slot = label("task.name").rsplit('.').nth(1).unwrap_or_default();
-        let own = [("service", label("service.name")), ("service-id", label("service.id")), ("slot", slot)];
-        let own = own.into_iter().map(|(key, value)| (format!("{KEPT}{key}"), value.to_owned()));
+        let own = [(KEPT_SERVICE, label("service.name")), (KEPT_SERVICE_ID, label("service.id")), (KEPT_SLOT, slot)];
+        let own = own.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
         let stack = config.spec.labels.get(NAMESPACE_LABEL).map(|stack| (NAMESPACE_LABEL.to_owned(), stack.clone()));
         let labels = own.chain(stack).chain([(KEPT_IMAGE.to_owned(), config.spec.image.clone())]).collect();
         SlotVolumes { containers: self.containers.clone(), unstarted: self.unstarted.clone(), task, labels }
@@ -205,7 +201,7 @@ impl RuntimeExecutor {
     fn image_volumes(&self, container: &ContainerDetails) -> Vec<VolumeMount> {
         let is_plain = |it: &&VolumeMount| it.labels.contains_key(ANONYMOUS) && it.driver_options.is_empty();
         let is_declared = |it: &&VolumeMount| {
-            it.labels.contains_key(PATH) || self.declared_paths(&container.image_id).contains(&clean(&it.target))
+            it.labels.contains_key(KEPT_PATH) || self.declared_paths(&container.image_id).contains(&clean(&it.target))
         };
         container.config.volumes.iter().filter(is_plain).filter(is_declared).cloned().collect()
     }
@@ -224,7 +220,7 @@ impl RuntimeExecutor {
         order: &TaskOrder,
         config: &mut ContainerConfig,
     ) -> Result<(), ExecError> {
-        config.volumes.iter_mut().for_each(|mount| mount.labels.retain(|key, _| !key.starts_with(KEPT)));
+        config.volumes.iter_mut().for_each(|mount| mount.labels.retain(|key, _| !key.starts_with(KEPT_PREFIX)));
         if config.volumes.iter().any(|mount| !mount.name.is_empty()) {
             let (slot, mut mounts) = (self.slot_volumes(order.task, config), std::mem::take(&mut config.volumes));
             // The files of the image must not take the place of those that the volume gets at the start.
@@ -256,7 +252,7 @@ impl RuntimeExecutor {
             };
             let fresh = || VolumeMount { target: path.clone(), ..VolumeMount::default() };
             let mut mount = VolumeMount { name, ..own.map_or_else(fresh, |at| config.volumes.remove(at)) };
-            mount.labels.extend([(ANONYMOUS.to_owned(), String::new()), (PATH.to_owned(), path)]);
+            mount.labels.extend([(ANONYMOUS.to_owned(), String::new()), (KEPT_PATH.to_owned(), path)]);
             config.volumes.push(mount);
         }
         Ok(())

@@ -9,29 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
+use skep_common::kept_volume::{INITIAL_FILES, KEPT_IMAGE, LOST_BY, TURN, WRITTEN};
+
 use super::Volumes;
 use crate::volume::VolumeError;
 use crate::volume::directories::{RECORD, file_error};
 use crate::volume::record::VolumeRecord;
-
-/// The label with the summary, as `COUNT:TIMES`.
-const INITIAL_FILES: &str = "skep.kept.initial-files";
-
-/// Replaces the summary of a volume that counts as data, whatever its files are.
-const WRITTEN: &str = "written";
-
-/// With the id of a container that a reboot has ended, the label for the position of a volume among the
-/// anonymous volumes of that container.
-#[doc(hidden)]
-pub const LOST_BY: &str = "skep.kept.lost-by.";
-
-/// The label with the image of the last task, as its container names it. It is empty once the slot has left the volume.
-#[doc(hidden)]
-pub const KEPT_IMAGE: &str = "skep.kept.image";
-
-/// The label that orders the volumes of a slot and path by their last use.
-#[doc(hidden)]
-pub const TURN: &str = "skep.kept.turn";
 
 impl Volumes {
     /// Keeps the anonymous volumes of a task that a reboot has ended, unless its agent has chosen

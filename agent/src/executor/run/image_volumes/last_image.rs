@@ -5,17 +5,17 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use skep_common::kept_volume::{KEPT_IMAGE, KEPT_LEFT_AT, KEPT_PATH, KEPT_SERVICE, LOST_BY, TURN};
 use skep_engine::container::{ContainerConfig, VolumeMount};
-use skep_engine::volume::{KEPT_IMAGE, LOST_BY, TURN, Volume, VolumeError, Volumes};
+use skep_engine::volume::{Volume, VolumeError, Volumes};
 use skep_proto::model::data::{JOB_LABEL, is_disposable};
 use skep_proto::model::{Mount, MountKind, TaskId, one_off};
 use skep_proto::pb;
 use skep_runtime::rootfs::targets::clean;
 use tokio::task::spawn_blocking;
 
-use super::{PATH, RuntimeExecutor, SlotVolumes, failure};
+use super::{RuntimeExecutor, SlotVolumes, failure};
 use crate::executor::container::spec;
-use crate::executor::inventory::{KEPT_LEFT_AT, KEPT_SERVICE};
 use crate::order::{DATA_REFUSED, TaskOrder};
 use crate::run::clock::wall;
 use crate::sys::ExecError;
@@ -31,7 +31,7 @@ pub(in crate::executor) async fn note_review(volumes: Volumes, question: pb::Ima
         let mut own = volumes.list();
         own.retain(|it| it.labels.get(KEPT_SERVICE) == Some(&question.service) && it.labels.contains_key(TURN));
         own.iter().try_for_each(|volume| {
-            let is_declared = volume.labels.get(PATH).is_some_and(|path| paths.contains(path));
+            let is_declared = volume.labels.get(KEPT_PATH).is_some_and(|path| paths.contains(path));
             let image = if is_declared { String::new() } else { question.image.clone() };
             volumes.keep(&volume.name, [(REVIEWED.to_owned(), image)].into(), false)
         })
@@ -46,7 +46,7 @@ impl SlotVolumes {
     fn except(&self, mounted: &[String]) -> Vec<Volume> {
         let mut all = self.containers.volumes().list();
         all.retain(|it| self.shares_label(it, KEPT_SERVICE));
-        let paths: BTreeSet<&String> = all.iter().filter_map(|it| it.labels.get(PATH)).collect();
+        let paths: BTreeSet<&String> = all.iter().filter_map(|it| it.labels.get(KEPT_PATH)).collect();
         paths.into_iter().filter(|path| !mounted.contains(path)).flat_map(|path| self.at(path)).collect()
     }
 
@@ -59,7 +59,7 @@ impl SlotVolumes {
         let is_missed =
             |it: &Volume| self.shares_label(it, KEPT_IMAGE) && it.labels.get(REVIEWED) != it.labels.get(KEPT_IMAGE);
         self.except(mounted).into_iter().filter(is_missed).find_map(|volume| {
-            let path = volume.labels.get(PATH).filter(|it| !is_disposable(Path::new(it)))?;
+            let path = volume.labels.get(KEPT_PATH).filter(|it| !is_disposable(Path::new(it)))?;
             self.containers.volumes().has_kept_data(&volume.name).then(|| path.clone())
         })
     }
@@ -80,9 +80,9 @@ impl SlotVolumes {
 
     fn note_missing_images(&self, is_mounted: impl Fn(&Volume) -> bool) -> Result<(), VolumeError> {
         let own = self.except(&[]);
-        let used: BTreeSet<_> = own.iter().filter(|it| is_mounted(it)).map(|it| it.labels.get(PATH)).collect();
+        let used: BTreeSet<_> = own.iter().filter(|it| is_mounted(it)).map(|it| it.labels.get(KEPT_PATH)).collect();
         let note = |volume: &Volume| {
-            let image = self.labels.get(KEPT_IMAGE).filter(|_| used.contains(&volume.labels.get(PATH)));
+            let image = self.labels.get(KEPT_IMAGE).filter(|_| used.contains(&volume.labels.get(KEPT_PATH)));
             let label = (KEPT_IMAGE.to_owned(), image.cloned().unwrap_or_default());
             self.containers.volumes().keep(&volume.name, [label].into(), false)
         };
