@@ -38,7 +38,7 @@ fn data_on(node: &Node, source: &str) -> Option<DataId> {
 
 /// Returns whether the last service of a volume has turned its snapshots off.
 pub(super) fn is_off(record: &pb::VolumeBackup) -> bool {
-    record.settings.ends_with("; false")
+    record.settings.parse::<BackupPolicy>().is_ok_and(|policy| policy.mode == CaptureMode::Off)
 }
 
 /// Returns whether a job has a target that its node may try.
