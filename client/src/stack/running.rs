@@ -2,6 +2,7 @@
 
 use skep_api::feature;
 use skep_compose::Stack;
+use skep_proto::model::Capability;
 use skep_proto::pb;
 
 use super::list;
@@ -59,9 +60,9 @@ impl RunningServices {
             // The versions that get images from the cluster also report their data.
             old_node: working().find(|it| it.data.is_none()).map(|it| it.hostname.clone()),
             node_without_seeds: working()
-                .find(|it| it.engine_version.starts_with("0.1."))
+                .find(|it| !Capability::SeedVolumes.is_in(&it.engine_version))
                 .map(|it| it.hostname.clone()),
-            can_renew: working().all(|it| !["0.1.", "0.2."].iter().any(|old| it.engine_version.starts_with(old))),
+            can_renew: working().all(|it| Capability::RenewVolumes.is_in(&it.engine_version)),
             data: nodes()
                 .map(|node| node.description.as_ref().and_then(|it| it.data.clone()).unwrap_or_default())
                 .collect(),

@@ -5,7 +5,8 @@ use std::time::Duration;
 use skep_proto::model::network::overlays;
 use skep_proto::model::stack::{SLEEP_LABEL, StackContent, parse_sleep, stack_of};
 use skep_proto::model::{
-    Availability, DesiredState, MountKind, Node, NodeState, ObjectKind, Service, ServiceSpec, Task, TaskState,
+    Availability, Capability, DesiredState, MountKind, Node, NodeState, ObjectKind, Service, ServiceSpec, Task,
+    TaskState,
 };
 
 use crate::store::{NetworkMember, State};
@@ -121,7 +122,7 @@ impl State {
     /// Returns the obstacle that a node of an earlier release is for all stacks.
     fn old_edge(&self) -> Option<SleepObstacle> {
         let settings = self.edge_settings();
-        let is_old = |node: &Node| ["0.1.", "0.2."].iter().any(|it| node.description.engine_version.starts_with(it));
+        let is_old = |node: &Node| !Capability::ReportRequests.is_in(&node.description.engine_version);
         let node =
             self.nodes().find(|it| is_old(it) && it.status.state != NodeState::Down && settings.is_public(it))?;
         Some(SleepObstacle::OldEdge(node.description.hostname.clone(), node.description.engine_version.clone()))

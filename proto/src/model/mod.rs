@@ -33,6 +33,7 @@ pub mod autoscale;
 pub mod backup;
 #[doc(hidden)]
 pub mod backup_policy;
+mod capability;
 pub mod cluster;
 pub mod constraint;
 pub mod container;
@@ -89,6 +90,8 @@ pub mod volume_move;
 pub use api_token::{ApiToken, BearerToken};
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
 pub use autoscale::{Autoscale, MetricTarget, ScaleEvent};
+#[doc(hidden)]
+pub use capability::Capability;
 pub use cluster::{
     BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation, SnapshotSettings,
 };
