@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use semver::Version;
 use skep_proto::pb;
 
 use super::files::{ProgramFlags, ProgramKind, Programs};
@@ -166,7 +167,7 @@ impl SwarmUpgrade<'_> {
             return login.say(format!("already runs {}", version_of(&old)));
         }
         ensure!(
-            numbers(&new.version) >= numbers(&old.version),
+            !is_downgrade(&old.version, &new.version),
             "upgrade: {} has the version {}, but the node runs {}; use a newer one",
             file.name,
             new.version,
@@ -294,8 +295,10 @@ fn require_grace(manager: &pb::InfoReply) -> anyhow::Result<()> {
     }
 }
 
-fn numbers(version: &str) -> Vec<u64> {
-    version.split(['.', '-', '+']).take(3).map_while(|part| part.parse().ok()).collect()
+/// A version that cannot be read is lower than all others. Data about the build does not count.
+fn is_downgrade(old: &str, new: &str) -> bool {
+    let [old, new] = [old, new].map(|text| Version::parse(text.split([' ', '+']).next()?).ok());
+    new < old
 }
 
 fn version_of(info: &pb::InfoReply) -> String {
@@ -309,6 +312,20 @@ fn version_of(info: &pb::InfoReply) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn release_candidate_is_older_than_its_release() {
+        for (old, new, expected) in [
+            ("0.3.0", "0.3.0-rc.1", true),
+            ("0.3.0-rc.1", "0.3.0", false),
+            ("0.3.0+b", "0.3.0+a", false),
+            ("0.9.0", "0.10.0", false),
+            ("1.0.0", "0.10.0", true),
+            ("0.3.0", "", true),
+        ] {
+            assert_eq!(is_downgrade(old, new), expected, "{old} to {new}");
+        }
+    }
 
     #[test]
     fn only_the_end_of_a_stable_task_fails_the_upgrade() {
