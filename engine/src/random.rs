@@ -14,7 +14,7 @@ const RANDOM_ID_DIGITS: usize = 64;
 
 /// Returns 64 random hex digits.
 pub(crate) fn random_id() -> String {
-    random::<{ RANDOM_ID_DIGITS / 2 }>().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(random::<{ RANDOM_ID_DIGITS / 2 }>())
 }
 
 /// Returns whether [`random_id`] can have generated `id`. The id of a task's container is shorter,

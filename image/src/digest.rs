@@ -144,8 +144,7 @@ impl Hasher {
     }
 
     pub(crate) fn finish(self) -> Digest {
-        let hex = self.context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        Digest { hex }
+        Digest { hex: hex::encode(self.context.finish()) }
     }
 }
 

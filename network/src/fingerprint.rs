@@ -5,8 +5,7 @@ use ring::digest::{SHA256, digest};
 /// Returns the first `digits` hex digits of the SHA-256 of `description`. Later versions recognise
 /// interfaces and rules by this value, so it must not change.
 pub(crate) fn fingerprint(description: impl AsRef<[u8]>, digits: usize) -> String {
-    let mut hex: String =
-        digest(&SHA256, description.as_ref()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let mut hex = hex::encode(digest(&SHA256, description.as_ref()));
     hex.truncate(digits);
     hex
 }

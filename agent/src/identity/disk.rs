@@ -15,7 +15,6 @@ use super::tls::check_trust;
 use crate::disk::{read_bounded, replace_and_wipe};
 use crate::vault::Vault;
 use crate::vault::disk::{VaultGuard, list_key};
-use crate::vault::file::{hex, unhex};
 
 /// The last line of the private key in the file.
 const KEY_END: &str = "-----END PRIVATE KEY-----\n";
@@ -205,7 +204,8 @@ fn read_files(vault: &Vault) -> Result<Option<(String, String)>, IdentityError> 
 fn parts(pair: &str) -> Result<(KeyOnDisk<'_>, &str), IdentityError> {
     if let Some((sealed, certificate)) = pair.strip_prefix(SEALED.0).and_then(|rest| rest.split_once(SEALED.1)) {
         let (sealed, exposed) = sealed.strip_prefix(EXPOSED).map_or((sealed, false), |sealed| (sealed, true));
-        let bytes = unhex(&sealed.replace('\n', ""))
+        let bytes = hex::decode(sealed.replace('\n', ""))
+            .ok()
             .ok_or(IdentityError::Certificate { problem: "its sealed key is damaged" })?;
         return Ok((KeyOnDisk::Sealed { bytes, exposed }, certificate));
     }
@@ -227,7 +227,7 @@ fn write_pair(
     };
     let bytes = guard.seal(PURPOSE, key.as_bytes()).ok_or(IdentityError::Sealed { path: path.to_owned() })?;
     let mark = if exposed { EXPOSED } else { "" };
-    let text = format!("{}{mark}{}{}{certificate}", SEALED.0, lines(&hex(&bytes)), SEALED.1);
+    let text = format!("{}{mark}{}{}{certificate}", SEALED.0, lines(&hex::encode(&bytes)), SEALED.1);
     replace_and_wipe(path, text.as_bytes(), 0o600).map_err(failed)
 }
 

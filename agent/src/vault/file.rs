@@ -54,7 +54,7 @@ impl LockFile {
         let mut value = json!({ "format": FORMAT, "version": self.version });
         if let Some(SealedKey { unlock_key_id, bytes }) = &self.sealed {
             value["unlock_key"] = json!(unlock_key_id.to_string());
-            value["node_key"] = json!(hex(bytes));
+            value["node_key"] = json!(hex::encode(bytes));
         }
         serde_json::to_vec_pretty(&value).expect("numbers and strings are always valid JSON")
     }
@@ -75,25 +75,12 @@ impl LockFile {
             (None, None) => None,
             (Some(unlock_key_id), Some(bytes)) => {
                 let unlock_key_id = unlock_key_id.parse().map_err(|_| "the id of its unlock key is damaged")?;
-                Some(SealedKey { unlock_key_id, bytes: unhex(bytes).ok_or("its key is damaged")? })
+                Some(SealedKey { unlock_key_id, bytes: hex::decode(bytes).map_err(|_| "its key is damaged")? })
             }
             _ => return Err("one of its two keys is missing"),
         };
         Ok(Self { version, sealed })
     }
-}
-
-/// Returns the bytes in hexadecimal form.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Decodes a hexadecimal string. Returns `None` if the string is not hexadecimal.
-pub(crate) fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-    let bytes = pairs.iter().map(|[high, low]| Some(digit(high)? << 4 | digit(low)?)).collect();
-    if rest.is_empty() { bytes } else { None }
 }
 
 #[cfg(test)]
@@ -116,7 +103,10 @@ mod tests {
         assert_eq!(sealed.open(&UnlockKey::new([2; 32])), Some(NodeKey::new([1; 32])));
         assert_eq!(sealed.open(&UnlockKey::new([9; 32])), None);
         let text = String::from_utf8(file().encode()).unwrap();
-        assert!(!text.contains(&hex(&[1; 32])) && text.contains(&UnlockKey::new([2; 32]).id().to_string()), "{text}");
+        assert!(
+            !text.contains(&hex::encode([1; 32])) && text.contains(&UnlockKey::new([2; 32]).id().to_string()),
+            "{text}"
+        );
     }
 
     #[test]
@@ -138,9 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hex_encoding_survives_a_round_trip(bytes: Vec<u8>, text in "\\PC{0,20}") {
-            prop_assert_eq!(unhex(&hex(&bytes)), Some(bytes));
-            let _ = unhex(&text);
+        fn no_text_makes_the_decoder_panic(text in "\\PC{0,20}") {
             let _ = LockFile::decode(text.as_bytes());
         }
     }

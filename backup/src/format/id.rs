@@ -21,7 +21,7 @@ impl ContentId {
 
     /// Returns the first eight digits, which restic also shows.
     pub fn short(&self) -> String {
-        self.hex()[..8].to_owned()
+        hex::encode(self.0)[..8].to_owned()
     }
 
     pub(super) fn from_digest(digest: Digest) -> Self {
@@ -30,16 +30,6 @@ impl ContentId {
 
     pub(crate) fn random() -> Self {
         Self(random())
-    }
-
-    fn hex(&self) -> String {
-        let mut text = String::with_capacity(64);
-        for byte in self.0 {
-            for digit in [byte >> 4, byte & 15] {
-                text.push(char::from(b"0123456789abcdef"[usize::from(digit)]));
-            }
-        }
-        text
     }
 }
 
@@ -64,7 +54,7 @@ impl FromStr for ContentId {
 
 impl fmt::Display for ContentId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.hex())
+        f.pad(&hex::encode(self.0))
     }
 }
 
@@ -76,7 +66,7 @@ impl fmt::Debug for ContentId {
 
 impl Serialize for ContentId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.hex())
+        serializer.serialize_str(&hex::encode(self.0))
     }
 }
 

@@ -54,7 +54,7 @@ async fn save(url: &str, login: Option<&str>, checksum: Option<&str>, to: &Path)
         file.write_all(&bytes).await?;
     }
     file.flush().await?;
-    let found = hasher.finish().as_ref().iter().fold(prefix.to_owned(), |text, byte| format!("{text}{byte:02x}"));
+    let found = format!("{prefix}{}", hex::encode(hasher.finish()));
     if let Some(expected) = checksum.filter(|it| *it != found) {
         return Err(io::Error::other(format!("the file has the checksum {found}, but --checksum is {expected}")));
     }

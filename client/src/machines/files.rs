@@ -133,15 +133,8 @@ impl ProgramFile {
             ProgramKind::Binary => bytes.get(18) == Some(&number),
             _ => file_name.contains(cpu) || file_name.contains(debian),
         });
-        let digits: Vec<String> = digest(&SHA256, &bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        Ok(Self {
-            name,
-            kind,
-            bytes,
-            digest: digits.concat(),
-            cpu: architecture.map(|found| found.0),
-            compressed: OnceLock::new(),
-        })
+        let digest = hex::encode(digest(&SHA256, &bytes));
+        Ok(Self { name, kind, bytes, digest, cpu: architecture.map(|found| found.0), compressed: OnceLock::new() })
     }
 
     /// Returns the bytes in gzip's format.

@@ -132,7 +132,7 @@ impl MountedFiles {
     pub(super) fn fingerprint(&self) -> io::Result<String> {
         let mut hash = Hashing(Context::new(&SHA256));
         self.pack("files", false, &mut hash)?;
-        Ok(hash.0.finish().as_ref()[..12].iter().map(|byte| format!("{byte:02x}")).collect())
+        Ok(hex::encode(&hash.0.finish().as_ref()[..12]))
     }
 
     /// Writes the archive, in which the source has the name `top`. The files keep their times,

@@ -105,7 +105,7 @@ fn fingerprint(top: &Path) -> String {
     for (name, hash) in entries(top) {
         all.update(&[name.as_os_str().as_bytes(), &[0], &hash].concat());
     }
-    all.finish().as_ref()[..12].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&all.finish().as_ref()[..12])
 }
 
 /// Returns a hash for each name at a path, without `.git`. A file that cannot be read counts with its size and time.

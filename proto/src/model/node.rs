@@ -68,7 +68,7 @@ impl KeyFingerprint {
 
 impl fmt::Display for KeyFingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -82,9 +82,7 @@ impl FromStr for KeyFingerprint {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let pair = |at: usize| text.get(at..at + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok());
-        let bytes: Option<Vec<u8>> = (0..64).step_by(2).map(pair).collect();
-        bytes.filter(|_| text.len() == 64).and_then(|bytes| Self::from_bytes(&bytes)).ok_or(())
+        hex::decode(text).ok().and_then(|bytes| Self::from_bytes(&bytes)).ok_or(())
     }
 }
 

@@ -11,11 +11,11 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::request::Builder;
 use http::{Request, Response, StatusCode, header};
+use md5::{Digest, Md5};
 use percent_encoding::percent_decode_str;
 use rusty_s3::actions::ListObjectsV2;
 use skep_common::web::{WebClient, WebOptions};
 
-use super::md5::md5;
 use super::{S3Request, S3Signer};
 use crate::error::{RepoError, RepoErrorKind, Result, unless};
 use crate::storage::{FolderList, OBJECT_BYTES_MAX, Storage, StoredObject, is_object_name, missing};
@@ -73,7 +73,7 @@ impl Storage for S3Storage {
 
     async fn put_confirmed(&self, name: &str, data: Bytes) -> Result<bool> {
         let copy = data.clone();
-        let sum = tokio::task::spawn_blocking(move || md5(&copy)).await.map_err(|_| RepoError::cancelled())?;
+        let sum = tokio::task::spawn_blocking(move || Md5::digest(&copy)).await.map_err(|_| RepoError::cancelled())?;
         let encoded = STANDARD.encode(sum);
         let url = self.signer.sign_upload(name, &encoded).await?;
         let mut request = Request::put(&url).header(header::CONTENT_LENGTH, data.len());
@@ -83,7 +83,7 @@ impl Storage for S3Storage {
         }
         let response = self.send(&S3Request::Put(name.into()), request, data, None).await?;
         let tag = text_of(&response, "etag").unwrap_or_default().trim_matches('"');
-        Ok(u128::from_str_radix(tag, 16) == Ok(u128::from_be_bytes(sum)))
+        Ok(tag.eq_ignore_ascii_case(&hex::encode(sum)))
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {

@@ -5,7 +5,6 @@
 
 mod bucket;
 mod client;
-mod md5;
 
 pub use skep_wire::backup::{S3Credentials, S3Location, decode_text};
 

@@ -102,7 +102,7 @@ impl VerbFlags {
             ('q', Value::Array(items)) => self.each(verb, items),
             ('d', Value::Number(number)) if !number.is_f64() => self.signed(&number.to_string()),
             ('d', Value::Array(items)) => self.each(verb, items),
-            ('x' | 'X', Value::String(text)) => self.text(&cased(verb, &hex(text))),
+            ('x' | 'X', Value::String(text)) => self.text(&cased(verb, &hex::encode(text))),
             ('x' | 'X', Value::Number(number)) => match number.as_i64() {
                 Some(whole) => self.hexadecimal(verb, whole),
                 None => mismatch(verb, value),
@@ -189,10 +189,6 @@ fn go_type(value: &Value) -> &'static str {
 
 fn cased(verb: char, text: &str) -> String {
     if verb == 'X' { text.to_uppercase() } else { text.to_owned() }
-}
-
-fn hex(text: &str) -> String {
-    text.bytes().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the text in quotes. For printable characters, Go and JSON write quoted text in the same

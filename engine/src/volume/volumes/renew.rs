@@ -147,7 +147,7 @@ fn content(top: &OwnedFd, path: &Path) -> io::Result<String> {
         hash.update(&block[..count]);
     }
     let is_program = rustix::fs::fstat(&file)?.st_mode & 0o100 != 0;
-    let digits: String = hash.finish().as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    let digits = hex::encode(&hash.finish().as_ref()[..16]);
     Ok(if is_program { digits + " program" } else { digits })
 }
 
