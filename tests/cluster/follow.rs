@@ -127,7 +127,7 @@ fn commit_reaches_nothing_outside_its_stack() {
             "--allow volume=bank_data",
         ),
         ("volumes: ['./data:/data']\n    x-skep: {http: 'bank.test:80'}".to_owned(), "--allow domain=bank.test"),
-        ("volumes: ['./empty:/data']".to_owned(), "--allow-new-data"),
+        ("volumes: ['./empty:/data']".to_owned(), "a follower cannot take this option"),
     ] {
         repository.write("compose.yaml", &compose(&keys));
         repository.push("main");

@@ -233,15 +233,7 @@ impl FollowerRound<'_> {
             return Ok(());
         }
         let arguments = workspace.prepare_deploy(self.follower, &order.stack);
-        let mut end = workspace.run(self.socket(&order).await?, arguments).await;
-        let names_option = end.log.contains("--allow-new-data") || end.log.contains("--allow-second-writer");
-        if end.exit_code == 1 && names_option {
-            end.log.push_str("\nskep: a follower cannot take this option; ");
-            end.log.push_str(match self.follower.makes_previews() {
-                true => "after `skep stack rm --volumes`, the next commit creates the preview anew",
-                false => "it needs one `skep stack deploy` by hand",
-            });
-        }
+        let end = workspace.run(self.socket(&order).await?, arguments).await;
         self.end(&order, end).await
     }
 

@@ -3,10 +3,14 @@
 use skep_image_reference::ImageReference;
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::follow::TOKEN_PREFIX;
+use skep_proto::model::{Moment, Seed};
 use skep_proto::pb::{self, FollowState, StackOrigin};
 
 use super::facts::{PREVIEW_LABEL, changes_for, may_deploy};
 use super::steps::restart;
+use crate::requests::ApiError;
+use crate::stack::StackTransaction;
+use crate::stack::deploy::deploy;
 use crate::store::{Change, State};
 
 /// Returns the follower of a stack, and the entry of the stack.
@@ -39,6 +43,30 @@ pub(crate) fn restrict(state: &State, author: &str, request: &mut pb::DeployStac
         let login = image.and_then(|image| follower.secrets.as_ref()?.registry_logins.get(image.registry()));
         request.registry_logins.extend(login.map(|login| (spec.name.clone(), login.clone())));
     }
+}
+
+/// Plans a deploy. Tells a follower the way out of each problem that only an option for data would solve.
+pub(crate) fn plan(
+    state: &State,
+    author: &str,
+    request: &pb::DeployStackRequest,
+    now: Moment,
+    seed: Seed,
+) -> Result<StackTransaction, ApiError> {
+    let mut planned = deploy(state, request, now, seed)?;
+    let is_refused = is_follower(author) && !planned.plan.problems.is_empty();
+    let stack = request.spec.as_ref().filter(|_| is_refused);
+    let Some((follower, _)) = stack.and_then(|stack| followed(state, &stack.name)) else { return Ok(planned) };
+    let way_out = match follower.makes_previews() {
+        true => "after `skep stack rm --volumes`, the next commit creates the preview anew",
+        false => "it needs one `skep stack deploy` by hand",
+    };
+    let with_options = pb::DeployStackRequest { allow_new_data: true, allow_second_writer: true, ..request.clone() };
+    let remaining = deploy(state, &with_options, now, seed)?.plan.problems;
+    for problem in planned.plan.problems.iter_mut().filter(|it| !remaining.contains(it)) {
+        problem.message += &format!("; a follower cannot take this option; {way_out}");
+    }
+    Ok(planned)
 }
 
 /// Returns the warning for a user who deploys into a preview, with the name of a service that can carry it.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::model::backup_policy::POLICY_LABEL;
-use skep_proto::model::{Cluster, DataKind, Node, NodeRole, NodeState, ServiceName};
+use skep_proto::model::{Cluster, DataKind, Mount, Node, NodeRole, NodeState, ServiceName};
 use skep_proto::pb::follower_report::Step;
 use skep_proto::pb::{self, FollowState, FollowerTask};
 
@@ -269,6 +269,29 @@ fn follower_cannot_allow_new_data_and_its_previews_have_no_backups() {
         pb::DeployStackRequest { spec: None, ..request },
         pb::DeployStackRequest { commit: "a".into(), ..Default::default() }
     );
+}
+
+#[test]
+fn follower_learns_the_way_out_only_of_a_refusal_that_an_option_would_lift() {
+    let mut site = deployed();
+    let seed = site.world.seed();
+    let problem = |author: &str, target: &str| {
+        let mut spec = replicated(2);
+        (spec.name, spec.task.container.image) = (ServiceName::new("shop_web").unwrap(), "postgres".to_owned());
+        spec.task.container.mounts = vec![Mount { source: "db".into(), target: target.into(), ..Mount::default() }];
+        let mut request = stack_request("shop", "b");
+        request.spec.as_mut().unwrap().services[0].spec = Some((&spec).into());
+        let planned = deploys::plan(&site.world.state, author, &request, site.world.now, seed).unwrap();
+        planned.plan.problems[0].message.clone()
+    };
+    for (author, target, expected) in [
+        (FOLLOWER, "/var/lib/postgresql/data", true),
+        ("root", "/var/lib/postgresql/data", false),
+        (FOLLOWER, "--allow-new-data", false),
+    ] {
+        let message = problem(author, target);
+        assert_eq!(message.ends_with("one `skep stack deploy` by hand"), expected, "{message}");
+    }
 }
 
 #[test]

@@ -57,7 +57,9 @@ pub(super) async fn await_copied_files(store: &Store, request: &pb::DeployStackR
 }
 
 pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
-    let StackTransaction { changes, mut plan } = deploy::deploy(&store.read(), request, sys::now(), sys::seed())?;
+    let author = author().unwrap_or_default();
+    let StackTransaction { changes, mut plan } =
+        deploys::plan(&store.read(), &author, request, sys::now(), sys::seed())?;
     plan.problems.extend(store.missing_rights(&changes));
     Ok(plan)
 }
@@ -65,7 +67,9 @@ pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb
 pub(super) async fn apply(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
     let _awake = store.wake_stack(name).await;
-    propose_stack(store, ("deploy", name), |state| deploy::deploy(state, request, sys::now(), sys::seed())).await
+    let author = author().unwrap_or_default();
+    propose_stack(store, ("deploy", name), |state| deploys::plan(state, &author, request, sys::now(), sys::seed()))
+        .await
 }
 
 pub(super) async fn restore(
