@@ -109,7 +109,8 @@ fn unprotected(data: &pb::VolumeBackup, has_target: bool) -> Finding {
     }
     finding.because(
         "host paths and volumes with mount options get no snapshots",
-        "put the data into a named volume, or accept this with `x-skep: {backup: false}` on its mount",
+        "add `:ro` if the service only reads it; otherwise put the data into a named volume, or accept this with \
+         `x-skep: {backup: false}` on its mount",
     )
 }
 

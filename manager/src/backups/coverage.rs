@@ -15,6 +15,7 @@ use skep_proto::model::{
 use skep_proto::pb;
 use skep_proto::pb::backup_record::Record;
 
+use super::config_files::is_config_file;
 use super::retention::{self, KeepPlan};
 use crate::data::explain::bound_data;
 use crate::data::mark_on;
@@ -372,7 +373,8 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec, pla
         let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
         let obstacles = [
             (policy.mode == CaptureMode::Off, "its backup is turned off"),
-            (is_path(&source), "it is a host path (put the data into a named volume)"),
+            (is_config_file(&source, path), "it is a configuration file on the host (add `:ro` to its mount)"),
+            (is_path(&source), "it is a host path (add `:ro` if it is only read, or put the data into a named volume)"),
             (is_shared || !is_plain_volume(spec, &source, path), "it has mount options"),
             (targets.is_empty() && !held.is_empty(), "it holds the files of its target"),
             (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
@@ -408,7 +410,7 @@ fn uncovered(state: &State) -> Vec<&DataClaim> {
         let spec = spec.filter(|spec| claim.is_filled() && policy_at(spec, &claim.target).mode != CaptureMode::Off);
         spec.is_some_and(|spec| claim.is_shared || !is_plain_volume(spec, &claim.source, &claim.target))
     };
-    state.claims().iter().map(|it| &**it).filter(lacks).collect()
+    state.claims().iter().map(|it| &**it).filter(|it| !is_config_file(&it.source, &it.target)).filter(lacks).collect()
 }
 
 /// Returns a warning that names the data without snapshots.

@@ -19,6 +19,7 @@
 //! Read next: `coverage.rs`, `schedule.rs` and `jobs.rs`; then `choice.rs`, `restore.rs` and `rebind.rs`.
 
 mod choice;
+mod config_files;
 mod coverage;
 mod damage;
 mod holders;

@@ -2,6 +2,7 @@
 
 use skep_proto::model::backup_policy::policy_text;
 
+use super::config_files::is_config_file;
 use super::coverage::covered;
 use crate::data::explain::bound_data;
 use crate::store::{DataClaim, State};
@@ -18,7 +19,8 @@ pub(super) fn of_missing_target(state: &State, stacks: &[String]) -> String {
             .service_by_name(&claim.service)
             .is_some_and(|it| policy_text(&it.spec.labels, &claim.target).is_empty());
         let is_visible = stacks.is_empty() || stacks.iter().any(|stack| stack.eq_ignore_ascii_case(&claim.stack));
-        has_no_settings && is_visible && claim.is_filled() && !claim.is_shared
+        let is_data = claim.is_filled() && !is_config_file(&claim.source, &claim.target);
+        has_no_settings && is_visible && is_data && !claim.is_shared
     };
     let copies = covered(state);
     let only_read = copies.values().filter(|it| it.claims.is_empty()).map(|it| &*it.claim);

@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
-use skep_proto::model::{DataKind, Mount, Node, NodeState, ServiceId, Slot, TaskState, UpdateState, UpdateStatus};
+use skep_proto::model::{
+    DataKind, Mount, MountKind, Node, NodeState, ServiceId, ServiceName, Slot, TaskState, UpdateState, UpdateStatus,
+};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind as Kind};
 
 use super::restore::RestoreDraft;
-use super::{SnapshotError, coverage, jobs, may_use, schedule};
+use super::{KeepPlan, SnapshotError, coverage, jobs, may_use, schedule};
 use crate::fixture::{World, node_id, replicated};
 use crate::store::{Change, DataClaim, DataView};
 
@@ -121,6 +123,38 @@ fn volumes_of_a_task_get_one_job_at_once_and_then_on_schedule() {
     assert!(lead(&mut world).is_empty());
     world.wait(HOUR);
     assert_eq!(lead(&mut world).len(), 1);
+}
+
+#[test]
+fn mounted_configuration_file_is_no_data_without_a_backup() {
+    for (source, target, is_data) in [
+        ("/srv/shop/prometheus.yml", "/etc/prometheus/prometheus.yml", false),
+        ("/etc/hostname", "/etc/nodename", false),
+        ("/srv/shop/site", "/etc/nginx/nginx.conf", false),
+        ("/srv/shop/Caddyfile", "/etc/caddy/Caddyfile", false),
+        ("/srv/shop/shop.sqlite", "/app/shop.sqlite", true),
+        ("/srv/shop/acme.json", "/etc/traefik/acme.json", true),
+        ("/etc/letsencrypt", "/etc/letsencrypt", true),
+    ] {
+        let mut world = database("");
+        let mut spec = replicated(1);
+        spec.name = ServiceName::new("monitor").unwrap();
+        let kind = MountKind::Bind(Default::default());
+        spec.task.container.mounts =
+            vec![Mount { kind, source: source.into(), target: target.into(), ..Mount::default() }];
+        let plan = KeepPlan { specs: &[], is_rollback: false };
+        let notice = coverage::plan_notices(&world.state, ServiceId::new(0), &spec, plan).concat();
+        assert_eq!((notice.contains("add `:ro`"), notice.contains("named volume")), (true, is_data), "{notice}");
+
+        let service = world.create(spec.clone());
+        let claim =
+            DataView::of_spec(&world.state, service, &spec).new_claim(source, target, Slot::Replica(1), node_id(1));
+        let mark = DataMark { id: DataId::new(3), generation: 0, content: DataContent::Filled };
+        world.apply(vec![Change::SetDataClaims(vec![DataClaim { mark, ..claim }])]);
+        assert_eq!(coverage::uncovered_records(&world.state).len(), usize::from(is_data), "{source}");
+        world.update(service, |spec| spec.task.container.mounts[0].read_only = true);
+        assert_eq!(coverage::uncovered_records(&world.state), [], "{source} with :ro");
+    }
 }
 
 /// Returns a database whose second replica is gone, and so is the node of its copy.
