@@ -151,10 +151,6 @@ pub trait Executor: Send + Sync + 'static {
     #[doc(hidden)]
     async fn recover_volumes(&self, _started: &[TaskOrder]) {}
 
-    /// Notes which of their slots' volumes these tasks have mounted when the last daemon ended.
-    #[doc(hidden)]
-    async fn recover_mounts(&self, _running: &[TaskOrder]) {}
-
     /// Measures a running task for the autoscaler. Returns `None` if the task does not run. The call
     /// takes at most two seconds.
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage>;

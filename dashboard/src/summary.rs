@@ -53,6 +53,7 @@ pub(crate) struct ServiceSummary {
     pub is_asleep: bool,
     pub warnings: Vec<String>,
     pub left_files: Vec<String>,
+    pub left_image_files: String,
 }
 
 impl From<pb::ServiceEntry> for ServiceSummary {
@@ -71,6 +72,7 @@ impl From<pb::ServiceEntry> for ServiceSummary {
             desired: run.unwrap_or(entry.desired),
             warnings: entry.warnings,
             left_files: entry.left_files,
+            left_image_files: entry.left_image_files,
             is_done: false,
             is_asleep: entry.is_asleep,
         }

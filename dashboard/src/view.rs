@@ -273,7 +273,7 @@ impl<'a> ClusterView<'a> {
     pub(crate) async fn bound_data(&self, node: &str) -> Result<Vec<String>, Status> {
         let entry =
             self.read_one(&format!("node {node}"), unary(self.client.control().get_node(reference(node)))).await?;
-        Ok([entry.bound_data, entry.loose_data].concat())
+        Ok(entry.bound_data)
     }
 
     /// Returns the objects of a kind by name, without their data.

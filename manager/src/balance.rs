@@ -49,14 +49,12 @@ struct Share<'a> {
 }
 
 const STAYS_WITH_DATA: &str = "each of its tasks stays on the node that has its data";
-pub(crate) const LEAVES_FILES: &str = "its tasks would leave the files in their anonymous volumes; for a cache, mount a tmpfs there, and remove the volumes of earlier images";
 
 /// Like [`obstacle`], but also knows whether the tasks have written files, and the nodes.
 pub(crate) fn obstacle_in(state: &State, service: &Service) -> Option<&'static str> {
     let away = || state.away_neighbor(service).map(|_| "the daemon of a node on its networks is away; try again later");
     let bound = || state.has_local_data(service).then_some(STAYS_WITH_DATA);
-    let loose = || (!state.loose_copies(service).is_empty()).then_some(LEAVES_FILES);
-    obstacle(service).or_else(bound).or_else(loose).or_else(away)
+    obstacle(service).or_else(bound).or_else(away)
 }
 
 /// Returns why the tasks of a service cannot be moved now, or `None` if they can.

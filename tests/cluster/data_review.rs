@@ -147,7 +147,8 @@ fn old_file_is_refused_and_a_rollback_names_the_newer_volume() {
 
     assert!(skep(&machine, &plan.replace("plan", "deploy")).refused(1).contains(newer));
     let rollback = skep(&machine, "stack rollback s");
-    assert!(rollback.code == 0 && rollback.err.contains(newer), "{rollback:?}");
+    let is_warned = rollback.err.lines().any(|line| line.starts_with("WARNING: ") && line.contains(newer));
+    assert!(rollback.code == 0 && is_warned, "{rollback:?}");
     wait_for_value("the start on the older volume", 2, || rows(&volume(&machine, "s_data")));
 }
 
@@ -228,6 +229,9 @@ fn new_replica_shares_the_filled_volume() {
     skep(manager, "node update --availability active m1").ok();
 
     let two = deploy(manager, &[&one.replace("deploy: {", "deploy: {replicas: 2, ")], "s");
-    assert!(two.code == 0 && two.err.contains("replicas of service s_db share volume s_data on node m2"), "{two:?}");
+    assert!(
+        two.code == 0 && two.err.contains("replicas of service s_db share volume s_data, so they run on one node"),
+        "{two:?}"
+    );
     wait_for_value("the row of the second replica", 2, || rows(&volume(node, "s_data")));
 }

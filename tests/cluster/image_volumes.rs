@@ -34,7 +34,7 @@ fn rows(machine: &Machine) -> Vec<usize> {
 }
 
 #[test]
-fn volume_of_the_image_without_a_mount_gets_a_warning() {
+fn volume_of_the_image_without_a_mount_gets_one_warning() {
     if !can_run() {
         return;
     }
@@ -45,7 +45,7 @@ fn volume_of_the_image_without_a_mount_gets_a_warning() {
         warning.contains("at /pg does not cover") && warning.contains("--mount src=db-data,dst=/pg/data"),
         "{warning}"
     );
-    assert!(skep(&machine, "service update -d --env-add A=1 db").err.contains("VOLUME /pg/data"));
+    assert_eq!(skep(&machine, "service update -d --env-add A=1 db").err, "");
     assert!(!skep(&machine, "service update -d --mount-add src=db-data,dst=/pg/data db").err.contains("VOLUME"));
     let file = machine.scratch("compose.yaml");
     fs::write(&file, "services: {db: {image: pg, command: [sleep, '999']}}").unwrap();
@@ -53,6 +53,7 @@ fn volume_of_the_image_without_a_mount_gets_a_warning() {
         let warning = skep(&machine, &format!("stack {verb} -c {} shop", file.display())).err;
         assert!(warning.contains("add `- db-data:/pg/data`"), "{warning}");
     }
+    assert_eq!(skep(&machine, &format!("stack deploy -d -c {} shop", file.display())).err, "");
 }
 
 #[test]
@@ -70,11 +71,15 @@ fn successor_gets_the_data_in_a_volume_of_the_image() {
     skep(&machine, "service update --force db").ok();
     wait_for_value("the row after an update", [3], || rows(&machine));
     skep(&machine, "service update --force --update-order start-first db").ok();
-    wait_for_value("the row after an update that asks to start first", [4], || rows(&machine));
+    wait_for_value("the row after an update that starts first", [4], || rows(&machine));
+    machine.skep(&["image", "import", &machine.scratch("busybox.tar").display().to_string(), "plain"]).ok();
+    let update = skep(&machine, "service update --image plain db");
+    assert!(update.err.contains("the new image has no VOLUME there"), "{update:?}");
+    wait_for_value("the row of an image without the VOLUME", [5], || rows(&machine));
     skep(&machine, "service rm db").ok();
     wait_for_value("the removal of the containers", "", || skep(&machine, "ps -aq").ok());
     skep(&machine, "volume prune -af").ok();
-    assert_eq!(rows(&machine), [4]);
+    assert_eq!(rows(&machine), [5]);
 }
 
 #[test]

@@ -82,7 +82,7 @@ fn restore_in_place_keeps_the_replaced_copy() {
     }
     let network = TestNetwork::new();
     let machine = single(&network);
-    assert_has(&deploy(&machine, DATABASE, "'data:/d'", "").err, "volume shop_data gets snapshots in safe");
+    assert_eq!(deploy(&machine, DATABASE, "'data:/d'", "").err, "");
     save_good_rows(&machine, &machine);
     fs::write(file(&machine, "shop_data", "rows"), "bad").unwrap();
 
@@ -308,18 +308,6 @@ fn settings_without_a_target_are_a_problem() {
     skep(&machine, "backup-target rm safe").ok();
     assert_has(&deploy(&machine, DATABASE, "'data:/d'", "").err, "it has no target");
     wait_for_value("the problem", true, || skep(&machine, "problems").out.contains("the swarm has no target"));
-}
-
-#[test]
-fn plan_names_a_volume_that_services_only_read() {
-    if !can_run() {
-        return;
-    }
-    let network = TestNetwork::new();
-    let machine = single(&network);
-    let notices = deploy(&machine, DATABASE, "'data:/d', 'data:/again:ro', 'wal:/w:ro'", "").err;
-    assert_has(&notices, "volume shop_wal gets snapshots in safe");
-    assert_eq!(notices.matches("shop_data gets").count(), 1, "{notices}");
 }
 
 #[test]

@@ -333,18 +333,10 @@ pub fn data_of_services(containers: &Containers) -> Vec<String> {
             && source.look(containers.volumes()).is_some_and(|seen| is_it(seen.mark))
     };
     let here = bindings.copies.iter().filter(|copy| copy.is_in_use).filter(is_here);
-    let all = here.map(|copy| (copy.source.clone(), copy.service.clone())).chain(files_of_replicas(containers));
+    let all = here.map(|copy| (copy.source.clone(), copy.service.clone()));
     let names: BTreeSet<_> =
         all.map(|(source, service)| format!("{} of service {service}", source_text(&source))).collect();
     names.into_iter().collect()
-}
-
-/// Returns the source and the service of each written volume that a running replica has got from its image.
-fn files_of_replicas(containers: &Containers) -> Vec<(String, String)> {
-    let written = image_volumes(containers, &containers.volumes().list_with_bindings().0).first_writes;
-    let all = written.into_iter().flat_map(|it| it.written);
-    let mounted = all.filter(|(_, report)| report.mounted.iter().any(|slot| *slot > 0));
-    mounted.map(|(source, report)| (source, report.service.to_ascii_lowercase())).collect()
 }
 
 #[cfg(test)]

@@ -25,8 +25,6 @@ use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tonic::transport::Channel;
 
 use self::image_volumes::UnstartedTasks;
-pub(super) use self::image_volumes::note_review;
-pub(super) use self::images::image_to_pull;
 use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
 use super::describe::{describe, machine_hostname, read_machine_facts};
@@ -75,7 +73,7 @@ impl RuntimeExecutor {
         let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
         let receiver = ImageReceiver::new(runtime.images().clone());
-        let exchange = ImageExchange::new(runtime.images().clone(), registries.clone(), containers.volumes().clone());
+        let exchange = ImageExchange::new(runtime.images().clone());
         let inventory = Inventory::new(containers.clone());
         let mover = VolumeMover::new(containers.clone());
         Self {
@@ -123,7 +121,6 @@ impl RuntimeExecutor {
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &hostname)?;
-        self.check_retagged_image(order, &config).await?;
         self.add_kept_volumes(order, &mut config).await?;
         self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
         let mut steps =
@@ -425,10 +422,6 @@ impl Executor for RuntimeExecutor {
 
     async fn recover_volumes(&self, started: &[TaskOrder]) {
         self.keep_lost_volumes(started).await;
-    }
-
-    async fn recover_mounts(&self, running: &[TaskOrder]) {
-        self.note_lost_images(running).await;
     }
 
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {

@@ -1,6 +1,5 @@
 //! Builds the task list that the agent stores on disk.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::model::{DesiredState, NodeId, TaskId, TaskState, TaskStatus};
@@ -44,13 +43,6 @@ impl TaskList {
             Some(TaskOrder { task: assignment.task, slot: assignment.slot, node, template: Arc::clone(template) })
         };
         records.into_iter().filter_map(order).collect()
-    }
-
-    /// Returns the tasks whose programs were running, the newest first.
-    pub(crate) fn running(&self, node: NodeId) -> Vec<TaskOrder> {
-        let running = self.records.iter().filter(|it| it.status.state == TaskState::Running);
-        let tasks: BTreeSet<_> = running.map(|it| it.assignment.task).collect();
-        self.started(node).into_iter().rev().filter(|order| tasks.contains(&order.task)).collect()
     }
 }
 

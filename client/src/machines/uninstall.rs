@@ -156,7 +156,7 @@ impl Uninstallation<'_> {
         }
         if let Some(node) = node {
             let held = entry(&self.swarm().await?.daemon, id_text(&node.id)).await?;
-            let data = [held.bound_data, held.loose_data].concat().join(", ");
+            let data = held.bound_data.join(", ");
             ensure!(
                 data.is_empty(),
                 "remove the node: only it has {data}; move the volumes with `skep node update --availability drain \

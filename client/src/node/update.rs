@@ -156,13 +156,9 @@ async fn wait_for_tasks(daemon: &Daemon, id: &str, flags: &NodeUpdateFlags, dead
 /// # Errors
 /// If the warning cannot be printed.
 pub(super) fn warn_about_data(node: &str, entry: &pb::NodeEntry) -> anyhow::Result<()> {
-    let table = [
-        (&entry.bound_data, "without the node, these services wait"),
-        (&entry.loose_data, "these replicas wait while it is drained, and start empty if it is removed"),
-    ];
-    for (data, effect) in table.into_iter().filter(|(data, _)| !data.is_empty()) {
-        let data = data.join(", ").replace(char::is_control, " ");
-        print_to_stderr(&format!("WARNING: only node {node} has {data}; {effect}"))?;
+    if !entry.bound_data.is_empty() {
+        let data = entry.bound_data.join(", ").replace(char::is_control, " ");
+        print_to_stderr(&format!("WARNING: only node {node} has {data}; without the node, these services wait"))?;
     }
     Ok(())
 }

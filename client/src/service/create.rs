@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::network::ServiceNetworkFlags;
 use super::option_lists::OptionLists;
-use super::registry::{RegistryFlags, warn_of_image_volumes};
+use super::registry::{RegistryFlags, image_volumes, warn_of_image_volumes};
 use super::settings::{ServiceSettings, reject_ineffective};
 use crate::connect::Daemon;
 use crate::error::usage;
@@ -186,7 +186,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::
     let registry_login = flags.registry.login(&spec.task.container.image)?;
     let mut spec = pb::ServiceSpec::from(&spec);
     flags.registry.pin(daemon, &mut spec, PinnedImages::All).await?;
-    warn_of_image_volumes(daemon, [&spec], !flags.registry.no_resolve_image).await?;
+    warn_of_image_volumes(&spec, &image_volumes(daemon, [&spec], !flags.registry.no_resolve_image).await)?;
     let request = pb::CreateServiceRequest {
         spec: Some(Box::new(spec.clone())),
         registry_login,

@@ -118,16 +118,24 @@ pub(crate) async fn built_content(daemon: &Daemon, stack: &str, image: &str) -> 
     Ok(daemon.local().resolve_image(request).await?.into_inner().content)
 }
 
-/// Warns about each `VOLUME` of an image at which its service mounts nothing. The specs must be pinned.
-/// Returns the volumes of the images, by service name.
+/// Warns about each `VOLUME` of an image at which its service mounts nothing.
 ///
 /// # Errors
-/// If the warning cannot be printed.
-pub(crate) async fn warn_of_image_volumes<'a>(
+/// If a warning cannot be printed.
+pub(crate) fn warn_of_image_volumes(
+    spec: &pb::ServiceSpec,
+    images: &BTreeMap<String, pb::ImageVolumes>,
+) -> anyhow::Result<()> {
+    let mut warnings = images.get(&spec.name).into_iter().flat_map(|image| spec.image_volume_warnings(&image.paths));
+    warnings.try_for_each(|warning| print_to_stderr(&format!("WARNING: {warning}")))
+}
+
+/// Returns the volumes of the images, by service name. The specs must be pinned.
+pub(crate) async fn image_volumes<'a>(
     daemon: &Daemon,
     specs: impl IntoIterator<Item = &'a pb::ServiceSpec>,
     asks_registry: bool,
-) -> anyhow::Result<BTreeMap<String, pb::ImageVolumes>> {
+) -> BTreeMap<String, pb::ImageVolumes> {
     let image = |spec: &pb::ServiceSpec| {
         let pb::ListImageVolumesRequest { reference, content, .. } = spec.image_volumes_request();
         (reference, content)
@@ -143,9 +151,7 @@ pub(crate) async fn warn_of_image_volumes<'a>(
         (key, reply.map(tonic::Response::into_inner).unwrap_or_default())
     });
     let found: BTreeMap<_, _> = lookups.buffer_unordered(LOOKUPS_MAX).collect().await;
-    let mut warnings = specs.iter().flat_map(|spec| spec.image_volume_warnings(&found[&image(spec)].paths));
-    warnings.try_for_each(|warning| print_to_stderr(&format!("WARNING: {warning}")))?;
-    Ok(specs.iter().map(|spec| (spec.name.clone(), found[&image(spec)].clone())).collect())
+    specs.iter().map(|spec| (spec.name.clone(), found[&image(spec)].clone())).collect()
 }
 
 /// Returns the cluster's images in the repository of a name.

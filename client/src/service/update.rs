@@ -13,7 +13,7 @@ use tonic::Code;
 use super::conflict::conflicting_field;
 use super::network::ServiceNetworkEdits;
 use super::option_lists::OptionEdits;
-use super::registry::{RegistryFlags, warn_of_image_volumes};
+use super::registry::{RegistryFlags, image_volumes, warn_of_image_volumes};
 use super::settings::{ServiceSettings, reject_ineffective};
 use super::{get, paused_scale};
 use crate::connect::{Daemon, TRIES_MAX};
@@ -134,7 +134,6 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
     };
     let networks = flags.networks.resolve(daemon).await?;
     let (missing, keeps_tasks) = (RefCell::new(Vec::new()), Cell::new(false));
-    let keeps_image = Cell::new(true);
     let edit = |spec: &mut ServiceSpec| -> anyhow::Result<()> {
         let before = spec.clone();
         if let Some(digest) = &named {
@@ -144,13 +143,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         missing.borrow_mut().extend(networks.apply(spec));
         flags.edit(spec, &client_variable)?;
         keeps_tasks.set(flags.needs_no_new_tasks(&before, spec));
-        keeps_image.set(has_same_image(&before, spec));
         reject_ineffective(spec, Some(&before))
     };
     let updated = change_with_login(daemon, &flags.service, &edit, &flags.registry).await?;
-    if !keeps_tasks.get() && keeps_image.get() {
-        warn_of_image_volumes(daemon, &updated.spec, named.is_some() && !flags.registry.no_resolve_image).await?;
-    }
     missing
         .take()
         .iter()
@@ -238,8 +233,12 @@ async fn change_with_login(
         if !spec.task.container.images().eq(before.task.container.images()) {
             registry.pin(daemon, &mut sent, PinnedImages::Others).await?;
         }
-        let with_new_image = Some(&sent).filter(|_| !has_same_image(&before, &spec));
-        let images = warn_of_image_volumes(daemon, with_new_image, !registry.no_resolve_image).await?;
+        let may_warn = pb::ServiceSpec::from(&before).task.is_none_or(|task| sent.may_have_new_volumes(&task));
+        let unread = Some(&sent).filter(|_| may_warn || !has_same_image(&before, &spec));
+        let images = image_volumes(daemon, unread, !registry.no_resolve_image).await;
+        if may_warn {
+            warn_of_image_volumes(&sent, &images)?;
+        }
         let request = pb::UpdateServiceRequest {
             volume_paths: images.values().find_map(pb::ImageVolumes::volume_paths),
             deployed_with: None,

@@ -10,6 +10,7 @@ use skep_api::limits::{REQUEST_BYTES_MAX, STACK_PARTS_MAX};
 use skep_compose::{Remark, Stack};
 use skep_proto::client::{PinnedImages, pin_images};
 use skep_proto::model::image::keep_pin;
+use skep_proto::model::stack::DATA_STEP;
 use skep_proto::model::stack::is_same_image_name;
 use skep_proto::pb;
 use skep_proto::pb::control_client::ControlClient;
@@ -17,6 +18,7 @@ use tonic::{Code, Status};
 
 use super::builds::{StackBuilds, name_images};
 use super::files::{FileFlags, refuse_remarks};
+use super::notices::Notices;
 use super::running::{RunningServices, container, image};
 use super::travel::{self, TravellingFiles};
 use super::{git, job_inputs, list, plan, wait};
@@ -26,7 +28,7 @@ use crate::exit::Exit;
 use crate::format::units::binary_size;
 use crate::output::{print, print_to_stderr};
 use crate::service::history::network_names;
-use crate::service::registry::{RegistryFlags, warn_of_image_volumes};
+use crate::service::registry::{RegistryFlags, image_volumes};
 use crate::wait::WaitFlags;
 
 /// The value of `--allow-new-data` without a service.
@@ -107,7 +109,8 @@ pub(crate) struct StackRollbackFlags {
 
 pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<Exit> {
     let begun = list::progress(daemon, &flags.stack).await;
-    let (stack, running, mut files) = flags.request.read(daemon, Some(&flags.stack)).await?;
+    let mut notices = begun.as_ref().map(Notices::of).unwrap_or_default();
+    let (stack, running, mut files) = flags.request.read(daemon, Some(&flags.stack), &mut notices).await?;
     refuse_remarks(&stack.remarks.missing)?;
     let commit = git::commit_of(stack.folder.as_ref()).unwrap_or_default();
     let builds = StackBuilds::of(&stack, &running)?;
@@ -124,12 +127,22 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     builds.run(daemon, &mut spec, flags.wait.quiet).await?;
     let images = resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, false).await?;
     refuse_remarks(&flags.request.unbuilt_images(&stack, &spec, &running))?;
+    notices.warn_of_image_volumes(&spec, &images)?;
+    if !flags.request.prune {
+        notices.name_orphans(&spec, &running)?;
+    }
     for files in &mut files {
         files.send(daemon, flags.wait.quiet).await?;
     }
     let note = flags.message.clone().unwrap_or_default();
-    let request =
-        pb::DeployStackRequest { no_rollback: flags.no_rollback, note, commit, base, ..flags.request.of(spec, &files) };
+    let request = pb::DeployStackRequest {
+        no_rollback: flags.no_rollback,
+        note,
+        commit,
+        base,
+        seen_notices: Some(notices.seen()),
+        ..flags.request.of(spec, &files)
+    };
     let applied = send(daemon, flags, &stack, with_open_orders(request, &stack, &images)).await;
     if !checks_first && applied.as_ref().is_err_and(is_refusal) {
         check(daemon, &stack, draft).await?;
@@ -200,9 +213,11 @@ async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) 
 }
 
 pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
-    let (mut stack, running, files) = flags.request.read(daemon, flags.stack.as_deref()).await?;
+    let mut notices = Notices::default();
+    let (mut stack, running, files) = flags.request.read(daemon, flags.stack.as_deref(), &mut notices).await?;
     let (builds, mut spec) = (StackBuilds::of(&stack, &running)?, stack.spec.clone());
     let images = resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, true).await?;
+    notices.warn_of_image_volumes(&spec, &images)?;
     let preparation = builds.plan_lines() + &files.iter().map(TravellingFiles::plan_line).collect::<String>();
     let specs = spec.services.iter().flat_map(|it| &it.spec);
     let built: Vec<String> = specs.filter(|it| builds.makes(image(Some(it)))).map(|it| it.name.clone()).collect();
@@ -231,8 +246,9 @@ impl RequestFlags {
         &self,
         daemon: &Daemon,
         name: Option<&str>,
+        notices: &mut Notices,
     ) -> anyhow::Result<(Stack, RunningServices, Vec<TravellingFiles>)> {
-        let mut stack = self.files.stack(name, self.build)?;
+        let mut stack = self.files.stack(name, self.build, notices)?;
         let running = RunningServices::read(daemon, &stack).await?;
         name_images(daemon, &mut stack, &running).await?;
         let files = travel::select(&mut stack, &running)?;
@@ -289,11 +305,9 @@ async fn follow(
     if !flags.quiet {
         print(&plan::applied(name, applied))?;
     }
-    for orphan in applied.steps.iter().filter(|step| step.action() == pb::StackAction::Orphan) {
-        print_to_stderr(&format!("NOTICE: the service {} is not in the files; --prune removes it", orphan.name))?;
-    }
     for step in applied.steps.iter().filter(|step| !step.notice.is_empty()) {
-        print_to_stderr(&format!("NOTICE: {}", step.notice))?;
+        let level = if step.kind == DATA_STEP { "WARNING" } else { "NOTICE" };
+        print_to_stderr(&format!("{level}: {}", step.notice))?;
     }
     if flags.detach {
         return Ok(Exit::Done);
@@ -335,7 +349,7 @@ async fn resolve_images(
     }
     let flags = &RegistryFlags { with_registry_auth: false, no_resolve_image: when == ResolveImage::Never, dry_run };
     pin_images(specs, |request| flags.look_up(daemon, builds.lookup(request, !flags.no_resolve_image))).await?;
-    warn_of_image_volumes(daemon, stack.services.iter().flat_map(|it| &it.spec), !flags.no_resolve_image).await
+    Ok(image_volumes(daemon, stack.services.iter().flat_map(|it| &it.spec), !flags.no_resolve_image).await)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use clap::Args;
 use skep_api::validate::service_problem;
 use skep_compose::{LoadOptions, Project, ProjectFiles, Remark, STANDARD_INPUT, Stack};
 
+use super::notices::Notices;
 use crate::error;
 use crate::exit::Exit;
 use crate::output::{print_exact, print_to_stderr};
@@ -78,20 +79,20 @@ impl FileFlags {
     }
 
     /// Reads the stack from the Compose files, and prints any notices about them.
-    pub(super) fn stack(&self, name: Option<&str>, reads_builds: bool) -> anyhow::Result<Stack> {
+    pub(super) fn stack(&self, name: Option<&str>, reads_builds: bool, notices: &mut Notices) -> anyhow::Result<Stack> {
         // Ignore invalid services here. The managers report them, together with the problems that
         // the client cannot detect.
-        let (stack, _) = convert(&self.project(name, false)?, reads_builds)?;
+        let (stack, _) = convert(&self.project(name, false)?, reads_builds, notices)?;
         Ok(stack)
     }
 }
 
 /// Converts a Compose project to a stack, and prints any notices. Also returns the validation
 /// errors of its services.
-fn convert(project: &Project, reads_builds: bool) -> anyhow::Result<(Stack, Vec<Remark>)> {
+fn convert(project: &Project, reads_builds: bool, notices: &mut Notices) -> anyhow::Result<(Stack, Vec<Remark>)> {
     let mut stack = if reads_builds { project.stack_with_builds(&ThisMachine) } else { project.stack(&ThisMachine) }?;
     let problems = project.locate_problems(&ThisMachine, &mut stack, service_problem);
-    stack.remarks.notices.iter().try_for_each(|notice| print_to_stderr(&format!("NOTICE: {notice}")))?;
+    stack.remarks.notices.iter().try_for_each(|notice| notices.print(&notice.message, &format!("NOTICE: {notice}")))?;
     Ok((stack, problems))
 }
 
@@ -106,7 +107,7 @@ pub(super) fn refuse_remarks(remarks: &[Remark]) -> anyhow::Result<()> {
 pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
     let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
     if !flags.skip_interpolation {
-        let (Stack { remarks, .. }, problems) = convert(&project, false)?;
+        let (Stack { remarks, .. }, problems) = convert(&project, false, &mut Notices::default())?;
         if remarks.lacks_variable {
             refuse_remarks(&remarks.missing)?;
         }

@@ -23,6 +23,7 @@ mod git;
 mod job_inputs;
 mod list;
 mod logs;
+mod notices;
 mod outside_users;
 mod plan;
 mod remove;

@@ -67,10 +67,11 @@ pub(super) fn apply(service: &Fields<'_>, spec: &mut pb::ServiceSpec) -> Result<
     Ok(())
 }
 
-/// Refuses other keys than `backup` in the key `x-skep` of a volume or its mount.
+/// Refuses other keys than `backup` and `cache` in the key `x-skep` of a volume or its mount.
 pub(super) fn check_keys(owner: &Fields<'_>) -> Result<()> {
     let extension = owner.get("x-skep").fields()?;
     extension.get("backup");
+    extension.get("cache");
     extension.finish()
 }
 

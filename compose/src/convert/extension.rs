@@ -44,6 +44,8 @@ pub(super) fn apply(
     }
     // `backup.rs` converts this key.
     fields.get("backup");
+    // `cache.rs` converts this key.
+    fields.get("cache");
     spec.autoscale = autoscale(fields.get("autoscale"))?;
     spec.job = job(converter, fields.get("job"))?;
     placement(converter, &fields.get("placement").fields()?, task.placement.get_or_insert_default())?;

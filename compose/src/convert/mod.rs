@@ -10,6 +10,7 @@
 
 mod backup;
 mod build;
+mod cache;
 mod container;
 mod dependencies;
 mod deploy;

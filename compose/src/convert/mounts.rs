@@ -108,6 +108,7 @@ impl Converter<'_> {
         let (extension, place) = (fields.get("x-skep").fields()?, fields.own.place);
         let (send, is_relative) = (extension.get("send").optional_flag()?, fields.get(RELATIVE_KEY).is_set());
         extension.get("backup");
+        extension.get("cache");
         extension.finish()?;
         let is_inside = self.project.folder != "/" && Path::new(&mount.source).starts_with(&self.project.folder);
         let propagation = fields.get("bind").fields()?.get("propagation").text()?;

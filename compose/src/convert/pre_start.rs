@@ -4,6 +4,7 @@
 //! whole service. It becomes a separate job in the stack, and the service depends on that job. The
 //! exception is a single task whose step cannot work outside of it.
 
+use skep_proto::model::cache::CACHE_LABEL;
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, PRE_START_LABEL};
 use skep_proto::model::{ContainerSpec, PreStartStep, RestartPolicy, ServiceName, UpdateConfig};
 use skep_proto::pb;
@@ -82,6 +83,7 @@ impl Converter<'_> {
         let mut labels = container.labels.clone();
         labels.remove(skep_proto::model::route::ROUTES_LABEL);
         labels.insert(IMAGE_LABEL.to_owned(), container.image.clone());
+        labels.extend(owner.labels.clone().into_iter().filter(|(key, _)| key.starts_with(CACHE_LABEL)));
         labels.insert(PRE_START_LABEL.to_owned(), owner.name.clone());
         let mut restart = pb::RestartPolicy::from(&RestartPolicy::default());
         restart.set_condition(pb::RestartCondition::OnFailure);

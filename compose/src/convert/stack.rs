@@ -184,6 +184,7 @@ impl<'a> Converter<'a> {
         }
         services.extend(jobs);
         self.add_backup_labels(&root, &mut services)?;
+        self.add_cache_labels(&root, &mut services)?;
         self.add_sleep_labels(sleep, &mut services)?;
         Ok(pb::StackSpec { name: project.name.clone(), services, objects: self.used_objects()? })
     }
@@ -245,6 +246,7 @@ impl<'a> Converter<'a> {
         extension::apply(self, service.get("x-skep"), (&mut spec, &mut task))?;
         spec.routes = self.routes(service.get("x-skep").fields()?.get("http"), service.get("expose"))?;
         super::backup::apply(service, &mut spec)?;
+        super::cache::apply(service, &mut spec)?;
         self.check_routes_label(service, deploy.get("labels"))?;
         spec.task = Some(task);
         let dependencies = self.dependencies(service)?;

@@ -59,7 +59,8 @@ pub fn list_problems(daemon: ApiLink) -> BoxFuture<'static, Result<pb::ProblemLi
         found.sort_by_key(|problem| problem.tone);
         view.outage.get().cloned().map_or(Ok(()), Err)?;
         let problems = found.into_iter().map(Finding::into_message).collect();
-        Ok(pb::ProblemList { problems, notes: Vec::from_iter(backup_note(&view).await) })
+        let left_files = services.iter().map(|it| it.left_image_files.clone()).filter(|note| !note.is_empty());
+        Ok(pb::ProblemList { problems, notes: backup_note(&view).await.into_iter().chain(left_files).collect() })
     })
 }
 

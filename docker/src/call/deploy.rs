@@ -3,35 +3,24 @@
 //! `docker stack deploy` lists the services of its stack, and then creates or updates each service of
 //! its files, all on one connection. No call says which services the files have. But the managers must
 //! know that, to tell a renamed service from a second one that shares a volume on purpose.
-//!
-//! They also hear of the end of the deploy. Until it has succeeded, they remember the services that it has dropped.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::pb;
-use skep_proto::pb::control_client::ControlClient;
-
-use crate::DaemonChannel;
 
 /// Maximum number of services that a connection remembers. It forgets the oldest first.
 const NAMES_MAX: usize = 1_024;
 
-/// Lives as long as the connection of a client. Its end is the end of that client's deploy.
+/// Lives as long as the connection of a client.
 #[doc(hidden)]
 #[derive(Debug, Default)]
-pub struct DockerSession(pub(crate) StackDeploy);
+pub struct DockerSession(StackDeploy);
 
 impl DockerSession {
     /// Marks a request as one of this connection.
     pub fn attach<B>(&self, request: &mut http::Request<B>) {
         request.extensions_mut().insert(self.0.clone());
-    }
-}
-
-impl Drop for DockerSession {
-    fn drop(&mut self) {
-        self.0.lock().report_end();
     }
 }
 
@@ -43,25 +32,6 @@ pub(crate) struct StackDeploy(Arc<Mutex<DeployProgress>>);
 struct DeployProgress {
     stack: String,
     services: pb::DeployedServices,
-    /// The version of the last service that was sent. 0 while that call runs, and if it has failed.
-    version: u64,
-    managers: Option<ControlClient<DaemonChannel>>,
-}
-
-impl DeployProgress {
-    /// If this call is lost, the managers keep their records until the next deploy.
-    fn report_end(&mut self) {
-        let changed = if self.version > 0 { &self.services.names } else { &self.services.pruned };
-        let Some(mut managers) = self.managers.take().filter(|_| !changed.is_empty()) else { return };
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let services = Some(self.services.clone());
-        let request = pb::EndDeployRequest { stack: self.stack.clone(), services, version: self.version };
-        runtime.spawn(async move {
-            if let Err(status) = managers.end_deploy(request).await {
-                tracing::debug!(error = status.message(), "failed to report the end of a deploy");
-            }
-        });
-    }
 }
 
 fn remember(names: &mut Vec<String>, name: &str) {
@@ -74,39 +44,28 @@ impl StackDeploy {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a deploy if a list of services has the label of a stack as its filter. `managers` hear of its end.
-    pub(crate) fn begin(&self, filter: &str, managers: Option<ControlClient<DaemonChannel>>) {
+    /// Begins a deploy if a list of services has the label of a stack as its filter.
+    pub(crate) fn begin(&self, filter: &str) {
         let Some((NAMESPACE_LABEL, stack)) = filter.split_once('=') else { return };
         let mut deploy = self.lock();
         // Docker lists the stack again after its prune.
         if deploy.stack != stack || !deploy.services.names.is_empty() {
-            deploy.report_end();
-            *deploy = DeployProgress { stack: stack.to_owned(), managers, ..DeployProgress::default() };
+            *deploy = DeployProgress { stack: stack.to_owned(), ..DeployProgress::default() };
         }
     }
 
     /// Notes the removal of a service.
     pub(crate) fn prune(&self, spec: &pb::ServiceSpec) {
-        let DeployProgress { stack, services, .. } = &mut *self.lock();
+        let DeployProgress { stack, services } = &mut *self.lock();
         if stack_of(&spec.labels) == Some(stack) {
             remember(&mut services.pruned, &spec.name);
         }
     }
 
-    /// Notes that the client sends a service. The deploy counts as failed until [`Self::confirm`].
-    pub(crate) fn attempt(&self) {
-        self.lock().version = 0;
-    }
-
-    /// Notes that the managers have stored that service.
-    pub(crate) fn confirm(&self, meta: Option<&pb::Meta>) {
-        self.lock().version = meta.map_or(0, |meta| meta.version);
-    }
-
     /// Adds a service to the deploy, and returns its services so far. Returns `None` if the service is
     /// no part of a deploy.
     pub(crate) fn add(&self, spec: &pb::ServiceSpec) -> Option<pb::DeployedServices> {
-        let DeployProgress { stack, services, .. } = &mut *self.lock();
+        let DeployProgress { stack, services } = &mut *self.lock();
         if stack_of(&spec.labels) != Some(stack) {
             return None;
         }

@@ -210,8 +210,6 @@ async fn search(call: Call) -> Answer {
 
 /// Asks the registry for the digest, the size and the platforms of an image.
 async fn describe_remote(call: Call) -> Answer {
-    // A deploy asks this before it sends a service, and a user may interrupt it here.
-    call.client.deploy.attempt();
     let name = parse_name(&call.name)?;
     if let Some(descriptor) = loaded_descriptor(&call, &name, ImageScope::Published).await {
         return Ok(Reply::json(&Distribution { descriptor, platforms: Vec::new() }));

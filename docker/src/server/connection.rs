@@ -19,8 +19,7 @@ use tokio::sync::mpsc;
 use super::dispatch::dispatch;
 use super::raw_quotes::QuoteEncoder;
 use crate::call::{
-    ApiState, ClientConnection, ClientIdentity, ClientStream, DockerSession, Hijack, Reply, ReplyBody,
-    RestrictedClient, hang_up,
+    ApiState, ClientConnection, ClientIdentity, ClientStream, Hijack, Reply, ReplyBody, RestrictedClient, hang_up,
 };
 
 /// Maximum size of a request on a read-only socket in bytes. A larger request is refused.
@@ -42,7 +41,6 @@ pub(super) async fn serve(
     guest: Option<RestrictedClient>,
     client: ClientIdentity,
 ) {
-    let _session = DockerSession(client.deploy.clone());
     let (takeovers, mut taken) = mpsc::channel(1);
     let state = Arc::clone(&api);
     let gone = hang_up(stream.socket());

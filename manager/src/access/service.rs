@@ -1,7 +1,6 @@
 //! The RPCs for the data of tasks, and the two ends of a tunnel.
 
 mod copies;
-mod older_nodes;
 mod one_offs;
 
 use std::collections::BTreeMap;

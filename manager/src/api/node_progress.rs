@@ -148,12 +148,7 @@ impl<'a> NodeProgressBuilder<'a> {
         let running = count_tasks(self.state, service).running;
         let holds = least > 0 && task.status.state == TaskState::Running && running <= least;
         let cause = match self.state.unbound_copy(task) {
-            Some(_) if self.state.has_loose_image_volume(task) => {
-                "; a task with an anonymous volume stops first, so mount a tmpfs there if it holds no data"
-            }
-            Some(_) if service.spec.update.start_first => {
-                "; a task that may write local files stops first, unless it has --start-without-data"
-            }
+            Some(_) => "; a task that may write local files stops first, unless they are a cache",
             _ => "",
         };
         holds.then(|| {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::kept_volume::{KEPT_PATH, KEPT_SERVICE_ID, KEPT_SLOT};
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
+use skep_proto::model::cache::{cache_label, is_cache};
 use skep_proto::model::data::{ImageVolumeSource, image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::mount::VolumeOptions;
@@ -78,7 +79,7 @@ pub(super) fn covered(state: &State) -> BTreeMap<DataId, CoveredCopy<'_>> {
 /// Returns one copy for each claim of an existing service on local files.
 fn written_copies(state: &State) -> impl Iterator<Item = CoveredCopy<'_>> {
     let claims = state.claims().iter().map(|it| &**it).filter(move |it| has_had_files(state, it) && !it.is_shared);
-    claims.filter(|it| it.rival.is_empty()).filter_map(move |claim| {
+    claims.filter(|it| !it.is_hold()).filter_map(move |claim| {
         let (service, spec) = writer_of(state, claim)?;
         let copy = CoveredCopy::new(service, spec, Cow::Borrowed(claim))?;
         Some(CoveredCopy { claims: vec![claim], ..copy })
@@ -99,6 +100,7 @@ fn writer_of<'a>(state: &'a State, claim: &DataClaim) -> Option<(&'a Service, &'
 /// Returns the plain volumes that a spec mounts read-only, with their paths.
 fn read_volumes(spec: &ServiceSpec) -> impl Iterator<Item = (String, &str)> {
     let read = spec.task.data_targets().filter(|(mount, _)| !mount.is_written && !mount.is_per_slot);
+    let read = read.filter(|(_, path)| !spec.labels.contains_key(&cache_label(path)) || !is_cache(&spec.labels, path));
     read.map(|(mount, path)| (mount.source, path)).filter(move |(source, path)| is_plain_volume(spec, source, path))
 }
 
@@ -340,28 +342,18 @@ pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
     labels.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
-/// Returns whether a service has a mount with these settings already.
-fn is_unchanged(state: &State, id: ServiceId, spec: &ServiceSpec, path: &str) -> bool {
-    let mount = |spec: &ServiceSpec| spec.task.container.mounts.iter().find(|it| it.target == path).cloned();
-    let live = state.service(id).map(|it| &it.spec);
-    live.is_some_and(|live| {
-        mount(live) == mount(spec) && policy_text(&live.labels, path) == policy_text(&spec.labels, path)
-    })
-}
-
-/// Says for each new or changed mount with data whether it gets snapshots, and repeats it for one that asks
-/// for them in vain. Without a target, names only the mounts that ask for them.
+/// Names the mounts with data that get no snapshots, or fewer. Without a target, names only those that ask for them.
 pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec, plan: KeepPlan<'_>) -> Vec<String> {
     let mut notices = Vec::new();
     let written = DataView::of_spec(state, id, spec).written_targets().map(|(mount, path)| (mount.source, path));
     let read = read_volumes(spec).filter(|(source, _)| !has_writer(state, source, plan.specs));
     let filesystem = |path: &str| volume_at(spec, path).and_then(|it| it.driver_options.get("type"));
-    let mounts = spec.task.container.mounts.iter().filter(|it| !it.read_only);
+    let mounts = spec.task.container.mounts.iter().filter(|it| !it.read_only && !is_cache(&spec.labels, &it.target));
     let on_servers = mounts.filter(|it| filesystem(&it.target).is_some_and(|kind| is_shared_filesystem(kind)));
     for (source, path) in written.chain(read).chain(on_servers.map(|it| (it.source.clone(), it.target.as_str()))) {
         let policy = policy_at(spec, path);
-        let is_asked = policy.mode != CaptureMode::Off && !policy_text(&spec.labels, path).is_empty();
-        if !is_asked && state.backup_targets().next().is_none() {
+        let is_asked = !policy_text(&spec.labels, path).is_empty();
+        if policy.mode == CaptureMode::Off || (!is_asked && state.backup_targets().next().is_none()) {
             continue;
         }
         let subject = source_text(&source);
@@ -369,28 +361,22 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec, pla
             state.backup_targets().filter(|it| policy.uses(&it.name) && !it.is_copy_of_nodes()).collect();
         let (held, targets): (Vec<_>, Vec<_>) =
             targets.into_iter().partition(|it| super::own_storage::holds(state, &source, &it.name));
-        let active: Vec<&str> = targets.iter().filter(|it| it.is_active()).map(|it| it.name.as_str()).collect();
         let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
         let obstacles = [
-            (policy.mode == CaptureMode::Off, "its backup is turned off"),
             (is_config_file(&source, path), "it is a configuration file on the host (add `:ro` to its mount)"),
             (is_path(&source), "it is a host path (add `:ro` if it is only read, or put the data into a named volume)"),
             (is_shared || !is_plain_volume(spec, &source, path), "it has mount options"),
             (targets.is_empty() && !held.is_empty(), "it holds the files of its target"),
             (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
-            (active.is_empty(), "its targets are read-only (see `skep backup-target resume --help`)"),
+            (
+                !targets.iter().any(|it| it.is_active()),
+                "its targets are read-only (see `skep backup-target resume --help`)",
+            ),
         ];
-        let is_news = !is_unchanged(state, id, spec, path);
-        if let Some((_, reason)) = obstacles.iter().find(|(applies, _)| *applies) {
-            notices.extend((is_news || is_asked).then(|| format!("{subject} gets NO snapshots, because {reason}")));
-        } else {
-            let (keep, shortening) = plan.outcome(state, (&source, path), spec);
-            let places = active.join(" and ");
-            notices.extend(
-                is_news.then(|| format!("{subject} gets snapshots in {places} ({}, keep {keep})", policy.schedule)),
-            );
-            notices.extend(shortening);
-        }
+        notices.extend(match obstacles.iter().find(|(applies, _)| *applies) {
+            Some((_, reason)) => Some(format!("{subject} gets NO snapshots, because {reason}")),
+            None => plan.shortening(state, (&source, path), spec),
+        });
         let is_new = state.data_holders(&source).next().is_none() && state.claims().on_source(&source).next().is_none();
         if is_new && state.volume_backups().any(|it| it.source == source && it.saved_at().is_some()) {
             notices.push(format!(

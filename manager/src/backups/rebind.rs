@@ -30,7 +30,7 @@ pub(super) fn rebound<'a>(state: &'a State, node: NodeId, volume: &pb::BackupJob
 /// Returns the claims of the rebound slots on local data that the job does not restore.
 pub(super) fn other_data<'a>(state: &'a State, job: &pb::BackupJob) -> Vec<&'a DataClaim> {
     let claims = job.volumes.iter().flat_map(|volume| rebound(state, job.node_id(), volume));
-    let users = claims.filter(|it| it.left > 0 || state.claimant(it).is_some());
+    let users = claims.filter(|it| it.is_left() || state.claimant(it).is_some());
     let slots: BTreeSet<_> = users.map(|claim| (&claim.service, claim.slot)).collect();
     let mut all: Vec<_> = slots.into_iter().flat_map(|(service, slot)| state.claims().of_slot(service, slot)).collect();
     all.retain(|it| state.claimant(it).is_some() && state.is_binding(it) && !it.is_shared);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_common::kept_volume::{KEPT_IMAGE, KEPT_SERVICE};
+use skep_common::kept_volume::KEPT_SERVICE;
 use skep_proto::model::data::{image_volume_path, image_volume_source, source_text};
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Moment, Node, NodeState, Seed};
@@ -16,7 +16,7 @@ use super::restored::{time_notice, utc_time};
 use super::{SnapshotError, sources};
 use crate::requests::Handover;
 use crate::requests::lookup;
-use crate::store::{DataClaim, DataView, State};
+use crate::store::{DataClaim, State};
 
 /// A request to restore, with the snapshots that the targets have.
 pub(super) struct RestoreDraft<'a> {
@@ -238,16 +238,12 @@ impl RestoreDraft<'_> {
             ));
         }
         let mut labels: BTreeMap<String, String> = record.labels.clone();
-        if let Some(path) = image_volume_path(&source) {
-            let user = claims.iter().find_map(|it| Some((it, self.state.claimant(it)?)));
-            let (user, service) =
+        if image_volume_path(&source).is_some() {
+            let user = claims.iter().find(|it| self.state.claimant(it).is_some());
+            let user =
                 user.ok_or("no service uses this volume of an image; start the service, or give a name with --as")?;
             labels.extend(anonymous_labels(user));
             labels.insert(KEPT_SERVICE.to_owned(), user.service.clone());
-            // Without this label, the node would hold the next task for an image with that `VOLUME`.
-            if DataView::of(self.state, service, service.current()).abandoned_paths().contains(path) {
-                labels.insert(KEPT_IMAGE.to_owned(), String::new());
-            }
         }
         let replaced_ids = ids.into_iter().collect();
         Ok(pb::BackupJobVolume { volume: record.volume.clone(), source, labels, replaced_ids, ..Default::default() })

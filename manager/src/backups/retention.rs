@@ -104,13 +104,8 @@ pub(crate) struct KeepPlan<'a> {
 }
 
 impl KeepPlan<'_> {
-    /// Returns the retention of the source at a path of `spec` after the change, and a notice if it shrinks.
-    pub(super) fn outcome(
-        self,
-        state: &State,
-        (source, path): (&str, &str),
-        spec: &ServiceSpec,
-    ) -> (Retention, Option<String>) {
+    /// Returns a notice if the change shortens the retention of the source at a path of `spec`.
+    pub(super) fn shortening(self, state: &State, (source, path): (&str, &str), spec: &ServiceSpec) -> Option<String> {
         let unknown = pb::VolumeBackup::default();
         let mut records = state.volume_backups().filter(|it| it.source == source && present_on(state, it).is_some());
         let record = records.next().unwrap_or(&unknown);
@@ -127,10 +122,9 @@ impl KeepPlan<'_> {
         let keep = next_keep(record, &written, |_| !self.is_rollback);
         let longer = written_keep(&record.settings).filter(|stored| stored.union(keep) != keep);
         let subject = source_text(source);
-        let notice = longer.filter(|_| record.saved_at().is_some()).map(|stored| {
+        longer.filter(|_| record.saved_at().is_some()).map(|stored| {
             format!("{subject} keeps fewer snapshots ({keep} instead of {stored}); the others expire with its next one")
-        });
-        (keep, notice)
+        })
     }
 }
 
@@ -140,7 +134,7 @@ pub(crate) fn shortening_notices(state: &State, service: &Service) -> Vec<String
     let mounts = DataView::of_spec(state, service.id, spec).written_targets();
     let notice = |source: &str, path: &str| {
         let plan = KeepPlan { specs: &[], is_rollback: is_rolled_back(state, service) };
-        plan.outcome(state, (source, path), spec).1
+        plan.shortening(state, (source, path), spec)
     };
     let with_keep = mounts.filter(|(_, path)| written_keep(policy_text(&spec.labels, path)).is_some());
     with_keep.filter_map(|(mount, path)| notice(&mount.source, path)).collect()

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use skep_proto::model::{
-    Availability, DataKind, DesiredState, Mode, Moment, NodeId, NodeState, Revision, Service, Slot, Task, TaskId,
-    TaskState,
+    Availability, DataKind, DataMount, DesiredState, Mode, Moment, NodeId, NodeState, Revision, Service, Slot, Task,
+    TaskId, TaskState,
 };
 
 use super::{DataTie, DataView, TieCause};
@@ -157,7 +157,10 @@ impl DataView<'_> {
         if let Some((node, tie)) = local_tie(&ties) {
             return Some((node, tie.source.clone()));
         }
-        let owned = self.task.owned_mounts(self.spec.mode).filter(|mount| self.own_claim(mount, slot).is_none());
+        let is_unclaimed_data = |mount: &DataMount| {
+            self.data_targets().any(|(it, _)| it == *mount) && self.own_claim(mount, slot).is_none()
+        };
+        let owned = self.task.owned_mounts(self.spec.mode).filter(is_unclaimed_data);
         let mut sources: Vec<String> = owned.map(|mount| mount.source_of(self.id, self.spec, number)).collect();
         sources.retain(|source| ties.iter().all(|tie| tie.source != *source));
         if sources.is_empty() {

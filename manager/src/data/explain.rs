@@ -1,13 +1,13 @@
 //! Explains why a slot waits for its data, and names the ways out.
 
 use skep_common::duration::human_duration;
+use skep_proto::model::cache::CACHE_LABEL;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
     Availability, DataKind, Mode, Moment, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, TaskId, TaskSpec,
 };
-use skep_proto::pb;
 
 use super::{DataClaim, DataNeed, DataTie, DataView, TieCause, mark_on};
 use crate::feature;
@@ -43,7 +43,7 @@ pub(crate) fn name_of(state: &State, node: NodeId) -> String {
 
 /// Returns the source of a claim and its place, as in `volume data on node n2`.
 pub(crate) fn place_of(state: &State, claim: &DataClaim) -> String {
-    if claim.node == DataClaim::ANY_NODE {
+    if claim.place().is_none() {
         return source_text(&claim.source);
     }
     let node = state.nodes_with_data(claim).first().map(|node| name_of(state, *node));
@@ -63,6 +63,16 @@ pub(crate) fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) ->
     all
 }
 
+/// Says how to mark the files of a service as a cache. Docker ignores the keys of Skep in a file.
+pub(super) fn cache_cure(state: &State, spec: &ServiceSpec) -> String {
+    match stack_of(&spec.labels).and_then(|stack| state.stack(stack)) {
+        Some(_) => "deploy a cache with `x-skep: {cache: true}` on its volume or its service".to_owned(),
+        None => {
+            format!("if it has only caches, run `skep service update --label-add {CACHE_LABEL}=true {}`", spec.name)
+        }
+    }
+}
+
 impl<'a> DataStory<'a> {
     /// Returns the story of a spec that a service has, or is about to get.
     pub(crate) fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
@@ -72,12 +82,6 @@ impl<'a> DataStory<'a> {
     /// Returns the service that has this name before the change.
     pub(super) fn live(&self) -> Option<&'a Service> {
         self.state.service_by_name(self.spec.name.as_str()).map(AsRef::as_ref)
-    }
-
-    /// Returns the record of the removed service with this name.
-    pub(super) fn former(&self) -> Option<&'a pb::FormerService> {
-        let mut all = self.state.former_services(stack_of(&self.spec.labels)?);
-        all.find(|it| it.name == self.spec.name.folded()).map(AsRef::as_ref)
     }
 
     /// Returns the slots that the spec asks for.
@@ -103,27 +107,9 @@ impl<'a> DataStory<'a> {
     /// Returns a message if a slot cannot start because of its data. `replaced` is the task that the
     /// slot's next task replaces.
     pub(crate) fn reason(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
-        self.reason_of_slot(slot, replaced).or_else(|| self.reason_of_old_copies())
-    }
-
-    /// Explains that each open node has an old copy. No task starts on one, even if it may start without its data.
-    fn reason_of_old_copies(&self) -> Option<String> {
-        let open = || self.state.nodes().filter(|node| node.accepts_tasks() && self.task.placement.allows(node));
-        let is_old = |source: &String| open().all(|node| node.description.data.kind(source) == Some(DataKind::Old));
-        let source = self.view.common_mounts().map(|(_, source)| source).find(is_old)?;
-        let host = &open().next()?.description.hostname;
-        Some(format!(
-            "waits for a node, because the available ones have only an old copy of {}; make another node available, \
-             or make the old copy usable with `skep volume restore --node {host} {source}`",
-            source_text(&source)
-        ))
-    }
-
-    fn reason_of_slot(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
         let ties = self.view.ties(slot);
         let wait = ties.iter().find_map(|tie| self.wait_for_tie(tie));
-        let wait = wait.or_else(|| self.wait_by_name(slot, replaced, &ties));
-        let wait = wait.or_else(|| self.wait_for_vanished())?;
+        let wait = wait.or_else(|| self.wait_by_name(slot, replaced, &ties))?;
         let is_rival = ties.iter().any(|tie| matches!(tie.cause, TieCause::Rival(_)));
         let name = &self.spec.name;
         let mut ways = wait.cures;
@@ -146,6 +132,7 @@ impl<'a> DataStory<'a> {
                     |node| format!("use the files on {node} with `skep service use-copy {name} --node {node}`");
                 ways.extend(copy.map(command));
                 ways.push(format!("start without this data with `skep service start-empty {name}`"));
+                ways.push(cache_cure(self.state, self.spec));
             }
         }
         Some(format!("waits for {}; {}", wait.subject, ways.join(", or ")))
@@ -294,18 +281,6 @@ impl<'a> DataStory<'a> {
             cures: vec!["start or join that node".into(), restore],
             may_end: true,
         }
-    }
-
-    /// Describes a path that has vanished before it got an identity.
-    fn wait_for_vanished(&self) -> Option<Wait> {
-        let need = self.view.needs(None).needs.into_iter().find(|need| need.nodes.is_empty() && need.may_end)?;
-        let subject = format!("its data: {} is missing on all nodes", source_text(&need.source));
-        Some(Wait {
-            subject,
-            source: need.source,
-            cures: vec!["mount its disk if it has one".to_owned()],
-            may_end: true,
-        })
     }
 
     /// Describes the wait for a source that the slot finds by its name.

@@ -1,24 +1,19 @@
-//! Protects the first write of a replica that has its own copy of a common name, or a volume of its image.
+//! Protects the first write of a replica that has its own copy of a common name, and that of a single replica to a
+//! volume of its image.
 //!
 //! Such a copy binds its slot only when it has files, and a task can write the first one at any time, also
 //! during its stop. So the slot leaves the node only after the task has ended. The node sends its report on
 //! the data before that end, and the dispatcher stores both in this order. For a lost node, see `left_files.rs`.
 
-use std::time::Duration;
-
 use skep_proto::model::data::image_volume_source;
 use skep_proto::model::data_mark::DataContent;
-use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, Service, Slot, Task, TaskState};
+use skep_proto::model::{DataKind, Mode, Node, NodeId, Task, TaskState};
 
-use super::binding::{end_of_wait, used_node};
+use super::binding::used_node;
+use super::image_volumes::unwritten_paths;
 use super::{DataView, is_tied_to_data, mark_on};
 use crate::feature;
 use crate::store::State;
-
-/// Time from the end of a task until a node of version 0.2 has reported the task's last files. It looks at once,
-/// but its rate limit can delay the report by a second.
-const REPORT_DELAY: Duration = Duration::from_secs(3);
 
 /// The scheduler's reason for such a wait. It ends by itself, so a drain is not complete yet.
 pub(crate) const REPORT_WAIT: &str =
@@ -30,16 +25,6 @@ pub(crate) struct UnboundCopy {
     pub(crate) node: NodeId,
     /// Whether the node has reported files, so that a claim is due.
     pub(crate) has_files: bool,
-    /// The time from which the node's report is final, or `None` before the end of the task.
-    pub(crate) final_at: Option<Moment>,
-}
-
-impl UnboundCopy {
-    /// Returns whether the copy may have files that the managers do not know. A time far in the future
-    /// is from a leader with a fast clock.
-    pub(crate) fn may_change(self, now: Moment) -> bool {
-        self.final_at.is_none_or(|at| now < at && at <= now + 2 * REPORT_DELAY)
-    }
 }
 
 impl DataView<'_> {
@@ -53,7 +38,7 @@ impl DataView<'_> {
     /// Returns the content of the local sources that a task mounts, unless one of them binds its slot.
     fn unbound_mounts(&self, task: &Task, node: &Node) -> Option<DataContent> {
         let mut content = None;
-        for mount in self.task.data_mounts().filter(|mount| mount.is_written) {
+        for (mount, _) in self.data_targets().filter(|(mount, _)| mount.is_written) {
             if self.own_claim(&mount, task.slot).is_some_and(|claim| self.state.is_binding(claim) && !claim.is_shared) {
                 return None;
             }
@@ -66,17 +51,19 @@ impl DataView<'_> {
         content
     }
 
-    /// Returns the content of the volumes that a single replica has got from its image, and has no claim on.
-    fn unbound_image_volumes(&self, task: &Task, node: &Node) -> Option<DataContent> {
-        let marks = &node.description.data.marks;
-        self.state.unwritten_sources(node).filter(|_| self.claims_image_volumes())?;
+    /// Returns the paths and the content of the volumes that a single replica has got from its image, and has no
+    /// claim on.
+    pub(super) fn unbound_image_volumes<'n>(&self, task: &Task, node: &'n Node) -> Vec<(&'n str, DataContent)> {
+        let data = &node.description.data;
+        if !(self.claims_image_volumes() && self.guards_first_writes() && data.reports_first_writes()) {
+            return Vec::new();
+        }
         let name = self.spec.name.folded();
         let prefix = image_volume_source(self.id, "");
-        let mut written = marks.sources.keys().filter(|source| source.starts_with(&prefix));
-        if written.any(|source| self.state.claims().get(source, task.slot, &name).is_none()) {
-            return Some(DataContent::Filled);
-        }
-        self.state.unwritten_paths(node, self.id).next().map(|_| DataContent::Empty)
+        let unclaimed = data.marks.sources.keys().filter(|it| self.state.claims().get(it, task.slot, &name).is_none());
+        let written = unclaimed.filter_map(|source| Some((source.strip_prefix(&prefix)?, DataContent::Filled)));
+        let unwritten = unwritten_paths(node, self.id).map(|path| (path, DataContent::Empty));
+        written.chain(unwritten).filter(|(path, _)| !self.is_cache(path)).collect()
     }
 }
 
@@ -86,63 +73,22 @@ impl State {
     pub(crate) fn unbound_copy(&self, task: &Task) -> Option<UnboundCopy> {
         let node = self.node(used_node(task)?).filter(|node| node.has_contact())?;
         let service = self.service(task.service)?;
-        let view = DataView::of(self, service, service.current());
-        if !view.guards_first_writes() {
-            return None;
-        }
+        let view = Some(DataView::of(self, service, service.current())).filter(DataView::guards_first_writes)?;
         let in_mounts = || view.unbound_mounts(task, node).filter(|_| !is_tied_to_data(service, service.current()));
-        let content = match view.claims_image_volumes() {
-            true => view.unbound_image_volumes(task, node).or_else(in_mounts),
-            false => view.loose_content(task, node).max(in_mounts()),
-        }?;
-        let is_ordered = node.description.data.reports_first_writes();
-        let delay = if is_ordered { Duration::ZERO } else { REPORT_DELAY };
-        let final_at = (!task.holds_resources()).then(|| end_of_wait(task.status.applied_at, delay));
-        Some(UnboundCopy { node: node.id, has_files: content != DataContent::Empty, final_at })
+        let in_image = view.unbound_image_volumes(task, node).into_iter().map(|(_, content)| content).max();
+        Some(UnboundCopy { node: node.id, has_files: in_image.or_else(in_mounts)? != DataContent::Empty })
     }
 
-    /// Returns whether a task has a volume of its image that will bind its slot if it has files in the end.
-    pub(crate) fn has_unbound_image_volume(&self, task: &Task) -> bool {
-        let Some(node) = used_node(task).and_then(|node| self.node(node)) else { return false };
-        let view = self.service(task.service).map(|service| DataView::of(self, service, service.current()));
-        view.is_some_and(|view| view.guards_first_writes() && view.unbound_image_volumes(task, node).is_some())
-    }
-
-    /// Returns the volumes that a task of a removed stack may have got from its image, on a node of version 0.2.
-    /// Such a node reports them only after their first file, and without the name of their service.
-    pub(crate) fn nameless_copy(&self, task: &Task) -> Option<UnboundCopy> {
-        let service = self.service(task.service).filter(|it| it.removing && stack_of(&it.spec.labels).is_some())?;
-        self.unknown_copy(task)
-            .filter(|copy| DataView::of(self, service, service.current()).claims_at_removal(copy.node))
-    }
-
-    /// Returns the copy that any replica on a node of version 0.2 may have, also before its inspection.
-    pub(crate) fn unknown_copy(&self, task: &Task) -> Option<UnboundCopy> {
-        let node =
-            self.node(used_node(task)?).filter(|node| node.has_contact() && node.description.data.is_complete)?;
-        let final_at = (!task.holds_resources()).then(|| end_of_wait(task.status.applied_at, REPORT_DELAY));
-        let is_due = self.feature_level() >= feature::DATA_IDENTITY && matches!(task.slot, Slot::Replica(_));
-        is_due.then_some(UnboundCopy { node: node.id, has_files: false, final_at })
-    }
-
-    /// Returns whether a task follows one on a node of version 0.2 that may save to a volume of its image.
-    pub(crate) fn follows_inspected_task(&self, task: &Task) -> bool {
-        let nodes = self.slot(task.service, task.slot).filter_map(|old| self.node(old.node?));
-        let mut older = nodes.filter(|node| !node.description.data.reports_first_writes());
-        older.any(|node| self.unwritten_paths(node, task.service).next().is_some())
-    }
-
-    /// Returns a removed service with this name, while it has such a task.
-    pub(crate) fn unreported_namesake(&self, name: &str) -> Option<(&Service, UnboundCopy)> {
-        let mut former = self.removed_services().filter(|it| it.spec.name.as_str() == name);
-        former.find_map(|it| Some((it, self.tasks_of(it.id).find_map(|task| self.nameless_copy(task))?)))
-    }
-
-    /// Returns whether a new mount may take the place of such a volume. The node copies the files only if it
-    /// gets their claim together with the new task.
-    pub(crate) fn may_need_hand_over(&self, new: &Task, old: &Task) -> bool {
-        let mounts = |task: &Task| Some(&self.service(task.service)?.revision_of(task)?.task.container.mounts);
-        mounts(new) != mounts(old) && self.has_unbound_image_volume(old)
+    /// Returns whether a new mount takes the place of an unclaimed volume of the image. The node copies the files
+    /// only if it gets their claim together with the new task.
+    pub(crate) fn may_need_hand_over(&self, old: &Task) -> bool {
+        let Some((service, node)) = self.service(old.service).zip(used_node(old).and_then(|id| self.node(id))) else {
+            return false;
+        };
+        let view = DataView::of(self, service, service.current());
+        let before = service.revision_of(old).map(|revision| DataView::of(self, service, revision));
+        let is_newly_covered = |path| view.covers(path) && !before.is_some_and(|before| before.covers(path));
+        view.unbound_image_volumes(old, node).into_iter().any(|(path, _)| is_newly_covered(path))
     }
 
     /// Returns whether a task may simply take the node of its predecessor. It may not if the node can be the
@@ -153,13 +99,13 @@ impl State {
             Some((&placement.spread, &placement.preferred, &placement.affinities, placement.strategy))
         };
         let has_failed = old.status.state.is_failure() && old.spec_version == new.spec_version;
-        !has_failed && preferences(new) == preferences(old) && !self.may_need_hand_over(new, old)
+        !has_failed && preferences(new) == preferences(old) && !self.may_need_hand_over(old)
     }
 
     /// Returns the earlier task that keeps a waiting task from other nodes, with its copy.
-    pub(crate) fn unreported_writer(&self, waiting: &Task, now: Moment) -> Option<(&Task, UnboundCopy)> {
+    pub(crate) fn unreported_writer(&self, waiting: &Task) -> Option<(&Task, UnboundCopy)> {
         let has_started = |task: &&Task| task.status.state == TaskState::Running || !task.is_live();
-        let earlier = self.slot(waiting.service, waiting.slot).filter(has_started);
-        earlier.filter_map(|task| Some((task, self.unbound_copy(task).filter(|copy| copy.may_change(now))?))).last()
+        let earlier = self.slot(waiting.service, waiting.slot).filter(|it| it.holds_resources()).filter(has_started);
+        earlier.filter_map(|task| Some((task, self.unbound_copy(task)?))).last()
     }
 }

@@ -1,14 +1,16 @@
 //! Keeps restored managers from returning a slot to a copy that a user has given up since their backup.
 //!
-//! That includes a source in whose place the slot has got another one. The nodes with a copy of the source remember the choice, and report it. A report can only make a slot
+//! The nodes with a copy of the source remember the choice, and report it. A report can only make a slot
 //! wait, because the managers do not let a node decide where tasks run.
 
-use skep_proto::model::NodeId;
+use std::collections::BTreeSet;
+
 use skep_proto::model::data_mark::CopyEvents;
+use skep_proto::model::{DesiredState, NodeId, ServiceId, Slot};
 use skep_proto::pb::BackupTargetMode;
 
 use super::DataClaim;
-use crate::store::State;
+use crate::store::{Change, State};
 
 impl State {
     pub(super) fn epoch_of_claims(&self) -> u64 {
@@ -36,20 +38,21 @@ impl State {
             let is_used = self.claims().on_source(&claim.source).any(|other| other.mark.id == Some(id));
             (!is_used).then_some((id, (claim.epoch, claim.since)))
         };
-        let abandoned = self.claims_concerning(node).into_iter().filter(|claim| self.has_moved_on_from(claim));
-        let abandoned = abandoned.filter_map(|claim| Some((claim.mark.id?, (claim.epoch, claim.since + 1))));
-        others.chain(self.claims().on_node(node)).filter_map(given_up).chain(abandoned).collect()
+        others.chain(self.claims().on_node(node)).filter_map(given_up).collect()
     }
 
-    /// Returns whether a slot has later files at the path of a claim, and nobody else uses its copy.
-    fn has_moved_on_from(&self, claim: &DataClaim) -> bool {
-        let is_later = |other: &DataClaim| other.is_filled() && other.last_use() > claim.last_use();
-        let is_used = |it: &DataClaim| it.mark.id == claim.mark.id && (!it.is_abandoned() || self.is_in_use(it));
-        // A node of version 0.2 would not forget this when the slot returns.
-        claim.is_abandoned()
-            && self.node_hands_over(claim)
-            && self.claims_in_place_of(claim).any(is_later)
-            && !self.claims().on_source(&claim.source).any(is_used)
+    /// Stops the tasks that restored managers have placed before they heard of a user's choice.
+    pub(super) fn stop_tasks_on_given_up_data(&self) -> Vec<Change> {
+        let claims = self.claims().iter().filter(|claim| self.is_given_up(claim));
+        self.stop_tasks_of(claims.filter_map(|claim| Some((self.claimant(claim)?.id, claim.slot))))
+    }
+
+    /// Returns the changes that stop the placed tasks of these slots.
+    pub(super) fn stop_tasks_of(&self, slots: impl Iterator<Item = (ServiceId, Slot)>) -> Vec<Change> {
+        let tasks = BTreeSet::from_iter(slots).into_iter().flat_map(|(service, slot)| self.slot(service, slot));
+        let desired = DesiredState::Shutdown;
+        let placed = tasks.filter(|task| task.is_live() && task.holds_resources());
+        placed.map(|task| Change::SetDesired { task: task.id, if_version: task.meta.version, desired }).collect()
     }
 
     /// Returns the copies whose newest claim is from an earlier epoch.

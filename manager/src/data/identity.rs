@@ -84,7 +84,7 @@ impl State {
         let has_own_copy = |service: &Service| {
             service.spec.mode.is_single() || service.spec.mode.is_global() || service.spec.task.has_slot_data()
         };
-        claim.node != DataClaim::ANY_NODE
+        claim.place().is_some()
             && !claim.is_void()
             && (claim.is_filled() || claim.mark.id.is_none() || self.claimant(claim).is_some_and(has_own_copy))
     }
@@ -208,7 +208,7 @@ impl State {
             let inherited = view
                 .written_targets()
                 .find_map(|(it, _)| view.inherited_claim(&it, &view.source_in(&it, first), first));
-            claims.extend(inherited.filter(|it| it.left > 0 && matches!(it.slot, Slot::Replica(_))));
+            claims.extend(inherited.filter(|it| it.is_left() && matches!(it.slot, Slot::Replica(_))));
         }
         claims.sort_by_key(|claim| claim.since);
         let mut seen = BTreeSet::new();

@@ -1,7 +1,8 @@
 //! Treats the anonymous volume at a `VOLUME` of an image as a mount, once a single replica has written to it.
 //!
 //! The managers know such a volume from the report of a node, or from a claim. For an unwritten one, see
-//! `first_write.rs`, and for several replicas `replica_files.rs`.
+//! `first_write.rs`. Several replicas own no such volume, because they exist to outlive a node. They only prefer
+//! the node of their predecessor.
 //!
 //! The source names the id of its service. A node hands the volume over to the next service of a stack with
 //! the same name, and copies it into a named volume that is mounted in its place.
@@ -9,25 +10,41 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{image_volume_path, image_volume_source};
-use skep_proto::model::mount::clean_path;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataMount, Mode, Mount, MountKind, Service, Slot};
+use skep_proto::model::{Capability, DataMount, Mode, Mount, MountKind, Node, NodeId, Service, ServiceId, Slot, Task};
 
+use super::overlap::holds_state;
 use super::tie::is_same_path;
-use super::{DataClaim, DataView, TieCause};
+use super::{DataClaim, DataTie, DataView, TieCause};
 use crate::store::State;
 
+/// Returns the paths at which the tasks of a service have volumes of their image on a node, without files.
+pub(super) fn unwritten_paths(node: &Node, service: ServiceId) -> impl Iterator<Item = &str> {
+    let prefix = image_volume_source(service, "");
+    let sources = node.description.data.marks.first_writes.iter().flat_map(|it| &it.unwritten);
+    sources.filter_map(move |source| source.strip_prefix(&prefix))
+}
+
+/// Returns whether a node has a volume that a task of a service has got from its image.
+pub(crate) fn has_image_volume_of(node: &Node, service: ServiceId) -> bool {
+    node.description.data.marks.kept_for.contains(&service) || unwritten_paths(node, service).next().is_some()
+}
+
 impl State {
-    /// Returns whether a slot must pass a volume of its image on to its next task. Two running tasks never
-    /// share one, so the old task must stop first.
-    pub(crate) fn owns_image_volume(&self, service: &Service, slot: Slot) -> bool {
-        let mut claims = self.claims().of_slot(&service.spec.name.folded(), slot);
-        let hands_over = || {
-            let ties = DataView::of(self, service, service.current()).ties(slot);
-            ties.iter().any(|tie| matches!(tie.cause, TieCause::HandsOver(_)))
+    /// Returns whether a task must stop before its successor can get a volume of the image. With `start-first`, both
+    /// use a claimed volume at once. But two servers must not share their files, and a copy needs files at rest.
+    pub(crate) fn must_release_image_volume(&self, service: &Service, task: &Task) -> bool {
+        let Some(node) = task.node.and_then(|node| self.node(node)) else { return false };
+        let view = DataView::of(self, service, service.current());
+        let is_server = |path: &str| holds_state(&service.spec, path) && !view.covers(path);
+        let shares = Capability::KeepImageVolumes.is_in(&node.description.engine_version);
+        let is_exclusive = |tie: &DataTie<'_>| match tie.cause {
+            TieCause::HandsOver(_) => true,
+            TieCause::Claim(claim) => self.has_image_volume(claim) && (is_server(tie.target) || !shares),
+            _ => false,
         };
-        claims.any(|claim| self.has_image_volume(claim) && (self.claimant(claim).is_some() || hands_over()))
-            || self.slot(service.id, slot).any(|task| task.is_live() && self.has_loose_image_volume(task))
+        view.ties(task.slot).iter().any(is_exclusive)
+            || view.unbound_image_volumes(task, node).iter().any(|(path, _)| is_server(path))
     }
 
     /// Returns whether a slot has got other data in place of the volume of its image. Its node must then
@@ -56,6 +73,30 @@ impl<'a> DataView<'a> {
         self.spec.mode.is_single() && !self.spec.mode.is_job()
     }
 
+    /// Returns whether the service has several replicas, and so owns no volume of its image.
+    pub(super) fn has_several_replicas(&self) -> bool {
+        matches!(self.spec.mode, Mode::Replicated { replicas: 2.. })
+    }
+
+    /// Returns whether a mount takes the place of the anonymous volume at a path.
+    pub(super) fn covers(&self, path: &str) -> bool {
+        let is_anonymous = |it: &Mount| matches!(it.kind, MountKind::Volume(_)) && it.source.is_empty();
+        self.task.container.mounts.iter().any(|it| is_same_path(&it.target, path) && !is_anonymous(it))
+    }
+
+    /// Returns the replicas that have written to a volume of the image on a node. Each has its own.
+    pub(super) fn slots_with_files(&self, node: NodeId, source: &str) -> impl Iterator<Item = Slot> + use<'a> {
+        let report =
+            self.state.node(node).and_then(|it| it.description.data.marks.first_writes.as_ref()?.written.get(source));
+        report.into_iter().flat_map(|it| it.used_at.keys()).map(|number| Slot::Replica(*number))
+    }
+
+    /// Returns whether a slot would find files in a source on a node.
+    pub(super) fn has_files_for(&self, slot: Slot, node: NodeId, source: &str) -> bool {
+        let slots: Vec<Slot> = self.slots_with_files(node, source).collect();
+        self.has_files(node, source) && (slots.is_empty() || slots.contains(&slot))
+    }
+
     /// Returns the written volumes of the image at which the spec mounts nothing, with their paths.
     pub(crate) fn image_volumes(&self) -> Vec<(DataMount, &'a str)> {
         let state = self.state;
@@ -69,22 +110,15 @@ impl<'a> DataView<'a> {
             true => with_prefix(&prefix).collect(),
             false => state.claims().sources_with(&prefix).collect(),
         };
-        let is_claimed = |source: &&str| state.data_holders(source).any(|(node, _)| self.claims_at_removal(node));
-        if state.service(self.id).is_some_and(|it| it.removing) {
-            sources.extend(state.reported_sources(&prefix).filter(is_claimed));
-        }
         let mut former = self.former_image_volumes();
         former.retain(|path, _| !sources.contains(image_volume_source(self.id, path).as_str()));
         sources.extend(former.into_values());
-        let is_anonymous = |mount: &Mount| matches!(mount.kind, MountKind::Volume(_)) && mount.source.is_empty();
         let mount = |source: &'a str| {
             let path = image_volume_path(source)?;
-            let is_covered =
-                self.task.container.mounts.iter().any(|it| !is_anonymous(it) && clean_path(&it.target) == path);
             let source = source.to_owned();
             let mount =
                 DataMount { source, is_written: true, is_per_slot: false, is_created: true, is_unlabelled: false };
-            (!is_covered).then_some((mount, path))
+            (!self.covers(path) && !self.is_cache(path)).then_some((mount, path))
         };
         sources.into_iter().filter_map(mount).collect()
     }
@@ -99,15 +133,8 @@ impl<'a> DataView<'a> {
         };
         let mut claims: Vec<&DataClaim> =
             self.state.claims().of_service(&self.spec.name.folded()).filter(is_former).collect();
-        claims.retain(|it| !self.has_taken_over(it));
         claims.sort_by_key(|it| it.since);
         claims.into_iter().filter_map(|it| Some((image_volume_path(&it.source)?, it.source.as_str()))).collect()
-    }
-
-    /// Returns whether the volume of a claim has got the id of this service. Several replicas make no new claim on it.
-    fn has_taken_over(&self, old: &DataClaim) -> bool {
-        let source = image_volume_source(self.id, &old.target);
-        !self.state.has_image_volume(old) && self.state.data_holders(&source).any(|(node, _)| node == old.node)
     }
 
     /// Returns whether the node of a claim copies its volume of the image into the mount at the same path.

@@ -5,8 +5,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::data::image_volume_path;
-use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, NodeId, Service, Slot, Task, TaskSpec};
+use skep_proto::model::{DataKind, NodeId, Service, Slot, TaskSpec};
 
 use super::DataView;
 use crate::store::State;
@@ -84,16 +83,6 @@ impl State {
                 || (has_image_volume && other.spec.name == service.spec.name)
         };
         let tasks = self.removed_services().filter(is_predecessor).flat_map(|other| self.tasks_of(other.id));
-        let namesakes = self.removed_services().filter(|other| other.spec.name == service.spec.name);
-        let is_unclaimed = |other: &Service, task: &Task| match task.holds_resources() {
-            true => stack_of(&other.spec.labels).is_some() && self.has_loose_image_volume(task),
-            false => self.awaits_image_claim(other, &Vec::from_iter(self.slot(other.id, task.slot))),
-        };
-        let unclaimed = namesakes.flat_map(|other| self.tasks_of(other.id).filter(|it| is_unclaimed(other, it)));
-        tasks
-            .filter(|task| task.holds_resources())
-            .chain(unclaimed)
-            .filter_map(|task| Some((task.node?, task.slot)))
-            .collect()
+        tasks.filter(|task| task.holds_resources()).filter_map(|task| Some((task.node?, task.slot))).collect()
     }
 }

@@ -2,17 +2,16 @@
 //!
 //! A replica with an empty copy fails over, because most such copies stay empty. The managers learn of a first file
 //! only when the node returns. The replica may have written other files by then, so the user must choose.
-//!
-//! Several replicas also fail over from the volumes of their image (`replica_files.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use skep_common::terminal::quote;
+use skep_common::kept_volume::KEPT_SERVICE_ID;
 use skep_proto::model::data::{image_volume_source, source_text};
 use skep_proto::model::data_mark::DataContent;
-use skep_proto::model::{DataMount, Mode, Node, NodeId, Service, Slot, Task, TaskState};
+use skep_proto::model::{DataMount, Node, NodeId, Service, Slot, Task, TaskState};
 
-use super::replica_files::{ReplicaFiles, may_have_used};
+use super::explain::cache_cure;
+use super::warnings::names;
 use super::{DataView, mark_on};
 use crate::store::State;
 
@@ -20,76 +19,43 @@ impl State {
     /// Returns a node, and a sentence with advice, for each replica that runs without the files of an earlier task.
     pub(crate) fn left_files(&self, service: &Service) -> Vec<(NodeId, String)> {
         let view = DataView::of(self, service, service.current());
-        if service.spec.mode == Mode::Global && !service.removing {
-            let skipped = |(_, tasks): (Slot, Vec<&Task>)| {
-                tasks.split_last().and_then(|(head, earlier)| view.skipped_files(head, earlier))
-            };
-            return self.slots(service.id).filter_map(skipped).collect();
-        }
-        let mut unused = view.replica_files();
-        // The mount of a single replica has got a copy of the files.
-        unused.retain(|files| !view.claims_image_volumes() || view.mount_over(files.path).is_none());
-        unused.retain(|files| files.node.has_contact() && !view.is_in_use(files));
-        if service.removing || !view.guards_first_writes() || (!view.writes_data() && unused.is_empty()) {
+        if service.removing || !view.guards_first_writes() || !view.writes_data() {
             return Vec::new();
         }
-        let mut found = BTreeMap::new();
-        for (slot, tasks) in self.slots(service.id) {
-            let (Slot::Replica(number), Some((head, earlier))) = (slot, tasks.split_last()) else { continue };
-            if head.is_live() && head.status.state == TaskState::Running {
-                let own = unused.iter().filter(|files| files.slot == number);
-                let loose = own.filter_map(|files| view.loose_files(files, earlier));
-                let all = view
-                    .skipped_files(head, earlier)
-                    .into_iter()
-                    .chain(loose)
-                    .chain(view.late_files(service, number, head, earlier));
-                found.extend(all.map(|(node, sentence)| ((number, node), sentence)));
-            }
-        }
-        found.into_iter().map(|((_, node), sentence)| (node, sentence)).collect()
+        let of_slot = |(slot, tasks): (Slot, Vec<&Task>)| {
+            let (Slot::Replica(number), Some((head, earlier))) = (slot, tasks.split_last()) else { return None };
+            let runs = head.is_live() && head.status.state == TaskState::Running;
+            view.late_files(service, number, head, earlier).filter(|_| runs)
+        };
+        self.slots(service.id).filter_map(of_slot).collect()
+    }
+
+    /// Names the nodes on which several replicas have left files in a volume of their image. No task waits for them.
+    pub(crate) fn left_image_files(&self, service: &Service) -> Option<String> {
+        let view = Some(DataView::of(self, service, service.current())).filter(DataView::has_several_replicas)?;
+        let prefix = image_volume_source(service.id, "");
+        let mut sources = self.reported_sources(&prefix).filter(|it| !view.is_cache(&it[prefix.len()..]));
+        sources.find_map(|source| {
+            let is_left = |node: &NodeId| {
+                let is_elsewhere = |task: &Task| task.is_live() && task.node.is_some_and(|other| other != *node);
+                view.slots_with_files(*node, source).any(|slot| self.slot(service.id, slot).any(is_elsewhere))
+            };
+            let nodes: BTreeSet<NodeId> = view.local_holders(source).filter(is_left).collect();
+            nodes.first()?;
+            Some(format!(
+                "replicas of service {} have left files in {} on {}; find them there with `skep volume ls --filter \
+                 label={KEPT_SERVICE_ID}={}`, or {}",
+                service.spec.name,
+                source_text(source),
+                names(self, &nodes),
+                service.id,
+                cache_cure(self, &service.spec)
+            ))
+        })
     }
 }
 
 impl DataView<'_> {
-    /// Names an anonymous volume that its replica no longer mounts.
-    fn loose_files(&self, files: &ReplicaFiles<'_>, earlier: &[&Task]) -> Option<(NodeId, String)> {
-        let has_run_there = |old: &&Task| old.status.running_since.is_some() && old.node == Some(files.node.id);
-        // The user who has put a mount in their place needs no lasting reminder.
-        let is_missed = self.mount_over(files.path).is_none() || earlier.iter().any(has_run_there);
-        let filter = format!("label=skep.kept.path={}", files.path.escape_debug());
-        let sentence = format!(
-            "{}.{slot} has left files in {} on node {}; find them there with `skep volume ls -f \
-             label=skep.kept.service-id={} -f label=skep.kept.slot={slot} -f {}`, save what you need, and remove \
-             the stopped container and then its volume",
-            self.spec.name,
-            source_text(files.source),
-            files.node.description.hostname,
-            files.service_id(),
-            quote(&filter),
-            slot = files.slot
-        );
-        is_missed.then_some((files.node.id, sentence))
-    }
-
-    /// Names a volume that the image has ceased to declare, while the slot's history has a task that has used it.
-    fn skipped_files(&self, head: &Task, earlier: &[&Task]) -> Option<(NodeId, String)> {
-        let first = earlier.first().filter(|old| old.spec_version != head.spec_version)?;
-        let prefix = image_volume_source(self.id, "");
-        let sources = self.state.node(head.node?)?.description.data.marks.sources.keys();
-        let mut skipped =
-            sources.filter(|it| it.starts_with(&prefix)).filter_map(|source| self.skipped_volume(head, source));
-        let files = skipped.find(|it| self.mount_over(it.path).is_none() && may_have_used(first, it.used_at))?;
-        let sentence = format!(
-            "{} has left files in {} on node {}, because its image has no such VOLUME; if you need them, \
-             return to the former image",
-            self.spec.name,
-            source_text(files.source),
-            files.node.description.hostname
-        );
-        Some((files.node.id, sentence))
-    }
-
     /// Names the files that a node has reported after the slot had left it.
     fn late_files(&self, service: &Service, number: u32, head: &Task, earlier: &[&Task]) -> Option<(NodeId, String)> {
         let has_returned_after =

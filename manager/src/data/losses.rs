@@ -3,14 +3,16 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use skep_common::kept_volume::KEPT_SERVICE_ID;
 use skep_common::project_volume::PATH_LABEL;
-use skep_proto::model::data::{image_volume_path, is_path, is_shared_filesystem, source_text};
+use skep_proto::model::data::{ImageVolumeSource, image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
-use skep_proto::model::{DataKind, Mode, Mount, MountKind, Slot, UpdateState};
-use skep_proto::pb::DataChoice;
+use skep_proto::model::{DataKind, Mode, Mount, MountKind, ServiceSpec, Slot, UpdateState};
+use skep_proto::pb::{self, DataChoice};
 
-use super::explain::{DataStory, name_of, place_of};
+use super::explain::{DataStory, cache_cure, name_of, place_of};
 use super::overlap::holds_state;
+use super::rebind::has_placed_task;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, TieCause};
 use crate::store::State;
@@ -34,8 +36,8 @@ impl DataLoss {
 /// Returns the place of a claim's data. For an anonymous volume, adds the command that prints its name.
 pub(super) fn whereabouts(state: &State, claim: &DataClaim) -> String {
     let place = place_of(state, claim);
-    match claim.source.split(':').nth(1).filter(|_| image_volume_path(&claim.source).is_some()) {
-        Some(id) => format!("{place} (see `skep volume ls --filter label=skep.kept.service-id={id}` there)"),
+    match ImageVolumeSource::parse(&claim.source) {
+        Some(it) => format!("{place} (see `skep volume ls --filter label={KEPT_SERVICE_ID}={}` there)", it.service),
         None => place,
     }
 }
@@ -57,7 +59,7 @@ impl<'a> DataStory<'a> {
     /// `is_shared` says whether another service mounts a source, and so could fill it first.
     pub(super) fn losses(&self, has_image_volume: bool, is_shared: &dyn Fn(&str) -> bool) -> Vec<DataLoss> {
         let has_data = self.state.claims().of_service(&self.spec.name.folded()).any(DataClaim::is_filled);
-        if !has_data || self.task.placement.volume_move_after.is_some() {
+        if !has_data || self.view.may_leave_data() {
             return Vec::new();
         }
         let slots: BTreeSet<Slot> = self.slots().into_iter().collect();
@@ -108,62 +110,49 @@ impl<'a> DataStory<'a> {
         let is_storage = |it: &Mount| is_on_server(it) || is_path(&it.source) || self.view.is_filled(&it.source);
         let mounts = &self.task.container.mounts;
         let is_kept = |old: &Mount| mounts.iter().any(|it| is_same_path(&it.target, &old.target) && is_storage(it));
+        let is_data = |old: &Mount| is_on_server(old) && !old.read_only && !self.view.is_cache(&old.target);
         let loss = |old: &Mount| {
             let at = old.target.escape_debug();
             let message = format!("no data at {at}, while it is in {} on a file server", source_text(&old.source));
             DataLoss::new(message, Some(format!("mount it at {at} again")))
         };
-        self.live_mounts().filter(|old| is_on_server(old) && !old.read_only && !is_kept(old)).map(loss).collect()
+        self.live_mounts().filter(|old| is_data(old) && !is_kept(old)).map(loss).collect()
     }
 
     /// Returns the data that the service has written last, also before its removal, with its paths.
     fn last_written(&self) -> Vec<(&'a DataClaim, &'a str)> {
-        let claims = self.state.claims().of_service(&self.spec.name.folded());
-        let claims: Vec<&'a DataClaim> = claims.filter(|it| it.is_filled() && it.rival.is_empty()).collect();
-        if let Some(live) = self.live() {
-            let before = DataView::of(self.state, live, live.current());
-            let target = |old: &DataClaim| before.written_targets().find(|(it, _)| before.is_mount_of(it, old));
-            let written = |old: &'a DataClaim| match target(old) {
-                Some((_, at)) => Some((self.state.last_used(old), at)),
-                None => self.state.is_unreplaced(&before, old).then_some((old, old.target.as_str())),
-            };
-            // A spec that keeps the new source only continues an update that is under way.
-            let is_updating = live.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Updating);
-            let is_continued = |old: &DataClaim, target: &str| {
-                let source = |view: &DataView<'_>| {
-                    let mut mounts = view.written_targets().filter(|(_, at)| is_same_path(at, target));
-                    mounts.next().map(|(mount, _)| view.source_in(&mount, old.slot))
-                };
-                is_updating && !before.writes_data_of(old) && source(&before) == source(&self.view)
-            };
-            return claims.into_iter().filter_map(written).filter(|(old, at)| !is_continued(old, at)).collect();
-        }
-        let may_go_on = |old: &DataClaim| self.state.unordered_with(old).any(|other| self.writes_in_place(other));
-        let last = claims.into_iter().filter(|old| self.state.was_last_used(old) && !may_go_on(old));
-        last.map(|old| (old, old.target.as_str())).collect()
-    }
-
-    fn writes_in_place(&self, old: &DataClaim) -> bool {
-        self.view.written_targets().any(|(it, at)| self.view.is_mount_of(&it, old) && is_same_path(at, &old.target))
-    }
-
-    /// Returns a notice for each path at which a new service gets one of several sources of a removed one.
-    pub(super) fn unordered_data(&self) -> Vec<DataLoss> {
-        if self.live().is_some() {
-            return Vec::new();
-        }
-        let name = self.spec.name.folded();
-        let stack = stack_of(&self.spec.labels);
-        let is_own = |it: &DataClaim| it.service == name || stack.is_some_and(|own| it.stack.eq_ignore_ascii_case(own));
-        let mounted = self.state.claims().iter().filter(|it| is_own(it) && self.writes_in_place(it));
-        let message = |own: &DataClaim| {
-            let others = Vec::from_iter(self.state.unordered_with(own).map(|it| whereabouts(self.state, it)));
-            let (text, at) = (source_text(&own.source), own.target.escape_debug());
-            let why = "which may have later changes, because version 0.2 has not recorded their order";
-            (!others.is_empty()).then(|| format!("{text} at {at}, and not with {}, {why}", others.join(" or ")))
+        let claims = self.state.last_files_of(&self.spec.name.folded()).into_iter().filter(|it| it.is_filled());
+        let Some(live) = self.live() else { return claims.map(|old| (old, old.target.as_str())).collect() };
+        let before = DataView::of(self.state, live, live.current());
+        let with_path = |old: &'a DataClaim| {
+            let mount = before.written_targets().find(|(it, _)| before.is_mount_of(it, old));
+            (old, mount.map_or(old.target.as_str(), |(_, at)| at))
         };
-        let messages: BTreeSet<String> = mounted.filter_map(|it| message(it)).collect();
-        messages.into_iter().map(|message| DataLoss::new(message, None)).collect()
+        // A spec that keeps the new source only continues an update that is under way.
+        let is_updating = live.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Updating);
+        let is_continued = |old: &DataClaim, target: &str| {
+            let source = |view: &DataView<'_>| {
+                let mut mounts = view.written_targets().filter(|(_, at)| is_same_path(at, target));
+                mounts.next().map(|(mount, _)| view.source_in(&mount, old.slot))
+            };
+            is_updating && !before.writes_data_of(old) && source(&before) == source(&self.view)
+        };
+        claims.map(with_path).filter(|(old, at)| !is_continued(old, at)).collect()
+    }
+
+    /// Returns a notice if a new image lacks the `VOLUME` in which the service has data. Its node still mounts it.
+    pub(super) fn undeclared_volume(&self, image: &pb::VolumePaths) -> Option<DataLoss> {
+        let [old, new] =
+            [&self.live()?.spec.task.container, &self.task.container].map(|it| (&it.image, &it.image_digest));
+        let is_dropped = |path: &&str| old != new && !image.paths.iter().any(|other| is_same_path(other, path));
+        let volumes = self.view.image_volumes().into_iter().filter(|_| self.view.claims_image_volumes());
+        let path = volumes.map(|(_, path)| path).find(is_dropped)?.escape_debug();
+        let message = format!(
+            "its anonymous volume at {path}, although the new image has no VOLUME there; if the image keeps its data \
+             elsewhere, mount a named volume at {path} and copy the files, or {}",
+            cache_cure(self.state, self.spec)
+        );
+        Some(DataLoss::new(message, None))
     }
 
     /// Describes a source without files at the path of old data.
@@ -192,16 +181,6 @@ impl<'a> DataStory<'a> {
 
     /// Says how to keep the data of a claim, whose place a source without files would take.
     pub(super) fn cure(&self, old: &DataClaim, source: &str) -> String {
-        let returns = source.is_empty() && self.live().is_none() && old.service == self.spec.name.folded();
-        if image_volume_path(&old.source).is_some() && returns && !self.state.node_hands_over(old) {
-            return "upgrade the nodes of version 0.2 first".into();
-        }
-        if image_volume_path(&old.source).is_some()
-            && self.spec.mode.is_global()
-            && old.service != self.spec.name.folded()
-        {
-            return "copy the files into a named volume on each node".into();
-        }
         if image_volume_path(&old.source).is_some() {
             let node = if self.state.node_hands_over(old) { "" } else { " on an upgraded node" };
             return format!(
@@ -236,7 +215,7 @@ impl<'a> DataStory<'a> {
         let places: Vec<&str> = mounts.iter().filter(|(it, _)| view.is_mount_of(it, old)).map(|it| it.1).collect();
         let other = self.task.container.mounts.iter().find(|it| is_same_path(&it.target, target));
         let is_anonymous = image_volume_path(&old.source).is_some();
-        let is_cache = matches!(other, Some(Mount { kind: MountKind::Tmpfs(_), .. }));
+        let is_cache = matches!(other, Some(Mount { kind: MountKind::Tmpfs(_), .. })) || view.is_cache(target);
         // The client says so itself if files that travel with the stack take the place of a relative path.
         let travels = matches!(other, Some(Mount { kind: MountKind::Image, .. })) && !self.has_named(&old.source);
         if travels
@@ -253,7 +232,7 @@ impl<'a> DataStory<'a> {
             let message = format!("{place} at {}, and not at {at}, where it has written it", moved.escape_debug());
             return Some(DataLoss::new(message, again("mount it at its old path")));
         }
-        let next = mounts.iter().find(|(it, at)| is_same_path(at, target) && !it.source.starts_with(':'));
+        let next = mounts.iter().find(|(it, at)| is_same_path(at, target) && image_volume_path(&it.source).is_none());
         let Some(source) = next.map(|(mount, _)| view.source_on(mount, old.slot, old.node, &old.hostname)) else {
             // The managers cannot look into a volume on a file server.
             let is_remote = other.is_some_and(|it| matches!(it.kind, MountKind::Volume(_)) && !it.source.is_empty());
@@ -265,34 +244,8 @@ impl<'a> DataStory<'a> {
             return Some(DataLoss::new(message, again(&cure).filter(|_| !is_remote)));
         };
         let text = source_text(&source);
-        // The service may have given the source up under another name, also in another stack.
-        let is_unused = state.steady_writers(&source).next().is_none();
-        let is_earlier = |it: &DataClaim| {
-            let is_left = (it.stack == old.stack && it.left > 0) || (it.is_abandoned() && is_unused);
-            // After a rollback and a rename, the data that the earlier name has abandoned is the younger one.
-            let is_of_predecessor =
-                it.stack == old.stack && it.left > 0 && it.is_abandoned() && is_same_path(&it.target, target);
-            it.is_filled() && (it.service == old.service || is_of_predecessor || (is_left && it.since < old.since))
-        };
-        let has_files = view.is_filled(&source);
-        let is_used = state.claims().on_source(&source).any(is_earlier);
-        // A deploy that was rolled back can leave a copy on which no task has run.
-        let mut earlier_specs = self.live().into_iter().flat_map(|live| &live.history.past);
-        let is_stale_copy = is_anonymous
-            && has_files
-            && !is_used
-            && earlier_specs.any(|it| it.spec.task.data_mounts().any(|it| it.source == source));
-        if is_stale_copy || is_used {
-            // After a rollback, each copy may have writes that the other one lacks. No report shows writes.
-            let is_return = is_used && state.claims().on_source(&source).any(|it| it.since > old.since);
-            let message = match is_return {
-                true => {
-                    format!("the data that it has left in {text} at {at}, without any later changes in {place}")
-                }
-                false => format!("the older data of {text} at {at}, while the newer data is in {place}"),
-            };
+        if let Some(message) = self.return_to(&source, old, target) {
             let cure = match is_anonymous {
-                true if is_stale_copy => format!("remove {text} to get a new copy"),
                 true if view.can_hand_over(old) => {
                     "mount a volume with a new name there, which gets a copy of the present files".to_owned()
                 }
@@ -306,16 +259,36 @@ impl<'a> DataStory<'a> {
             return Some(DataLoss::new(message, again(&cure).filter(|_| !is_decided)));
         }
         // The user has copied the data, or has chosen a source that the service only reads.
-        let cure = again(&self.cure(old, &source)).filter(|_| !has_files);
+        let cure = again(&self.cure(old, &source)).filter(|_| !view.is_filled(&source));
         Some(DataLoss::new(format!("{text} at {at}, while its earlier data stays in {place}"), cure))
     }
 
-    /// Returns the data that a service had before its removal, and that no node has any more.
-    pub(super) fn lost_data(&self) -> Vec<DataLoss> {
-        let is_careful =
-            self.live().is_none() && self.view.writes_data() && self.task.placement.volume_move_after.is_none();
-        let slots = if is_careful { self.slots() } else { Vec::new() };
-        slots.into_iter().filter_map(|slot| self.lost_in(slot)).collect()
+    /// Describes a source that the service has used before the data of `old`, also under another name.
+    fn return_to(&self, source: &str, old: &DataClaim, target: &str) -> Option<String> {
+        let claims = || self.state.claims().on_source(source);
+        let is_unused = self.state.steady_writers(source).next().is_none();
+        let is_earlier = |it: &DataClaim| {
+            let is_left = (it.stack == old.stack && it.is_left()) || (it.is_abandoned() && is_unused);
+            it.is_filled() && (it.service == old.service || (is_left && it.since < old.since))
+        };
+        let (text, at, place) = (source_text(source), target.escape_debug(), whereabouts(self.state, old));
+        // After a rollback, each copy may have writes that the other one lacks. No report shows writes.
+        claims().any(is_earlier).then(|| match claims().any(|it| it.since > old.since) {
+            true => format!("the data that it has left in {text} at {at}, without any later changes in {place}"),
+            false => format!("the older data of {text} at {at}, while the newer data is in {place}"),
+        })
+    }
+
+    /// Returns the data that no node has any more, if the change starts the service, or `is_allowed` ends its wait.
+    pub(super) fn lost_data(&self, is_allowed: bool) -> Vec<DataLoss> {
+        let is_stopped = |spec: &ServiceSpec| spec.mode == Mode::Replicated { replicas: 0 };
+        let is_due = |slot: &Slot| match self.live() {
+            Some(live) if is_allowed => !has_placed_task(self.state, live, *slot),
+            Some(live) => is_stopped(&live.spec) && !is_stopped(self.spec),
+            None => true,
+        };
+        let slots = if self.view.writes_data() && !self.view.may_leave_data() { self.slots() } else { Vec::new() };
+        slots.into_iter().filter(is_due).filter_map(|slot| self.lost_in(slot)).collect()
     }
 
     fn lost_in(&self, slot: Slot) -> Option<DataLoss> {
@@ -329,7 +302,11 @@ impl<'a> DataStory<'a> {
                     None
                 }
                 TieCause::Claim(old) if self.state.is_given_up(old) => None,
-                TieCause::Claim(old) => Some(format!("new data, because its {text} on node {} is gone", old.hostname)),
+                TieCause::Claim(old) => {
+                    let kind = self.view.kind(old.node, &old.source).filter(|_| !is_path(&old.source));
+                    let fate = if kind == Some(DataKind::Missing) { "was removed" } else { "is gone" };
+                    Some(format!("new data, because its {text} on node {} {fate}", old.hostname))
+                }
                 TieCause::Moved(old) => {
                     Some(format!("new data, because node {} has only an old copy of {text}", name_of(self.state, old)))
                 }
@@ -347,7 +324,7 @@ impl<'a> DataStory<'a> {
     /// Returns why a running service would stop for a task that no node can take, because its new
     /// sources are not where its data is.
     pub(super) fn split(&self) -> Option<String> {
-        let live = self.live().filter(|_| self.task.placement.volume_move_after.is_none())?;
+        let live = self.live().filter(|_| !self.view.may_leave_data())?;
         let task = self.state.tasks_of(live.id).find(|task| task.is_live() && task.holds_resources())?;
         let (home, kept) = self.view.home(task.slot, None).filter(|(home, _)| task.node == Some(*home))?;
         let node = self.state.node(home)?;

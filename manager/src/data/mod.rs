@@ -8,8 +8,11 @@
 //! 2. **A copy has no writer that the user has not declared** (`writers.rs`). The scheduler decides this
 //!    before it places a task, so the origin of a spec does not matter.
 //! 3. **A stack is compared only with itself** (`review.rs`), for every client and for rollbacks. That includes
-//!    the services that were removed since its last deploy (`former.rs`, `replacement.rs`). `last_use.rs` says which
+//!    the services that were removed since its last deploy (`replacement.rs`). `last_use.rs` says which
 //!    data a slot has written last.
+//!
+//! Data is what a service mounts, and the written `VOLUME` of a single replica (`image_volumes.rs`). A cache is
+//! no data: [`DataView::data_targets`] leaves it out, so no rule sees it.
 //!
 //! - **Input.** Each node reports the identity of its volumes, and of the host paths that services
 //!   mount ([`skep_proto::model::NodeData`]). The leader derives from the reports which data each slot has
@@ -28,33 +31,30 @@
 mod binding;
 pub(crate) mod explain;
 mod first_write;
-mod former;
 mod given_up;
 mod identity;
-mod image_volumes;
+pub(crate) mod image_volumes;
 mod kept;
 mod last_use;
 mod left_files;
 mod losses;
 mod needs;
-mod next_image;
 pub(crate) mod overlap;
 mod owners;
 pub(crate) mod rebind;
 pub(crate) mod record;
 mod replacement;
-mod replica_files;
-mod replica_waits;
 pub(crate) mod review;
 pub(crate) mod step_data;
 #[cfg(test)]
 mod tests;
 mod tie;
-mod unsaved;
+pub(crate) mod together;
 pub(crate) mod warnings;
 mod writers;
 
-use skep_proto::model::{DataKind, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
+use skep_proto::model::cache::{cache_label, has_only_caches, is_cache};
+use skep_proto::model::{DataKind, DataMount, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
 pub use binding::{VolumeBinding, is_tied_to_data, prefers_last_node};
 pub(crate) use first_write::REPORT_WAIT;
@@ -85,6 +85,27 @@ impl<'a> DataView<'a> {
     #[must_use]
     pub fn of(state: &'a State, service: &'a Service, revision: &'a Revision) -> Self {
         Self { state, id: service.id, spec: &service.spec, task: &revision.task }
+    }
+
+    /// Returns the mounts that can hold data, each with its path in the container.
+    pub(crate) fn data_targets(&self) -> impl Iterator<Item = (DataMount, &'a str)> + use<'a> {
+        let view = *self;
+        self.task.data_targets().filter(move |(mount, target)| !view.is_cache_mount(mount, target))
+    }
+
+    /// Returns whether the files that tasks write at a path have no value.
+    pub(crate) fn is_cache(&self, path: &str) -> bool {
+        is_cache(&self.spec.labels, path)
+    }
+
+    /// Like [`Self::is_cache`]. A reader cannot declare that for all its mounts, because others have written them.
+    pub(crate) fn is_cache_mount(&self, mount: &DataMount, target: &str) -> bool {
+        self.is_cache(target) && (mount.is_written || self.spec.labels.contains_key(&cache_label(target)))
+    }
+
+    /// Returns whether the spec lets tasks start without any of their files.
+    fn may_leave_data(&self) -> bool {
+        self.task.placement.volume_move_after.is_some() || has_only_caches(&self.spec.labels)
     }
 
     /// Returns what a node has under this name, or `None` if that is unknown.

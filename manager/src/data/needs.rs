@@ -2,7 +2,6 @@
 //!
 //! - **A source that exists is not invented.** A node gets no empty copy of a read-only source, an
 //!   external volume, shared storage, or a path that a user has filled.
-//! - **A path that has vanished is not invented either.** Its disk or file server may be unmounted.
 //! - **A single replica goes to the data that services write.** Services that share a source with it
 //!   run on its node. Several replicas alone share the only filled copy, or else have one on each node.
 
@@ -21,12 +20,19 @@ use crate::store::State;
 pub struct DataNeed {
     /// The volume or path.
     pub source: String,
-    /// The nodes. The set is empty if a path has vanished from all nodes.
+    /// The nodes. The set is empty if no node has the data of a slot.
     pub nodes: BTreeSet<NodeId>,
     /// Whether a node that has not reported on the source may try.
     admits_unknown: bool,
     /// Whether `--start-without-data` can end the need.
     pub may_end: bool,
+}
+
+impl DataNeed {
+    /// Returns a need that only these nodes meet, and that `--start-without-data` ends.
+    pub(super) fn on(source: String, nodes: BTreeSet<NodeId>) -> Self {
+        Self { source, nodes, admits_unknown: false, may_end: true }
+    }
 }
 
 /// The requirements that the sources of a revision add to its placement rules.
@@ -124,7 +130,7 @@ impl<'a> DataView<'a> {
     /// Returns the mounts that all slots have in common, each with its source.
     pub fn common_mounts(&self) -> impl Iterator<Item = (DataMount, String)> + use<'a> {
         let (id, spec) = (self.id, self.spec);
-        self.task.data_mounts().filter(|mount| !mount.is_per_slot).map(move |mount| {
+        self.data_targets().filter(|(mount, _)| !mount.is_per_slot).map(move |(mount, _)| {
             let source = mount.source_of(id, spec, 1);
             (mount, source)
         })
@@ -163,6 +169,9 @@ impl<'a> DataView<'a> {
             }
             if !is_followed && !is_shared {
                 add(self.common_node(&mount, &source).into_iter().collect(), false);
+                let nodes = self.nodes_for_one_copy(&mount, &source);
+                all.undecided.extend((nodes.len() > 1).then_some(self.id));
+                add(nodes, false);
             }
             if is_shared && !self.spec.mode.is_global() {
                 add(self.nodes_that_share(&source), false);
@@ -170,13 +179,11 @@ impl<'a> DataView<'a> {
             if is_shared || self.must_exist(&mount, &source) {
                 add(self.nodes_with(&mount, &source, is_shared), true);
             }
-            if self.has_vanished(&source) && self.state.claims().on_source(&source).next().is_none() {
-                all.needs.push(DataNeed { source, nodes: BTreeSet::new(), admits_unknown: false, may_end });
-            }
         }
         if joins {
             self.join_partners(&mut all);
         }
+        self.join_cache_users(&mut all);
         all
     }
 
@@ -211,19 +218,6 @@ impl<'a> DataView<'a> {
         }
     }
 
-    /// Returns whether no node has a path on which a task of this service has run.
-    fn has_vanished(&self, source: &str) -> bool {
-        let has_lost = |task: &Task| {
-            task.status.running_since.is_some()
-                && task.node.is_some_and(|node| self.kind(node, source) == Some(DataKind::Missing))
-                && self.is_mounted_by(task, source)
-        };
-        is_path(source)
-            && !self.spec.mode.is_global()
-            && self.state.data_holders(source).next().is_none()
-            && self.state.tasks_of(self.id).any(has_lost)
-    }
-
     /// Returns the nodes that have reported a source. A reader avoids an empty directory if it can.
     fn nodes_with(&self, mount: &DataMount, source: &str, is_shared: bool) -> BTreeSet<NodeId> {
         let having = |fits: &dyn Fn(DataKind) -> bool| -> BTreeSet<NodeId> {
@@ -239,7 +233,7 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns the other services that mount a source and can choose their nodes.
-    fn partners(&self, source: &str) -> impl Iterator<Item = DataView<'a>> + use<'a> {
+    pub(super) fn partners(&self, source: &str) -> impl Iterator<Item = DataView<'a>> + use<'a> {
         let (state, id) = (self.state, self.id);
         let (view, others) = (*self, state.data_users(source).filter(move |other| other.id != id && !other.removing));
         others
@@ -374,7 +368,7 @@ impl<'a> DataView<'a> {
         let can_be_met = |node: &NodeId| self.state.node(*node).is_some_and(|node| all.lacking(node).is_none());
         let is_narrower = all.needs.iter().all(|need| need.admits_unknown || need.nodes.len() > 1);
         if is_narrower && nodes.iter().any(can_be_met) {
-            all.needs.push(DataNeed { source: source.clone(), nodes, admits_unknown: false, may_end: true });
+            all.needs.push(DataNeed::on(source.clone(), nodes));
         }
     }
 
@@ -382,7 +376,7 @@ impl<'a> DataView<'a> {
     /// matters only while no other node has the path.
     #[must_use]
     pub fn awaits_reports(&self) -> bool {
-        let paths = self.task.data_mounts().map(|mount| mount.source_of(self.id, self.spec, 1));
+        let paths = self.data_targets().map(|(mount, _)| mount.source_of(self.id, self.spec, 1));
         paths.filter(|path| self.state.watched_paths().contains(path)).any(|path| {
             let is_found = self.state.data_holders(&path).next().is_some();
             self.state.nodes().any(|node| {

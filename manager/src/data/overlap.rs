@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use skep_proto::model::cache::is_cache;
 use skep_proto::model::data::source_text;
 use skep_proto::model::{Mode, ServiceSpec};
 
@@ -40,8 +41,9 @@ fn overlap(spec: &ServiceSpec) -> Option<String> {
     let replicas = if let Mode::Replicated { replicas } = spec.mode { replicas } else { 1 };
     let most = spec.autoscale.as_ref().map_or(replicas, |autoscale| autoscale.max_replicas);
     let is_spread = spec.task.placement.max_replicas_per_node == Some(1);
-    let databases = spec.task.data_targets().filter(|(mount, target)| mount.is_written && is_database(spec, target));
-    databases.into_iter().find_map(|(mount, _)| {
+    let written =
+        spec.task.data_targets().filter(|(mount, target)| mount.is_written && !is_cache(&spec.labels, target));
+    written.filter(|(_, target)| is_database(spec, target)).find_map(|(mount, _)| {
         let cure = match spec.mode {
             _ if is_spread || spec.mode.is_job() => return None,
             _ if spec.update.start_first => "use the update order stop-first",
@@ -60,49 +62,4 @@ fn overlap(spec: &ServiceSpec) -> Option<String> {
 /// Returns why a spec must not replace `live`. A service that already has the risk may keep it.
 pub(crate) fn new_overlap(spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
     overlap(spec).filter(|_| live.and_then(overlap).is_none())
-}
-
-#[cfg(test)]
-mod tests {
-    use skep_proto::model::Mount;
-
-    use super::*;
-    use crate::fixture::replicated;
-
-    fn spec(image: &str, mount: &str, replicas: u32) -> ServiceSpec {
-        let (source, target) = mount.split_once(':').unwrap();
-        let mut spec = replicated(replicas);
-        spec.task.container.image = image.into();
-        spec.task.container.mounts = vec![Mount { source: source.into(), target: target.into(), ..Mount::default() }];
-        spec
-    }
-
-    #[test]
-    fn only_two_tasks_on_the_files_of_an_unlocked_database_are_refused() {
-        let postgres = |replicas, edit: fn(&mut ServiceSpec)| {
-            let mut spec = spec("own/db:1", "pg:/var/lib/postgresql/data", replicas);
-            edit(&mut spec);
-            spec
-        };
-        let mut moved = spec("postgres", "pg:/srv", 2);
-        moved.task.container.env.push("PGDATA=/srv/main".into());
-        let table = [
-            (postgres(1, |_| ()), false),
-            (postgres(2, |_| ()), true),
-            (postgres(1, |spec| spec.update.start_first = true), true),
-            (postgres(2, |spec| spec.task.placement.max_replicas_per_node = Some(1)), false),
-            (postgres(2, |spec| spec.task.container.mounts[0].read_only = true), false),
-            (spec("postgres", "pg-{{.Task.Slot}}:/var/lib/postgresql", 3), false),
-            (moved, true),
-            (spec("example.com:5000/library/redis:7", "cache:/data", 2), true),
-            (spec("redis/redis-stack-server", "cache:/data/", 2), true),
-            (spec("bitnami/redis", "cache:/bitnami/redis/data", 2), true),
-            (spec("couchdb:3", "docs:/opt/couchdb/data", 2), true),
-            (spec("web", "uploads:/data", 3), false),
-        ];
-        for (spec, is_refused) in table {
-            assert_eq!(new_overlap(&spec, None).is_some(), is_refused, "{spec:?}");
-            assert_eq!(new_overlap(&spec, Some(&spec)), None);
-        }
-    }
 }

@@ -1,11 +1,9 @@
 //! Binds waiting slots to the copy that a user has chosen, or to a new, empty one.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use skep_proto::model::data::source_text;
-use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, DataMount, DesiredState, Node, Service, Slot, Task};
+use skep_proto::model::{DataKind, DataMount, Node, Service, Slot};
 use skep_proto::pb::{self, DataChoice};
 
 use super::explain::{DataStory, name_of};
@@ -30,20 +28,9 @@ pub(crate) fn rebind(
     node: Option<&Node>,
 ) -> Result<(Vec<Change>, Vec<String>), String> {
     let choice = request.choice();
-    if let Some(stack) = stack_of(&service.spec.labels).filter(|_| state.wait_of_successor(service).is_some()) {
-        check_free_choice(service, request)?;
-        let changes = state.forget_services(stack, 0, |it| it.id == service.id);
-        return Ok((changes, vec![format!("{} starts without the data of removed services", service.spec.name)]));
-    }
     let view = DataView::of(state, service, service.current());
     let story = DataStory { state, view, spec: &service.spec, task: &service.current().task };
-    let mut permits = state.permits_of_replicas(service);
-    permits.retain(|it| request.slot == 0 || it.slot == Slot::Replica(request.slot));
-    let (slots, is_waiting) = match chosen_slots(&story, service, request, node) {
-        Err(_) if !permits.is_empty() => check_free_choice(service, request).map(|()| (Vec::new(), true))?,
-        chosen => chosen?,
-    };
-    permits.retain(|it| choice == DataChoice::StartEmpty && !slots.contains(&it.slot));
+    let (slots, is_waiting) = chosen_slots(&story, service, request, node)?;
     let results = slots.iter().map(|slot| story.new_claims(*slot, choice, node));
     let (found, failed): (Vec<_>, Vec<_>) = results.partition(Result::is_ok);
     // The chosen node may have the copies of only some slots. The others keep waiting.
@@ -51,7 +38,7 @@ pub(crate) fn rebind(
     if let Some(reason) = failed.into_iter().find_map(Result::err).filter(|_| !is_enough) {
         return Err(reason);
     }
-    let claims: Vec<DataClaim> = found.into_iter().flatten().flatten().chain(permits).collect();
+    let claims: Vec<DataClaim> = found.into_iter().flatten().flatten().collect();
     let sentences = claims.iter().map(|claim| sentence(state, claim)).collect();
     let stops = stop_former_tasks(state, &claims);
     let mut changes = vec![Change::SetDataClaims(claims)];
@@ -64,25 +51,12 @@ pub(crate) fn rebind(
     Ok((changes, sentences))
 }
 
-/// Checks a request for tasks that the scheduler places like new ones.
-fn check_free_choice(service: &Service, request: &pb::RebindDataRequest) -> Result<(), String> {
-    if request.choice() == DataChoice::StartEmpty && request.node.is_empty() {
-        return Ok(());
-    }
-    let name = &service.spec.name;
-    Err(format!("no other node has files for its tasks; run `skep service start-empty {name}` without a node"))
-}
-
 /// Stops the tasks that the waiting slots of these claims still have on lost nodes. If its node returned,
 /// such a task would keep its slot, and write to data that the slot's next task does not get.
 fn stop_former_tasks(state: &State, claims: &[DataClaim]) -> Vec<Change> {
     let slots = claims.iter().filter_map(|claim| Some((state.claimant(claim)?, claim.slot)));
     let waiting = slots.filter(|(service, slot)| !has_placed_task(state, service, *slot));
-    let tasks = waiting.flat_map(|(service, slot)| state.slot(service.id, slot));
-    let is_placed = |task: &&Task| task.is_live() && task.holds_resources();
-    let versions: BTreeMap<_, _> = tasks.filter(is_placed).map(|task| (task.id, task.meta.version)).collect();
-    let stop = |(task, if_version)| Change::SetDesired { task, if_version, desired: DesiredState::Shutdown };
-    versions.into_iter().map(stop).collect()
+    state.stop_tasks_of(waiting.map(|(service, slot)| (service.id, slot)))
 }
 
 /// Returns the slots that a request means, and whether they wait. A slot that runs can only change to
@@ -112,14 +86,14 @@ fn chosen_slots(
 }
 
 /// Returns whether the newest task of a slot has a node. An older one may be on a node that is down.
-fn has_placed_task(state: &State, service: &Service, slot: Slot) -> bool {
+pub(super) fn has_placed_task(state: &State, service: &Service, slot: Slot) -> bool {
     state.slot(service.id, slot).last().is_some_and(|task| task.is_live() && task.holds_resources())
 }
 
 fn sentence(state: &State, claim: &DataClaim) -> String {
     let slot = if let Slot::Replica(number) = claim.slot { format!(".{number}") } else { String::new() };
     let what = if claim.is_filled() { "uses the files in" } else { "starts with an empty" };
-    let node = (claim.node != DataClaim::ANY_NODE).then(|| format!(" on node {}", name_of(state, claim.node)));
+    let node = claim.place().map(|node| format!(" on node {}", name_of(state, node)));
     format!("{}{slot} {what} {}{}", claim.service, source_text(&claim.source), node.unwrap_or_default())
 }
 

@@ -1,20 +1,17 @@
 //! Derives from the reports of the nodes which data each slot has used.
 //!
 //! The rules compare states, so they must reach a state in which nothing is due: no rule may undo another.
+//! `scheduler/claims.rs` bounds the harm if one does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
+use skep_proto::model::cache::has_only_caches;
 use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::data_mark::{DataContent, DataMark};
-use skep_proto::model::stack::stack_of;
-use skep_proto::model::{
-    DataKind, DataMount, DesiredState, Mode, Node, NodeState, Service, ServiceId, ServiceSpec, Slot, Task, TaskState,
-};
+use skep_proto::model::{DataKind, DataMount, DesiredState, Node, NodeState, Revision, Service, Slot, Task, TaskState};
 
-use super::tie::{is_same_path, short_name};
-use super::writers::FIRST;
+use super::tie::is_same_path;
 use super::{DataClaim, DataView, TieCause, mark_on};
 use crate::feature;
 use crate::store::{Change, ClaimKey, ClaimUpdate, State};
@@ -22,133 +19,69 @@ use crate::store::{Change, ClaimKey, ClaimUpdate, State};
 /// Number of updates at which a proposal is full. The next one follows at once.
 const UPDATES_MAX: usize = 2_048;
 
-/// With fewer uses of data, a search takes less than a millisecond, and needs no pause.
-const PAUSE_FROM_USES: usize = 100;
-
-/// The pause grows by this time with each use of data, which is about twenty times its cost.
-const PAUSE_PER_USE: Duration = Duration::from_micros(200);
-
-/// The longest pause. A new task with data waits for its end.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-
-/// Finds the changes that the claims need. It reads the claims of removed services, which can be many
-/// thousands, only after a change that may concern them.
+/// The result of a search for the changes that the claims need.
 #[derive(Debug, Default)]
-pub(crate) struct ClaimRecorder {
-    /// The inputs at which these claims have last needed no change.
-    settled: Option<LeftClaimInputs>,
-    /// The number of uses of data that the last search has read.
-    uses: usize,
+pub(crate) struct DueClaims {
+    /// No task with data may be placed until there are none.
+    pub(crate) changes: Vec<Change>,
+    /// The claims that the rules want to change, also the frozen ones.
+    pub(crate) wanted: BTreeSet<ClaimKey>,
+    /// The number of uses of data that the search has read.
+    pub(crate) uses: usize,
 }
 
-/// All on which the claims of removed services depend.
-#[derive(Debug)]
-struct LeftClaimInputs {
-    writes: u64,
-    services: Vec<ServiceId>,
-    /// A report does not change the version of its node, so only the pointer shows it.
-    nodes: Vec<Arc<Node>>,
-}
-
-impl LeftClaimInputs {
-    fn of(state: &State) -> Self {
-        let services = state.services().filter(|it| !it.removing).map(|it| it.id).collect();
-        Self { writes: state.claims().writes(), services, nodes: state.nodes().cloned().collect() }
+/// Finds the next changes that the claims need, except for the `frozen` ones.
+pub(crate) fn due_claims(state: &State, frozen: &BTreeSet<ClaimKey>) -> DueClaims {
+    if state.feature_level() < feature::LEADER_CLAIMS {
+        return DueClaims::default();
     }
-
-    fn is_same(&self, other: &Self) -> bool {
-        (self.writes, &self.services) == (other.writes, &other.services)
-            && self.nodes.iter().map(Arc::as_ptr).eq(other.nodes.iter().map(Arc::as_ptr))
+    let mut batch = ClaimBatch { state, frozen, claims: BTreeMap::new(), wanted: BTreeSet::new() };
+    batch.follow_reports();
+    // Each step builds on the stored result of the steps before it.
+    let uses = if batch.claims.is_empty() { batch.follow_tasks() } else { 0 };
+    if batch.claims.is_empty() {
+        batch.prepare_placements();
     }
-}
-
-impl ClaimRecorder {
-    /// Returns the next changes that the claims need. No task with data may be placed until there are none.
-    pub(crate) fn due_changes(&mut self, state: &State) -> Vec<Change> {
-        if state.feature_level() < feature::LEADER_CLAIMS {
-            return Vec::new();
-        }
-        let mut batch = ClaimBatch { state, claims: BTreeMap::new() };
-        let inputs = LeftClaimInputs::of(state);
-        let has_many = state.claims().iter().len() > inputs.services.len();
-        if has_many && self.settled.as_ref().is_some_and(|it| it.is_same(&inputs)) {
-            let names = state.services().filter(|it| !it.removing).map(|it| it.spec.name.folded());
-            batch.follow_reports(names.flat_map(|name| state.claims().of_service(&name)));
-        } else {
-            batch.follow_reports(state.claims().iter().map(Arc::as_ref));
-        }
-        self.settled = batch.claims.is_empty().then_some(inputs);
-        // Each step builds on the stored result of the steps before it.
-        if batch.claims.is_empty() {
-            self.uses = batch.follow_tasks();
-        }
-        if batch.claims.is_empty() {
-            batch.prepare_placements();
-            batch.follow_idle_renames();
-        }
-        if batch.claims.is_empty() { stop_tasks_on_given_up_data(state) } else { vec![batch.into_change()] }
-    }
-
-    /// Returns the time between a search that has found nothing and the next one. A search reads all slots
-    /// with data, and blocks the writers of the state. So one for each change would cost the square of their number.
-    pub(crate) fn pause(&self) -> Duration {
-        match self.uses {
-            ..PAUSE_FROM_USES => Duration::ZERO,
-            uses => PAUSE_PER_USE.saturating_mul(u32::try_from(uses).unwrap_or(u32::MAX)).min(PAUSE_MAX),
-        }
-    }
-}
-
-/// Returns a hash of the names that the services have in the files of their stack. *Source:* FNV-1a.
-pub(super) fn stack_shape<'a>(stack: &str, specs: impl Iterator<Item = &'a ServiceSpec>) -> u64 {
-    let names: BTreeSet<String> = specs.map(|spec| short_name(&spec.name.folded(), stack).to_owned()).collect();
-    let bytes = names.iter().flat_map(|name| name.bytes().chain([0]));
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
-}
-
-/// Stops the tasks that restored managers have placed before they heard of a user's choice.
-fn stop_tasks_on_given_up_data(state: &State) -> Vec<Change> {
-    let mut stale = BTreeMap::new();
-    for claim in state.claims().iter().filter(|claim| state.is_given_up(claim)) {
-        let tasks = state.claimant(claim).into_iter().flat_map(|service| state.slot(service.id, claim.slot));
-        stale.extend(tasks.filter(|it| it.is_live() && it.holds_resources()).map(|it| (it.id, it.meta.version)));
-    }
-    let stop = |(task, if_version)| Change::SetDesired { task, if_version, desired: DesiredState::Shutdown };
-    stale.into_iter().map(stop).collect()
+    let update = |((source, slot, service), after): (ClaimKey, _)| ClaimUpdate {
+        before: state.claims().get(&source, slot, &service).cloned(),
+        after,
+    };
+    let changes = match batch.claims.is_empty() {
+        true => state.stop_tasks_on_given_up_data(),
+        false => vec![Change::UpdateClaims(batch.claims.into_iter().map(update).collect())],
+    };
+    DueClaims { changes, wanted: batch.wanted, uses }
 }
 
 /// Returns whether the program of a task has started.
-pub(super) fn has_run(task: &Task) -> bool {
+fn has_run(task: &Task) -> bool {
     task.status.running_since.is_some() || matches!(task.status.state, TaskState::Complete | TaskState::Failed)
 }
 
 /// The updates of one proposal.
 struct ClaimBatch<'a> {
     state: &'a State,
+    frozen: &'a BTreeSet<ClaimKey>,
     claims: BTreeMap<ClaimKey, Option<DataClaim>>,
+    wanted: BTreeSet<ClaimKey>,
 }
 
 impl ClaimBatch<'_> {
     /// Adds writes that belong together. If one of their claims has a write already, they must wait.
     fn add(&mut self, writes: Vec<(ClaimKey, Option<DataClaim>)>) {
-        if self.claims.len() < UPDATES_MAX && writes.iter().all(|(key, _)| !self.claims.contains_key(key)) {
+        if self.claims.len() >= UPDATES_MAX || writes.iter().any(|(key, _)| self.claims.contains_key(key)) {
+            return;
+        }
+        self.wanted.extend(writes.iter().map(|(key, _)| key.clone()));
+        if writes.iter().all(|(key, _)| !self.frozen.contains(key)) {
             self.claims.extend(writes);
         }
     }
 
-    fn into_change(self) -> Change {
-        let update = |((source, slot, service), after): (ClaimKey, _)| ClaimUpdate {
-            before: self.state.claims().get(&source, slot, &service).cloned(),
-            after,
-        };
-        Change::UpdateClaims(self.claims.into_iter().map(update).collect())
-    }
-
     /// Lets each claim follow the last report of its node, and the spec of its service.
-    fn follow_reports<'c>(&mut self, claims: impl Iterator<Item = &'c DataClaim>) {
+    fn follow_reports(&mut self) {
         let state = self.state;
-        let mut shapes = BTreeMap::new();
-        for claim in claims {
+        for claim in state.claims().iter().map(Arc::as_ref) {
             if state.is_deleted(claim) {
                 // The data that the slot had left for the deleted copy does not become its data again.
                 let is_older = |it: &&DataClaim| {
@@ -158,7 +91,7 @@ impl ClaimBatch<'_> {
                 self.add(older.map(DataClaim::key).chain([claim.key()]).map(|key| (key, None)).collect());
                 continue;
             }
-            if state.is_spent_permit(claim) {
+            if state.is_disowned(claim) {
                 self.add(vec![(claim.key(), None)]);
                 continue;
             }
@@ -171,18 +104,14 @@ impl ClaimBatch<'_> {
                 state.reported_mark(claim).map_or(next.mark.content, |it| it.content.max(next.mark.content));
             match state.service_by_name(&claim.service) {
                 // The service was removed between the decision on this claim and its commit.
-                None if claim.left == 0 => next.left = state.index(),
+                None if !claim.is_left() => next.left = state.index(),
                 None => {}
-                Some(service) => {
-                    if let Some(stack) = stack_of(&service.spec.labels) {
-                        let specs = state.services_of_stack(stack).filter(|it| !it.removing).map(|it| &it.spec);
-                        next.stack_shape = *shapes.entry(stack).or_insert_with(|| stack_shape(stack, specs));
-                    }
+                Some(_) => {
                     next.abandoned_turn = state.due_turn(claim);
                     if next.is_abandoned() && !claim.is_abandoned() {
                         // A rollback may return the service to the writers beside which it has run.
                         let others =
-                            state.steady_writers(&claim.source).filter(|_| claim.rival.is_empty() && claim.left == 0);
+                            state.steady_writers(&claim.source).filter(|_| !claim.is_hold() && !claim.is_left());
                         let all: BTreeSet<&String> =
                             others.filter(|it| **it != claim.service).chain(&claim.partners).collect();
                         next.partners = all.into_iter().cloned().collect();
@@ -205,10 +134,8 @@ impl ClaimBatch<'_> {
             if !(has_mounts || has_image_volumes) {
                 continue;
             }
-            if state.has_successor(service) {
-                let claims = state.slots(service.id).flat_map(|(_, tasks)| state.first_image_claims(service, &tasks));
-                claims.for_each(|claim| self.record(claim));
-            } else if service.revisions.values().any(|it| DataView::of(state, service, it).writes_data()) {
+            let writes_data = |it: &Arc<Revision>| DataView::of(state, service, it).writes_data();
+            if !state.has_successor(service) && service.revisions.values().any(writes_data) {
                 let uses = state.slots(service.id).flat_map(|(_, tasks)| DataUse::of_slot(state, service, &tasks));
                 for data_use in uses.chain(DataUse::of_idle_slots(state, service)) {
                     count += 1;
@@ -235,36 +162,15 @@ impl ClaimBatch<'_> {
                 self.add(holds.into_iter().map(|hold| (hold.key(), Some(hold))).collect());
                 continue;
             }
-            tasks.for_each(|task| self.take_over(&view, task.slot, |_, _| true));
-        }
-    }
-
-    /// Lets a service without replicas take over within its stack, so that a rename keeps its data guarded.
-    fn follow_idle_renames(&mut self) {
-        let state = self.state;
-        for service in state.services().filter(|it| !it.removing && it.spec.mode == Mode::Replicated { replicas: 0 }) {
-            let Some(stack) = stack_of(&service.spec.labels) else { continue };
-            let view = DataView::of(state, service, service.current());
-            let is_renamed = |old: &DataClaim, target: &str| {
-                old.stack == stack && is_same_path(target, &old.target) && view.missing_holds(service).is_empty()
-            };
-            // The best copy keeps its slot, so each replica that returns finds its own.
-            let best = view.ties(FIRST).into_iter().find_map(|tie| match tie.cause {
-                TieCause::Claim(old) if matches!(old.slot, Slot::Replica(_)) && old.left > 0 => Some(old.slot),
-                _ => None,
-            });
-            if let Some(slot) = best {
-                self.take_over(&view, slot, is_renamed);
-            }
+            tasks.for_each(|task| self.take_over(&view, task.slot));
         }
     }
 
     /// Gives a slot the claims of removed services on its data.
-    fn take_over(&mut self, view: &DataView<'_>, slot: Slot, may_take: impl Fn(&DataClaim, &str) -> bool) {
+    fn take_over(&mut self, view: &DataView<'_>, slot: Slot) {
         for tie in view.ties(slot) {
             if let TieCause::Claim(old) = tie.cause
                 && self.state.service_by_name(&old.service).is_none()
-                && may_take(old, tie.target)
             {
                 let DataClaim { mark, is_shared, lost_at, .. } = *old;
                 let new = view.new_claim(&tie.source, tie.target, slot, old.node);
@@ -275,18 +181,18 @@ impl ClaimBatch<'_> {
     }
 
     /// Adds the claim of a slot that uses its data. The slot's service takes over from the removed
-    /// services that have left this data behind, with the copies of their other slots. A former neighbor
-    /// leaves them their claims, because these guard their return.
+    /// services that have left this data behind, with the copies of their other slots. A neighbor that
+    /// mounts it at another path leaves them their claims, because these guard their return.
     fn record(&mut self, claim: DataClaim) {
         let (state, claims) = (self.state, self.state.claims());
         let is_left =
             |other: &&DataClaim| other.service != claim.service && state.service_by_name(&other.service).is_none();
         let is_same = |it: &&DataClaim| it.node == claim.node || (it.slot, it.mark.id) == (claim.slot, claim.mark.id);
-        let former = claims.on_source(&claim.source).filter(is_same).filter(is_left).filter(|_| claim.left == 0);
+        let former = claims.on_source(&claim.source).filter(is_same).filter(is_left).filter(|_| !claim.is_left());
         let former: BTreeSet<&String> = former.map(|other| &other.service).collect();
         let mut writes = BTreeMap::new();
         for old in claims.on_source(&claim.source).filter(|other| former.contains(&other.service)) {
-            if !state.has_stood_beside(old, &claim) {
+            if old.stack.is_empty() || old.stack != claim.stack || is_same_path(&old.target, &claim.target) {
                 writes.insert(old.key(), None);
             }
             let is_free = claims.get(&old.source, old.slot, &claim.service).is_none();
@@ -312,16 +218,25 @@ impl ClaimBatch<'_> {
 impl State {
     /// Returns whether the leader is about to derive the first claim on a volume of the image from the tasks of a slot.
     pub(crate) fn awaits_image_claim(&self, service: &Service, tasks: &[&Task]) -> bool {
-        tasks.iter().any(|task| self.has_unbound_image_volume(task))
-            && !self.first_image_claims(service, tasks).is_empty()
-    }
-
-    /// Returns the first claims on volumes of the image that are due for the tasks of a slot.
-    pub(crate) fn first_image_claims(&self, service: &Service, tasks: &[&Task]) -> Vec<DataClaim> {
-        let is_first = |it: &DataClaim| {
+        let is_first = |it: DataClaim| {
             image_volume_path(&it.source).is_some() && self.claims().get(&it.source, it.slot, &it.service).is_none()
         };
-        DataUse::of_slot(self, service, tasks).iter().flat_map(DataUse::claims).filter(is_first).collect()
+        self.feature_level() >= feature::LEADER_CLAIMS
+            && tasks.iter().any(|task| self.unbound_copy(task).is_some_and(|copy| copy.has_files))
+            && !self.has_successor(service)
+            && DataUse::of_slot(self, service, tasks).iter().flat_map(DataUse::claims).any(is_first)
+    }
+
+    /// Returns whether the files of a claim are no data under the present spec of its service.
+    fn is_disowned(&self, claim: &DataClaim) -> bool {
+        let Some(service) = self.service_by_name(&claim.service) else { return false };
+        let view = DataView::of(self, service, service.current());
+        if image_volume_path(&claim.source).is_some() {
+            return view.is_cache(&claim.target) || (view.has_several_replicas() && !view.covers(&claim.target));
+        }
+        let mut mounts =
+            service.spec.task.data_targets().filter(|(mount, _)| view.is_mount_of(mount, claim)).peekable();
+        has_only_caches(&service.spec.labels) || (mounts.peek().is_some() && mounts.all(|(_, at)| view.is_cache(at)))
     }
 
     /// Returns whether the node of a claim has said that a user has deleted the data.
@@ -331,7 +246,7 @@ impl State {
             data.marks.sources.get(&claim.source).is_some_and(|it| it.id.is_some() && it.id == claim.mark.id);
         // The list of deleted copies has no anonymous volumes.
         let is_listed = match image_volume_path(&claim.source) {
-            Some(_) => data.is_complete && (claim.is_abandoned() || (claim.left > 0 && claim.mark.id.is_some())),
+            Some(_) => data.is_complete && (claim.is_abandoned() || (claim.is_left() && claim.mark.id.is_some())),
             None => claim.mark.id.is_some_and(|id| data.marks.deleted.contains(&id)),
         };
         is_listed && !is_there
@@ -448,10 +363,10 @@ impl<'a> DataUse<'a> {
             ..self.view.new_claim(&source, target, self.slot, self.node.id)
         };
         let stored = state.claims().get(&source, self.slot, &seen.service);
-        let own = self.view.own_claim(mount, self.slot).filter(|own| own.node != DataClaim::ANY_NODE);
+        let own = self.view.own_claim(mount, self.slot).filter(|own| own.place().is_some());
         let inherited = || self.view.inherited_claim(mount, &source, self.slot);
         let known = own.or_else(|| inherited().filter(|other| !self.has_run_apart_from(other, &seen)));
-        let is_held = stored.is_some_and(|it| !it.rival.is_empty()) && !self.is_running();
+        let is_held = stored.is_some_and(|it| it.is_hold()) && !self.is_running();
         if self.node.description.data.kind(&source) == Some(DataKind::Old) || is_held {
             return None;
         }
@@ -506,16 +421,23 @@ impl<'a> DataUse<'a> {
         is_empty || self.service.spec.task.placement.volume_move_after.is_some()
     }
 
+    /// Returns whether this slot is the single replica, and not one that a scale-down removes.
+    fn is_only_replica(&self) -> bool {
+        let mut others = self.view.state.tasks_of(self.service.id).filter(|it| it.slot != self.slot);
+        let stays = self.task.is_some_and(Task::is_live);
+        self.view.claims_image_volumes() && others.all(|other| stays && !other.is_live())
+    }
+
     /// Returns the claim of a slot that has none yet.
     fn first_claim(&self, seen: DataClaim, mount: &DataMount) -> Option<DataClaim> {
         let (state, service) = (self.view.state, self.service);
         // Only a stack returns to the volume of its image after a removal.
         let is_final = service.removing && seen.stack.is_empty();
-        if image_volume_path(&seen.source).is_some() && (is_final || !self.view.may_claim(&seen, self.task)) {
+        if image_volume_path(&seen.source).is_some() && (is_final || !self.is_only_replica()) {
             return None;
         }
         // The successor of a removed service has taken this copy over already.
-        let is_taken = |other: &DataClaim| other.left == 0 && other.mark.id == seen.mark.id;
+        let is_taken = |other: &DataClaim| !other.is_left() && other.mark.id == seen.mark.id;
         if service.removing && state.claims().on_source(&seen.source).any(is_taken) {
             return None;
         }
@@ -536,12 +458,7 @@ impl<'a> DataUse<'a> {
         let original = state.volume_node(service, Slot::Replica(1)).or(service.placement_status.last_node);
         let is_first = || state.claims().on_node(seen.node).all(|other| other.service != seen.service);
         let is_original = original == Some(seen.node) && !service.spec.mode.is_single() && is_first();
-        let since = match image_volume_path(&seen.source) {
-            // The order of their last reports must not rank the replicas of a removed stack.
-            Some(_) if self.view.claims_at_removal(seen.node) => service.meta.version,
-            _ if is_original => 0,
-            _ => seen.since,
-        };
+        let since = if is_original { 0 } else { seen.since };
         (is_known && is_used).then_some(DataClaim { since, ..seen })
     }
 }

@@ -8,20 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
-use skep_proto::model::{Mode, Service, ServiceId, ServiceSpec};
+use skep_proto::model::{Mode, ServiceId, ServiceSpec};
 use skep_proto::pb;
 
 use super::explain::{DataStory, place_of};
 use super::losses::{DataLoss, is_provided_path, whereabouts};
 use super::overlap::{is_database, new_overlap};
-use super::record::stack_shape;
-use super::replacement::{Replacement, StackComparison};
+use super::replacement::dropped_data;
 use super::tie::short_name;
-use super::unsaved::{takes_place_of, unsaved_copy};
 use super::writers::{FIRST, OtherWriter};
 use super::{DataClaim, DataView};
 use crate::feature;
-use crate::store::{Change, State};
+use crate::store::{Change, ClaimState, State};
 
 /// Says where new specs come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,7 +50,7 @@ pub(crate) struct SpecChange<'a> {
     pub(crate) new_data: BTreeSet<String>,
     /// The services whose image has a `VOLUME` without a mount.
     pub(crate) image_volumes: BTreeSet<String>,
-    /// The paths of each `VOLUME`, for the services whose image the client or the leader has tried to read.
+    /// The paths of each `VOLUME`, for the services whose image the client has read.
     pub(crate) volume_paths: BTreeMap<String, &'a pb::VolumePaths>,
     pub(crate) allows_second_writer: bool,
     pub(crate) hides_other_stacks: bool,
@@ -64,6 +62,8 @@ pub(crate) struct DataReview {
     /// The reasons why services must not get their specs.
     pub(crate) refusals: Vec<(String, String)>,
     pub(crate) notices: Vec<(String, String)>,
+    /// The data that a rollback leaves, and for which a deploy would need a flag.
+    pub(crate) warnings: Vec<(String, String)>,
     /// The claims that belong into the same transaction.
     pub(crate) claims: Vec<DataClaim>,
     /// Like `claims`, for the records of removed services.
@@ -74,7 +74,8 @@ pub(crate) struct DataReview {
 pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
     let mut reviewer = DataReviewer { state, change, found: DataReview::default() };
     let stack = change.specs.first().and_then(|(_, spec)| stack_of(&spec.labels)).filter(|_| change.is_deploy());
-    let comparison = stack.and_then(|stack| StackComparison::of(state, change, stack));
+    let adds_service = change.specs.iter().any(|(_, spec)| state.service_by_name(spec.name.as_str()).is_none());
+    let dropped = stack.filter(|_| adds_service).map(|stack| dropped_data(state, change, stack)).unwrap_or_default();
     for (id, spec) in &change.specs {
         let story = DataStory::of_spec(state, *id, spec);
         reviewer.check_own_tasks(&story);
@@ -87,33 +88,18 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
         let has_image_volume = change.image_volumes.contains(&spec.name.folded());
         let mut losses = story.losses(has_image_volume, &is_shared);
         losses.extend(story.left_servers());
-        losses.extend(story.left_replica_files());
-        losses.extend(change.volume_paths.get(&spec.name.folded()).iter().flat_map(|it| story.lost_volumes(it)));
-        losses.extend(story.stuck_files());
-        losses.extend(story.unordered_data());
+        losses.extend(change.volume_paths.get(&spec.name.folded()).and_then(|it| story.undeclared_volume(it)));
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {
-            losses.extend(story.lost_data());
+            losses.extend(story.lost_data(change.allows_new_data(spec)));
         }
-        if change.is_deploy() {
-            losses.extend(story.unreported_files(has_image_volume));
-        }
-        match comparison.as_ref().and_then(|it| it.decide(&story)) {
-            Some(Replacement::Loses(loss)) => losses.push(loss),
-            Some(Replacement::Waits(changes, message)) => {
-                reviewer.found.records.extend(changes);
-                reviewer.notice(spec, &format!("would get {message}, so it waits"));
-            }
-            None => {}
-        }
+        losses.extend(story.replacement(change, &dropped));
         reviewer.decide(spec, losses);
-        reviewer.announce_unsaved(*id, spec);
         reviewer.check_writers(&story);
     }
     reviewer.announce_removals();
     if let Some(stack) = stack.filter(|_| change.origin == SpecOrigin::Files) {
-        let is_reviewed = |it: &Service| change.declared.contains(&it.spec.name.folded());
-        reviewer.found.records = state.forget_services(stack, u64::MAX, is_reviewed);
+        reviewer.found.records = state.forget_services(stack);
         if !change.hides_other_stacks {
             reviewer.announce_removed_twin(stack);
         }
@@ -121,7 +107,16 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
     reviewer.found
 }
 
+/// Returns the name under which the files have a service. A step before its start has no name of its own.
+fn main_name(spec: &ServiceSpec) -> String {
+    spec.labels.get(PRE_START_LABEL).map_or_else(|| spec.name.folded(), |main| main.to_ascii_lowercase())
+}
+
 impl SpecChange<'_> {
+    fn allows_new_data(&self, spec: &ServiceSpec) -> bool {
+        self.new_data.contains(&main_name(spec)) || self.new_data.contains(&spec.name.folded())
+    }
+
     fn is_deploy(&self) -> bool {
         matches!(self.origin, SpecOrigin::Files | SpecOrigin::PartOfFiles)
     }
@@ -158,35 +153,39 @@ impl<'a> DataReviewer<'a> {
     /// Refuses a deploy that loses data, unless the user allows it. Otherwise says which data is left.
     fn decide(&mut self, spec: &ServiceSpec, losses: Vec<DataLoss>) {
         let change = self.change;
-        let name =
-            spec.labels.get(PRE_START_LABEL).map_or_else(|| spec.name.folded(), |main| main.to_ascii_lowercase());
-        let is_allowed = change.new_data.contains(&name) || change.new_data.contains(&spec.name.folded());
+        let name = main_name(spec);
+        let short = short_name(&name, stack_of(&spec.labels).unwrap_or_default()).trim_start_matches('_');
+        let flag = match change.origin {
+            SpecOrigin::Files => format!("--allow-new-data={short}"),
+            _ => format!("`skep stack deploy --allow-new-data={short}`"),
+        };
         let mut told = BTreeSet::new();
         for DataLoss { message, cure, permit } in losses {
-            let short = short_name(&name, stack_of(&spec.labels).unwrap_or_default()).trim_start_matches('_');
-            let reason = match (cure.filter(|_| change.is_deploy()), permit) {
-                (Some(cure), _) if !is_allowed && change.origin == SpecOrigin::Files => {
-                    format!("{cure}, or use --allow-new-data={short}")
-                }
-                (Some(cure), _) if !is_allowed => {
-                    format!("{cure}, or use `skep stack deploy --allow-new-data={short}`")
-                }
-                (Some(_), Err(reason)) => reason,
-                (cure, permit) => {
-                    let permit = permit.unwrap_or_default();
-                    // Without its permit, the task waits for a decision.
-                    let is_held = cure.is_none() && !permit.is_empty();
-                    let is_stopped = spec.mode == Mode::Replicated { replicas: 0 };
-                    let verb = if is_held || is_stopped { "would start" } else { "starts" };
-                    self.found.claims.extend(permit.into_iter().filter(|_| cure.is_some()));
-                    // A service with many slots would fill the screen.
-                    if told.len() < 3 && told.insert(message.clone()) {
-                        self.notice(spec, &format!("{verb} with {message}"));
-                    }
-                    continue;
-                }
+            let needs_consent = cure.is_some() && change.is_deploy();
+            if let Some(cure) = cure.as_ref().filter(|_| needs_consent && !change.allows_new_data(spec)) {
+                return self.refuse(spec, format!("it would get {message}; {cure}, or use {flag}"));
+            }
+            let permit = match permit {
+                Err(reason) if needs_consent => return self.refuse(spec, format!("it would get {message}; {reason}")),
+                permit => permit.unwrap_or_default(),
             };
-            return self.refuse(spec, format!("it would get {message}; {reason}"));
+            // Without its permit, the task waits for a decision.
+            let is_held = !needs_consent && !permit.is_empty();
+            let is_stopped = spec.mode == Mode::Replicated { replicas: 0 };
+            let text = format!("{} with {message}", if is_held || is_stopped { "would start" } else { "starts" });
+            self.found.claims.extend(permit.into_iter().filter(|_| needs_consent));
+            // A service with many slots would fill the screen.
+            if told.len() >= 3 || !told.insert(message) {
+                continue;
+            }
+            if cure.is_some() && change.is_rollback() {
+                let back =
+                    stack_of(&spec.labels).map(|_| format!("; to undo this, deploy the newer files with {flag}"));
+                let text = format!("service {} {text}{}", spec.name, back.unwrap_or_default());
+                self.found.warnings.push((spec.name.to_string(), text));
+            } else {
+                self.notice(spec, &text);
+            }
         }
     }
 
@@ -197,7 +196,7 @@ impl<'a> DataReviewer<'a> {
         let is_declared = |other: &String| change.is_deploy() && change.declared.contains(other);
         for (mount, target) in view.written_targets() {
             let source = view.source_in(&mount, FIRST);
-            let holds = || state.claims().on_slot(&source, FIRST).filter(|it| !it.rival.is_empty());
+            let holds = || state.claims().on_slot(&source, FIRST).filter(|it| it.is_hold());
             let is_released = |it: &&DataClaim| {
                 let other =
                     [(&it.service, &it.rival), (&it.rival, &it.service)].into_iter().find(|(own, _)| **own == name);
@@ -268,33 +267,9 @@ impl<'a> DataReviewer<'a> {
     /// Records that a service may write beside the rival of a hold.
     fn declare(&mut self, mut hold: DataClaim) {
         let earlier = self.found.claims.iter().rfind(|it| it.key() == hold.key());
-        if earlier.is_none_or(|it| it.rival.is_empty()) {
+        if earlier.is_none_or(|it| !it.is_hold()) {
             hold.partners = earlier.map_or(hold.partners, |it| it.partners.clone());
             self.found.claims.push(self.state.released(&hold));
-        }
-    }
-
-    /// Says that a service will lack what its predecessor has not saved yet.
-    fn announce_unsaved(&mut self, id: ServiceId, spec: &ServiceSpec) {
-        let state = self.state;
-        let own = state.service_by_name(spec.name.as_str());
-        let removed = self.change.removed.iter().filter(|_| own.is_none()).filter_map(|it| state.service_by_name(it));
-        let stack = stack_of(&spec.labels).filter(|_| own.is_none() && self.change.origin == SpecOrigin::Files);
-        let living = stack.into_iter().flat_map(|it| state.services_of_stack(it)).filter(|it| !it.removing);
-        let unlisted = living.filter(|it| !self.change.declared.contains(&it.spec.name.folded()));
-        let has_volume = self.change.image_volumes.contains(&spec.name.folded());
-        let renamed = unlisted.filter(|it| takes_place_of(state, it, spec, has_volume));
-        let predecessors: Vec<_> = own.into_iter().chain(removed).chain(renamed).collect();
-        let paths = self.change.volume_paths.get(&spec.name.folded()).copied();
-        if let Some(place) =
-            predecessors.iter().find_map(|live| unsaved_copy(state, live, (id, spec), has_volume, paths))
-        {
-            let is_unread = paths.is_some_and(|it| !it.error.is_empty());
-            let verb = if is_unread { "has an image that cannot be read, and may start" } else { "starts" };
-            let text = format!(
-                "{verb} without {place}; that node has reported no files yet, and what the old task saves will stay there"
-            );
-            self.notice(spec, &text);
         }
     }
 
@@ -309,23 +284,23 @@ impl<'a> DataReviewer<'a> {
                 is_named && old.is_filled() && state.claimant(old).is_some() && !change.specs.iter().any(is_taken)
             };
             let claims = state.claims().of_service(&live.spec.name.folded()).filter(is_left);
-            let loose = state.loose_copies(live);
-            let places: BTreeSet<String> = claims.chain(&loose).map(|old| whereabouts(state, old)).collect();
+            let places: BTreeSet<String> = claims.map(|old| whereabouts(state, old)).collect();
             for place in places.iter().take(3) {
                 self.notice(&live.spec, &format!("leaves its data in {place}"));
             }
         }
     }
 
-    /// Adds one notice if a new stack has the same services and volumes as a removed one with data.
+    /// Adds one notice if a new stack has the same volumes in the same services as a removed one with data.
     fn announce_removed_twin(&mut self, stack: &str) {
         let (state, specs) = (self.state, &self.change.specs);
         if state.services_of_stack(stack).any(|it| !it.removing) {
             return;
         }
         let is_volume = |source: &str| !is_path(source) && image_volume_path(source).is_none();
-        let in_files =
-            |it: &DataClaim| [&it.service, &it.source, &it.target].map(|name| short_name(name, &it.stack).to_owned());
+        let in_files = |it: &DataClaim| {
+            [&it.service, &it.source, &it.target, &it.image].map(|name| short_name(name, &it.stack).to_owned())
+        };
         let mut own = BTreeSet::new();
         for (id, spec) in specs {
             let view = DataView::of_spec(state, *id, spec);
@@ -337,9 +312,8 @@ impl<'a> DataReviewer<'a> {
                 own.insert(in_files(&view.new_claim(&source, target, FIRST, DataClaim::ANY_NODE)));
             }
         }
-        let shape = stack_shape(stack, specs.iter().map(|(_, spec)| *spec));
         let mut others: BTreeMap<&str, Vec<&DataClaim>> = BTreeMap::new();
-        for claim in state.claims().iter().filter(|it| it.stack_shape == shape && it.left > 0 && !it.is_abandoned()) {
+        for claim in state.claims().iter().filter(|it| it.state() == ClaimState::Left && !it.stack.is_empty()) {
             if claim.slot == FIRST && is_volume(&claim.source) && !claim.stack.eq_ignore_ascii_case(stack) {
                 others.entry(&claim.stack).or_default().push(claim);
             }

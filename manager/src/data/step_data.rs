@@ -91,7 +91,7 @@ impl State {
         for claim in self.claims().of_service(&service.spec.name.folded()).filter(|it| self.claimant(it).is_some()) {
             let Some(record) = claim.mark.id.and_then(|id| self.backup_of_data(id)) else { continue };
             // The record of a stack that has just returned may not be protected again yet.
-            let returns = record.protected_since == 0 && claim.is_filled() && claim.rival.is_empty();
+            let returns = record.protected_since == 0 && claim.is_filled() && !claim.is_hold();
             let policy: BackupPolicy = policy_text(&service.spec.labels, &claim.target).parse().unwrap_or_default();
             let is_usable = |it: &pb::RepositoryStatus| {
                 (it.wanted_since > 0 || (returns && policy.uses(&it.target)))

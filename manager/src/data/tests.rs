@@ -1,9 +1,11 @@
 //! Tests of the rule for data, with the real orchestrator and scheduler, on nodes with simulated disks.
 
+mod caches;
 mod deploys;
 mod first_writes;
 mod image_volumes;
 mod last_use;
+mod overlap;
 mod replacements;
 mod slots;
 mod writers;
@@ -11,7 +13,8 @@ mod writers;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skep_proto::model::data::{image_volume_path, image_volume_source};
+use skep_proto::model::cache::{CACHE_LABEL, cache_label};
+use skep_proto::model::data::{ImageVolumeSource, image_volume_path, image_volume_source};
 use skep_proto::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, DataMarks};
 use skep_proto::model::mount::BindOptions;
 use skep_proto::model::stack::NAMESPACE_LABEL;
@@ -44,7 +47,7 @@ struct Swarm {
     last_id: u64,
     /// Whether the nodes pass on the volumes of images.
     hands_over: bool,
-    /// What node 1 reports on the volumes of images. `None` for a node of version 0.2.
+    /// What node 1 reports on the volumes of images.
     first_writes: Option<pb::FirstWrites>,
 }
 
@@ -170,6 +173,7 @@ impl Swarm {
                 given_up: given_up.clone(),
                 deleted: self.deleted.clone(),
                 hands_over: self.hands_over,
+                kept_for: disk.keys().filter_map(|it| Some(ImageVolumeSource::parse(it)?.service)).collect(),
                 first_writes: self.first_writes.clone().filter(|_| id == node_id(1)).map(Box::new),
                 ..DataMarks::default()
             };
@@ -277,13 +281,16 @@ impl Swarm {
 
     /// Deploys the specs as the files of their stack. Returns the notices, or the first problem.
     fn deploy(&mut self, specs: &[ServiceSpec], flags: pb::DeployStackRequest) -> Result<String, String> {
+        let planned = self.plan_deploy(specs, flags);
+        self.apply_plan(planned)
+    }
+
+    fn plan_deploy(&mut self, specs: &[ServiceSpec], flags: pb::DeployStackRequest) -> StackTransaction {
         let services = specs.iter().map(|it| pb::StackService { spec: Some(it.into()), dependencies: Vec::new() });
         let name = specs[0].labels[NAMESPACE_LABEL].clone();
         let spec = Some(pb::StackSpec { name, services: services.collect(), objects: Vec::new() });
         let seed = self.world.seed();
-        let planned =
-            deploy(&self.world.state, &pb::DeployStackRequest { spec, ..flags }, self.world.now, seed).unwrap();
-        self.apply_plan(planned)
+        deploy(&self.world.state, &pb::DeployStackRequest { spec, ..flags }, self.world.now, seed).unwrap()
     }
 
     /// Rolls a stack back to its first revision. Returns the notices, or the first problem.

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::data_mark::{DataContent, DataMark};
+use skep_proto::model::image_volumes::image_repository;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::template::TaskValues;
-use skep_proto::model::{DataKind, DataMount, Mode, Moment, NodeId, Service, ServiceSpec, Slot, TaskId};
+use skep_proto::model::{DataKind, DataMount, Moment, NodeId, Service, ServiceSpec, Slot, TaskId};
 
 use super::binding::end_of_wait;
 use super::identity::mark_on;
@@ -44,8 +45,7 @@ pub(crate) enum TieCause<'a> {
 
 /// Returns the name of an image without its tag and digest.
 pub(crate) fn repository_of(spec: &ServiceSpec) -> &str {
-    let name = spec.task.container.image.split('@').next().unwrap_or_default();
-    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
+    image_repository(&spec.task.container.image)
 }
 
 /// Returns the name that a service or a volume has in the files of its stack.
@@ -66,7 +66,7 @@ impl<'a> DataView<'a> {
 
     /// Returns the mounts that tasks write, each with its path in the container.
     pub(crate) fn written_targets(&self) -> impl Iterator<Item = (DataMount, &'a str)> + use<'a> {
-        self.task.data_targets().filter(|(mount, _)| mount.is_written).chain(self.image_volumes())
+        self.data_targets().filter(|(mount, _)| mount.is_written).chain(self.image_volumes())
     }
 
     fn tie(&self, mount: &DataMount, target: &'a str, slot: Slot) -> Option<DataTie<'a>> {
@@ -109,9 +109,9 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns whether the replicas may all run beside one copy of a volume.
-    fn stays_together(&self, mount: &DataMount, source: &str) -> bool {
+    pub(super) fn stays_together(&self, mount: &DataMount, source: &str) -> bool {
         let placement = &self.task.placement;
-        matches!(self.spec.mode, Mode::Replicated { replicas: 2.. })
+        self.has_several_replicas()
             && !is_path(source)
             && image_volume_path(source).is_none()
             && !mount.source.contains(".Node.")
@@ -185,7 +185,7 @@ impl<'a> DataView<'a> {
 
     /// Returns the claim that keeps all slots of this service away from the data of a rival.
     pub(super) fn hold(&self, mount: &DataMount) -> Option<&'a DataClaim> {
-        let claim = self.own_claim(mount, Slot::Replica(1)).filter(|claim| !claim.rival.is_empty())?;
+        let claim = self.own_claim(mount, Slot::Replica(1)).filter(|claim| claim.is_hold())?;
         let rival = self.state.service_by_name(&claim.rival)?;
         let writes = DataView::of(self.state, rival, rival.current()).writes_data_of(claim);
         (writes && self.state.may_write(rival)).then_some(claim)

@@ -18,11 +18,6 @@ const CHECKED_MAX: usize = 256;
 
 /// Returns a message if a task waits for its data.
 pub(crate) fn wait_reason(state: &State, service: &Service, task: &Task) -> Option<String> {
-    let by_mounts = || wait_for_mounts(state, service, task);
-    state.wait_of_successor(service).or_else(by_mounts).or_else(|| state.wait_of_replica(service, task))
-}
-
-fn wait_for_mounts(state: &State, service: &Service, task: &Task) -> Option<String> {
     let revision = service.revision_of(task)?;
     let view = DataView::of(state, service, revision);
     if revision.task.data_mounts().next().is_none() && !view.writes_data() {
@@ -39,7 +34,8 @@ pub(crate) fn has_chosen_since(state: &State, ended: &Task) -> bool {
     claims.any(|claim| claim.replaces.is_some() && claim.since >= ended.meta.version)
 }
 
-fn names(state: &State, nodes: &BTreeSet<NodeId>) -> String {
+/// Returns the first hostnames, as in `nodes n1, n2`.
+pub(super) fn names(state: &State, nodes: &BTreeSet<NodeId>) -> String {
     let mut names: Vec<String> = nodes.iter().take(NAMED_MAX).map(|node| name_of(state, *node)).collect();
     names.sort();
     let more = if nodes.len() > NAMED_MAX { format!(" and {} more", nodes.len() - NAMED_MAX) } else { String::new() };
@@ -88,7 +84,8 @@ impl DataCheck<'_> {
     }
 
     fn start_first(&self) -> Option<String> {
-        let mut written = self.spec.task.owned_mounts(self.spec.mode).filter(|mount| mount.is_written);
+        let is_data = |mount: &DataMount| mount.is_written && self.view.data_targets().any(|(it, _)| it == *mount);
+        let mut written = self.spec.task.owned_mounts(self.spec.mode).filter(is_data);
         let source = source_text(&written.next().filter(|_| self.spec.update.start_first)?.source);
         Some(format!(
             "an update of service {} runs two tasks on {source} at the same time; a database needs the update order \
@@ -183,9 +180,9 @@ impl DataCheck<'_> {
             placed.all(|task| task.node == Some(*node))
         };
         let claimed = self.view.common_copy(mount, source).filter(|_| mount.is_written).map(|copy| copy.node);
-        if let Some(node) = self.view.common_node(mount, source).or(claimed).filter(runs_only_on) {
-            let node = name_of(self.state, node);
-            return format!("all replicas of service {name} share {text} on node {node}, so they run there");
+        let node = self.view.common_node(mount, source).or(claimed).filter(runs_only_on);
+        if node.is_some() || !self.view.nodes_for_one_copy(mount, source).is_empty() {
+            return format!("all replicas of service {name} share {text}, so they run on one node");
         }
         let effect = match self.spec.routes.is_empty() {
             true => format!(

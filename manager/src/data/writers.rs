@@ -13,7 +13,7 @@ use super::overlap::is_database;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, mark_on, repository_of};
 use crate::feature;
-use crate::store::State;
+use crate::store::{ClaimState, State};
 
 /// The slot whose claim holds a whole service.
 pub(super) const FIRST: Slot = Slot::Replica(1);
@@ -40,10 +40,7 @@ impl State {
 
     /// Returns the names of the services that have used a source, and have mounted it ever since.
     pub(super) fn steady_writers<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a String> + use<'a> {
-        let is_steady = |it: &&DataClaim| {
-            it.left == 0 && !it.is_abandoned() && it.rival.is_empty() && it.node != DataClaim::ANY_NODE
-        };
-        self.claims().on_source(source).filter(is_steady).map(|it| &it.service)
+        self.claims().on_source(source).filter(|it| it.state() == ClaimState::Active).map(|it| &it.service)
     }
 
     /// Returns whether a service that has given up a source still has a task on it, and this service would be
@@ -80,7 +77,7 @@ impl<'a> DataView<'a> {
         let is_foreign = stack_of(&self.spec.labels) != stack_of(&other.service.spec.labels);
         let name = self.spec.name.folded();
         let has_kept_claim =
-            self.state.claims().on_source(&other.claim.source).any(|it| it.service == name && it.left > 0);
+            self.state.claims().on_source(&other.claim.source).any(|it| it.service == name && it.is_left());
         is_foreign && other.claim.is_filled() && is_same_path(&other.claim.target, other.target) && !has_kept_claim
     }
 
@@ -101,7 +98,7 @@ impl<'a> DataView<'a> {
             // Both services would wait for data that is missing, and start together when it returns.
             let nodes = state.nodes_with_data(&claim);
             let is_same_copy = nodes.is_empty() || nodes.into_iter().any(|node| self.allows(node));
-            (is_same_copy && claim.rival.is_empty() && seen.insert(service.id)).then_some(OtherWriter {
+            (is_same_copy && !claim.is_hold() && seen.insert(service.id)).then_some(OtherWriter {
                 service,
                 claim,
                 target,
@@ -129,7 +126,7 @@ impl<'a> DataView<'a> {
             let (_, target) = view.written_targets().find(|(it, _)| view.source_in(it, FIRST) == source)?;
             let claim = view.new_claim(source, target, FIRST, DataClaim::ANY_NODE);
             let own = || state.claims().of_service(&claim.service);
-            let is_known = own().any(|it| (it.source == source && it.rival.is_empty()) || it.rival == name);
+            let is_known = own().any(|it| (it.source == source && !it.is_hold()) || it.rival == name);
             let can_meet =
                 state.nodes().any(|it| self.task.placement.allows(it) && other.spec.task.placement.allows(it));
             (!is_known && can_meet).then_some(claim)
@@ -146,7 +143,7 @@ impl<'a> DataView<'a> {
         let old = &other.claim;
         let rival = old.service.clone();
         match self.state.claims().get(&old.source, FIRST, &self.spec.name.folded()) {
-            Some(own) if own.left == 0 && own.node != DataClaim::ANY_NODE => DataClaim { rival, ..own.clone() },
+            Some(own) if !own.is_left() && own.place().is_some() => DataClaim { rival, ..own.clone() },
             stored => {
                 // The wait replaces the claim that a removed service with this name has left on its files.
                 let data = stored.filter(|left| left.is_filled() && old.mark.id.is_none()).unwrap_or(old);

@@ -24,12 +24,7 @@ pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
             about(format!("stack {}", change.name), Some(&change.name), stack_detail(state, change))
         }
         Some(Change::SetFormerService(it)) => parts.next().unwrap_or_else(|| {
-            let detail = if it.is_pruned && it.successors.is_empty() {
-                "prune noted"
-            } else {
-                "goes on without removed services"
-            };
-            about(format!("stack {}", it.stack), Some(&it.stack), detail)
+            about(format!("stack {}", it.stack), Some(&it.stack), "goes on without removed services")
         }),
         _ => parts.next().unwrap_or_default(),
     };

@@ -3,15 +3,12 @@
 
 use std::time::Duration;
 
-use skep_proto::model::{
-    ClusterSpec, DesiredState, Moment, Node, NodeState, Seed, Task, TaskId, TaskState, TaskStatus,
-};
+use skep_proto::model::{ClusterSpec, DesiredState, Moment, Node, NodeState, Seed, Task, TaskState, TaskStatus};
 
-use super::plan::{PROPOSED_MAX, PlanDraft, TaskPlan, stop_task};
+use super::plan::{PROPOSED_MAX, PlanDraft, TaskPlan};
 use super::slot::{self, SlotPhase};
 use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
-use crate::feature;
 use crate::store::{Change, ObservedStatus, State};
 
 /// How long a node may be down before its tasks are marked as orphaned. Until then, the tasks keep
@@ -43,37 +40,11 @@ pub(super) fn remove_service(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     }
 }
 
-/// Removes a slot after a scale-down. An ended task stays if the slot needs it to return to its files.
+/// Removes a slot after a scale-down.
 pub(super) fn remove_slot(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) {
-    if keeps_for_image_claim(view, tasks, draft) {
-        return;
+    if !keeps_for_image_claim(view, tasks, draft) {
+        slot::remove_tasks(tasks, draft);
     }
-    let witness = witness_of_files(view, tasks, draft);
-    let desired = DesiredState::Remove;
-    let change = |task: &&Task| match witness == Some(task.id) {
-        true => (task.desired < desired).then_some(Change::SetDesired {
-            task: task.id,
-            if_version: task.meta.version,
-            desired,
-        }),
-        false => stop_task(task, desired),
-    };
-    let order = view.state.order_of_last_use(view.service, tasks.slot);
-    let changes = order.into_iter().chain(tasks.all.iter().filter_map(change)).collect();
-    draft.add_atomic(changes, || format!("{:?} is removed", tasks.slot));
-}
-
-/// Returns the last task of a slot, if it has ended and nothing else leads to its files. A node of version 0.2
-/// reports them late, and without their slot.
-fn witness_of_files(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> Option<TaskId> {
-    let task = tasks.all.iter().rfind(|it| it.status.running_since.is_some()).filter(|it| !it.holds_resources())?;
-    let node = view.state.node(task.node?).filter(|node| !node.description.data.reports_first_writes())?;
-    match view.state.unknown_copy(task).filter(|copy| copy.may_change(view.now)).and_then(|copy| copy.final_at) {
-        Some(at) => draft.wake_at(at),
-        None if view.state.loose_path(view.service, task.slot, node.id).is_some() => {}
-        None => return None,
-    }
-    Some(task.id)
 }
 
 /// Deletes the ended tasks of a slot if they are marked for removal, or if the slot exceeds the
@@ -87,10 +58,8 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     if keeps_for_image_claim(view, tasks, draft) {
         return;
     }
-    let witness = witness_of_files(view, tasks, draft);
     let is_needed = |task: &Task| {
-        witness == Some(task.id)
-            || monitor::is_fallback(view, tasks, task)
+        monitor::is_fallback(view, tasks, task)
             || displaced::needs(view, tasks, task)
             || records_volume_node(view, tasks, task)
             || awaits_claim(view, tasks, task)
@@ -118,8 +87,7 @@ fn records_volume_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Tas
 fn awaits_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let is_open = |next: &Task| next.node.is_none() || (next.is_move && next.desired == DesiredState::Ready);
     let has_run = task.status.running_since.is_some();
-    tasks.head().is_some_and(is_open)
-        && view.state.unbound_copy(task).is_some_and(|copy| (copy.has_files && has_run) || copy.may_change(view.now))
+    tasks.head().is_some_and(is_open) && view.state.unbound_copy(task).is_some_and(|copy| copy.has_files && has_run)
 }
 
 /// Returns whether the tasks of a slot must stay, because only they lead to the files in a volume of their image.
@@ -127,29 +95,11 @@ fn keeps_for_image_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &
     /// A new claim does not wake the orchestrator.
     const CHECK_EVERY: Duration = Duration::from_millis(50);
     let has_writer = tasks.wanted().any(Task::holds_resources);
-    let mut nameless =
-        tasks.all.iter().filter(|_| view.service.removing).filter_map(|task| view.state.nameless_copy(task));
-    let awaits_report = nameless.any(|copy| copy.final_at.is_some() && copy.may_change(view.now));
-    let awaits_claim = !has_writer && view.state.awaits_image_claim(view.service, &tasks.all);
-    if view.state.feature_level() == feature::DATA_IDENTITY && !has_writer && (awaits_claim || view.service.removing) {
-        add_missed_claims(view, tasks, draft);
-    }
-    let waits = awaits_claim || (awaits_report && !has_writer);
+    let waits = !has_writer && view.state.awaits_image_claim(view.service, &tasks.all);
     if waits {
         draft.wake_at(view.now + CHECK_EVERY);
     }
     waits
-}
-
-/// At feature level 5, `apply` derives the claims. It misses those of ended tasks and of several replicas.
-fn add_missed_claims(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) {
-    let mut claims = view.state.first_image_claims(view.service, &tasks.all);
-    // Only the index of their removal tells this level which services a stack has had last.
-    for claim in claims.iter_mut().filter(|_| view.service.removing) {
-        claim.left = view.service.meta.version;
-    }
-    let change = (!claims.is_empty()).then_some(Change::SetDataClaims(claims));
-    draft.add_atomic(Vec::from_iter(change), || format!("{:?} leaves files in a volume of its image", tasks.slot));
 }
 
 /// Returns whether the task is neither running nor supposed to run.

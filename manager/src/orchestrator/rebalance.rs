@@ -115,7 +115,7 @@ fn await_last_report(view: &PlannerView<'_>, new: &Task, draft: &mut PlanDraft) 
             "the old task has saved files in its stop, so its replica starts there again".into(),
             draft,
         ),
-        Some(copy) if copy.may_change(view.now) => copy.final_at.into_iter().for_each(|at| draft.wake_at(at)),
+        Some(_) if old.is_some_and(Task::holds_resources) => {}
         _ => return false,
     }
     true

@@ -9,6 +9,7 @@ use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, failure, reaper, rebalance, update};
+use crate::data::image_volumes::has_image_volume_of;
 use crate::store::{Change, ObservedStatus, State};
 
 /// Plans a replicated service. Returns `None` if the service is not replicated.
@@ -86,7 +87,7 @@ fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut P
     }
     let mut changes = Vec::new();
     for task in tasks.wanted().filter(|task| is_misplaced(view, task)) {
-        if !view.revision(task).is_some_and(must_not_overlap) && !view.state.has_loose_image_volume(task) {
+        if !view.revision(task).is_some_and(must_not_overlap) && view.state.unbound_copy(task).is_none() {
             changes.push(Change::Report(vec![verdict(view, task)]));
             continue;
         }
@@ -138,7 +139,7 @@ fn surplus_slots(
     if occupied.len() > replicas {
         // If slots have their own volumes, remove the highest slot numbers first, so that N
         // replicas always use the volumes 1 to N.
-        let has_volume = |task: &Task| view.state.has_loose_image_volume(task);
+        let has_volume = |task: &Task| view.node_of(task).is_some_and(|node| has_image_volume_of(node, task.service));
         let is_numbered =
             view.service.spec.task.has_slot_data() || slots.iter().flat_map(SlotTasks::wanted).any(has_volume);
         let mut ordered = if is_numbered { occupied } else { scale_down_order(slots, occupied) };

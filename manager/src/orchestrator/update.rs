@@ -395,7 +395,7 @@ fn replace(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft)
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let stays = tasks.wanted().find(runs);
     let stays = stays.filter(|task| view.service.rollout().start_first && !view.service.is_single_writer(task));
-    let stays = stays.filter(|_| !view.state.owns_image_volume(view.service, tasks.slot));
+    let stays = stays.filter(|task| !view.state.must_release_image_volume(view.service, task));
     let goes: Vec<&Task> = tasks.wanted().filter(|task| stays.is_none_or(|stays| stays.id != task.id)).collect();
     let waits =
         stays.is_none() && (goes.iter().any(|task| task.holds_resources()) || blockers(view, tasks).next().is_some());

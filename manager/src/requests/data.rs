@@ -1,7 +1,6 @@
 //! Brings the requests for one service to the decisions in `crate::data`, and turns their refusals into errors.
 
 use skep_proto::convert::ConvertError;
-use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, DataChoice};
 
@@ -23,8 +22,7 @@ pub fn admit(
     Ok((changes.into_iter().find(|it| matches!(it, Change::SetDataClaims(_))), warnings))
 }
 
-/// Like [`admit`], but also returns the changes that let the service wait for a removed one. `paths` are
-/// those of its image.
+/// Like [`admit`], but `paths` are those of its image, if the client has read it.
 ///
 /// # Errors
 /// As for [`admit`].
@@ -40,10 +38,8 @@ pub fn admit_service(
     let declared = others.chain([spec.name.folded()]).collect();
     let pruned = deployed.iter().flat_map(|it| &it.pruned).filter(|name| state.service_by_name(name).is_none());
     let removed = pruned.map(|name| name.to_ascii_lowercase()).collect();
-    let is_unreported = || state.unreported_namesake(spec.name.as_str()).is_some();
-    let has_volume = deployed.is_some_and(|it| it.has_unmounted_volume.unwrap_or_else(is_unreported));
+    let has_volume = deployed.is_some_and(|it| it.has_unmounted_volume == Some(true));
     let image_volumes = has_volume.then(|| spec.name.folded()).into_iter().collect();
-    let paths = paths.or(deployed.and_then(|it| it.volume_paths.as_ref()));
     let volume_paths = paths.map(|it| (spec.name.folded(), it)).into_iter().collect();
     let change = SpecChange {
         origin,
@@ -55,33 +51,28 @@ pub fn admit_service(
         ..SpecChange::default()
     };
     let action = if state.service_by_name(spec.name.as_str()).is_some() { "update" } else { "create" };
-    let DataReview { claims, notices, records, .. } = accepted(review(state, &change), action)?;
+    let DataReview { claims, notices, .. } = accepted(review(state, &change), action)?;
     let claims = (!claims.is_empty()).then_some(Change::SetDataClaims(claims));
-    Ok((claims.into_iter().chain(records).collect(), notices.into_iter().map(|(_, text)| text).collect()))
+    Ok((Vec::from_iter(claims), notices.into_iter().map(|(_, text)| text).collect()))
 }
 
 /// Returns the changes with which a user removes one service.
 #[doc(hidden)]
 #[must_use]
 pub fn removal(state: &State, service: &Service) -> Vec<Change> {
-    state.removal_of(&[service])
+    state.removal_of(service)
 }
 
-/// Checks a change that may be the rollback of a service. Returns the warnings. `paths` are those of the earlier image.
+/// Checks a change that may be the rollback of a service. Returns the warnings.
 ///
 /// # Errors
 /// If the earlier spec would corrupt data, or could not start.
-pub(crate) fn admit_rollback(
-    state: &State,
-    service: &Service,
-    change: &Change,
-    paths: Option<&pb::VolumePaths>,
-) -> Result<Vec<String>, ApiError> {
+pub(crate) fn admit_rollback(state: &State, service: &Service, change: &Change) -> Result<Vec<String>, ApiError> {
     let Change::RollbackService { to, .. } = change else { return Ok(Vec::new()) };
     let specs = service.past_spec(*to).map(|spec| (service.id, spec)).into_iter().collect();
-    let volume_paths = paths.map(|it| (service.spec.name.folded(), it)).into_iter().collect();
-    let change = SpecChange { origin: SpecOrigin::Rollback, specs, volume_paths, ..SpecChange::default() };
-    Ok(accepted(review(state, &change), "roll back")?.notices.into_iter().map(|(_, text)| text).collect())
+    let change = SpecChange { origin: SpecOrigin::Rollback, specs, ..SpecChange::default() };
+    let DataReview { warnings, notices, .. } = accepted(review(state, &change), "roll back")?;
+    Ok(warnings.into_iter().chain(notices).map(|(_, text)| text).collect())
 }
 
 fn accepted(mut found: DataReview, action: &'static str) -> Result<DataReview, ApiError> {
@@ -108,39 +99,6 @@ pub fn rebind(state: &State, request: &pb::RebindDataRequest) -> Result<(Vec<Cha
         name: service.spec.name.to_string(),
         reason,
     })
-}
-
-/// Returns whether a service is new, and may lack files that a removed service of its stack can still save.
-pub(crate) fn awaits_last_files(state: &State, stack: &str, spec: &pb::ServiceSpec, has_volume: Option<bool>) -> bool {
-    let container = spec.task.as_ref().and_then(|it| it.container.as_ref());
-    let Some(next) = container.filter(|_| state.service_by_name(&spec.name).is_none()) else { return false };
-    let may_have_data = has_volume != Some(false) || !next.mounts.is_empty();
-    let is_new = state.former_services(stack).all(|it| !it.name.eq_ignore_ascii_case(&spec.name));
-    let may_lack_files = |old: &&Service| match old.spec.name.as_str() == spec.name {
-        // A node of this version passes the files on to a namesake.
-        true => !has_same_volumes(&old.spec, next),
-        false => is_new && may_have_data,
-    };
-    let removed = state.removed_services().filter(|old| stack_of(&old.spec.labels) == Some(stack));
-    let is_unrecorded = state
-        .claims()
-        .of_service(&spec.name.to_ascii_lowercase())
-        .any(|it| it.is_void() && state.reported_mark(it).is_some());
-    is_unrecorded
-        || (may_have_data && state.unreported_namesake(&spec.name).is_some())
-        || removed.filter(may_lack_files).any(|old| !state.unsaved_files_of(old.id).is_empty())
-}
-
-/// Returns whether a container has the image and the mounts of a former spec.
-fn has_same_volumes(former: &ServiceSpec, next: &pb::ContainerSpec) -> bool {
-    let old = &former.task.container;
-    old.image == next.image
-        && (next.image_digest.is_empty() || old.image_digest == next.image_digest)
-        && old
-            .mounts
-            .iter()
-            .map(|it| (&it.source, &it.target))
-            .eq(next.mounts.iter().map(|it| (&it.source, &it.target)))
 }
 
 /// Returns whether a deploy mounts a volume that a user has created, but whose files no node has reported.

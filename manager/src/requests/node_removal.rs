@@ -36,9 +36,7 @@ pub fn check_removal(state: &State, node: &Node, force: bool) -> Result<(), ApiE
 
 /// Refuses to remove the only node with the files of a service.
 fn check_data(state: &State, node: &Node) -> Result<(), ApiError> {
-    let loose = state.loose_copies_on(node.id);
-    let data = bound_data(state.claims_bound_to(node.id).into_iter().filter(|claim| claim.is_filled()).chain(&loose))
-        .join(", ");
+    let data = bound_data(state.claims_bound_to(node.id).into_iter().filter(|claim| claim.is_filled())).join(", ");
     if data.is_empty() { Ok(()) } else { Err(ApiError::NodeHasData { name: node.description.hostname.clone(), data }) }
 }
 

@@ -4,7 +4,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use skep_proto::pb::audit_intake_server::AuditIntakeServer;
 use skep_proto::pb::authority_server::AuthorityServer;
 use skep_proto::pb::backup_agent_server::BackupAgentServer;
@@ -93,7 +92,7 @@ impl ManagerServer {
         let dispatcher = Dispatcher::new(store.clone(), consensus.own_id(), leader.clone());
         let peer_status = PeerStatus { leader: leader.clone(), reachable: reachable.clone(), group: consensus.group() };
         let images = crate::images::ImageService::new(store.clone(), stop.clone());
-        let control = ControlService::with_images(store.clone(), log_reader(&logs), *node, peer_status, images.clone());
+        let control = ControlService::new(store.clone(), log_reader(&logs), *node, peer_status);
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
         let guard = Guard::new(store.clone(), *node);
         let routes = crate::routes::RouteService::new(store.clone());
@@ -135,11 +134,6 @@ impl ManagerServer {
         let tls = TlsSlot::new(server_config(certificate, key, root)?);
         let listener = Listener::bind(listen, tls.clone(), calls.clone()).await?;
         let address = listener.address();
-        let reader = images.clone();
-        let own_node = *node;
-        let read = move |spec, node| reader.clone().volumes_on(spec, node, own_node).boxed();
-        let inspection = access.inspect_older_nodes(leadership.clone(), Box::new(read));
-        tasks.spawn(essential("the inspection of older nodes", inspection));
         tasks.spawn(essential("the repair of images", images.run(leadership.clone())));
         tasks.spawn(essential("the listener of the manager's port", listener.run(stop.clone())));
         tasks.spawn(essential("the supervisor of the leader's loops", lead(leader_context, leadership, stop.clone())));

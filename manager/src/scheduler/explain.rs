@@ -1,10 +1,8 @@
 //! Explains why tasks have no node. The explanation says how many nodes each filter has rejected,
 //! which nodes these are, and what would help.
 
-use std::collections::BTreeSet;
-
 use skep_proto::model::data::source_text;
-use skep_proto::model::{Availability, DataKind, Node, NodeState, Service};
+use skep_proto::model::{Availability, DataKind, Node, NodeState};
 
 use super::filter::{Rejection, TaskRequirements};
 use super::node_set::{NodeSet, Resource};
@@ -65,26 +63,6 @@ pub(super) fn explain(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, of: impl
         remedies.push(remedy);
     }
     format!("no suitable node ({}): {}; {}", counted.join("; "), details.join("; "), remedies.join(", or "))
-}
-
-/// Explains why replicas cannot return to the nodes with their files in a volume of the image.
-pub(super) fn explain_homes(
-    need: &TaskRequirements<'_>,
-    nodes: &NodeSet<'_>,
-    homes: &BTreeSet<usize>,
-    service: &Service,
-) -> String {
-    let obstacle = |index: &usize| {
-        let rejection = need.room(nodes, *index).err()?;
-        Some(format!("{} {}", nodes.get(*index).name(), detail(need, nodes, *index, rejection)))
-    };
-    let obstacles: Vec<String> = homes.iter().filter_map(obstacle).take(NAMED_MAX).collect();
-    format!(
-        "waits for the node with its files in a VOLUME of the image: {}; let that node take the task, or start \
-         without these files with `skep service start-empty {}`",
-        obstacles.join(", "),
-        service.spec.name
-    )
 }
 
 /// Returns the details that follow the name of a node in an explanation.

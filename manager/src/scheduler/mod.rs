@@ -38,6 +38,7 @@
 //! **Read next**: `plan.rs`, then [`spread`].
 
 mod addresses;
+mod claims;
 mod explain;
 mod failure;
 mod filter;

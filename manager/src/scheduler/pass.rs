@@ -1,12 +1,11 @@
 //! Turns the plan of a pass into a transaction, and decides when the next pass runs.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use skep_proto::model::{Moment, Seed};
 
+use super::claims::ClaimSearch;
 use super::plan::{SchedulePlan, plan_with};
-use crate::data::record::ClaimRecorder;
 use crate::store::{Change, ChangedObjects, State, Transaction, WaitingGroup};
 
 /// Maximum time between two passes, even if nothing changes. If the notification about a change is
@@ -21,9 +20,7 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 pub struct Scheduler {
     /// The reasons why tasks wait, from the last complete pass.
     reasons: Vec<(WaitingGroup, String)>,
-    recorder: ClaimRecorder,
-    /// The time in which the recorder does not search, so that tasks with data must wait.
-    pause: Range<Moment>,
+    claims: ClaimSearch,
 }
 
 /// The results of a pass, which the scheduler's loop must process.
@@ -46,10 +43,10 @@ impl Scheduler {
 
     /// Runs one pass. It also records the claims on data, so no task is placed before they are stored.
     pub fn run_pass(&mut self, state: &State, now: Moment, seed: Seed) -> SchedulePass {
-        let pause_end = self.pause.contains(&now).then_some(self.pause.end);
-        let claims = if pause_end.is_none() { self.due_claims(state, now) } else { Vec::new() };
+        let pause_end = self.claims.pause_end(now);
+        let claims = if pause_end.is_none() { self.claims.due_changes(state, now) } else { Vec::new() };
         let SchedulePlan { placed, waiting, complete, preempted, wake_at } =
-            plan_with(state, now, seed, pause_end.is_some() || !claims.is_empty());
+            plan_with(state, now, seed, pause_end.is_some() || !claims.is_empty(), &self.claims.unsettled());
         let complete = complete && claims.is_empty();
         let assign = (!placed.is_empty()).then_some(Change::Assign(placed));
         let changes: Vec<Change> = claims.into_iter().chain(assign).chain(preempted).collect();
@@ -65,14 +62,5 @@ impl Scheduler {
             transaction: (!changes.is_empty()).then_some(Transaction { changes, at: now }),
             wait: if may_wait { wait } else { Duration::ZERO },
         }
-    }
-
-    /// Returns the changes that the claims need. If there are none, begins a pause.
-    fn due_claims(&mut self, state: &State, now: Moment) -> Vec<Change> {
-        let claims = self.recorder.due_changes(state);
-        if claims.is_empty() {
-            self.pause = now..now + self.recorder.pause();
-        }
-        claims
     }
 }

@@ -6,18 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_proto::model::{Moment, NodeId, Revision, Seed, Service, ServiceId, Slot, Task};
 
 use super::addresses::AddressBudget;
-use super::explain::{explain, explain_homes};
+use super::explain::explain;
 use super::failure::add_penalties;
 use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
 use super::volumes::{
-    by_ties, has_other_writer, may_get_room_at_files, node_with_kept_data, report_deadline, waits_for_other_replica,
+    by_ties, has_other_writer, node_with_kept_files, report_deadline, waits_for_other_replica,
     waits_for_removed_service,
 };
 use crate::data::REPORT_WAIT;
-use crate::store::{Change, DataView, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
+use crate::store::{Change, ClaimKey, DataView, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows
@@ -60,17 +60,24 @@ impl SchedulePlan {
 /// the services that need the nodes with their volumes.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
-    plan_with(state, now, seed, false)
+    plan_with(state, now, seed, false, &BTreeSet::new())
 }
 
-/// Like [`plan`]. If `awaits_claims` is set, the tasks with data stay for a later pass.
-pub(super) fn plan_with(state: &State, now: Moment, seed: Seed, awaits_claims: bool) -> SchedulePlan {
+/// Like [`plan`]. If `awaits_claims` is set, the tasks with data stay for a later pass. So do the
+/// services with `unsettled` claims.
+pub(super) fn plan_with(
+    state: &State,
+    now: Moment,
+    seed: Seed,
+    awaits_claims: bool,
+    unsettled: &BTreeSet<ClaimKey>,
+) -> SchedulePlan {
     if state.unassigned().next().is_none() {
         return SchedulePlan { complete: true, ..SchedulePlan::default() };
     }
     let (nodes, addresses, preemption) = (NodeSet::new(state), AddressBudget::default(), Preemption::new(state));
     let (decided, plan) = Default::default();
-    let mut pass = PassBuilder { state, now, seed, nodes, addresses, preemption, decided, plan };
+    let mut pass = PassBuilder { state, now, seed, nodes, addresses, preemption, unsettled, decided, plan };
     let complete = pass.run(awaits_claims);
     SchedulePlan { complete, preempted: pass.preemption.into_changes(), ..pass.plan }
 }
@@ -101,6 +108,7 @@ struct PassBuilder<'a> {
     nodes: NodeSet<'a>,
     addresses: AddressBudget,
     preemption: Preemption<'a>,
+    unsettled: &'a BTreeSet<ClaimKey>,
     /// The services that must follow a task of this pass to its node. They wait for the next pass,
     /// because only a committed placement shows that node.
     decided: BTreeSet<ServiceId>,
@@ -113,7 +121,7 @@ const BUSY_VOLUMES: &str = "waits for a task of the removed service to release t
 const OTHER_WRITER: &str = "waits for the previous task of its slot to release the volumes";
 const OTHER_REPLICA: &str = "waits for another replica to stop and release the volumes";
 const FORMER_WRITER: &str = "waits for a task of another service to stop and release the volumes";
-const FORMER_SERVICE: &str = "waits for a decision on the data of a removed service";
+const UNSETTLED: &str = "waits, because the managers keep changing their record of its data; please report this fault";
 const NO_REPORTS: &str = "waits for the nodes to report which of them has its host paths";
 const SNAPSHOT_FIRST: &str = "waits for a snapshot of the data, for 30 seconds at most";
 const PARTNER_FIRST: &str = "waits for the node of a service with the same data";
@@ -128,8 +136,6 @@ struct Unplaced {
     free: usize,
     /// For each task that is bound to a specific node, the index of that node.
     bound: Vec<usize>,
-    /// The nodes among these for which replicas wait without a claim.
-    homes: BTreeSet<usize>,
     /// The nodes whose bound tasks wait although they may fit, each with the reason. The key `None`
     /// stands for the tasks that are not bound.
     blocked: BTreeMap<Option<NodeId>, &'static str>,
@@ -228,7 +234,6 @@ impl<'a> PassBuilder<'a> {
         // tasks that can run anywhere. Searching for such tasks is cheap, because the API limits
         // the number of slots with data.
         let has_volumes = is_tied_to_data(service, need.revision) || need.data.has_ties();
-        let homes = state.homes_of_replicas(service);
         for task in tasks {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
                 break;
@@ -247,19 +252,10 @@ impl<'a> PassBuilder<'a> {
                 continue;
             }
             let Some(node) = node else {
-                let kept = node_with_kept_data(state, task, &homes).and_then(|node| self.nodes.find(node));
-                let is_home = |index| homes.get(&task.slot) == Some(&self.nodes.get(index).id);
-                match kept {
-                    Some(index) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
-                    Some(index) if may_get_room_at_files(state, task) => {
-                        self.hold_room(need, index);
-                        left.blocked.insert(None, REPORT_WAIT);
-                    }
-                    Some(index) if is_home(index) && self.waits_for_home(need, task, index) => {
-                        left.bound.push(index);
-                        left.homes.insert(index);
-                    }
-                    _ => free.push(task),
+                let kept = node_with_kept_files(state, service, task).and_then(|node| self.nodes.find(node));
+                match kept.filter(|index| need.room(&self.nodes, *index).is_ok()) {
+                    Some(index) => self.place(need, task, index),
+                    None => free.push(task),
                 }
                 continue;
             };
@@ -283,13 +279,6 @@ impl<'a> PassBuilder<'a> {
         left
     }
 
-    /// Returns whether a task waits for the node with its files in a volume of the image. Its mounts come first.
-    fn waits_for_home(&self, need: &TaskRequirements<'_>, task: &Task, index: usize) -> bool {
-        let node = self.nodes.get(index).node;
-        let is_tied_elsewhere = need.data.has_ties() && need.data.lacking(node).is_some();
-        !is_tied_elsewhere && self.state.waits_for_replica_files(task, node)
-    }
-
     /// Keeps a task from other nodes while its predecessor's copy may get its first files. The task takes
     /// the same node if it can, and waits otherwise. Returns `false` if the usual rules apply.
     fn follow_unreported_writer(
@@ -302,12 +291,11 @@ impl<'a> PassBuilder<'a> {
         let is_single = || self.state.service(task.service).is_some_and(|service| service.spec.mode.is_single());
         let has_mounts = !need.revision.task.container.mounts.is_empty();
         // The orchestrator protects the data in a move for rebalancing.
-        if task.node.is_some() || !(has_mounts || is_single() || self.state.follows_inspected_task(task)) {
+        if task.node.is_some() || !(has_mounts || is_single()) {
             return false;
         }
-        let writer = self.state.unreported_writer(task, self.now);
-        let Some((old, copy)) = writer else { return false };
-        if bound_to == Some(copy.node) && !self.state.may_need_hand_over(task, old) {
+        let Some((old, copy)) = self.state.unreported_writer(task) else { return false };
+        if bound_to == Some(copy.node) && !self.state.may_need_hand_over(old) {
             return false;
         }
         let has_room = |index: usize| need.room(&self.nodes, index).is_ok();
@@ -318,10 +306,7 @@ impl<'a> PassBuilder<'a> {
             Some(index) => self.place(need, task, index),
             // The usual rules explain the lack of room, and preempt other tasks.
             None if !(0..self.nodes.len()).any(has_room) => return false,
-            None => {
-                copy.final_at.into_iter().for_each(|at| self.wake_at(at));
-                left.blocked.insert(bound_to, REPORT_WAIT);
-            }
+            None => drop(left.blocked.insert(bound_to, REPORT_WAIT)),
         }
         true
     }
@@ -338,8 +323,8 @@ impl<'a> PassBuilder<'a> {
         if service.removing && service.spec.task.data_mounts().next().is_some() {
             return Some("the service is being removed");
         }
-        if self.state.wait_of_successor(service).is_some() {
-            return Some(FORMER_SERVICE);
+        if self.unsettled.iter().any(|(.., name)| name.eq_ignore_ascii_case(service.spec.name.as_str())) {
+            return Some(UNSETTLED);
         }
         if let Some(end) = need.data.ends_at {
             self.wake_at(end);
@@ -429,9 +414,6 @@ impl<'a> PassBuilder<'a> {
         }
         if left.free > 0 {
             reasons.insert(None, explain(need, &self.nodes, 0..all));
-        }
-        if !left.homes.is_empty() {
-            reasons.insert(None, explain_homes(need, &self.nodes, &left.homes, service));
         }
         if need.priority == 0 || (left.free == 0 && bound.is_empty()) {
             return reasons;

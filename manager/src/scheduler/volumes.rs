@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use skep_proto::model::{DesiredState, Moment, NodeId, Revision, Service, Slot, Task, TaskState};
 
+use crate::data::image_volumes::has_image_volume_of;
 use crate::store::{DataView, State};
 
 /// Maximum time for which a task waits until the nodes have reported on its host paths. A node
@@ -31,24 +32,13 @@ pub(super) fn by_ties<'a>(
     lists.into_values().rev().collect()
 }
 
-/// Returns the node on which a task finds files in a volume of its image. `homes` has the last files of each slot.
-pub(super) fn node_with_kept_data(state: &State, task: &Task, homes: &BTreeMap<Slot, NodeId>) -> Option<NodeId> {
-    node_of_predecessor(state, task).or_else(|| homes.get(&task.slot).copied())
-}
-
-fn node_of_predecessor(state: &State, task: &Task) -> Option<NodeId> {
-    let old = state.task(task.replaces?).filter(|old| !old.is_live())?;
-    let node = state.node(old.node?).filter(|_| old.status.state != TaskState::Rejected)?;
-    let marks = &node.description.data.marks;
-    let may_write = || state.unwritten_paths(node, task.service).next().is_some();
-    (marks.kept_for.contains(&task.service) || (old.holds_resources() && may_write())).then_some(node.id)
-}
-
-/// Returns whether the stopping predecessor of a task may still write to the volume of its image, or hold the room there.
-pub(super) fn may_get_room_at_files(state: &State, task: &Task) -> bool {
-    let stops = |old: &&Task| !old.is_live() && old.holds_resources() && state.has_loose_image_volume(old);
-    let mut nodes = state.slot(task.service, task.slot).filter(stops).filter_map(|old| state.node(old.node?));
-    nodes.any(|node| node.has_contact())
+/// Returns the node on which a task finds the cache of its predecessor, or its files in a volume of the image.
+pub(super) fn node_with_kept_files(state: &State, service: &Service, task: &Task) -> Option<NodeId> {
+    let old = state.task(task.replaces?).filter(|old| !old.is_live() && old.status.state != TaskState::Rejected)?;
+    let node = state.node(old.node?)?;
+    let view = DataView::of(state, service, service.current());
+    let has_cache = service.spec.task.data_targets().any(|(mount, target)| view.is_cache_mount(&mount, target));
+    (has_cache || has_image_volume_of(node, service.id)).then_some(node.id)
 }
 
 /// Returns whether a task would start at once beside another task of its slot, on the same volumes.

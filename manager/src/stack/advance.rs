@@ -208,7 +208,7 @@ fn handle_failure(
     if has_running_step(state, stack, now) {
         return StackAdvance::default();
     }
-    let mut rollback = restore(draft, target, &Default::default(), now, outcome(StackState::RolledBack, &message));
+    let mut rollback = restore(draft, target, now, outcome(StackState::RolledBack, &message));
     rollback.sign(state, "leader");
     match rollback.plan.problems.first() {
         Some(problem) => StackAdvance::of(fail(object, stack, without_rollback(&message, &problem.message))),

@@ -14,6 +14,7 @@ use skep_proto::pb;
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas};
 use super::objects::{KINDS, ObjectNames};
 use super::progress::stored_progress;
+use crate::data::together::choose_copies;
 use crate::feature;
 use crate::images::records;
 use crate::limits::STACK_PARTS_MAX;
@@ -46,6 +47,10 @@ pub fn deploy(
 ) -> Result<StackTransaction, ApiError> {
     let spec = required(request.spec.as_ref(), "deploy request", "spec")?;
     let mut draft = StackDraft::new(state, &spec.name, seed);
+    if let Some(seen) = &request.seen_notices {
+        draft = draft.without_known_notices();
+        draft.plan.lasting_notices.clone_from(&seen.ids);
+    }
     let refusal = |problem| ApiError::Stack { action: "deploy", name: spec.name.clone(), problem };
     check(spec).and_then(|()| draft.check_spelling()).map_err(refusal)?;
     let mut revision = new_revision(state, request, now).map_err(refusal)?;
@@ -182,6 +187,7 @@ impl StackDraft<'_> {
         spec.labels.insert(NAMESPACE_LABEL.to_owned(), self.name.to_owned());
         let mut spec = ServiceSpec::try_from(spec)?;
         let live = self.live.get(&spec.name.folded()).copied();
+        choose_copies(&mut spec, live.map(|live| &live.spec));
         if let Some(live) = live {
             keep_runtime_values(&live.spec, &mut spec);
             self.keep_equal_files(&live.spec, &mut spec);
@@ -311,6 +317,6 @@ pub fn remove(state: &State, name: &str, seed: Seed) -> Option<Vec<Change>> {
         rollout,
         ..Default::default()
     });
-    let removals = state.removal_of(&Vec::from_iter(draft.live.values().copied()));
-    Some(removals.into_iter().chain([mark]).collect())
+    let removals = draft.live.values().flat_map(|service| state.removal_of(service));
+    Some(removals.chain([mark]).collect())
 }

@@ -78,6 +78,8 @@ pub(super) struct StackDraft<'a> {
     pub(super) repeated_steps: RepeatedSteps,
     /// Existing services that wait for their dependencies as new ones do.
     pub(super) starts_anew: BTreeSet<ServiceId>,
+    /// The notices that the plan leaves out. `None`: it has all.
+    pub(super) known_notices: Option<BTreeSet<u64>>,
     pub(super) plan: pb::StackPlan,
 }
 
@@ -106,7 +108,20 @@ impl<'a> StackDraft<'a> {
         let live = services_of(state, name).filter(|service| !service.removing);
         let live = live.map(|service| (service.spec.name.folded(), service)).collect();
         let (wanted, rollout, changes, deferred, repeated_steps, starts_anew, plan) = Default::default();
-        Self { state, name, seed, live, wanted, rollout, changes, deferred, repeated_steps, starts_anew, plan }
+        Self {
+            state,
+            name,
+            seed,
+            live,
+            wanted,
+            rollout,
+            changes,
+            deferred,
+            repeated_steps,
+            starts_anew,
+            known_notices: None,
+            plan,
+        }
     }
 
     /// Returns the stack's history, or `None` if the stack has no services. A history without
@@ -171,13 +186,14 @@ impl<'a> StackDraft<'a> {
         self.step("service", &name, action);
         if let Some(step) = self.plan.steps.last_mut() {
             let paused = before.filter(|live| live.id == id).and_then(|live| pause_notice(live, &spec));
-            let warnings = spec_warnings(self.state, &spec).chain(spec.ineffective_warnings());
             let replaced = before
                 .filter(|live| live.id != id)
                 .map(|_| format!("service {name} is removed and created again, so all its tasks stop at once"));
             let volumes = before.into_iter().flat_map(|live| changed_volumes(&live.spec, &spec));
-            step.notice =
-                paused.into_iter().chain(replaced).chain(volumes).chain(warnings).collect::<Vec<_>>().join("; ");
+            step.notice = paused.into_iter().chain(replaced).chain(volumes).collect::<Vec<_>>().join("; ");
+        }
+        for warning in spec_warnings(self.state, &spec).chain(spec.ineffective_warnings()) {
+            self.notice_once(&name, &warning);
         }
         if let Some(step) = self.plan.steps.last_mut().filter(|_| action != StackAction::Keep) {
             (step.before, step.after) = (before.map(|live| (&live.spec).into()), Some((&spec).into()));

@@ -35,6 +35,7 @@ mod deferred;
 pub mod deploy;
 mod draft;
 mod new_data;
+pub(crate) mod notices;
 pub(crate) mod objects;
 mod order;
 pub mod progress;

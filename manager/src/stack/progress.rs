@@ -57,9 +57,10 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
     let mut services: Vec<pb::StackServiceProgress> = services_of(state, name).map(entry).collect();
     services.sort_by(|a, b| a.name.cmp(&b.name));
     let snapshots = crate::backups::before_jobs_of(state, name);
+    let known_notices = Vec::from_iter(super::notices::known_notices(state, name));
     // A stack from `docker stack deploy` gets an object without revisions when it sleeps.
     let recorded = stack.filter(|stack| !stack.revisions.is_empty() || stack.rollout.removing);
-    pb::StackProgress { stack: recorded.map(StackContent::without_snapshots), services, snapshots }
+    pb::StackProgress { stack: recorded.map(StackContent::without_snapshots), services, snapshots, known_notices }
 }
 
 /// Returns the number of the newest revision, and the verdict of its deploy. Like the client of that deploy,

@@ -1,7 +1,5 @@
 //! Plans the rollback of a stack to an earlier revision.
 
-use std::collections::BTreeMap;
-
 use prost::Message;
 use skep_proto::model::{Moment, RestartCondition, RunState, Seed, Service, ServiceSpec};
 use skep_proto::pb;
@@ -27,19 +25,8 @@ pub fn rollback(
     now: Moment,
     seed: Seed,
 ) -> Result<StackTransaction, ApiError> {
-    rollback_with_images(state, request, &BTreeMap::new(), now, seed)
-}
-
-/// Like [`rollback`]. `images` has the volumes of the earlier images, by the names of their services.
-pub(crate) fn rollback_with_images(
-    state: &State,
-    request: &pb::RollbackStackRequest,
-    images: &BTreeMap<String, pb::VolumePaths>,
-    now: Moment,
-    seed: Seed,
-) -> Result<StackTransaction, ApiError> {
     let refuse = |problem: String| ApiError::Stack { action: "roll back", name: request.name.clone(), problem };
-    let draft = StackDraft::new(state, &request.name, seed);
+    let draft = StackDraft::new(state, &request.name, seed).without_known_notices();
     let stack =
         draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
     let was_changed_later =
@@ -62,7 +49,7 @@ pub(crate) fn rollback_with_images(
             target.number, request.name
         )));
     }
-    Ok(restore(draft, target, images, now, None))
+    Ok(restore(draft, target, now, None))
 }
 
 /// Returns why a rollback must not lead to a revision.
@@ -82,7 +69,6 @@ fn fault_of(target: &pb::StackRevision) -> Option<&'static str> {
 pub(super) fn restore(
     mut draft: StackDraft<'_>,
     target: &pb::StackRevision,
-    images: &BTreeMap<String, pb::VolumePaths>,
     now: Moment,
     mut ended: Option<pb::StackOutcome>,
 ) -> StackTransaction {
@@ -128,8 +114,7 @@ pub(super) fn restore(
     draft.announce_rollback_outages();
     let origin = if ended.is_some() { SpecOrigin::AutomaticRollback } else { SpecOrigin::Rollback };
     let declared = draft.wanted.keys().cloned().collect();
-    let volume_paths = images.iter().map(|(name, it)| (name.to_ascii_lowercase(), it)).collect();
-    let notices = draft.review_data(SpecChange { origin, declared, volume_paths, ..SpecChange::default() });
+    let notices = draft.review_data(SpecChange { origin, declared, ..SpecChange::default() });
     if let Some(ended) = &mut ended {
         ended.message.extend(notices.iter().flat_map(|notice| ["; ", notice.as_str()]));
     }

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use skep_proto::model::cache::{has_only_caches, is_cache};
 use skep_proto::model::container::CONTAINER_PREFIX;
 use skep_proto::model::data::is_system_path;
 use skep_proto::model::{HealthTest, Mode, Mount, PublishMode, Service, ServiceSpec, Task, TaskSpec, TaskState};
@@ -65,7 +66,9 @@ fn conflict(spec: &ServiceSpec) -> Option<StopFirstReason<'_>> {
     // Compose files often mount Docker's socket and the time zone without `:ro`.
     let is_harmless = |mount: &Mount| {
         let path = Path::new(&mount.source);
-        is_system_path(path) && (path.starts_with("/etc") || path.extension().is_some_and(|it| it == "sock"))
+        let is_system =
+            is_system_path(path) && (path.starts_with("/etc") || path.extension().is_some_and(|it| it == "sock"));
+        is_system || (is_cache(&spec.labels, &mount.target) && !holds_state(spec, &mount.target))
     };
     let task = &spec.task;
     let shares_network =
@@ -153,10 +156,14 @@ impl StackDraft<'_> {
 
     /// Adds a notice to each update that stops running tasks first, unless the files ask for that.
     pub(super) fn announce_outages(&mut self, request: &pb::DeployStackRequest) {
-        let outage = |step: &pb::StackStep| Some((step.name.clone(), self.outage(step, request)?));
-        let notices: Vec<_> = self.plan.steps.iter().filter_map(outage).collect();
-        for (service, notice) in notices {
-            self.notice_for(&service, &notice);
+        for (service, notice, is_due) in
+            Vec::from_iter(self.wanted.values().filter_map(|(_, spec)| self.outage(spec, request)))
+        {
+            if is_due {
+                self.notice_once(&service, &notice);
+            } else {
+                self.keep_known(&notice);
+            }
         }
     }
 
@@ -175,21 +182,22 @@ impl StackDraft<'_> {
         }
     }
 
-    fn outage(&self, step: &pb::StackStep, request: &pb::DeployStackRequest) -> Option<String> {
-        if step.kind != "service" || step.action() != pb::StackAction::Update {
-            return None;
-        }
-        let open = request.open_orders.get(&step.name).filter(|open| open.update)?;
-        let key = step.name.to_ascii_lowercase();
-        let live = *self.live.get(&key)?;
-        let (_, spec) = self.wanted.get(&key)?;
+    /// Returns the name of a service that is away during its updates, the notice, and whether this deploy has such
+    /// an update. Several replicas stay available, unless all are updated at once.
+    fn outage(&self, spec: &ServiceSpec, request: &pb::DeployStackRequest) -> Option<(String, String, bool)> {
+        let open = request.open_orders.get(spec.name.as_str()).filter(|open| open.update)?;
+        let live = *self.live.get(&spec.name.folded())?;
         let subject = match spec.mode {
             Mode::Replicated { replicas: 1 } => "service",
-            Mode::Replicated { replicas: 2.. } | Mode::Global => "each task of service",
+            Mode::Replicated { replicas: 2.. } if spec.update.parallelism == 0 => "service",
+            Mode::Global => "each task of service",
             _ => return None,
         };
-        let reason = reason_to_stop_first(spec, open.image, Some(live))?.explain();
-        replaces_running_task(self.state, live, spec)
-            .then(|| format!("{subject} {} will be away during its update, because {reason}", step.name))
+        let reason = reason_to_stop_first(spec, open.image, Some(live)).filter(|_| !has_only_caches(&spec.labels))?;
+        let notice = format!("{subject} {} will be away during its update, because {}", spec.name, reason.explain());
+        let is_update =
+            |step: &pb::StackStep| step.name == spec.name.as_str() && step.action() == pb::StackAction::Update;
+        let is_due = self.plan.steps.iter().any(is_update) && replaces_running_task(self.state, live, spec);
+        Some((spec.name.to_string(), notice, is_due))
     }
 }

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::mount::VolumeOptions;
+use skep_proto::model::stack::DATA_STEP;
 use skep_proto::model::{MountKind, Service, ServiceSpec, Slot};
 use skep_proto::pb;
 
@@ -70,7 +71,7 @@ impl StackDraft<'_> {
         let wanted = self.wanted.iter().filter(|(key, _)| change.declared.contains(*key));
         let specs = wanted.map(|(_, (id, spec))| (*id, spec)).collect();
         let removed = self.live.keys().filter(|key| !self.wanted.contains_key(*key)).cloned().collect();
-        let DataReview { refusals, notices, claims, records } =
+        let DataReview { refusals, notices, warnings, claims, records } =
             review(self.state, &SpecChange { specs, removed, ..change });
         for (name, reason) in refusals {
             self.problem(&name, format!("start service {name}: {reason}"), false);
@@ -80,41 +81,31 @@ impl StackDraft<'_> {
         }
         records.into_iter().for_each(|record| self.add(Stage::FormerServices, record));
         notices.iter().for_each(|(service, text)| self.notice_for(service, text));
-        notices.into_iter().map(|(_, text)| text).collect()
-    }
-
-    pub(super) fn notice_for(&mut self, service: &str, text: &str) {
-        for step in self.plan.steps.iter_mut().filter(|step| step.kind == "service" && step.name == service) {
-            step.notice = if step.notice.is_empty() { text.to_owned() } else { format!("{}; {text}", step.notice) };
+        for (service, text) in &warnings {
+            self.step(DATA_STEP, service, pb::StackAction::Keep);
+            self.notice(text.clone());
         }
+        warnings.into_iter().chain(notices).map(|(_, text)| text).collect()
     }
 
     /// Adds the warnings about data to the steps of the services. They depend on the whole stack.
     pub(super) fn add_data_notices(&mut self, is_rollback: bool) {
         let with_data = self.wanted.values().filter(|(_, spec)| spec.task.data_mounts().next().is_some());
         let with_data: Vec<&ServiceSpec> = with_data.map(|(_, spec)| spec).collect();
-        for step in self.plan.steps.iter_mut().filter(|step| step.kind == "service") {
-            let Some((id, spec)) = self.wanted.get(&step.name.to_ascii_lowercase()) else { continue };
-            // The warnings would say that the service waits, which the problem or the claims replace.
-            let is_refused = self.plan.problems.iter().any(|problem| problem.subject == step.name);
-            let is_bound_anew = |(_, change): &(Stage, Change)| matches!(change, Change::SetDataClaims(claims) if claims.iter().any(|it| it.service == spec.name.folded()));
-            if is_refused || self.changes.iter().any(is_bound_anew) {
-                continue;
-            }
-            let earlier = Some(std::mem::take(&mut step.notice)).filter(|notice| !notice.is_empty());
-            let notices: Vec<String> =
-                earlier.into_iter().chain(data_warnings(self.state, (*id, spec), &with_data)).collect();
-            step.notice = notices.join("; ");
-        }
-        let mut seen = BTreeSet::new();
         let mut notices = Vec::new();
         for (id, spec) in self.wanted.values() {
-            let all = plan_notices(self.state, *id, spec, KeepPlan { specs: &with_data, is_rollback });
-            let new = all.into_iter().filter(|text| seen.insert(text.clone()));
-            notices.extend(new.map(|text| (spec.name.to_string(), text)));
+            // The warnings would say that the service waits, which the problem or the claims replace.
+            let is_refused = self.plan.problems.iter().any(|problem| problem.subject == spec.name.as_str());
+            let is_bound_anew = |(_, change): &(Stage, Change)| matches!(change, Change::SetDataClaims(claims) if claims.iter().any(|it| it.service == spec.name.folded()));
+            let mut texts = plan_notices(self.state, *id, spec, KeepPlan { specs: &with_data, is_rollback });
+            if !is_refused && !self.changes.iter().any(is_bound_anew) {
+                texts.splice(..0, data_warnings(self.state, (*id, spec), &with_data));
+            }
+            notices.extend(texts.into_iter().map(|text| (spec.name.to_string(), text)));
         }
-        for (service, text) in &notices {
-            self.notice_for(service, text);
+        let mut seen = BTreeSet::new();
+        for (service, text) in notices.iter().filter(|(_, text)| seen.insert(text)) {
+            self.notice_once(service, text);
         }
     }
 

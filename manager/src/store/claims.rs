@@ -52,8 +52,25 @@ pub struct DataClaim {
     pub abandoned_turn: u64,
     /// The services beside which this one may write, in lower case.
     pub partners: Vec<String>,
-    /// A hash of the names of the stack's services, or 0.
+    /// Only version 0.3 uses this hash of the names of the stack's services.
     pub stack_shape: u64,
+}
+
+/// What a claim means to its slot. The stored fields can say several of these; the first one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClaimState {
+    /// The service was removed before it wrote a file. The claim counts again if its node reports one.
+    Void,
+    /// The service waits, because its rival writes the data.
+    Held,
+    /// A user has let the slot start on new data, on any node.
+    Permit,
+    /// The slot has gone on to other data at this path, or to none.
+    Abandoned,
+    /// The service has used the data until its removal.
+    Left,
+    /// The slot uses the data.
+    Active,
 }
 
 /// Replaces, adds or removes a claim. Both sides have the same key.
@@ -83,6 +100,33 @@ impl DataClaim {
         (self.source.clone(), self.slot, self.service.clone())
     }
 
+    /// Returns what the claim means to its slot.
+    pub(crate) fn state(&self) -> ClaimState {
+        let states = [
+            (self.is_void(), ClaimState::Void),
+            (self.is_hold(), ClaimState::Held),
+            (self.place().is_none(), ClaimState::Permit),
+            (self.is_abandoned(), ClaimState::Abandoned),
+            (self.is_left(), ClaimState::Left),
+        ];
+        states.into_iter().find(|(applies, _)| *applies).map_or(ClaimState::Active, |(_, state)| state)
+    }
+
+    /// Returns the node with the copy, or `None` if the slot has no copy yet.
+    pub(crate) fn place(&self) -> Option<NodeId> {
+        Some(self.node).filter(|node| *node != Self::ANY_NODE)
+    }
+
+    /// Returns whether the claim names a rival.
+    pub(crate) fn is_hold(&self) -> bool {
+        !self.rival.is_empty()
+    }
+
+    /// Returns whether the service was removed.
+    pub(crate) fn is_left(&self) -> bool {
+        self.left > 0
+    }
+
     /// Returns this claim with the history of another claim on the same copy.
     pub(crate) fn with_history_of(self, other: &Self) -> Self {
         Self { since: other.since, epoch: other.epoch, replaces: other.replaces, ..self }
@@ -106,13 +150,13 @@ impl DataClaim {
 
     /// Returns whether the claim names a rival, and no copy.
     pub(crate) fn only_waits(&self) -> bool {
-        !self.rival.is_empty() && self.node == Self::ANY_NODE
+        self.is_hold() && self.place().is_none()
     }
 
     /// Returns whether the service was removed before it wrote a file. Such a claim counts only if
     /// the last report of its node still shows files.
     pub(crate) fn is_void(&self) -> bool {
-        self.left > 0 && !self.is_filled()
+        self.is_left() && !self.is_filled()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The services that users have removed from their stacks since the last deploy. See `data/former.rs`.
+//! The services that users have removed from their stacks since the last deploy. See `data/replacement.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -114,7 +114,7 @@ pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
 pub use change_log::ChangeLog;
 pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
-pub(crate) use claims::ClaimKey;
+pub(crate) use claims::{ClaimKey, ClaimState};
 #[doc(hidden)]
 pub use claims::{ClaimUpdate, DataClaim};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};

@@ -4,7 +4,6 @@
 mod backups;
 pub(super) mod edges;
 mod epochs;
-mod inspected;
 pub(super) mod one_offs;
 mod publish;
 mod recent_changes;

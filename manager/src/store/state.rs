@@ -49,8 +49,6 @@ pub struct State {
     pub(super) backups: super::backup_table::BackupTable,
     pub(super) data: DataIndex,
     pub(super) claims: ClaimTable,
-    /// The only part that is not replicated, so `apply` must never read it. See `run/inspected.rs`.
-    pub(super) inspected: BTreeMap<NodeId, Vec<String>>,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
     /// Ingress ports of services that are not being removed. Each port belongs to one service.

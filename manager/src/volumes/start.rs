@@ -128,8 +128,15 @@ fn ties_a_service(state: &State, users: &[VolumeUser<'_>], source: &Node, volume
     let is_tied = |user: &VolumeUser<'_>| {
         is_tied_to_data(user.service, user.service.current()) || (!user.service.spec.mode.is_global() && is_only_copy())
     };
-    users.iter().any(|user| user.volumes.contains(volume) && is_tied(user))
+    users.iter().any(|user| user.volumes.contains(volume) && is_tied(user) && !is_cache_of(state, user, volume))
         || state.claims_needed_on(source.id).iter().any(|claim| claim.source == *volume)
+}
+
+/// Returns whether a volume is only a cache for one of its users.
+fn is_cache_of(state: &State, user: &VolumeUser<'_>, volume: &str) -> bool {
+    let view = DataView::of(state, user.service, user.service.current());
+    let mut mounts = user.service.spec.task.data_targets();
+    mounts.any(|(mount, target)| view.is_cache_mount(&mount, target) && view.source_in(&mount, user.slot) == volume)
 }
 
 /// Volumes of one node that must move together, and their users.
@@ -152,7 +159,9 @@ impl<'a> VolumeGroup<'a> {
         loop {
             let users: Vec<_> = all.iter().filter(|user| !user.volumes.is_disjoint(&volumes)).collect();
             let count = volumes.len();
-            let mounted = users.iter().flat_map(|user| user.data_mounts(source)).map(|mount| mount.source);
+            let mounted = users.iter().flat_map(|user| {
+                user.data_mounts(source).map(|mount| mount.source).filter(|name| !is_cache_of(state, user, name))
+            });
             volumes.extend(mounted.filter(|name| kind(source, name) == Some(DataKind::Local)));
             if volumes.len() == count {
                 return Self { state, source, volumes, users };
@@ -212,8 +221,7 @@ impl<'a> VolumeGroup<'a> {
                 return Err(format!("the global service {service} uses it, and its task cannot leave node {host}"));
             }
             let unmounted = DataView::of(self.state, user.service, user.service.current()).image_volumes();
-            let loose = || self.state.loose_path(user.service, user.slot, self.source.id);
-            if let Some(path) = unmounted.first().map(|(_, path)| *path).or_else(loose) {
+            if let Some((_, path)) = unmounted.first() {
                 return Err(format!(
                     "service {service} also has data in an anonymous volume at {}, which cannot move; put that data into a named volume first",
                     path.escape_debug()

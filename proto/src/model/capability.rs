@@ -13,6 +13,8 @@ pub enum Capability {
     ReportRequests,
     /// A safety snapshot does not make the snapshot of a user expire.
     SeparateSafetySnapshots,
+    /// A single replica keeps a volume of its image beside its predecessor, and after its image has dropped it.
+    KeepImageVolumes,
 }
 
 impl Capability {
@@ -23,6 +25,7 @@ impl Capability {
         let first = match self {
             Self::SeedVolumes => (0, 2),
             Self::RenewVolumes | Self::ReportRequests | Self::SeparateSafetySnapshots => (0, 3),
+            Self::KeepImageVolumes => (0, 4),
         };
         Version::parse(engine_version).ok().is_none_or(|version| (version.major, version.minor) >= first)
     }

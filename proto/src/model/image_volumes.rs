@@ -1,5 +1,6 @@
 //! Warns if an image declares a `VOLUME` at which its service mounts nothing.
 
+use super::cache::is_cache;
 use super::mount::clean_path;
 use super::stack::{PRE_START_LABEL, stack_of};
 use crate::pb;
@@ -7,6 +8,13 @@ use crate::pb::service_spec::Mode;
 
 /// Maximum number of warnings for one service. Further paths get none.
 const WARNINGS_MAX: usize = 16;
+
+/// Returns the name of an image without its tag and digest.
+#[must_use]
+pub fn image_repository(image: &str) -> &str {
+    let name = image.split('@').next().unwrap_or_default();
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
+}
 
 impl pb::ReplicaVolumes {
     /// Returns an upper limit for the bytes in a report.
@@ -73,14 +81,9 @@ impl pb::ServiceSpec {
         let paths = declared.iter().filter(|_| !self.labels.contains_key(PRE_START_LABEL)).map(|path| clean_path(path));
         let starts_first = self.update.as_ref().is_some_and(|update| update.start_first);
         let effect = match (self.has_replicas(), starts_first) {
-            (true, true) => ", so each replica may stop first; one whose node fails leaves its files behind",
-            (true, false) => {
-                "; a replica whose node fails leaves its files behind, and they hide those of newer images"
-            }
-            (false, true) => {
-                ", so a single replica may stop first; once written, it cannot move, and hides the files of newer images"
-            }
-            (false, false) => "; once written, it cannot move, and hides the files of newer images",
+            (true, true) => "; with start-first, a new task does not get the files of the old one",
+            (true, false) => "; its files stay on their node, and hide those of newer images",
+            (false, _) => "; once written, it cannot move, and hides the files of newer images",
         };
         let warning = |path: String| {
             let parent = targets.iter().filter(|target| path.starts_with(&format!("{target}/"))).max();
@@ -94,7 +97,18 @@ impl pb::ServiceSpec {
                 self.cache_advice(&path)
             )
         };
-        paths.filter(|path| path != "/" && !targets.contains(path)).take(WARNINGS_MAX).map(warning).collect()
+        let is_open = |path: &String| path != "/" && !targets.contains(path) && !is_cache(&self.labels, path);
+        paths.filter(is_open).take(WARNINGS_MAX).map(warning).collect()
+    }
+
+    /// Returns whether the warnings of [`Self::image_volume_warnings`] can be new after an update from `before`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_have_new_volumes(&self, before: &pb::TaskSpec) -> bool {
+        let facts = |task: &pb::TaskSpec| {
+            task.container.as_ref().map(|it| (image_repository(&it.image).to_owned(), it.mounts.clone()))
+        };
+        self.task.as_ref().and_then(facts) != facts(before)
     }
 
     fn has_replicas(&self) -> bool {

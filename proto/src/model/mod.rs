@@ -33,6 +33,8 @@ pub mod autoscale;
 pub mod backup;
 #[doc(hidden)]
 pub mod backup_policy;
+#[doc(hidden)]
+pub mod cache;
 mod capability;
 pub mod cluster;
 pub mod constraint;
@@ -51,7 +53,8 @@ pub mod follow;
 pub mod grant;
 pub mod id;
 pub mod image;
-mod image_volumes;
+#[doc(hidden)]
+pub mod image_volumes;
 pub mod ineffective;
 pub mod job;
 pub mod lock;

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use prost::Message;
 
+use sha2::{Digest, Sha256};
+
 use super::id::ServiceId;
 use crate::pb;
 
@@ -29,6 +31,17 @@ pub const REVISIONS_MAX: usize = 10;
 /// Maximum size of the history of a stack in bytes. Older revisions are dropped, but the newest
 /// completed revision stays, because a rollback needs it.
 pub const HISTORY_BYTES_MAX: usize = 2 << 20;
+
+/// The kind of a step that only warns of data.
+#[doc(hidden)]
+pub const DATA_STEP: &str = "data";
+
+/// Returns the id under which a stack remembers that its users have seen a notice.
+#[doc(hidden)]
+#[must_use]
+pub fn notice_id(text: &str) -> u64 {
+    Sha256::digest(text).iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
+}
 
 /// Returns the stack name from the label [`NAMESPACE_LABEL`].
 #[must_use]

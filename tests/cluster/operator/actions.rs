@@ -89,8 +89,6 @@ const WORK: &[Action] = &[
     action!(remove_unrelated_stack after deploy_unrelated_stack),
     action!(save_first_file_during_stop),
     action!(mount_volume_after_rollback),
-    action!(interrupt_replicas),
-    action!(rebalance_unsaved_replicas),
     action!(fail_update_to_earlier_volume),
     action!(drain),
     action!(drain_with_volumes),

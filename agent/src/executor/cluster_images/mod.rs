@@ -11,7 +11,6 @@
 //!
 //! Read next: [`orders`] for the loop, [`receive`] for the copy, and [`sweep`] for the removal.
 
-mod describe;
 mod orders;
 mod receive;
 mod sweep;
@@ -21,9 +20,8 @@ use std::net::TcpStream;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use skep_engine::volume::Volumes;
 use skep_image::blobs::PartsError;
-use skep_image::registry::{Registries, RegistryError, SearchError};
+use skep_image::registry::{RegistryError, SearchError};
 use skep_image::{ImageError, ImageStore, InvalidDigest};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tonic::Status;
@@ -44,8 +42,6 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct ImageExchange {
     images: ImageStore,
-    registries: Registries,
-    volumes: Volumes,
     /// Has the current certificate.
     view: OnceLock<watch::Receiver<AgentView>>,
     /// Held while this node listens, so that each copy can use the first port.
@@ -85,9 +81,9 @@ impl From<Status> for ExchangeError {
 }
 
 impl ImageExchange {
-    pub(super) fn new(images: ImageStore, registries: Registries, volumes: Volumes) -> Self {
+    pub(super) fn new(images: ImageStore) -> Self {
         let (view, port, installing) = Default::default();
-        Self { images, registries, volumes, view, port, installing, sends: Arc::new(Semaphore::new(SENDS_MAX)) }
+        Self { images, view, port, installing, sends: Arc::new(Semaphore::new(SENDS_MAX)) }
     }
 
     pub(super) fn use_view(&self, view: watch::Receiver<AgentView>) {

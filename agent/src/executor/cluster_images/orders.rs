@@ -70,7 +70,7 @@ impl ImageExchange {
                     is_loaded: self.images.is_loaded(&image.id),
                 });
             }
-            Order::Describe(question) => answer.volumes = self.describe(question).await?,
+            Order::Describe(_) => return Err(Status::unimplemented("read the image: upgrade the managers").into()),
             Order::Export(id) => answer.parts = Some(self.with_store(move |images| export(&images, &id)).await?),
             Order::Keep(places) => self.keep(client, order.number, places).await?,
             Order::Send(delivery) => answer.is_busy = !self.send(delivery).await?,

@@ -4,16 +4,17 @@
 //! that have data and no running task. If there is none, it gets a new one. So a slot never has more
 //! volumes for a path than it had tasks at the same time. The engine keeps a volume that has data.
 //!
+//! The managers list the written volume of a single replica. Each task of that slot gets it, also beside its
+//! predecessor, and also if its image has no such `VOLUME`.
+//!
 //! A service of a stack continues with the volumes that it had before its removal. A named volume without files
 //! gets a copy of the volume at its path, as long as the managers list that volume for this node.
 //!
 //! A task is prepared while its predecessor still runs, on the assumption that the predecessor stops
 //! first. The start checks the rule, and prepares the task again if its volumes are the wrong ones.
 
-mod last_image;
-
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -29,8 +30,6 @@ use skep_runtime::container::MountAccess;
 use skep_runtime::rootfs::targets::clean;
 use tokio::task::spawn_blocking;
 
-use self::last_image::REVIEWED;
-pub(in crate::executor) use self::last_image::note_review;
 use super::RuntimeExecutor;
 use crate::executor::container::{container_id, spec, task_id};
 use crate::order::{DATA_REFUSED, FaultKind, TaskOrder};
@@ -43,7 +42,7 @@ const PREPARATIONS_MAX: usize = 4;
 
 const ACTION: &str = "take over the volumes of the image";
 
-/// The tasks whose image has volumes or is unpinned, from their preparation until their program runs.
+/// The tasks whose image has volumes, from their preparation until their program runs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnstartedTasks {
     tasks: Arc<Mutex<BTreeMap<TaskId, UnstartedTask>>>,
@@ -102,6 +101,34 @@ impl SlotVolumes {
         source.is_some_and(|source| self.containers.volumes().bindings().copies.iter().any(|it| it.source == source))
     }
 
+    /// Returns whether a volume holds the data of a single replica, which no task of its slot may lack.
+    fn is_bound(&self, volume: &Volume) -> bool {
+        let source = ImageVolumeSource::from_labels(&volume.labels).map(|it| it.to_string());
+        let bindings = self.containers.volumes().bindings();
+        bindings.copies.iter().any(|it| it.is_in_use && it.is_filled && Some(&it.source) == source.as_ref())
+    }
+
+    /// Returns the paths at which the slot has volumes.
+    fn paths(&self) -> BTreeSet<String> {
+        let mut all = self.containers.volumes().list();
+        all.retain(|it| [KEPT_SERVICE, KEPT_SLOT].iter().all(|key| it.labels.get(*key) == self.labels.get(*key)));
+        all.into_iter().filter_map(|mut it| it.labels.remove(KEPT_PATH)).collect()
+    }
+
+    /// Returns the paths of the bound volumes, unless a task of the slot has gone on without them.
+    fn bound_paths(&self) -> Vec<String> {
+        let stays = |it: &Volume| self.is_bound(it) && !is_left(it);
+        self.paths().into_iter().filter(|path| self.at(path).first().is_some_and(stays)).collect()
+    }
+
+    /// Notes that the slot goes on without its volumes at other paths than these.
+    fn leave_others(&self, mounts: &[VolumeMount]) -> Result<(), VolumeError> {
+        let others = self.paths().into_iter().filter(|path| mounts.iter().all(|mount| clean(&mount.target) != *path));
+        let labels = BTreeMap::from([(KEPT_IMAGE.to_owned(), String::new())]);
+        let mut volumes = others.flat_map(|path| self.at(&path)).filter(|it| !is_left(it));
+        volumes.try_for_each(|it| self.containers.volumes().keep(&it.name, labels.clone(), false))
+    }
+
     /// Returns the volume whose files belong into a named volume, if that is empty.
     fn predecessor_of(&self, mount: &VolumeMount) -> Option<Volume> {
         let is_named = !mount.name.is_empty() && !mount.labels.contains_key(ANONYMOUS);
@@ -139,7 +166,8 @@ impl SlotVolumes {
 
     /// Returns the volume that the task should have at a path, or `None` for a new one.
     fn best(&self, path: &str, is_due: bool) -> Option<String> {
-        let fits = |it: &Volume| (!is_due || self.is_free(it)) && self.containers.volumes().has_kept_data(&it.name);
+        let is_usable = |it: &Volume| !is_due || self.is_bound(it) || self.is_free(it);
+        let fits = |it: &Volume| is_usable(it) && self.containers.volumes().has_kept_data(&it.name);
         self.at(path).into_iter().find(fits).map(|volume| volume.name)
     }
 
@@ -168,13 +196,17 @@ impl SlotVolumes {
         let mut labels = self.labels.clone();
         labels.extend([(KEPT_PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
         labels.insert(KEPT_USED_AT.to_owned(), wall().0.to_string());
-        labels.insert(REVIEWED.to_owned(), String::new());
         self.containers.volumes().keep(&mount.name, labels, is_unused)
     }
 }
 
 fn turn(volume: &Volume) -> u64 {
     volume.labels.get(TURN).and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// Returns whether a task of its slot has run without a volume.
+fn is_left(volume: &Volume) -> bool {
+    volume.labels.get(KEPT_IMAGE).is_some_and(String::is_empty)
 }
 
 fn failure(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ExecError {
@@ -230,7 +262,10 @@ impl RuntimeExecutor {
             };
             config.volumes = spawn_blocking(keep_empty).await.map_err(failure)?;
         }
-        for path in self.declared_paths(&config.spec.image) {
+        let slot = self.slot_volumes(order.task, config);
+        let mut paths = BTreeSet::from_iter(spawn_blocking(move || slot.bound_paths()).await.map_err(failure)?);
+        paths.extend(self.declared_paths(&config.spec.image));
+        for path in paths {
             let own = config.volumes.iter().position(|mount| clean(&mount.target) == path);
             let is_chosen = own
                 .map(|at| &config.volumes[at])
@@ -269,7 +304,10 @@ impl RuntimeExecutor {
                 copied.map_err(|error| failure(format!("{DATA_REFUSED}: {}", skep_proto::chain::chain(&error))))?;
             }
             let mounts = self.image_volumes(&container);
-            self.leave_other_volumes(task, &container.config, mounts.clone()).await?;
+            let (slot, mounted) = (self.slot_volumes(task, &container.config), mounts.clone());
+            if let Ok(Err(error)) = spawn_blocking(move || slot.leave_others(&mounted)).await {
+                tracing::warn!(task.id = %task, %error, "an anonymous volume cannot be marked as left");
+            }
             if mounts.is_empty() {
                 return Ok(());
             }
@@ -350,14 +388,6 @@ impl RuntimeExecutor {
             for mount in self.image_volumes(container).into_iter().filter(|mount| !is_kept(&mount.name)) {
                 self.keep_earlier(*task, &container.config, mount).await;
             }
-        }
-        if !self.has_volume_without_image() {
-            return;
-        }
-        for (task, container) in tasks.iter().rev() {
-            let mounts = self.image_volumes(container);
-            self.note_earlier_image(*task, &container.config, move |it| mounts.iter().any(|own| own.name == it.name))
-                .await;
         }
     }
 }

@@ -118,10 +118,7 @@ fn is_only_in_cluster(container: &ContainerSpec) -> bool {
 /// Returns the image to pull for a container, or `None` if no pull is needed. If the spec has a
 /// digest, the node needs exactly that image. Without a digest, any local image with the same name
 /// is enough. `has_name` says whether such a local image exists.
-pub(in crate::executor) fn image_to_pull(
-    container: &ContainerSpec,
-    has_name: bool,
-) -> Option<Result<ImageReference, ImageError>> {
+fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<ImageReference, ImageError>> {
     let from_registry = ImageReference::parse(&container.image_digest).ok().filter(|name| name.digest().is_some());
     match from_registry {
         Some(name) => Some(Ok(name)),

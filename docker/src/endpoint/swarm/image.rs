@@ -143,7 +143,6 @@ pub(super) async fn pin_images(
         let request =
             pb::ListImageVolumesRequest { credentials, asks_registry: is_new, ..spec.image_volumes_request() };
         if let Ok(reply) = daemon.local().list_image_volumes(request).await {
-            warnings.extend(spec.image_volume_warnings(&reply.get_ref().paths));
             volumes = reply.into_inner();
         }
     }

@@ -4,11 +4,10 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::container::generated_name;
 use skep_image::registry::Credentials;
-use skep_proto::model::ApiRole;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
-use super::daemon::{DaemonConnection, is_command_line, list_reply, object_reply, requested_version};
+use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
 use super::image::{ImageFindings, pin_images};
 use crate::call::{Call, Reply, now_ns};
 use crate::endpoint::Answer;
@@ -40,11 +39,7 @@ pub(super) async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::Ser
 async fn list(call: Call) -> Answer {
     let (filters, has_status) = (service_filters(&call.query)?, call.query.flag("status"));
     let daemon = DaemonConnection::to_manager(&call).await?;
-    // In a dashboard, a user changes a single service of such a list.
-    let may_deploy = is_command_line(&call) && call.client.has_role(ApiRole::Deployer);
-    for label in filters.values("label") {
-        call.client.deploy.begin(label, may_deploy.then(|| daemon.control()));
-    }
+    filters.values("label").for_each(|label| call.client.deploy.begin(label));
     let [id_prefixes, name_prefixes] = ["id", "name"].map(|name| filters.values(name).map(str::to_owned).collect());
     let request = pb::ListServicesRequest { refs: Vec::new(), id_prefixes, name_prefixes };
     let entries = daemon.control().list_services(request).await?.into_inner();
@@ -72,18 +67,16 @@ async fn inspect(call: Call) -> Answer {
 }
 
 async fn create(mut call: Call) -> Answer {
-    call.client.deploy.attempt();
     // Start with a generated name, in case the request has none. Its numeric suffix makes a
     // collision very unlikely.
     let mut spec = pb::ServiceSpec { name: generated_name(now_ns(), u32::MAX), ..Default::default() };
     call.json::<ServiceBody>().await?.apply(&mut spec)?;
     let name = spec.name.clone();
     let daemon = DaemonConnection::to_manager(&call).await?;
-    let ImageFindings { warnings: unpinned, volumes } = pin_images(&call, &daemon, &mut spec, None).await?;
+    let ImageFindings { warnings: mut unpinned, volumes } = pin_images(&call, &daemon, &mut spec, None).await?;
+    unpinned.extend(spec.image_volume_warnings(&volumes.paths));
     let has_unmounted_volume = spec.image_traits(&volumes).map(|it| it.has_unmounted_volume);
-    let volume_paths = volumes.volume_paths();
-    let deployed_with =
-        call.client.deploy.add(&spec).map(|sent| pb::DeployedServices { has_unmounted_volume, volume_paths, ..sent });
+    let deployed_with = call.client.deploy.add(&spec).map(|sent| pb::DeployedServices { has_unmounted_volume, ..sent });
     let request = pb::CreateServiceRequest {
         spec: Some(Box::new(spec)),
         registry_login: registry_login(&call),
@@ -92,7 +85,6 @@ async fn create(mut call: Call) -> Answer {
     };
     match daemon.control().create_service(request).await.map(tonic::Response::into_inner) {
         Ok(reply) => {
-            call.client.deploy.confirm(reply.meta.as_ref());
             let created =
                 json!({"ID": meta_id(reply.meta.as_ref()), "Warnings": or_null([unpinned, reply.warnings].concat())});
             Ok(Reply::json_with(StatusCode::CREATED, &created))
@@ -128,7 +120,6 @@ fn registry_login(call: &Call) -> Option<pb::RegistryLogin> {
 /// Updates a service's spec, or rolls back to the previous spec. The conflict check uses the spec
 /// version, not the version of the whole service. So a concurrent status change is not a conflict.
 async fn update(mut call: Call) -> Answer {
-    call.client.deploy.attempt();
     let body: ServiceBody = call.json().await?;
     let spec_version = requested_version(&call, "service")?;
     let is_rollback = match call.query.text("rollback") {
@@ -146,6 +137,11 @@ async fn update(mut call: Call) -> Answer {
         found = pin_images(&call, &daemon, &mut spec, old.as_ref()).await?;
     }
     let deployed_with = call.client.deploy.add(&spec);
+    // `docker stack deploy` prints no warning when it creates a service, so its first update has them.
+    let is_first = deployed_with.is_some() && spec_version == 1;
+    if is_first || old.as_ref().is_none_or(|old| spec.may_have_new_volumes(old)) {
+        found.warnings.extend(spec.image_volume_warnings(&found.volumes.paths));
+    }
     for _ in 0..TRIES_MAX {
         if stored.spec_version != spec_version {
             break;
@@ -167,7 +163,6 @@ async fn update(mut call: Call) -> Answer {
         };
         match written {
             Ok(reply) => {
-                call.client.deploy.confirm(reply.get_ref().service.as_ref().and_then(|it| it.meta.as_ref()));
                 return Ok(Reply::json(
                     &json!({"Warnings": or_null([found.warnings, reply.into_inner().warnings].concat())}),
                 ));

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
-use skep_common::kept_volume::{INITIAL_FILES, KEPT_IMAGE, LOST_BY, TURN, WRITTEN};
+use skep_common::kept_volume::{INITIAL_FILES, LOST_BY, TURN, WRITTEN};
 
 use super::Volumes;
 use crate::volume::VolumeError;
@@ -18,13 +18,11 @@ use crate::volume::record::VolumeRecord;
 
 impl Volumes {
     /// Keeps the anonymous volumes of a task that a reboot has ended, unless its agent has chosen
-    /// among them already. Version 0.1 did not choose. Version 0.2 has noted no image, so the agent must find the
-    /// task of a chosen volume, too.
+    /// among them already. Version 0.1 did not choose.
     pub(crate) fn keep_lost(&self, container: &str, names: &[String]) {
         let has = |name: &str, label: &str| self.stored(name).is_some_and(|it| it.record.labels.contains_key(label));
         let has_chosen = names.iter().any(|name| has(name, TURN));
-        let needs_task = |name: &str| !has_chosen || (has(name, TURN) && !has(name, KEPT_IMAGE));
-        for (position, name) in names.iter().enumerate().filter(|(_, name)| needs_task(name)) {
+        for (position, name) in names.iter().enumerate().filter(|_| !has_chosen) {
             let label = (format!("{LOST_BY}{container}"), position.to_string());
             if let Err(error) = self.keep(name, [label].into(), false) {
                 tracing::warn!(volume = name, %error, "an anonymous volume cannot be kept; it goes with its task");

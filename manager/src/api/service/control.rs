@@ -8,16 +8,13 @@ use skep_proto::model::{NodeId, ServiceId, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::control_server::Control;
 use tokio::sync::{Semaphore, watch};
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::heartbeat::with_heartbeat;
-use super::next_images::ImageReader;
 use super::{changes, cluster, node, notify, object, scale, service, specs, stack, task};
 use crate::api::{ApiError, defaults, lookup};
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};
-use crate::images::ImageService;
 use crate::limits::BACKUPS_MAX;
 use crate::store::{Change, LeaderState, ProposeError, Refusal, StackUse, State, Store, Transaction};
 use crate::sys;
@@ -57,7 +54,6 @@ pub struct ControlService {
     backups: Arc<Semaphore>,
     /// Has one permit. See [`service::turn_of_writer`].
     writers: Arc<Semaphore>,
-    reader: ImageReader,
 }
 
 /// The state of the Raft group, as this manager knows it.
@@ -88,20 +84,7 @@ impl ControlService {
     /// request.
     #[must_use]
     pub fn new(store: Store, logs: ReadLogs, own: NodeId, peers: PeerStatus) -> Self {
-        let images = ImageService::new(store.clone(), CancellationToken::new());
-        Self::with_images(store, logs, own, peers, images)
-    }
-
-    /// Like [`Self::new`]. `images` has the connections through which nodes read images.
-    pub(crate) fn with_images(
-        store: Store,
-        logs: ReadLogs,
-        own: NodeId,
-        peers: PeerStatus,
-        images: ImageService,
-    ) -> Self {
         Self {
-            reader: ImageReader { store: store.clone(), images, own },
             store,
             logs,
             own,
@@ -203,18 +186,16 @@ impl Control for ControlService {
     type GetBackupStream = ReplyStream<pb::BackupPart>;
 
     async fn create_service(&self, request: Request<pb::CreateServiceRequest>) -> RpcResult<pb::CreateServiceReply> {
-        let mut request = self.authorize(request)?;
-        service::await_former_services(&self.store, &request).await;
-        self.reader.complete_creation(&mut request).await;
+        let request = self.authorize(request)?;
         let deployed = request.deployed_with.as_ref().and(request.spec.as_deref());
-        let _turn = service::turn_of_writer(&self.store, &self.writers, deployed).await;
+        let _turn = service::turn_of_writer(&self.writers, deployed).await;
         Ok(Response::new(service::create(&self.store, request).await?))
     }
 
     async fn update_service(&self, request: Request<pb::UpdateServiceRequest>) -> RpcResult<pb::ServiceReply> {
         let request = self.authorize(request)?;
         let _awake = self.wake(&request.r#ref).await;
-        Ok(Response::new(service::update(&self.store, &self.reader, &self.writers, request).await?))
+        Ok(Response::new(service::update(&self.store, &self.writers, request).await?))
     }
 
     async fn scale_service(&self, request: Request<pb::ScaleServiceRequest>) -> RpcResult<pb::ServiceReply> {
@@ -240,11 +221,11 @@ impl Control for ControlService {
     async fn rollback_service(&self, request: Request<pb::RollbackServiceRequest>) -> RpcResult<pb::ServiceReply> {
         let request = self.authorize(request)?;
         let _awake = self.wake(&request.r#ref).await;
-        Ok(Response::new(service::rollback(&self.store, &self.reader, request).await?))
+        Ok(Response::new(service::rollback(&self.store, request).await?))
     }
 
     async fn control_update(&self, request: Request<pb::ControlUpdateRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(service::steer_update(&self.store, &self.reader, self.authorize(request)?).await?))
+        Ok(Response::new(service::steer_update(&self.store, self.authorize(request)?).await?))
     }
 
     async fn get_service_history(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::ServiceHistoryReply> {
@@ -291,9 +272,7 @@ impl Control for ControlService {
     }
 
     async fn end_deploy(&self, request: Request<pb::EndDeployRequest>) -> RpcResult<pb::Empty> {
-        let request = self.authorize(request)?;
-        let _turn = self.writers.acquire().await;
-        service::end_deploy(&self.store, &request).await?;
+        self.authorize(request)?;
         Ok(Response::new(pb::Empty {}))
     }
 
@@ -409,12 +388,11 @@ impl Control for ControlService {
         let mut request = self.authorize(request)?;
         let warnings = specs::complete_stack(&self.store, &mut request)?;
         stack::await_copied_files(&self.store, &request).await;
-        self.reader.complete_deploy(&mut request).await;
         Ok(Response::new(warnings.add_to(stack::apply(&self.store, &request).await?)))
     }
 
     async fn rollback_stack(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {
-        Ok(Response::new(stack::restore(&self.store, &self.reader, &self.authorize(request)?).await?))
+        Ok(Response::new(stack::restore(&self.store, &self.authorize(request)?).await?))
     }
 
     async fn remove_stack(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::Empty> {

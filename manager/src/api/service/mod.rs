@@ -9,7 +9,6 @@ mod changes;
 mod cluster;
 pub mod control;
 mod heartbeat;
-mod next_images;
 mod node;
 mod notify;
 mod object;

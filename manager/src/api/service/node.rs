@@ -40,9 +40,8 @@ pub(super) fn list(
 pub(super) fn get(store: &Store, peers: &PeerStatus, word: &str, connected: NodeId) -> Result<pb::NodeEntry, ApiError> {
     let (state, leader_state) = (store.read(), store.leader_state());
     let node = lookup::node(&state, word)?;
-    let loose_data = bound_data(&state.loose_copies_on(node.id));
     let bound_data = bound_data(state.claims_needed_on(node.id));
-    Ok(pb::NodeEntry { bound_data, loose_data, ..node_entry(peers, node, &state, &leader_state, connected) })
+    Ok(pb::NodeEntry { bound_data, ..node_entry(peers, node, &state, &leader_state, connected) })
 }
 
 pub(super) fn watch(store: &Store, word: &str) -> Result<ReplyStream<pb::NodeProgress>, ApiError> {

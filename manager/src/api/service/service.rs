@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use skep_common::name::has_prefix;
 use skep_proto::convert::{ConvertError, required};
-use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, NodeId, RunCause, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -13,7 +12,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::control::{ReplyStream, propose, propose_all_newest, propose_newest, stream_entries};
-use super::next_images::ImageReader;
 use super::specs;
 use super::verdict::ProgressWatch;
 use crate::api::changes::login_change;
@@ -39,41 +37,14 @@ const PAUSE_FACTOR: u32 = 10;
 /// report.
 pub(super) const REPORT_WAIT: Duration = Duration::from_secs(3);
 
-/// Waits until no other deploy stores a service with mounts, or the records of removed services. Two deploys at
-/// the same moment would not see each other's changes.
+/// Waits until no other deploy stores a service with mounts. Two deploys at the same moment would not see each
+/// other's changes.
 pub(super) async fn turn_of_writer<'a>(
-    store: &Store,
     writers: &'a Semaphore,
     deployed: Option<&pb::ServiceSpec>,
 ) -> Option<SemaphorePermit<'a>> {
-    let spec = deployed?;
-    if stack_of(&spec.labels).is_none_or(|stack| store.read().former_services(stack).next().is_none()) {
-        spec.task.as_ref()?.container.as_ref()?.mounts.first()?;
-    }
+    deployed?.task.as_ref()?.container.as_ref()?.mounts.first()?;
     writers.acquire().await.ok()
-}
-
-/// Waits while the tasks of removed services may still save files that the review must know. After the
-/// deadline, the review counts these files as saved.
-pub(super) async fn await_last_files(store: &Store, are_due: impl Fn(&State) -> bool) {
-    const WAIT_MAX: Duration = Duration::from_secs(60);
-    let deadline = tokio::time::Instant::now() + WAIT_MAX;
-    let mut subscription = store.subscribe();
-    while are_due(&store.read()) {
-        if tokio::time::timeout_at(deadline, subscription.changed()).await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Like [`await_last_files`], for one service of `docker stack deploy`. That client waits for no removal.
-pub(super) async fn await_former_services(store: &Store, request: &pb::CreateServiceRequest) {
-    if let (Some(spec), Some(deployed)) = (&request.spec, &request.deployed_with)
-        && let Some(stack) = stack_of(&spec.labels)
-    {
-        await_last_files(store, |state| data::awaits_last_files(state, stack, spec, deployed.has_unmounted_volume))
-            .await;
-    }
 }
 
 pub(super) async fn create(
@@ -109,7 +80,6 @@ pub(super) async fn create(
 
 pub(super) async fn update(
     store: &Store,
-    reader: &ImageReader,
     writers: &Semaphore,
     mut request: pb::UpdateServiceRequest,
 ) -> Result<pb::ServiceReply, ApiError> {
@@ -129,38 +99,39 @@ pub(super) async fn update(
     if request.version == 0 {
         return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
-    let login = login_change(service, &spec, request.registry_login.clone())?;
-    let paths = reader.of_spec(&spec, request.registry_login, request.volume_paths).await;
+    let login = login_change(service, &spec, request.registry_login)?;
     let deployed = request.deployed_with.as_ref().map(|_| pb::ServiceSpec::from(&spec));
-    let _turn = turn_of_writer(store, writers, deployed.as_ref()).await;
-    let (claims, conflicts) =
-        data::admit_service(&store.read(), (service, &spec), request.deployed_with.as_ref(), paths.as_ref())?;
+    let _turn = turn_of_writer(writers, deployed.as_ref()).await;
+    let (claims, conflicts) = data::admit_service(
+        &store.read(),
+        (service, &spec),
+        request.deployed_with.as_ref(),
+        request.volume_paths.as_ref(),
+    )?;
     let unjudged = routes::unjudged_update(&store.read(), &spec);
-    let idle =
-        [spec.ineffective_warnings(), forgotten, Vec::from_iter(kept.into_iter().chain(unjudged)), conflicts].concat();
+    let idle = [forgotten, Vec::from_iter(kept.into_iter().chain(unjudged)), conflicts].concat();
+    let known = lasting_warnings(&store.read(), service);
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
     let changes = [change].into_iter().chain(login).chain(claims).collect();
     store.propose(Transaction { changes, at: sys::now() }).await?;
     let reply = reply(store, service)?;
     let state = store.read();
-    let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
+    let mut warnings = lasting_warnings(&state, service);
+    warnings.retain(|warning| !known.contains(warning));
     Ok(pb::ServiceReply {
         warnings: [idle, warnings, routes::just_lost_rules(&state, name.as_str())].concat(),
         ..reply
     })
 }
 
-pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {
-    propose_all_newest(store, |state| Ok(data::removal(state, lookup::service(state, word)?))).await.map(|_| ())
+/// Returns the warnings that hold for as long as a service has its spec. An update names only the new ones.
+fn lasting_warnings(state: &State, id: ServiceId) -> Vec<String> {
+    state.service(id).map(|it| [it.spec.ineffective_warnings(), warnings(state, it)].concat()).unwrap_or_default()
 }
 
-pub(super) async fn end_deploy(store: &Store, request: &pb::EndDeployRequest) -> Result<(), ApiError> {
-    let changes = store.read().end_deploy(request);
-    if !changes.is_empty() {
-        store.propose(Transaction { changes, at: sys::now() }).await?;
-    }
-    Ok(())
+pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {
+    propose_all_newest(store, |state| Ok(data::removal(state, lookup::service(state, word)?))).await.map(|_| ())
 }
 
 pub(super) fn get(store: &Store, word: &str) -> Result<pb::ServiceReply, ApiError> {
@@ -226,13 +197,9 @@ pub(super) fn reply(store: &Store, id: ServiceId) -> Result<pb::ServiceReply, Ap
     Ok(pb::ServiceReply { service: Some(without_old_revisions(service)), warnings: Vec::new() })
 }
 
-pub(super) async fn rollback(
-    store: &Store,
-    reader: &ImageReader,
-    request: pb::RollbackServiceRequest,
-) -> Result<pb::ServiceReply, ApiError> {
+pub(super) async fn rollback(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let has_target = request.to_spec_version != 0;
-    let mut reply = restore_spec(store, reader, request).await?;
+    let mut reply = restore_spec(store, request).await?;
     if let Some(spec) = reply.service.as_ref().and_then(|service| service.spec.as_ref()) {
         let state = store.read();
         reply.warnings.extend(routes::just_lost_rules(&state, &spec.name));
@@ -242,22 +209,15 @@ pub(super) async fn rollback(
     Ok(reply)
 }
 
-async fn restore_spec(
-    store: &Store,
-    reader: &ImageReader,
-    request: pb::RollbackServiceRequest,
-) -> Result<pb::ServiceReply, ApiError> {
+async fn restore_spec(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
     if request.version == 0 {
-        return change_rollout(store, reader, &request.r#ref, |state, service| {
-            rollout::checked_rollback(state, service, to)
-        })
-        .await;
+        return change_rollout(store, &request.r#ref, |state, service| rollout::checked_rollback(state, service, to))
+            .await;
     }
     let service = Service::clone(lookup::service(&store.read(), &request.r#ref)?);
     let mut change = rollout::checked_rollback(&store.read(), &service, to)?;
-    let paths = reader.of_rollback(&change).await;
-    let warnings = data::admit_rollback(&store.read(), &service, &change, paths.as_ref())?;
+    let warnings = data::admit_rollback(&store.read(), &service, &change)?;
     if let Change::RollbackService { if_version, .. } = &mut change {
         *if_version = request.version;
     }
@@ -267,18 +227,14 @@ async fn restore_spec(
 
 pub(super) async fn steer_update(
     store: &Store,
-    reader: &ImageReader,
     request: pb::ControlUpdateRequest,
 ) -> Result<pb::ServiceReply, ApiError> {
     let (word, now) = (&request.r#ref, sys::now());
     match request.action() {
-        pb::UpdateAction::Pause => {
-            change_rollout(store, reader, word, |state, it| rollout::pause(state, it, now)).await
-        }
-        pb::UpdateAction::Resume => change_rollout(store, reader, word, |_, it| rollout::resume(it, now)).await,
+        pb::UpdateAction::Pause => change_rollout(store, word, |state, it| rollout::pause(state, it, now)).await,
+        pb::UpdateAction::Resume => change_rollout(store, word, |_, it| rollout::resume(it, now)).await,
         pb::UpdateAction::Abort => {
-            change_rollout(store, reader, word, |state, it| rollout::unless_failed(it, rollout::abort(state, it, now)?))
-                .await
+            change_rollout(store, word, |state, it| rollout::unless_failed(it, rollout::abort(state, it, now)?)).await
         }
         pb::UpdateAction::Unspecified => Err(ConvertError::Missing { message: "request", field: "action" }.into()),
     }
@@ -303,21 +259,15 @@ pub(super) fn usage(store: &Store, word: &str) -> Result<pb::ServiceUsageReply, 
 /// Proposes a change that is computed from the newest version of a service.
 async fn change_rollout<E: Into<ApiError>>(
     store: &Store,
-    reader: &ImageReader,
     word: &str,
     change: impl Fn(&State, &Service) -> Result<Change, E>,
 ) -> Result<pb::ServiceReply, ApiError> {
-    let (id, planned) = {
-        let state = store.read();
-        let service = lookup::service(&state, word)?;
-        (service.id, change(&state, service).map_err(Into::into)?)
-    };
-    let paths = reader.of_rollback(&planned).await;
+    let id = lookup::service(&store.read(), word)?.id;
     let warnings = parking_lot::Mutex::default();
     let change = |state: &State| -> Result<Change, ApiError> {
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
         let change = change(state, service).map_err(Into::into)?;
-        *warnings.lock() = data::admit_rollback(state, service, &change, paths.as_ref())?;
+        *warnings.lock() = data::admit_rollback(state, service, &change)?;
         Ok(change)
     };
     propose_newest(store, change).await?;
@@ -393,6 +343,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
         desired: count.desired,
         is_asleep: state.is_asleep(service),
         left_files: state.left_files(service).into_iter().map(|(_, sentence)| sentence).collect(),
+        left_image_files: state.left_image_files(service).unwrap_or_default(),
         warnings: if service.removing { Vec::new() } else { warnings(state, service) },
         ..Default::default()
     })
@@ -467,13 +418,8 @@ fn plan_rebalance(
     let unfinished = balance::unfinished(state, service);
     let moves =
         if unfinished == 0 { balance::moves(state, service, balance::MOVES_MAX, Moment(u64::MAX)) } else { Vec::new() };
-    // A task can write its first file during a move. That hinders only further moves.
-    let hinders = |reason: &&str| *reason != balance::LEAVES_FILES || !moves.is_empty();
-    if let Some(reason) = balance::obstacle_in(state, service).filter(hinders) {
-        let last = service.placement_status.last_move.as_ref();
-        let failed = last.filter(|last| reason == balance::LEAVES_FILES && !last.error.is_empty());
-        let failure = failed.map(|last| format!("; in the last move, {}", last.error)).unwrap_or_default();
-        return Err(not_possible("rebalance", service, &format!("{reason}{failure}")));
+    if let Some(reason) = balance::obstacle_in(state, service) {
+        return Err(not_possible("rebalance", service, reason));
     }
     let begun = if request.dry_run { 0 } else { moves.len().min(balance::moves_at_once_in(state, service)) };
     let name = |node: Option<NodeId>| node.and_then(|id| state.node(id)).map(|node| node.description.hostname.clone());

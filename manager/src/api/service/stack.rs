@@ -7,14 +7,13 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::control::ReplyStream;
-use super::next_images::ImageReader;
-use super::service::{PROGRESS_MAX, REPORT_WAIT, await_last_files, with_producer};
+use super::service::{PROGRESS_MAX, REPORT_WAIT, with_producer};
 use super::verdict::ProgressWatch;
 use crate::api::{ApiError, data, lookup};
 use crate::follow::deploys;
 use crate::stack::progress::pause_after_check;
-use crate::stack::{StackTransaction, deploy, rollback};
-use crate::store::run::review::author;
+use crate::stack::{StackTransaction, deploy, notices, rollback};
+use crate::store::run::review::{author, unreviewed};
 use crate::store::{FileError, NetworkRefusal, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
@@ -32,16 +31,8 @@ const REMOVE: &str = "remove";
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 /// Waits for the next reports of the nodes, if a deploy would be refused and the user may just have filled one
-/// of its volumes. Also waits for the last files of its removed services.
+/// of its volumes.
 pub(super) async fn await_copied_files(store: &Store, request: &pb::DeployStackRequest) {
-    let Some(stack) = &request.spec else { return };
-    let are_due = |state: &State| {
-        stack.services.iter().flat_map(|it| &it.spec).any(|spec| {
-            let image = request.open_orders.get(&spec.name).and_then(|it| it.image);
-            data::awaits_last_files(state, &stack.name, spec, image.map(|it| it.has_unmounted_volume))
-        })
-    };
-    await_last_files(store, are_due).await;
     let deadline = tokio::time::Instant::now() + REPORT_WAIT;
     let is_early = |state: &State| {
         data::may_await_files(state, request)
@@ -68,20 +59,28 @@ pub(super) async fn apply(store: &Store, request: &pb::DeployStackRequest) -> Re
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
     let _awake = store.wake_stack(name).await;
     let author = author().unwrap_or_default();
-    propose_stack(store, ("deploy", name), |state| deploys::plan(state, &author, request, sys::now(), sys::seed()))
-        .await
+    let plan = |state: &State| deploys::plan(state, &author, request, sys::now(), sys::seed());
+    let plan = propose_stack(store, ("deploy", name), plan).await?;
+    if request.seen_notices.is_some() {
+        remember_notices(store, name, &plan.lasting_notices).await;
+    }
+    Ok(plan)
 }
 
-pub(super) async fn restore(
-    store: &Store,
-    reader: &ImageReader,
-    request: &pb::RollbackStackRequest,
-) -> Result<pb::StackPlan, ApiError> {
+/// Stores which notices a deploy has had. If this fails, the next deploy repeats them.
+async fn remember_notices(store: &Store, stack: &str, ids: &[u64]) {
+    for _ in 0..TRIES_MAX {
+        let Some(change) = notices::remember(&store.read(), stack, ids) else { return };
+        match unreviewed(store.propose(Transaction { changes: vec![change], at: sys::now() })).await {
+            Err(ProposeError::Refused(refusal)) if is_outdated(&refusal) => {}
+            _ => return,
+        }
+    }
+}
+
+pub(super) async fn restore(store: &Store, request: &pb::RollbackStackRequest) -> Result<pb::StackPlan, ApiError> {
     let _awake = store.wake_stack(&request.name).await;
-    let steps = rollback::rollback(&store.read(), request, sys::now(), sys::seed())?.plan.steps;
-    let specs = steps.into_iter().filter_map(|step| step.after).collect();
-    let images = reader.of_stack(&request.name, specs, &Default::default()).await;
-    let plan = |state: &State| rollback::rollback_with_images(state, request, &images, sys::now(), sys::seed());
+    let plan = |state: &State| rollback::rollback(state, request, sys::now(), sys::seed());
     propose_stack(store, ("roll back", &request.name), plan).await
 }
 

@@ -333,15 +333,15 @@ fn restore_says_that_no_target_takes_its_snapshot() {
 }
 
 #[test]
-fn deploy_names_the_snapshots_only_of_a_changed_mount() {
+fn deploy_names_only_the_volumes_that_get_no_snapshots() {
     let world = saved_database();
     let id = only_service(&world);
     let notices =
         |spec: &ServiceSpec| plan_notices(&world.state, id, spec, KeepPlan { specs: &[], is_rollback: false });
     let mut spec = world.service(id).spec.clone();
     assert_eq!(notices(&spec), Vec::<String>::new());
-    spec.labels.insert(format!("{POLICY_LABEL}./db2"), "false".to_owned());
-    assert_eq!(notices(&spec), ["volume db2 gets NO snapshots, because its backup is turned off"]);
+    spec.labels.insert(format!("{POLICY_LABEL}./db2"), "to=nowhere".to_owned());
+    assert!(notices(&spec)[0].starts_with("volume db2 gets NO snapshots, because it has no target"));
 }
 
 /// Returns a database whose spec no longer has the volume `db`, and the task that still writes it.

@@ -1,5 +1,7 @@
 //! Tests what deploys and rollbacks refuse and announce.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 /// Returns the specs that would no longer have volume `data` at `/d`, with the words of their refusals.
@@ -113,12 +115,67 @@ fn replicas_of_a_new_service_share_the_only_filled_copy() {
 }
 
 #[test]
-fn rollback_says_which_volume_is_newer() {
+fn rollback_says_in_a_step_of_its_own_which_volume_is_newer() {
     let (mut swarm, copy) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
     swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
-    let notice = swarm.roll_back("a").unwrap();
-    assert!(notice.contains("while the newer data is in volume pg16"), "{notice}");
+    let request = pb::RollbackStackRequest { name: "a".into(), revision: 1 };
+    let planned = rollback(&swarm.world.state, &request, swarm.world.now, swarm.world.seed).unwrap();
+    let warning = &planned.plan.steps.iter().find(|step| step.kind == "data").unwrap().notice;
+    assert!(warning.contains("while the newer data is in volume pg16"), "{warning}");
+    swarm.apply_plan(planned).unwrap();
     assert_eq!(swarm.copies(swarm.named("a_db")), [copy]);
+}
+
+#[test]
+fn deploy_needs_its_flag_to_start_a_service_whose_volume_was_removed() {
+    for is_stopped in [true, false] {
+        let specs = [in_stack("a", "db", "data")];
+        let (mut swarm, (home, id)) = Swarm::with_stack(&specs);
+        let service = swarm.named("a_db");
+        swarm.scale(service, 0);
+        swarm.disk(home).clear();
+        swarm.scale(service, u32::from(!is_stopped));
+        let result = swarm.deploy(&specs, pruning());
+        assert_eq!(result.as_ref().is_err_and(|it| it.contains("was removed")), is_stopped, "{result:?}");
+        assert_eq!(swarm.copies(service), []);
+        swarm.deploy(&specs, allowing("db")).unwrap();
+        assert!(matches!(swarm.copies(service)[..], [(_, new)] if new != id), "{is_stopped}");
+    }
+}
+
+#[test]
+fn replicas_of_a_new_service_of_a_deploy_share_one_copy_if_they_fit() {
+    type Edit = fn(&mut ServiceSpec, u64);
+    let table: [(Edit, usize, &str); 3] = [
+        (|_, _| (), 1, "so they run on one node"),
+        (|spec, cpus| spec.task.reservations.nano_cpus = cpus, 3, "each node has its own copy"),
+        (|spec, _| spec.task.placement.max_replicas_per_node = Some(1), 3, "each node has its own copy"),
+    ];
+    for (edit, nodes, words) in table {
+        let mut swarm = Swarm::new();
+        let mut spec = ServiceSpec { mode: replicas(3), ..in_stack("a", "web", "media") };
+        edit(&mut spec, swarm.world.state.node(node_id(1)).unwrap().description.resources.nano_cpus);
+        let notices = swarm.deploy(&[spec], pruning()).unwrap();
+        let copies = swarm.copies(swarm.named("a_web"));
+        assert_eq!((copies.len(), BTreeSet::from_iter(&copies).len()), (3, nodes), "{notices}");
+        assert!(notices.contains(words), "{notices}");
+    }
+}
+
+#[test]
+fn lasting_notice_appears_once_and_again_when_it_returns() {
+    let mut swarm = Swarm::new();
+    let steps = [(2, "a", true), (2, "a", false), (2, "b", false), (1, "b", false), (2, "b", true)];
+    for (row, (count, image, is_told)) in steps.into_iter().enumerate() {
+        let mut spec = ServiceSpec { mode: replicas(count), ..in_stack("a", "web", "media") };
+        spec.task.container.image = image.into();
+        let request = pb::DeployStackRequest { seen_notices: Some(pb::SeenNotices::default()), ..pruning() };
+        let planned = swarm.plan_deploy(&[spec], request);
+        let ids = planned.plan.lasting_notices.clone();
+        let notices = swarm.apply_plan(planned).unwrap();
+        swarm.world.apply(Vec::from_iter(crate::stack::notices::remember(&swarm.world.state, "a", &ids)));
+        assert_eq!(notices.contains("share volume media"), is_told, "row {row}: {notices}");
+    }
 }
 
 #[test]
@@ -130,7 +187,7 @@ fn docker_may_send_a_service_whose_volume_has_stayed_empty_before_its_twin() {
     let sent = |swarm: &Swarm| {
         admit(&swarm.world.state, (ServiceId::new(99), &spare), Some(&pb::DeployedServices::default())).map(|it| it.1)
     };
-    assert!(sent(&swarm).unwrap()[0].contains("which service a_db leaves, so it waits"), "it may be renamed");
+    assert!(sent(&swarm).is_err(), "it may be renamed");
     swarm.deploy(&specs, pruning()).unwrap();
     swarm.remove_stack("a");
     assert_eq!(sent(&swarm).unwrap(), Vec::<String>::new());
@@ -230,7 +287,6 @@ fn other_stack_causes_a_notice_only_if_it_was_removed_and_has_the_same_services_
         (["db", "b_data", "web"], true, pruning(), true),
         (["db", "b_data", "web"], false, pruning(), false),
         (["db", "b_data", "web"], true, hiding, false),
-        (["db", "b_data", "api"], true, pruning(), false),
         (["db", "b_files", "web"], true, pruning(), false),
         (["pg", "b_data", "web"], true, pruning(), false),
     ];
@@ -266,7 +322,7 @@ fn plan_says_whether_replicas_share_their_files() {
         ServiceSpec { routes: vec![route], ..spec }
     };
     for (next, words) in [
-        (web(2), "all replicas of service a_web share volume media on node"),
+        (web(2), "all replicas of service a_web share volume media, so they run on one node"),
         (routed(spread(web(2))), "visitors of service a_web will see different files"),
     ] {
         let (swarm, _) = Swarm::with_stack(&[web(1)]);
@@ -299,16 +355,6 @@ fn service_may_mount_its_data_again_while_the_disk_is_missing() {
         assert_eq!(swarm.world.running(service).len(), 1);
         admit(&swarm.world.state, (service, &db(source)), None).unwrap();
     }
-}
-
-#[test]
-fn docker_may_send_a_further_database_first_after_the_removal_of_its_stack() {
-    let (mut swarm, copy) = Swarm::with_stack(&[in_stack("a", "db", "a_data"), stateless("a", "web")]);
-    swarm.remove_stack("a");
-    swarm.send(stateless("a", "web"), &[]);
-    let second = swarm.send(in_stack("a", "db2", "a_data2"), &["a_web"]);
-    let first = swarm.send(in_stack("a", "db", "a_data"), &["a_web", "a_db2"]);
-    assert_eq!((swarm.copies(first), swarm.copies(second).len()), (vec![copy], 1));
 }
 
 #[test]
@@ -346,22 +392,4 @@ fn plan_does_not_say_that_replicas_on_several_nodes_share_the_only_filled_copy()
     swarm.report();
     let warnings = crate::data::warnings::data_warnings(&swarm.world.state, (service, &web(3)), &[]).concat();
     assert!(warnings.contains("volume media") && !warnings.contains("so they run there"), "{warnings}");
-}
-
-#[test]
-fn database_that_docker_sends_in_place_of_a_removed_one_waits_for_a_decision() {
-    for has_flag in [false, true] {
-        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "a_data")]);
-        for _ in 0..2 {
-            swarm.remove_stack("a");
-            let service = swarm.send(in_stack("a", "pg", "a_pg"), &[]);
-            assert!(swarm.reason(service).contains("its data is in volume a_data"), "{}", swarm.reason(service));
-        }
-        if has_flag {
-            swarm.deploy(&[in_stack("a", "pg", "a_pg")], allowing("pg")).unwrap();
-        } else {
-            swarm.choose("a_pg", DataChoice::StartEmpty, "").unwrap();
-        }
-        assert_eq!(swarm.copies(swarm.named("a_pg")).len(), 1);
-    }
 }

@@ -1,47 +1,27 @@
 //! Tests which data counts as the last written one, after rollbacks, failed updates and scale-downs.
 
-use skep_proto::model::FeatureLevel;
-
 use super::*;
-use crate::feature;
 use crate::guard::leader_record;
 use crate::store::{ClaimUpdate, DataClaim, Transaction};
 
-/// A swarm stays at the first level while one manager has version 0.2.
-const LEVELS: [FeatureLevel; 2] = [feature::DATA_IDENTITY, feature::NEWEST];
-
-/// Starts a stack with one service at a feature level, and returns the node of its data.
-fn with_stack_at(feature_level: FeatureLevel, spec: ServiceSpec) -> (Swarm, u32) {
-    let cluster = Cluster::clone(Swarm::new().world.state.cluster().unwrap());
-    let cluster = Cluster { feature_level, meta: Meta::default(), ..cluster };
-    let mut swarm = Swarm { world: World::new(3), ..Swarm::new() };
-    swarm.world.apply(vec![Change::PutCluster(Box::new(cluster))]);
-    swarm.deploy(&[spec], pruning()).unwrap();
-    let (home, _) = swarm.copies(swarm.named("a_db"))[0];
-    (swarm, home)
-}
-
-/// Returns each level with each combination of two choices.
-fn cases() -> impl Iterator<Item = (FeatureLevel, bool, bool)> {
-    let choices = [(false, false), (false, true), (true, false), (true, true)];
-    LEVELS.into_iter().flat_map(move |level| choices.map(|(first, second)| (level, first, second)))
-}
+/// Each combination of two choices.
+const CASES: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];
 
 #[test]
 fn deploy_after_a_rollback_is_compared_with_the_volume_to_which_the_service_has_returned() {
-    for (level, is_spread, is_removed) in cases() {
+    for (is_spread, is_removed) in CASES {
         let on = |source| match is_spread {
             true => ServiceSpec { mode: replicas(2), ..spread(in_stack("a", "db", source)) },
             false => in_stack("a", "db", source),
         };
-        let (mut swarm, _) = with_stack_at(level, on("pg15"));
+        let (mut swarm, _) = Swarm::with_stack(&[on("pg15")]);
         let original = swarm.copies(swarm.named("a_db"));
         swarm.deploy(&[on("pg16")], allowing("db")).unwrap();
         swarm.roll_back("a").unwrap();
         if is_removed {
             swarm.remove_stack("a");
         }
-        let case = format!("{level:?}, {is_spread}, {is_removed}");
+        let case = format!("{is_spread}, {is_removed}");
         for other in ["pg16", "pg17"] {
             let result = swarm.deploy(&[on(other)], pruning());
             assert!(result.as_ref().is_err_and(|it| it.contains(" in volume pg15")), "{case}: {result:?}");
@@ -113,14 +93,14 @@ fn task_that_has_outlived_a_failed_update_keeps_its_data_guarded() {
 }
 
 /// Returns a stack whose update to the filled volume `new` has failed and paused, so that it runs on `old` again.
-fn with_paused_update(level: FeatureLevel, start_first: bool) -> Swarm {
+fn with_paused_update(start_first: bool) -> Swarm {
     let on = |source| {
         edited(in_stack("a", "db", source), |spec| {
             spec.update.start_first = start_first;
             spec.update.monitor = Duration::from_secs(5);
         })
     };
-    let (mut swarm, home) = with_stack_at(level, on("old"));
+    let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
     let service = swarm.named("a_db");
     swarm.put(home, "new", DataContent::Filled);
     swarm.world.update(service, |spec| *spec = on("new"));
@@ -137,12 +117,12 @@ fn with_paused_update(level: FeatureLevel, start_first: bool) -> Swarm {
 
 #[test]
 fn deploy_after_a_paused_update_is_compared_with_the_volume_on_which_the_service_runs() {
-    for (level, start_first, is_removed) in cases() {
-        let mut swarm = with_paused_update(level, start_first);
+    for (start_first, is_removed) in CASES {
+        let mut swarm = with_paused_update(start_first);
         if is_removed {
             swarm.remove_stack("a");
         }
-        let case = format!("{level:?}, {start_first}, {is_removed}");
+        let case = format!("{start_first}, {is_removed}");
         let result = swarm.deploy(&[in_stack("a", "db", "new")], pruning());
         assert!(result.as_ref().is_err_and(|it| it.contains(" in volume old")), "{case}: {result:?}");
         let notices = swarm.deploy(&[in_stack("a", "db", "old")], pruning());
@@ -152,14 +132,14 @@ fn deploy_after_a_paused_update_is_compared_with_the_volume_on_which_the_service
 
 #[test]
 fn rename_after_a_paused_update_is_compared_with_the_volume_on_which_the_service_runs() {
-    for (level, start_first, is_pruned_first) in cases() {
-        let mut swarm = with_paused_update(level, start_first);
+    for (start_first, is_pruned_first) in CASES {
+        let mut swarm = with_paused_update(start_first);
         // A service that returns after a prune is compared with itself.
         let name = if is_pruned_first { "db" } else { "pg" };
         if is_pruned_first {
             swarm.deploy(&[stateless("a", "web")], pruning()).unwrap();
         }
-        let case = format!("{level:?}, {start_first}, {is_pruned_first}");
+        let case = format!("{start_first}, {is_pruned_first}");
         let result = swarm.deploy(&[in_stack("a", name, "new")], pruning());
         assert!(result.as_ref().is_err_and(|it| it.contains(" in volume old")), "{case}: {result:?}");
         assert_eq!(swarm.deploy(&[in_stack("a", name, "old")], pruning()).err(), None, "{case}");
@@ -168,24 +148,20 @@ fn rename_after_a_paused_update_is_compared_with_the_volume_on_which_the_service
 
 #[test]
 fn deploy_after_a_paused_update_and_a_drain_is_compared_with_the_volume_of_the_last_task() {
-    for level in LEVELS {
-        let mut swarm = with_paused_update(level, false);
-        let (home, _) = swarm.copies(swarm.named("a_db"))[0];
-        swarm.world.set_availability(home, Availability::Drain);
-        swarm.settle();
-        assert_eq!(swarm.deploy(&[in_stack("a", "db", "old")], pruning()).err(), None, "{level:?}");
-    }
+    let mut swarm = with_paused_update(false);
+    let (home, _) = swarm.copies(swarm.named("a_db"))[0];
+    swarm.world.set_availability(home, Availability::Drain);
+    swarm.settle();
+    assert_eq!(swarm.deploy(&[in_stack("a", "db", "old")], pruning()).err(), None);
 }
 
 #[test]
 fn audit_record_of_a_removal_names_no_choice_of_data() {
-    for level in LEVELS {
-        let swarm = with_paused_update(level, false);
-        let changes = removal(&swarm.world.state, swarm.world.service(swarm.named("a_db")));
-        let transaction = Transaction { at: swarm.world.now, changes };
-        let Some(Change::Audit(batch)) = leader_record(&swarm.world.state, "", &transaction) else { unreachable!() };
-        assert_eq!(batch.records[0].detail, "removed", "{level:?}");
-    }
+    let swarm = with_paused_update(false);
+    let changes = removal(&swarm.world.state, swarm.world.service(swarm.named("a_db")));
+    let transaction = Transaction { at: swarm.world.now, changes };
+    let Some(Change::Audit(batch)) = leader_record(&swarm.world.state, "", &transaction) else { unreachable!() };
+    assert_eq!(batch.records[0].detail, "removed");
 }
 
 /// Returns a stack whose task runs on `old`, while its successor on the filled volume `new` is about to start.
@@ -217,42 +193,38 @@ fn deploy_names_the_volume_of_a_task_whose_successor_has_never_started() {
     assert!(told.contains("in volume old"), "{told}");
 }
 
-/// Returns a stack that was scaled to zero after [`with_paused_update`], and may have been upgraded since.
-fn with_stop_in_pause(level: FeatureLevel, start_first: bool, is_upgraded: bool) -> Swarm {
-    let mut swarm = with_paused_update(level, start_first);
+/// Returns a stack that was scaled to zero after [`with_paused_update`].
+fn with_stop_in_pause(start_first: bool) -> Swarm {
+    let mut swarm = with_paused_update(start_first);
     let service = swarm.named("a_db");
     let if_version = swarm.world.service(service).meta.version;
     swarm.world.apply(vec![Change::ScaleService { service, if_version, replicas: 0, reason: String::new() }]);
     swarm.settle();
     assert_eq!(swarm.world.state.tasks_of(service).count(), 0);
-    if is_upgraded && level < feature::NEWEST {
-        swarm.world.apply(vec![Change::RaiseFeatureLevel(feature::NEWEST)]);
-        swarm.settle();
-    }
     swarm
 }
 
 #[test]
 fn deploy_after_a_paused_update_and_a_stop_names_the_volume_of_the_last_writes() {
-    for (level, start_first, is_upgraded) in cases() {
-        let mut swarm = with_stop_in_pause(level, start_first, is_upgraded);
+    for start_first in [false, true] {
+        let mut swarm = with_stop_in_pause(start_first);
         let notices = swarm.deploy(&[in_stack("a", "db", "new")], pruning()).unwrap();
-        assert!(notices.contains("in volume old"), "{level:?}, {start_first}, {is_upgraded}: {notices}");
+        assert!(notices.contains("in volume old"), "{start_first}: {notices}");
     }
 }
 
 #[test]
 fn deploy_after_a_paused_update_and_a_stop_may_return_to_the_volume_of_the_last_writes() {
-    for (level, start_first, is_upgraded) in cases() {
-        let mut swarm = with_stop_in_pause(level, start_first, is_upgraded);
+    for start_first in [false, true] {
+        let mut swarm = with_stop_in_pause(start_first);
         let notices = swarm.deploy(&[in_stack("a", "db", "old")], pruning());
-        assert_eq!(notices, Ok(String::new()), "{level:?}, {start_first}, {is_upgraded}");
+        assert_eq!(notices, Ok(String::new()), "{start_first}");
     }
 }
 
 #[test]
 fn stop_does_not_say_that_the_service_starts() {
-    let swarm = with_paused_update(feature::NEWEST, false);
+    let swarm = with_paused_update(false);
     let stopped = ServiceSpec { mode: replicas(0), ..in_stack("a", "db", "new") };
     let notices = admit(&swarm.world.state, (swarm.named("a_db"), &stopped), None).unwrap().1;
     assert!(notices[0].contains("would start with"), "{notices:?}");
@@ -260,19 +232,17 @@ fn stop_does_not_say_that_the_service_starts() {
 
 #[test]
 fn stop_after_a_paused_update_names_the_volume_of_the_last_writes() {
-    for level in LEVELS {
-        let swarm = with_paused_update(level, false);
-        let stopped = ServiceSpec { mode: replicas(0), ..in_stack("a", "db", "new") };
-        let notices = admit(&swarm.world.state, (swarm.named("a_db"), &stopped), None).unwrap().1;
-        assert!(notices.concat().contains("later changes in volume old"), "{level:?}: {notices:?}");
-    }
+    let swarm = with_paused_update(false);
+    let stopped = ServiceSpec { mode: replicas(0), ..in_stack("a", "db", "new") };
+    let notices = admit(&swarm.world.state, (swarm.named("a_db"), &stopped), None).unwrap().1;
+    assert!(notices.concat().contains("later changes in volume old"), "{notices:?}");
 }
 
 #[test]
 fn update_whose_task_finds_no_node_leaves_the_volume_of_the_old_task_guarded() {
     let on = |source| edited(in_stack("a", "db", source), |spec| spec.update.start_first = true);
-    for (level, is_copied, is_removed) in cases() {
-        let (mut swarm, home) = with_stack_at(level, on("old"));
+    for (is_copied, is_removed) in CASES {
+        let (mut swarm, (home, _)) = Swarm::with_stack(&[on("old")]);
         let service = swarm.named("a_db");
         let unplaced = edited(on("new"), |spec| spec.task.reservations.nano_cpus = u64::MAX / 2);
         if is_copied {
@@ -295,7 +265,7 @@ fn update_whose_task_finds_no_node_leaves_the_volume_of_the_old_task_guarded() {
         }
         let result = swarm.deploy(&[stateless("a", "db")], pruning());
         let is_refused = result.as_ref().is_err_and(|it| it.contains("the data is in volume old"));
-        assert!(is_refused, "{level:?}, {is_copied}, {is_removed}: {result:?}");
+        assert!(is_refused, "{is_copied}, {is_removed}: {result:?}");
     }
 }
 
@@ -386,165 +356,4 @@ fn scale_down_names_the_node_on_which_the_service_stays() {
     swarm.world.apply(vec![Change::UpdateClaims(vec![ClaimUpdate { before: Some(before), after }])]);
     let notices = swarm.deploy(&[db(1)], pruning()).unwrap();
     assert!(notices.contains(&format!("uses volume data on node n{}", swarm.copies(service)[0].0)), "{notices}");
-}
-
-/// Lets the orchestrator work without the changes that order claims, as version 0.2 does. Then upgrades the swarm.
-fn settle_as_old_leader(swarm: &mut Swarm, change: Change, level: FeatureLevel) {
-    let claims = Vec::from_iter(swarm.world.state.claims().iter().cloned());
-    swarm.world.apply(vec![change]);
-    swarm.settle();
-    let with_age = |it: &DataClaim| {
-        let old = claims.iter().find(|old| old.key() == it.key())?;
-        Some(DataClaim { since: old.since, ..it.clone() })
-    };
-    let changed = Vec::from_iter(swarm.world.state.claims().iter().filter_map(|it| with_age(it)));
-    if swarm.world.state.service_by_name("a_db").is_some() {
-        swarm.world.apply(vec![Change::SetDataClaims(changed)]);
-    }
-    if level > feature::DATA_IDENTITY {
-        swarm.world.apply(vec![Change::RaiseFeatureLevel(level)]);
-    }
-    swarm.settle();
-}
-
-#[test]
-fn deploy_names_the_other_volume_if_an_old_leader_has_removed_the_service() {
-    for (level, is_renamed, is_older) in cases() {
-        let (mut swarm, _) = with_stack_at(feature::DATA_IDENTITY, in_stack("a", "db", "pg15"));
-        swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
-        swarm.roll_back("a").unwrap();
-        let service = swarm.named("a_db");
-        let if_version = swarm.world.service(service).meta.version;
-        settle_as_old_leader(&mut swarm, Change::RemoveService { service, if_version }, level);
-        let (own, other) = if is_older { ("pg15", "pg16") } else { ("pg16", "pg15") };
-        let spec = in_stack("a", if is_renamed { "pg" } else { "db" }, own);
-        let result = swarm.deploy(std::slice::from_ref(&spec), pruning());
-        let case = format!("{level:?}, {is_renamed}, {is_older}");
-        assert!(result.as_ref().is_ok_and(|it| it.contains(&format!("not with volume {other}"))), "{case}: {result:?}");
-        assert_eq!(swarm.uses(swarm.named(spec.name.as_str()))[0].1, own, "{case}");
-    }
-}
-
-#[test]
-fn deploy_knows_the_volume_of_the_last_writes_if_an_old_leader_has_stopped_a_paused_update() {
-    for (level, start_first, returns) in cases() {
-        let mut swarm = with_paused_update(feature::DATA_IDENTITY, start_first);
-        let service = swarm.named("a_db");
-        let if_version = swarm.world.service(service).meta.version;
-        let stop = Change::ScaleService { service, if_version, replicas: 0, reason: String::new() };
-        settle_as_old_leader(&mut swarm, stop, level);
-        let result = swarm.deploy(&[in_stack("a", "db", if returns { "old" } else { "new" })], pruning());
-        let is_right =
-            result.as_ref().is_ok_and(|it| if returns { it.is_empty() } else { it.contains("in volume old") });
-        assert!(is_right, "{level:?}, {start_first}, {returns}: {result:?}");
-    }
-}
-
-#[test]
-fn each_path_gets_its_notice_after_an_old_leader_has_removed_the_service() {
-    let on = |first, second: &str| {
-        edited(in_stack("a", "db", first), |spec| {
-            let mounts = &mut spec.task.container.mounts;
-            mounts.push(Mount { source: second.to_owned(), target: "/e".to_owned(), ..mounts[0].clone() });
-        })
-    };
-    let (mut swarm, home) = with_stack_at(feature::DATA_IDENTITY, in_stack("a", "db", "d1"));
-    for (first, second) in [("d1", "e1"), ("d2", "e2")] {
-        swarm.put(home, second, DataContent::Filled);
-        swarm.report();
-        swarm.deploy(&[on(first, second)], allowing("db")).unwrap();
-    }
-    let service = swarm.named("a_db");
-    let if_version = swarm.world.service(service).meta.version;
-    settle_as_old_leader(&mut swarm, Change::RemoveService { service, if_version }, feature::NEWEST);
-    let notices = swarm.deploy(&[on("d2", "e1")], pruning()).unwrap();
-    assert!(notices.contains("not with volume d1") && notices.contains("not with volume e2"), "{notices}");
-}
-
-#[test]
-fn removal_at_level_5_keeps_the_order_of_a_path_that_is_no_longer_mounted() {
-    let (mut swarm, _) = with_stack_at(feature::DATA_IDENTITY, in_stack("a", "db", "pg15"));
-    for spec in [in_stack("a", "db", "pg16"), stateless("a", "db")] {
-        swarm.deploy(&[spec], allowing("db")).unwrap();
-    }
-    swarm.remove_stack("a");
-    let refusal = swarm.deploy(&[in_stack("a", "db", "pg15")], pruning()).unwrap_err();
-    assert!(refusal.contains("the newer data is in volume pg16"), "{refusal}");
-}
-
-#[test]
-fn stop_after_a_failed_update_to_an_empty_volume_leaves_the_old_one_guarded() {
-    for (level, is_removed, _) in cases() {
-        let on = |source| edited(in_stack("a", "db", source), |spec| spec.update.monitor = Duration::from_secs(5));
-        let (mut swarm, _) = with_stack_at(level, on("old"));
-        let service = swarm.named("a_db");
-        let view =
-            DataView::of(&swarm.world.state, swarm.world.service(service), swarm.world.service(service).current());
-        let permit = view.new_claim("new", "/d", Slot::Replica(1), DataClaim::ANY_NODE);
-        let if_version = swarm.world.service(service).meta.version;
-        let update = Change::UpdateService { service, if_version, spec: Box::new(on("new")) };
-        swarm.world.apply(vec![update, Change::SetDataClaims(vec![permit])]);
-        for _ in 0..6 {
-            swarm.plan();
-            swarm.world.run_agents();
-        }
-        swarm.world.report(swarm.world.running(service)[0].id, TaskState::Failed);
-        swarm.settle();
-        let if_version = swarm.world.service(service).meta.version;
-        swarm.world.apply(vec![Change::ScaleService { service, if_version, replicas: 0, reason: String::new() }]);
-        swarm.settle();
-        if is_removed {
-            swarm.remove_stack("a");
-        }
-        let result = swarm.deploy(&[on("new")], pruning());
-        assert!(result.as_ref().is_err_and(|it| it.contains("in volume old")), "{level:?}, {is_removed}: {result:?}");
-    }
-}
-
-#[test]
-fn renamed_service_does_not_return_to_the_volume_that_its_earlier_name_has_left() {
-    let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
-    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
-    swarm.roll_back("a").unwrap();
-    swarm.deploy(&[in_stack("a", "pg", "pg15")], pruning()).unwrap();
-    let refusal = swarm.deploy(&[in_stack("a", "pg", "pg16")], pruning()).unwrap_err();
-    assert!(refusal.contains("later changes in volume pg15"), "{refusal}");
-}
-
-#[test]
-fn restore_does_not_return_a_slot_to_a_volume_that_it_has_left_since() {
-    for (moves_before, moves_after) in [(0, 1), (0, 2), (1, 0), (1, 1), (1, 2), (2, 0)] {
-        let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
-        let mut sources = ["pg16", "pg15"].into_iter().cycle();
-        let mut change_volume = |swarm: &mut Swarm, count| {
-            for source in sources.by_ref().take(count) {
-                swarm.deploy(&[in_stack("a", "db", source)], allowing("db")).unwrap();
-                swarm.settle();
-            }
-        };
-        change_volume(&mut swarm, moves_before);
-        let backup = swarm.world.state.clone();
-        change_volume(&mut swarm, moves_after);
-        swarm.restore(backup);
-        let service = swarm.named("a_db");
-        let case = format!("{moves_before}, {moves_after}");
-        assert_eq!(swarm.copies(service).is_empty(), moves_after == 1, "{case}");
-        // The user may go on with the other volume.
-        let other = if moves_before == 1 { "pg15" } else { "pg16" };
-        swarm.deploy(&[in_stack("a", "db", other)], allowing("db")).unwrap();
-        assert_eq!(swarm.uses(service)[0].1, other, "{case}");
-    }
-}
-
-#[test]
-fn machine_that_has_joined_again_learns_of_a_volume_that_its_slot_has_left() {
-    let (mut swarm, (home, id)) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
-    swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
-    swarm.settle();
-    swarm.lose(home);
-    swarm.world.wait(Duration::from_secs(1));
-    swarm.world.apply(nodes(4).split_off(3));
-    *swarm.disk(4) = swarm.disks.remove(&home).unwrap();
-    swarm.settle();
-    assert!(swarm.given_up[&4].keys().any(|it| it.get() == id), "{:?}", swarm.given_up);
 }

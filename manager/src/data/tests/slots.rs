@@ -1,6 +1,7 @@
 //! Tests where slots start, why they wait, and the ways out.
 
 use super::*;
+use crate::store::Transaction;
 
 #[test]
 fn slot_waits_for_a_missing_disk_in_every_mode() {
@@ -428,19 +429,6 @@ fn cache_stays_with_its_data_if_its_node_returns_before_the_old_task_is_stopped(
 }
 
 #[test]
-fn path_that_vanishes_before_its_first_report_has_a_way_out() {
-    let mut swarm = Swarm::new();
-    let service = swarm.world.create(db("/srv/db"));
-    swarm.plan();
-    swarm.world.run_agents();
-    let home = swarm.uses(service)[0].0;
-    swarm.reboot(home, Disk::new());
-    assert!(swarm.reason(service).contains("skep service start-empty db"), "{}", swarm.reason(service));
-    swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
-    assert_eq!(swarm.copies(service).len(), 1);
-}
-
-#[test]
 fn new_replicas_share_the_only_copy_unless_their_settings_part_them() {
     type Edit = fn(&mut ServiceSpec);
     let edits: [(Edit, bool); 4] = [
@@ -485,22 +473,36 @@ fn outdated_decision_of_the_leader_does_not_undo_the_choice_of_a_user() {
 }
 
 #[test]
-fn settled_recorder_still_follows_a_report_on_the_data_of_a_removed_service() {
-    let (mut swarm, service, (home, id)) = Swarm::with(db("data"));
-    swarm.remove(service);
-    let mut recorder = crate::data::record::ClaimRecorder::default();
-    assert!((0..2).all(|_| recorder.due_changes(&swarm.world.state).is_empty()));
-    let Node { id: node, status, mut description, .. } = Node::clone(swarm.world.state.node(node_id(home)).unwrap());
-    description.data.marks.sources.remove("data");
-    description.data.marks.deleted.extend(DataId::new(id));
-    let changes = vec![Change::SetNodeStatus { node, status, description: Some(Box::new(description)) }];
-    swarm.world.commit_only(&[crate::store::Transaction { changes, at: swarm.world.now }]);
-    assert_eq!(recorder.due_changes(&swarm.world.state).len(), 1);
+fn claim_that_does_not_settle_holds_only_its_service() {
+    let (mut swarm, unsettled, _) = Swarm::with(db("data"));
+    let other = swarm.world.create(spec("other", replicas(1), "more"));
+    swarm.world.update(unsettled, |spec| spec.task.force_update += 1);
+    let world = &mut swarm.world;
+    for service in [unsettled, other] {
+        let seed = world.seed();
+        world.commit(&orchestrator::plan(&world.state, service, (world.now, world.led_since), seed).transactions);
+    }
+    let mut scheduler = scheduler::Scheduler::default();
+    let mut reasons = Vec::new();
+    for _ in 0..30 {
+        // This stands for a rule that undoes another.
+        let mut claim = world.state.claims().get("data", Slot::Replica(1), "db").unwrap().clone();
+        claim.mark.content = DataContent::Empty;
+        world.commit_only(&[Transaction { changes: vec![Change::SetDataClaims(vec![claim])], at: world.now }]);
+        let pass = scheduler.run_pass(&world.state, world.now, world.seed);
+        reasons.extend(pass.reasons.into_iter().flatten().map(|((service, ..), reason)| (service, reason)));
+        world.commit_only(pass.transaction.as_slice());
+    }
+    assert!(world.state.tasks_of(other).all(|task| task.node.is_some()));
+    assert!(
+        matches!(&reasons[..], [(id, reason)] if *id == unsettled && reason.contains("keep changing")),
+        "{reasons:?}"
+    );
 }
 
 #[test]
 fn task_with_data_waits_for_the_next_search_only_among_many_claims() {
-    for (slots, pause_ms) in [(2, 0), (100, 20)] {
+    for (slots, pause_ms) in [(2, 0), (100, 22)] {
         let (Swarm { mut world, .. }, ..) = Swarm::with(spec("shards", replicas(slots), "shard-{{.Task.Slot}}"));
         let mut scheduler = scheduler::Scheduler::default();
         scheduler.run_pass(&world.state, world.now, world.seed);

@@ -165,8 +165,7 @@ fn service_that_returns_to_data_which_another_has_taken_waits() {
         successor.task.container.image.insert_str(0, registry);
         let new = swarm.start(successor);
         let change = swarm.service_rollback(old);
-        let refusal =
-            admit_rollback(&swarm.world.state, swarm.world.service(old), &change, None).unwrap_err().to_string();
+        let refusal = admit_rollback(&swarm.world.state, swarm.world.service(old), &change).unwrap_err().to_string();
         assert!(refusal.contains(&format!("beside service {stack}_pg")), "{refusal}");
         // An automatic rollback asks nobody, and a later restart declares nothing.
         swarm.world.apply(vec![change]);
@@ -184,7 +183,7 @@ fn service_returns_to_the_writers_beside_which_it_has_run() {
     swarm.world.update(web, |spec| spec.task.container.mounts.clear());
     swarm.settle();
     let change = swarm.service_rollback(web);
-    admit_rollback(&swarm.world.state, swarm.world.service(web), &change, None).unwrap();
+    admit_rollback(&swarm.world.state, swarm.world.service(web), &change).unwrap();
     swarm.world.apply(vec![change]);
     swarm.settle();
     assert_eq!(swarm.copies(web), [copy]);

@@ -5,7 +5,6 @@ mod calls;
 mod copies;
 mod orders;
 mod repair;
-mod volumes;
 
 use std::sync::Arc;
 

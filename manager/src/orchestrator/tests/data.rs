@@ -88,7 +88,10 @@ fn single_replica_waits_for_the_node_with_its_data_and_names_the_ways_out() {
             reason.starts_with(&format!("waits for node n{home}, which has {text} and is down; start")),
             "{reason}"
         );
-        assert!(reason.ends_with("`skep service start-empty db`"), "{reason}");
+        assert!(
+            reason.contains("`skep service start-empty db`") && reason.ends_with("skep.cache=true db`"),
+            "{reason}"
+        );
         assert_eq!(world.warnings_of(db), format!("service db {reason}"));
         world.update(db, |spec| spec.task.placement.volume_move_after = Some(Duration::ZERO));
         world.plan_all(db);
@@ -302,21 +305,6 @@ fn users_are_warned_if_a_service_does_not_get_one_copy_of_its_data() {
         let services: Vec<ServiceId> = specs.into_iter().map(|spec| world.create(spec)).collect();
         let found = world.warnings_of(services[0]);
         assert!(found.contains(words), "{words}: {found}");
-    }
-}
-
-#[test]
-fn task_waits_for_a_path_that_has_vanished() {
-    for kind in [Shared, Local] {
-        let mut world = cluster("/mnt/db", &[(4, kind)]);
-        let db = world.start(service("db", 1, &["/mnt/db"]));
-        world.report_data(4, &[("/mnt/db", Missing)]);
-        world.update(db, |spec| spec.task.force_update += 1);
-        world.settle_with_scheduler(db);
-        assert_eq!(world.nodes_of_slots(db), [None], "{kind:?}");
-        world.report_data(4, &[("/mnt/db", kind)]);
-        world.settle_with_scheduler(db);
-        assert_eq!(world.nodes_of(db), [4]);
     }
 }
 

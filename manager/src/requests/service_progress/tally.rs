@@ -48,8 +48,6 @@ fn waiting_for_data(state: &State) -> BTreeMap<ServiceId, u32> {
         let count =
             if service.revisions.get(&version).is_some_and(|revision| revision.task.data_mounts().next().is_some()) {
                 tasks.filter(waits).count()
-            } else if let stranded @ 1.. = state.stranded_replicas(service) {
-                stranded.min(tasks.len())
             } else {
                 // No slot has data of its own, so the first task stands for all.
                 tasks.len() * tasks.take(1).filter(waits).count()

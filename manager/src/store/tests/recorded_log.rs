@@ -201,7 +201,7 @@ fn site_change(state: &State, draw: u64) -> Change {
 
 /// Returns the claims that the leader records from feature level 6. Some are repeated, and so outdated.
 fn claim_changes(state: &State, draw: u64) -> Vec<Change> {
-    let due = crate::data::record::ClaimRecorder::default().due_changes(state);
+    let due = crate::data::record::due_claims(state, &Default::default()).changes;
     let repeated = due.iter().filter(|_| draw.is_multiple_of(2)).cloned().collect();
     [due, repeated].concat()
 }

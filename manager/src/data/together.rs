@@ -1,0 +1,66 @@
+//! Keeps tasks on one node before a claim does: the replicas of a new service with one volume, and the single
+//! replicas that share a cache. The first task that gets a node decides for all.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::{DataMount, Mode, Node, NodeId, ServiceId, ServiceSpec};
+
+use super::{DataNeed, DataNeeds, DataView};
+
+/// The label of a service whose replicas share their volumes from the start. Only `skep stack deploy` sets it.
+const ONE_COPY_LABEL: &str = "skep.one-copy";
+
+/// Lets the replicas of a new service share their volumes. An existing service keeps its way.
+pub(crate) fn choose_copies(spec: &mut ServiceSpec, live: Option<&ServiceSpec>) {
+    let has_replicas = matches!(spec.mode, Mode::Replicated { replicas: 2.. });
+    let is_due = has_replicas && spec.task.written_volumes().next().is_some();
+    if live.map_or(is_due, |live| live.labels.contains_key(ONE_COPY_LABEL)) {
+        spec.labels.insert(ONE_COPY_LABEL.to_owned(), true.to_string());
+    }
+}
+
+impl DataView<'_> {
+    /// Returns the nodes that take tasks of this service, and on which these services have tasks.
+    fn open_nodes_of(&self, services: &BTreeSet<ServiceId>) -> BTreeSet<NodeId> {
+        let tasks = services.iter().flat_map(|id| self.state.tasks_of(*id)).filter(|task| task.holds_resources());
+        let nodes = tasks.filter_map(|task| self.state.node(task.node?));
+        nodes.filter(|node| self.is_open(node)).map(|node| node.id).collect()
+    }
+
+    fn is_open(&self, node: &Node) -> bool {
+        node.accepts_tasks() && self.task.placement.allows(node)
+    }
+
+    /// Returns the nodes on which all replicas can share a volume that has no files yet. Without any, they spread.
+    pub(super) fn nodes_for_one_copy(&self, mount: &DataMount, source: &str) -> BTreeSet<NodeId> {
+        let is_wanted = self.spec.labels.contains_key(ONE_COPY_LABEL) && mount.is_written;
+        if !is_wanted || !self.stays_together(mount, source) || self.is_filled(source) {
+            return BTreeSet::new();
+        }
+        let Mode::Replicated { replicas } = self.spec.mode else { return BTreeSet::new() };
+        let used = self.open_nodes_of(&[self.id].into());
+        let has_room = |node: &Node| {
+            let (usage, has, needs) = (self.state.usage(node.id), &node.description.resources, &self.task.reservations);
+            let missing = u64::from(replicas.saturating_sub(usage.by_service.get(&self.id).copied().unwrap_or(0)));
+            has.nano_cpus.saturating_sub(usage.nano_cpus) >= needs.nano_cpus.saturating_mul(missing)
+                && has.memory_bytes.saturating_sub(usage.memory_bytes) >= needs.memory_bytes.saturating_mul(missing)
+        };
+        let nodes = self.state.nodes().filter(|node| used.iter().all(|id| *id == node.id));
+        nodes.filter(|node| self.is_open(node) && has_room(node)).map(|node| node.id).collect()
+    }
+
+    /// Sends a single replica to the other users of its caches, unless its data or their absence forbids that.
+    pub(super) fn join_cache_users(&self, all: &mut DataNeeds) {
+        let caches = self.task.data_targets().filter(|(mount, target)| self.is_cache_mount(mount, target));
+        for source in caches.map(|(mount, _)| mount.source).filter(|_| self.spec.mode.is_single()) {
+            let others: BTreeSet<ServiceId> = self.partners(&source).map(|other| other.id).collect();
+            let mut nodes = self.open_nodes_of(&others);
+            nodes.retain(|id| self.state.node(*id).is_some_and(|node| all.lacking(node).is_none()));
+            if nodes.is_empty() {
+                all.undecided.extend(others);
+            } else {
+                all.needs.push(DataNeed::on(source, nodes));
+            }
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Tells a user of a lasting fact when it becomes true, and not again.
+//!
+//! A label of the stack's object has the ids of the notices that users have seen, and that still hold.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::stack::notice_id;
+use skep_proto::pb::StackAction;
+
+use super::draft::{StackDraft, services_of};
+use crate::store::{Change, State};
+
+const NOTICES_LABEL: &str = "skep.notices";
+
+/// A stack remembers this number of notices. Further ones are repeated.
+const NOTICES_MAX: usize = 1_024;
+
+/// Returns the ids of the notices that the users of a stack have seen.
+pub(super) fn known_notices(state: &State, stack: &str) -> BTreeSet<u64> {
+    let object = state.stack(stack).filter(|_| services_of(state, stack).any(|it| !it.removing));
+    let text = object.and_then(|(object, _)| object.spec.labels.get(NOTICES_LABEL));
+    text.into_iter().flat_map(|it| it.split(',')).filter_map(|id| u64::from_str_radix(id, 16).ok()).collect()
+}
+
+/// Returns the change with which a stack remembers exactly these notices, unless it does so already.
+pub(crate) fn remember(state: &State, stack: &str, ids: &[u64]) -> Option<Change> {
+    let (object, _) = state.stack(stack)?;
+    let ids: BTreeSet<u64> = ids.iter().copied().take(NOTICES_MAX).collect();
+    let mut labels = object.spec.labels.clone();
+    labels.insert(NOTICES_LABEL.to_owned(), Vec::from_iter(ids.iter().map(|id| format!("{id:x}"))).join(","));
+    let change = Change::SetObjectLabels { id: object.id, if_version: object.meta.version, labels };
+    (ids != known_notices(state, stack)).then_some(change)
+}
+
+impl StackDraft<'_> {
+    /// Returns a draft that repeats no notice which users have seen.
+    pub(super) fn without_known_notices(self) -> Self {
+        Self { known_notices: Some(known_notices(self.state, self.name)), ..self }
+    }
+
+    /// Adds a notice to the step of a service.
+    pub(super) fn notice_for(&mut self, service: &str, text: &str) {
+        for step in self.plan.steps.iter_mut().filter(|step| step.kind == "service" && step.name == service) {
+            step.notice = if step.notice.is_empty() { text.to_owned() } else { format!("{}; {text}", step.notice) };
+        }
+    }
+
+    /// Like [`Self::notice_for`], for a lasting fact. A service that does not change gets no new one.
+    pub(super) fn notice_once(&mut self, service: &str, text: &str) {
+        let mut steps = self.plan.steps.iter().filter(|step| step.kind == "service" && step.name == service);
+        let is_changed = steps.any(|step| step.action() != StackAction::Keep);
+        if !self.keep_known(text) && (is_changed || self.known_notices.is_none()) {
+            self.plan.lasting_notices.push(notice_id(text));
+            self.notice_for(service, text);
+        }
+    }
+
+    /// Returns whether users have seen a notice. The stack then goes on remembering it.
+    pub(super) fn keep_known(&mut self, text: &str) -> bool {
+        let id = notice_id(text);
+        let is_known = self.known_notices.as_ref().is_some_and(|known| known.contains(&id));
+        self.plan.lasting_notices.extend(is_known.then_some(id));
+        is_known
+    }
+}
