@@ -1,6 +1,8 @@
 //! A swarm with the image `app`, and the commands that the tests of routes share.
 
 use std::fs;
+use std::hash::{DefaultHasher, Hasher};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,16 +12,28 @@ use crate::support::{CommandResult, Machine};
 
 /// The root filesystem of the image, as a tar archive.
 static APP: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let folder = tempfile::tempdir().unwrap();
-    let program = folder.path().join("app");
-    let mut rustc = Command::new("rustc");
-    rustc.args("--edition 2024 -C opt-level=1 -C strip=symbols -C target-feature=+crt-static -o".split(' '));
-    rustc.arg(&program).arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/routes/app.rs"));
-    CommandResult::of(rustc.output().unwrap()).ok();
     let mut archive = tar::Builder::new(Vec::new());
-    archive.append_path_with_name(&program, "app").unwrap();
+    archive.append_path_with_name(compile_app(), "app").unwrap();
     archive.into_inner().unwrap()
 });
+
+/// Returns the program of the image. Each test is a process, so the first one compiles it for all.
+fn compile_app() -> PathBuf {
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/routes/app.rs");
+    let mut hasher = DefaultHasher::new();
+    hasher.write(&fs::read(source).unwrap());
+    let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("app-{:x}", hasher.finish()));
+    let lock = fs::File::create(program.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
+    if !program.exists() {
+        let unfinished = program.with_extension("new");
+        let mut rustc = Command::new("rustc");
+        rustc.args("--edition 2024 -C opt-level=1 -C strip=symbols -C target-feature=+crt-static -o".split(' '));
+        CommandResult::of(rustc.arg(&unfinished).arg(source).output().unwrap()).ok();
+        fs::rename(unfinished, &program).unwrap();
+    }
+    program
+}
 
 /// Creates a service whose program ends at once when it is stopped.
 pub(super) const CREATE: &str = "service create --no-resolve-image --stop-signal KILL";
