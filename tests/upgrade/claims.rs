@@ -1,7 +1,7 @@
 //! Checks that the claims of a release still bind its slots to their data.
 
-use super::machine::{on_each_since_0_2, skep, unlock, unpack_data_directory, wait_for_rows};
-use super::{SINCE_0_2, fixture, fixture_text};
+use super::machine::{on_each, skep, unlock, unpack_data_directory, wait_for_rows};
+use super::{SINCE_0_2, SINCE_0_3, fixture, fixture_text};
 use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for};
 
 /// Deploys the file of the stack `gone`, which the release has removed.
@@ -15,9 +15,13 @@ fn services_find_the_data_that_a_release_has_claimed() {
     if !can_run() {
         return;
     }
-    on_each_since_0_2(|machine, _| {
+    on_each(SINCE_0_2, |machine, release| {
         wait_for_rows(machine, "ledger_books", "/pages", "the last rows");
         wait_for_rows(machine, "implicit_files", "/kept", "the rows in the volume of the image");
+        if SINCE_0_3.contains(&release) {
+            wait_for_rows(machine, "several_files.1", "/kept", "the rows of replica 1");
+            wait_for_rows(machine, "several_files.2", "/kept", "the rows of replica 2");
+        }
     });
 }
 
@@ -46,7 +50,7 @@ fn data_of_a_stack_that_a_release_has_removed_is_remembered() {
     if !can_run() {
         return;
     }
-    on_each_since_0_2(|machine, release| {
+    on_each(SINCE_0_2, |machine, release| {
         let pruned = skep(machine, "volume prune -af");
         assert!(pruned.err.contains("Kept volume gone_stock"), "{pruned:?}");
         let file = machine.scratch("other.yml");
@@ -59,14 +63,36 @@ fn data_of_a_stack_that_a_release_has_removed_is_remembered() {
     });
 }
 
-/// The permit is a claim without a node, which must not make its slot wait.
 #[test]
-fn permit_of_a_release_lets_its_service_start_empty() {
+fn volume_that_a_service_of_a_release_has_left_is_remembered() {
     if !can_run() {
         return;
     }
-    on_each_since_0_2(|machine, _| {
+    on_each(SINCE_0_3, |machine, release| {
+        wait_for_rows(machine, "changed_store", "/stock", "the rows of the second volume");
+        let pruned = skep(machine, "volume prune -af");
+        assert!(pruned.err.contains("Kept volume changed_first"), "{pruned:?}");
+        // Without a variable, the file names the first volume.
+        let back = format!("stack deploy -c {} changed", fixture(release, "changed.yml").display());
+        let refusal = skep(machine, &back).refused(1);
+        assert!(refusal.contains("changed_second") && refusal.contains("--allow-new-data"), "{refusal}");
+        skep(machine, &format!("{back} --allow-new-data")).ok();
+        wait_for_rows(machine, "changed_store", "/stock", "the rows of the first volume");
+    });
+}
+
+#[test]
+fn permits_of_a_release_let_their_services_start_empty() {
+    if !can_run() {
+        return;
+    }
+    on_each(SINCE_0_2, |machine, release| {
         skep(machine, "service scale --timeout 1m fresh_store=1").ok();
         assert!(machine.data_dir().join("volumes/fresh_stock/_data").is_dir());
+        if SINCE_0_3.contains(&release) {
+            // Without the permit of `start-empty`, the task would wait for the node that never returns.
+            skep(machine, "service update --timeout 1m --reserve-cpu 0 emptied").ok();
+            assert_eq!(machine.data_dir().join("volumes/emptied/_data").read_dir().unwrap().count(), 0);
+        }
     });
 }

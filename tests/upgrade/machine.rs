@@ -62,9 +62,9 @@ pub(super) fn open(network: &TestNetwork, release: &str) -> Option<Machine> {
     Some(machine)
 }
 
-/// Runs a check on the manager of each release that has claims, routes and snapshots.
-pub(super) fn on_each_since_0_2(check: impl Fn(&Machine, &str)) {
-    for release in SINCE_0_2 {
+/// Runs a check on the manager of each of these releases.
+pub(super) fn on_each(releases: &[&str], check: impl Fn(&Machine, &str)) {
+    for release in releases {
         let network = TestNetwork::new();
         if let Some(machine) = open(&network, release) {
             check(&machine, release);

@@ -9,8 +9,10 @@ mod calls;
 mod claims;
 mod commands;
 mod first_release;
+mod followers;
 mod machine;
 mod routes;
+mod running;
 mod rust_paths;
 mod snapshots;
 mod stored;
@@ -21,13 +23,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The commits of all releases, oldest first.
-const RELEASES: [&str; 4] = ["3c3fbbc6", "d8809833", RELEASE_0_1, "d2af7d78"];
+const RELEASES: [&str; 5] = ["3c3fbbc6", "d8809833", RELEASE_0_1, "d2af7d78", "093c22df"];
 
 /// The release 0.1.0, with feature level 4. Its nodes know no identities of data, and no `swarm upgrade`.
 pub(crate) const RELEASE_0_1: &str = "1bdd662d";
 
 /// The releases with claims, routes and snapshots.
 const SINCE_0_2: &[&str] = RELEASES.split_at(3).1;
+
+/// The releases with followers, sleeping stacks and paused routes, whose leader decides the claims.
+const SINCE_0_3: &[&str] = RELEASES.split_at(4).1;
 
 /// Builds a release from the git history, and returns the path of its binary.
 pub(crate) fn build_release(commit: &str) -> PathBuf {

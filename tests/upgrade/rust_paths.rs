@@ -1,4 +1,4 @@
-//! Imports the public modules, types, functions and constants of the releases up to d2af7d78. The
+//! Imports the public modules, types, functions and constants of the releases up to 093c22df. The
 //! file does not compile if one of them has moved without a re-export. `list-rust-paths` writes it.
 #![expect(unused_imports, reason = "the imports are the test")]
 
@@ -75,11 +75,11 @@ use skep_agent::{
 };
 use skep_backup::{
     CaptureReport as _, CaptureRequest as _, CaptureSource as _, CaptureVolume as _, CheckOptions as _,
-    CheckSummary as _, ContentId as _, FolderStorage as _, Meter as _, NamedFile as _, Pause as _, PruneReport as _,
-    RepoError as _, RepoErrorKind as _, Repository as _, RepositoryKey as _, S3Bucket as _, S3Credentials as _,
-    S3Location as _, S3Request as _, S3Signer as _, S3Storage as _, SnapshotInfo as _, SnapshotList as _, Storage as _,
-    StoredObject as _, TARGET_MARKER as _, capture as _, is_object_name as _, new_recovery_key as _, probe as _,
-    retrying as _,
+    CheckSummary as _, ContentId as _, FolderList as _, FolderStorage as _, Meter as _, NamedFile as _, Pause as _,
+    PruneReport as _, RepoError as _, RepoErrorKind as _, Repository as _, RepositoryKey as _, S3Bucket as _,
+    S3Credentials as _, S3Location as _, S3Request as _, S3Signer as _, S3Storage as _, SnapshotInfo as _,
+    SnapshotList as _, Storage as _, StoredObject as _, TARGET_MARKER as _, capture as _, decode_text as _,
+    is_object_name as _, new_recovery_key as _, probe as _, retrying as _,
 };
 use skep_builder::dockerfile::{
     CheckWarning as _, Dockerfile as _, DockerfileError as _, LineRange as _, check_frontend as _,
@@ -105,6 +105,7 @@ use skep_builder::{
     folder_archive as _, list_folder as _, pattern as _, plan as _, remote as _,
 };
 use skep_cli::{Exit as _, definitions as _, main as _};
+use skep_client::{Exit as _, definitions as _, main as _};
 use skep_common::bpf::instruction::{EXIT as _, Instruction as _, LOAD as _, RESULT as _};
 use skep_common::bpf::sys::{Map as _, attach as _, load as _};
 use skep_common::bpf::{Instruction as _, instruction as _, sys as _};
@@ -184,14 +185,15 @@ use skep_docker::model::{
 };
 use skep_docker::{
     ApiConfig as _, CallMetadata as _, ChannelSource as _, ClientStream as _, DaemonChannel as _, DaemonSettings as _,
-    DockerApi as _, LimitedClient as _, ManagerAddress as _, NodeInfo as _, RestrictedClient as _, SwarmState as _,
-    SwarmStatus as _, build as _, json as _, model as _,
+    DockerApi as _, DockerSession as _, LimitedClient as _, ManagerAddress as _, NodeInfo as _, RestrictedClient as _,
+    SwarmState as _, SwarmStatus as _, build as _, json as _, model as _,
 };
 use skep_edge::{
     AccessQuery as _, AccessRecord as _, AuthService as _, ChallengeAnswer as _, EDGE_WORD as _, Edge as _,
-    EdgeConfig as _, EdgeCounters as _, EdgeError as _, EdgeRoute as _, LATENCY_BOUNDS as _, PEER_NAME as _,
-    PING_PATH as _, PeerTls as _, PemIdentity as _, PortRole as _, SecretText as _, ServiceCounters as _,
-    Upstream as _, UpstreamTask as _, check_identity as _, check_port as _, halt as _, kill as _, main as _,
+    EdgeConfig as _, EdgeCounters as _, EdgeError as _, EdgeRoute as _, LATENCY_BOUNDS as _, OpenRequests as _,
+    PEER_NAME as _, PING_PATH as _, PeerTls as _, PemIdentity as _, PortRole as _, ProbeFailure as _, RouteCounts as _,
+    SecretText as _, ServiceCounters as _, TaskProbe as _, Upstream as _, UpstreamTask as _, VersionCounts as _,
+    VersionReport as _, check_identity as _, check_port as _, halt as _, kill as _, main as _,
 };
 use skep_engine::container::{
     BindSource as _, ChangeKind as _, ClusterNetworks as _, CommitRequest as _, ContainerConfig as _,
@@ -228,7 +230,7 @@ use skep_image::archive::{
 };
 use skep_image::blobs::{
     BlobPeer as _, BlobSource as _, BlobStore as _, BlobUpload as _, DOCUMENT_BYTES_MAX as _, ImageParts as _,
-    PartsError as _,
+    KeptBlobs as _, KeptBlobsQuestion as _, PartsError as _, SweptBlobs as _,
 };
 use skep_image::header::{DeviceHeader as _, MemberAttributes as _, MemberKind as _, TarMember as _};
 use skep_image::layer::compression::{Compression as _, peek as _};
@@ -545,7 +547,7 @@ use skep_network::dns::{
 use skep_network::mesh::{
     Balancer as _, DEFAULT_PORT as _, HostPort as _, INGRESS_VNI as _, IngressNetwork as _, IngressPort as _,
     KernelFeatures as _, LocalPeer as _, Mesh as _, MeshError as _, MeshMember as _, MeshPart as _, MeshRepair as _,
-    MeshReport as _, Overlay as _, OverlayEndpoint as _, Peer as _, PeerPath as _,
+    MeshReport as _, Overlay as _, OverlayEndpoint as _, Peer as _, PeerPath as _, PortSample as _,
 };
 use skep_network::{
     DEFAULT_NETWORK as _, Endpoint as _, EndpointSpec as _, GATEWAY_NETWORK as _, Lease as _, MachineNetwork as _,

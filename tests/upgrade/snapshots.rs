@@ -5,10 +5,10 @@
 
 use std::fs;
 
-use super::machine::{on_each_since_0_2, skep, unpack, wait_for_rows};
+use super::machine::{on_each, skep, unpack, wait_for_rows};
 use super::routes::wait_for_routes;
 use super::stored::assert_same_answers;
-use super::{SINCE_0_2, fixture, fixture_text};
+use super::{SINCE_0_2, SINCE_0_3, fixture, fixture_text};
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
 fn assert_old_snapshots_are_listed(machine: &Machine, release: &str) {
@@ -23,7 +23,7 @@ fn snapshot_of_a_release_is_listed_and_restored() {
     if !can_run() {
         return;
     }
-    on_each_since_0_2(|machine, release| {
+    on_each(SINCE_0_2, |machine, release| {
         wait_for_rows(machine, "ledger_books", "/pages", "the last rows");
         assert_old_snapshots_are_listed(machine, release);
         let first = fixture_text(release, "first-snapshot");
@@ -37,7 +37,7 @@ fn new_snapshot_continues_the_repository_of_a_release() {
     if !can_run() {
         return;
     }
-    on_each_since_0_2(|machine, release| {
+    on_each(SINCE_0_2, |machine, release| {
         wait_for_rows(machine, "ledger_books", "/pages", "the last rows");
         fs::write(machine.data_dir().join("volumes/ledger_pages/_data/rows"), "the new rows").unwrap();
         let new = wait_for("a snapshot", SOON, || {
@@ -65,9 +65,22 @@ fn target_of_a_release_brings_back_its_swarm_and_its_volumes() {
         let [target, key] =
             [machine.scratch("target"), fixture(release, "recovery-key")].map(|it| it.display().to_string());
         let address = &machine.address;
-        machine
-            .skep(&["restore", "--timeout", "3m", "--advertise-addr", address, "--key-file", &key, "--from", &target])
-            .ok();
+        let restore =
+            ["restore", "--timeout", "3m", "--advertise-addr", address, "--key-file", &key, "--from", &target];
+        let restored = machine.skep(&restore);
+        if SINCE_0_3.contains(release) {
+            // No node has room for this service, which keeps its permit open.
+            let report = restored.refused(1);
+            let missing = report.lines().filter_map(|line| line.strip_prefix("Not back: "));
+            assert!(
+                missing.clone().all(|line| line.starts_with("service emptied ")) && missing.count() > 0,
+                "{report}"
+            );
+            wait_for_rows(&machine, "changed_store", "/stock", "the rows of the second volume");
+            wait_for_rows(&machine, "followed_web", "/pages", "the rows of the followed stack");
+        } else {
+            restored.ok();
+        }
         assert_same_answers(&machine, release, "swarm.txt");
         wait_for_rows(&machine, "departed", "/data", "the rows of departed");
         wait_for_rows(&machine, "implicit_files", "/kept", "the rows in the volume of the image");
