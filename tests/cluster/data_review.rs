@@ -176,12 +176,12 @@ fn removed_stack_stops_no_other_stack() {
     let network = TestNetwork::new();
     let machine = with_database(&network);
     skep(&machine, "stack rm s").ok();
-    let unrelated = deploy(&machine, &[&db("tools", "'data:/d'")], "crm");
+    let unrelated = deploy(&machine, &[&db("tools", "'other:/d'")], "crm");
     assert!(unrelated.code == 0 && !unrelated.err.contains("NOTICE"), "{unrelated:?}");
     let same = deploy(&machine, &[&db("tools", "'data:/d'"), WEB], "t");
     assert!(same.code == 0 && same.err.contains("the removed stack s has left volume s_data"), "{same:?}");
     wait_for_value("the first rows", [1; 3], || {
-        ["s", "crm", "t"].map(|it| rows(&volume(&machine, &format!("{it}_data"))))
+        ["s_data", "crm_other", "t_data"].map(|name| rows(&volume(&machine, name)))
     });
 }
 

@@ -66,7 +66,7 @@ pub(crate) fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) ->
 /// Says how to mark the files of a service as a cache. Docker ignores the keys of Skep in a file.
 pub(super) fn cache_cure(state: &State, spec: &ServiceSpec) -> String {
     match stack_of(&spec.labels).and_then(|stack| state.stack(stack)) {
-        Some(_) => "deploy a cache with `x-skep: {cache: true}` on its volume or its service".to_owned(),
+        Some(_) => "if it is a cache, add `x-skep: {cache: true}` to the volume or the service".to_owned(),
         None => {
             format!("if it has only caches, run `skep service update --label-add {CACHE_LABEL}=true {}`", spec.name)
         }
