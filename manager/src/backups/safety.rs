@@ -21,8 +21,8 @@ use super::jobs::{new_job, put};
 use super::retention::with_keep;
 use super::schedule::destination;
 use crate::data::mark_on;
-use crate::data::step_data::SNAPSHOT_WAIT_MAX;
 use crate::feature;
+use crate::policy::SNAPSHOT_WAIT_MAX;
 use crate::store::{Change, DataView, State};
 
 /// Returns the node of a record, if its last report shows the data.

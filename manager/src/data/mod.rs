@@ -45,7 +45,6 @@ pub(crate) mod rebind;
 pub(crate) mod record;
 mod replacement;
 pub(crate) mod review;
-pub(crate) mod step_data;
 #[cfg(test)]
 mod tests;
 mod tie;

@@ -4,14 +4,17 @@
 //! - `trials.rs` says which releases requests judge, and whether they may go on. `routes/judge` makes the findings.
 //! - `traffic.rs` has the requests of the last hour.
 //! - `sleep.rs` says which stacks may sleep. `stack/sleep` decides when.
+//! - `step_data.rs` says for which snapshots a migration waits. `backups/safety.rs` orders them.
 //!
 //! **Leader change.** The findings and the requests are only in the leader's memory. A new leader collects them again.
 
 mod sleep;
+mod step_data;
 mod traffic;
 mod trials;
 
 pub(crate) use sleep::sleep_time;
+pub(crate) use step_data::SNAPSHOT_WAIT_MAX;
 pub(crate) use traffic::TrafficHistory;
 pub(crate) use trials::{
     Finding, Findings, ReleaseGate, Trial, TrialStage, fallback_spec, release_version, runs_earlier_program,
