@@ -52,6 +52,7 @@ mod own_registry;
 mod port_forward;
 mod problems;
 mod readiness;
+mod recipes;
 mod recovery;
 mod reference;
 mod refusals;
