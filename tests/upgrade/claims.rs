@@ -10,22 +10,17 @@ fn deploy_removed(machine: &Machine, release: &str, stack: &str) -> CommandResul
     machine.skep_during_election(&["stack", "deploy", "-c", &file, stack])
 }
 
-#[test]
-fn services_find_the_data_that_a_release_has_claimed() {
-    if !can_run() {
-        return;
+/// Waits until the services have the data that the release has claimed for them.
+pub(super) fn wait_for_claimed_data(machine: &Machine, release: &str) {
+    wait_for_rows(machine, "ledger_books", "/pages", "the last rows");
+    wait_for_rows(machine, "implicit_files", "/kept", "the rows in the volume of the image");
+    if SINCE_0_3.contains(&release) {
+        wait_for_rows(machine, "several_files.1", "/kept", "the rows of replica 1");
+        wait_for_rows(machine, "several_files.2", "/kept", "the rows of replica 2");
     }
-    on_each(SINCE_0_2, |machine, release| {
-        wait_for_rows(machine, "ledger_books", "/pages", "the last rows");
-        wait_for_rows(machine, "implicit_files", "/kept", "the rows in the volume of the image");
-        if SINCE_0_3.contains(&release) {
-            wait_for_rows(machine, "several_files.1", "/kept", "the rows of replica 1");
-            wait_for_rows(machine, "several_files.2", "/kept", "the rows of replica 2");
-        }
-    });
 }
 
-/// A version that has lost the claims would find the data by its name, and pass the test above.
+/// A version that has lost the claims would find the data by its name, and pass the check above.
 #[test]
 fn service_of_a_release_waits_if_its_volume_is_only_a_copy() {
     if !can_run() {

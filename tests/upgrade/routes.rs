@@ -5,7 +5,7 @@
 //! because the leader replaces the certificate of the site after 60 days.
 
 use super::machine::{on_each, skep, wait_for_rows};
-use super::{SINCE_0_2, SINCE_0_3, fixture};
+use super::{SINCE_0_3, fixture};
 use crate::support::{CommandResult, Machine, can_run, wait_for_value};
 
 /// Waits until each route returns the rows of its service.
@@ -18,13 +18,6 @@ pub(super) fn wait_for_routes(machine: &Machine, release: &str) {
             let result = CommandResult::of(machine.run(&curl));
             format!("{}{}", result.out, result.err)
         });
-    }
-}
-
-#[test]
-fn routes_of_a_release_answer_with_its_certificates() {
-    if can_run() {
-        on_each(SINCE_0_2, wait_for_routes);
     }
 }
 

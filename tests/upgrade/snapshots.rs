@@ -19,26 +19,13 @@ fn assert_old_snapshots_are_listed(machine: &Machine, release: &str) {
 }
 
 #[test]
-fn snapshot_of_a_release_is_listed_and_restored() {
+fn repository_of_a_release_is_listed_continued_and_restored() {
     if !can_run() {
         return;
     }
     on_each(SINCE_0_2, |machine, release| {
         wait_for_rows(machine, "ledger_books", "/pages", "the last rows");
         assert_old_snapshots_are_listed(machine, release);
-        let first = fixture_text(release, "first-snapshot");
-        skep(machine, &format!("volume snapshot restore --timeout 2m ledger_pages {}", first.trim())).ok();
-        wait_for_rows(machine, "ledger_books", "/pages", "the first rows");
-    });
-}
-
-#[test]
-fn new_snapshot_continues_the_repository_of_a_release() {
-    if !can_run() {
-        return;
-    }
-    on_each(SINCE_0_2, |machine, release| {
-        wait_for_rows(machine, "ledger_books", "/pages", "the last rows");
         fs::write(machine.data_dir().join("volumes/ledger_pages/_data/rows"), "the new rows").unwrap();
         let new = wait_for("a snapshot", SOON, || {
             skep(machine, "volume snapshot create -q --timeout 2m ledger_pages").ok_unless(&["try again"])
@@ -50,6 +37,10 @@ fn new_snapshot_continues_the_repository_of_a_release() {
         assert_eq!(repositories.len(), 1, "{repositories:?}");
         assert_old_snapshots_are_listed(machine, release);
         skep(machine, "volume snapshot check ledger_pages").ok();
+
+        let first = fixture_text(release, "first-snapshot");
+        skep(machine, &format!("volume snapshot restore --timeout 2m ledger_pages {}", first.trim())).ok();
+        wait_for_rows(machine, "ledger_books", "/pages", "the first rows");
     });
 }
 

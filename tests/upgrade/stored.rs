@@ -6,8 +6,10 @@
 use serde_json::Value;
 use skep_manager::feature::NEWEST;
 
+use super::claims::wait_for_claimed_data;
 use super::machine::{open, unlock, unpack_data_directory};
-use super::{RELEASES, fixture, fixture_text};
+use super::routes::wait_for_routes;
+use super::{RELEASES, SINCE_0_2, fixture, fixture_text};
 use crate::feature_levels::feature_level;
 use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
@@ -94,6 +96,10 @@ fn open_data_directory(release: &str) {
     if RELEASES[2..].contains(&release) {
         check_moves_and_builds(&machine, release);
         check_token(&machine, release);
+    }
+    if SINCE_0_2.contains(&release) {
+        wait_for_claimed_data(&machine, release);
+        wait_for_routes(&machine, release);
     }
 
     // The newest features work, and the directory opens again after this version has written to it.
