@@ -19,7 +19,7 @@ touch "$RESULTS" "$FAILURES"
 
 # Most tests wait, so more of them can run than the machine has processors. A test with daemons
 # needs up to 1 GB of memory.
-WORKERS=${SKEP_TEST_JOBS:-$(awk -v wanted=$(($(nproc) + 3)) '/^MemAvailable:/ {
+WORKERS=${SKEP_TEST_JOBS:-$(awk -v wanted=$((3 * $(nproc) + 2)) '/^MemAvailable:/ {
   fits = int($2 / 1200000) + 1; if (fits > 12) fits = 12; print (wanted < fits ? wanted : fits) }' /proc/meminfo)}
 
 # Builds test programs, and lists them in PROGRAMS. Usage: build ARGUMENTS_OF_CARGO_TEST...
