@@ -20,7 +20,7 @@
 //! If this node shares a network with the service, all running slots wait.
 //!
 //! **Requests.** With routes, the update stops no task and does not complete until the leader's findings
-//! allow it (`store/trials.rs`).
+//! allow it (`policy/trials.rs`).
 //!
 //! **Failed slots** do not count towards the parallelism if the update continues despite failures
 //! ([`failure`]). The update then completes with a failure in its status. This failure is cleared
@@ -32,7 +32,8 @@ use super::plan::{PROPOSED_MAX, PlanDraft, REASONS_MAX, SuccessorOptions, stop_t
 use super::slot::{SlotPhase, blockers};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{displaced, drain, failure, monitor, room};
-use crate::store::{Change, ReleaseGate, spec_in_force};
+use crate::policy::{ReleaseGate, spec_in_force};
+use crate::store::Change;
 
 /// Maximum number of running slots that are updated in one plan. The changes for these slots form
 /// one transaction, which must fit into a proposal. The next plan updates more slots.
@@ -394,7 +395,7 @@ fn replace(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft)
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let stays = tasks.wanted().find(runs);
     let stays = stays.filter(|task| view.service.rollout().start_first && !view.service.is_single_writer(task));
-    let stays = stays.filter(|_| !view.state.owns_image_volume(view.service, tasks.slot));
+    let stays = stays.filter(|task| !view.state.must_release_image_volume(view.service, task));
     let goes: Vec<&Task> = tasks.wanted().filter(|task| stays.is_none_or(|stays| stays.id != task.id)).collect();
     let waits =
         stays.is_none() && (goes.iter().any(|task| task.holds_resources()) || blockers(view, tasks).next().is_some());

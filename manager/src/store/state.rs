@@ -49,8 +49,6 @@ pub struct State {
     pub(super) backups: super::backup_table::BackupTable,
     pub(super) data: DataIndex,
     pub(super) claims: ClaimTable,
-    /// The only part that is not replicated, so `apply` must never read it. See `run/inspected.rs`.
-    pub(super) inspected: BTreeMap<NodeId, Vec<String>>,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
     /// Ingress ports of services that are not being removed. Each port belongs to one service.
@@ -59,7 +57,7 @@ pub struct State {
     /// Host-mode ports that have a fixed number. Services that are being removed are not included.
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// The services that have a route and are not being removed.
-    pub(super) routed: BTreeSet<ServiceId>,
+    pub(crate) routed: BTreeSet<ServiceId>,
     /// Global services. They are marked as changed whenever a node is added or changes.
     pub(super) globals: BTreeSet<ServiceId>,
     /// The services that are being removed.

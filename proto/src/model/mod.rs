@@ -33,6 +33,9 @@ pub mod autoscale;
 pub mod backup;
 #[doc(hidden)]
 pub mod backup_policy;
+#[doc(hidden)]
+pub mod cache;
+mod capability;
 pub mod cluster;
 pub mod constraint;
 pub mod container;
@@ -50,7 +53,8 @@ pub mod follow;
 pub mod grant;
 pub mod id;
 pub mod image;
-mod image_volumes;
+#[doc(hidden)]
+pub mod image_volumes;
 pub mod ineffective;
 pub mod job;
 pub mod lock;
@@ -89,6 +93,8 @@ pub mod volume_move;
 pub use api_token::{ApiToken, BearerToken};
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
 pub use autoscale::{Autoscale, MetricTarget, ScaleEvent};
+#[doc(hidden)]
+pub use capability::Capability;
 pub use cluster::{
     BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation, SnapshotSettings,
 };

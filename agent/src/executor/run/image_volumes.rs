@@ -4,49 +4,45 @@
 //! that have data and no running task. If there is none, it gets a new one. So a slot never has more
 //! volumes for a path than it had tasks at the same time. The engine keeps a volume that has data.
 //!
+//! The managers list the written volume of a single replica. Each task of that slot gets it, also beside its
+//! predecessor, and also if its image has no such `VOLUME`.
+//!
 //! A service of a stack continues with the volumes that it had before its removal. A named volume without files
 //! gets a copy of the volume at its path, as long as the managers list that volume for this node.
 //!
 //! A task is prepared while its predecessor still runs, on the assumption that the predecessor stops
 //! first. The start checks the rule, and prepares the task again if its volumes are the wrong ones.
 
-mod last_image;
-
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use skep_common::kept_volume::{
+    KEPT_IMAGE, KEPT_PATH, KEPT_PREFIX, KEPT_SERVICE, KEPT_SERVICE_ID, KEPT_SLOT, KEPT_USED_AT, LOST_BY, TURN,
+};
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
-use skep_engine::volume::{ANONYMOUS, KEPT_IMAGE, LOST_BY, TURN, Volume, VolumeError};
-use skep_proto::model::data::image_volume_source;
+use skep_engine::volume::{ANONYMOUS, Volume, VolumeError};
+use skep_proto::model::data::ImageVolumeSource;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Mount, MountKind, TaskId, one_off};
 use skep_runtime::container::MountAccess;
 use skep_runtime::rootfs::targets::clean;
 use tokio::task::spawn_blocking;
 
-use self::last_image::REVIEWED;
-pub(in crate::executor) use self::last_image::note_review;
 use super::RuntimeExecutor;
 use crate::executor::container::{container_id, spec, task_id};
-use crate::executor::inventory::KEPT_USED_AT;
 use crate::order::{DATA_REFUSED, FaultKind, TaskOrder};
 use crate::run::clock::wall;
 use crate::sys::{ExecError, Executor};
 use crate::task_container::LABEL_PREFIX;
-
-/// Prefix of the labels of a kept volume. A service cannot set them.
-const KEPT: &str = "skep.kept.";
-const PATH: &str = "skep.kept.path";
-const SERVICE_ID: &str = "skep.kept.service-id";
 
 /// A task fails after this many preparations during which other tasks have taken its volumes.
 const PREPARATIONS_MAX: usize = 4;
 
 const ACTION: &str = "take over the volumes of the image";
 
-/// The tasks whose image has volumes or is unpinned, from their preparation until their program runs.
+/// The tasks whose image has volumes, from their preparation until their program runs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnstartedTasks {
     tasks: Arc<Mutex<BTreeMap<TaskId, UnstartedTask>>>,
@@ -88,22 +84,49 @@ impl SlotVolumes {
     fn at(&self, path: &str) -> Vec<Volume> {
         let has = |volume: &Volume, key: &str| volume.labels.get(key) == self.labels.get(key);
         let is_in_stack = |it: &Volume| self.labels.contains_key(NAMESPACE_LABEL) && has(it, NAMESPACE_LABEL);
-        let is_former =
-            |it: &Volume| has(it, &format!("{KEPT}service")) && (is_in_stack(it) || self.is_listed(it, path));
+        let is_former = |it: &Volume| has(it, KEPT_SERVICE) && (is_in_stack(it) || self.is_listed(it));
         let mut all = self.containers.volumes().list();
-        all.retain(|it| it.labels.get(PATH).is_some_and(|other| other == path) && has(it, &format!("{KEPT}slot")));
-        all.retain(|it| has(it, SERVICE_ID) || is_former(it));
-        let newest = all.iter().max_by_key(|it| (has(it, SERVICE_ID), it.created_s));
-        let owner = newest.and_then(|it| it.labels.get(SERVICE_ID)).cloned();
-        all.retain(|it| it.labels.get(SERVICE_ID) == owner.as_ref());
+        all.retain(|it| it.labels.get(KEPT_PATH).is_some_and(|other| other == path) && has(it, KEPT_SLOT));
+        all.retain(|it| has(it, KEPT_SERVICE_ID) || is_former(it));
+        let newest = all.iter().max_by_key(|it| (has(it, KEPT_SERVICE_ID), it.created_s));
+        let owner = newest.and_then(|it| it.labels.get(KEPT_SERVICE_ID)).cloned();
+        all.retain(|it| it.labels.get(KEPT_SERVICE_ID) == owner.as_ref());
         all.sort_by_key(|it| Reverse(turn(it)));
         all
     }
 
     /// Returns whether the managers have bound a slot to a kept volume.
-    fn is_listed(&self, volume: &Volume, path: &str) -> bool {
-        let source = volume.labels.get(SERVICE_ID).and_then(|id| Some(image_volume_source(id.parse().ok()?, path)));
+    fn is_listed(&self, volume: &Volume) -> bool {
+        let source = ImageVolumeSource::from_labels(&volume.labels).map(|it| it.to_string());
         source.is_some_and(|source| self.containers.volumes().bindings().copies.iter().any(|it| it.source == source))
+    }
+
+    /// Returns whether a volume holds the data of a single replica, which no task of its slot may lack.
+    fn is_bound(&self, volume: &Volume) -> bool {
+        let source = ImageVolumeSource::from_labels(&volume.labels).map(|it| it.to_string());
+        let bindings = self.containers.volumes().bindings();
+        bindings.copies.iter().any(|it| it.is_in_use && it.is_filled && Some(&it.source) == source.as_ref())
+    }
+
+    /// Returns the paths at which the slot has volumes.
+    fn paths(&self) -> BTreeSet<String> {
+        let mut all = self.containers.volumes().list();
+        all.retain(|it| [KEPT_SERVICE, KEPT_SLOT].iter().all(|key| it.labels.get(*key) == self.labels.get(*key)));
+        all.into_iter().filter_map(|mut it| it.labels.remove(KEPT_PATH)).collect()
+    }
+
+    /// Returns the paths of the bound volumes, unless a task of the slot has gone on without them.
+    fn bound_paths(&self) -> Vec<String> {
+        let stays = |it: &Volume| self.is_bound(it) && !is_left(it);
+        self.paths().into_iter().filter(|path| self.at(path).first().is_some_and(stays)).collect()
+    }
+
+    /// Notes that the slot goes on without its volumes at other paths than these.
+    fn leave_others(&self, mounts: &[VolumeMount]) -> Result<(), VolumeError> {
+        let others = self.paths().into_iter().filter(|path| mounts.iter().all(|mount| clean(&mount.target) != *path));
+        let labels = BTreeMap::from([(KEPT_IMAGE.to_owned(), String::new())]);
+        let mut volumes = others.flat_map(|path| self.at(&path)).filter(|it| !is_left(it));
+        volumes.try_for_each(|it| self.containers.volumes().keep(&it.name, labels.clone(), false))
     }
 
     /// Returns the volume whose files belong into a named volume, if that is empty.
@@ -111,7 +134,7 @@ impl SlotVolumes {
         let is_named = !mount.name.is_empty() && !mount.labels.contains_key(ANONYMOUS);
         let is_plain = mount.driver_options.is_empty() && mount.subpath.is_empty();
         let path = (is_named && is_plain && mount.access == MountAccess::Writable).then(|| clean(&mount.target))?;
-        let has_data = |it: &Volume| self.is_listed(it, &path) && self.containers.volumes().has_kept_data(&it.name);
+        let has_data = |it: &Volume| self.is_listed(it) && self.containers.volumes().has_kept_data(&it.name);
         self.at(&path).into_iter().find(has_data)
     }
 
@@ -143,7 +166,8 @@ impl SlotVolumes {
 
     /// Returns the volume that the task should have at a path, or `None` for a new one.
     fn best(&self, path: &str, is_due: bool) -> Option<String> {
-        let fits = |it: &Volume| (!is_due || self.is_free(it)) && self.containers.volumes().has_kept_data(&it.name);
+        let is_usable = |it: &Volume| !is_due || self.is_bound(it) || self.is_free(it);
+        let fits = |it: &Volume| is_usable(it) && self.containers.volumes().has_kept_data(&it.name);
         self.at(path).into_iter().find(fits).map(|volume| volume.name)
     }
 
@@ -170,15 +194,19 @@ impl SlotVolumes {
         let path = clean(&mount.target);
         let next = self.at(&path).first().map_or(1, |last| turn(last) + u64::from(last.name != mount.name));
         let mut labels = self.labels.clone();
-        labels.extend([(PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
+        labels.extend([(KEPT_PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
         labels.insert(KEPT_USED_AT.to_owned(), wall().0.to_string());
-        labels.insert(REVIEWED.to_owned(), String::new());
         self.containers.volumes().keep(&mount.name, labels, is_unused)
     }
 }
 
 fn turn(volume: &Volume) -> u64 {
     volume.labels.get(TURN).and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// Returns whether a task of its slot has run without a volume.
+fn is_left(volume: &Volume) -> bool {
+    volume.labels.get(KEPT_IMAGE).is_some_and(String::is_empty)
 }
 
 fn failure(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ExecError {
@@ -189,8 +217,8 @@ impl RuntimeExecutor {
     fn slot_volumes(&self, task: TaskId, config: &ContainerConfig) -> SlotVolumes {
         let label = |key: &str| config.spec.labels.get(&format!("{LABEL_PREFIX}{key}")).map_or("", String::as_str);
         let slot = label("task.name").rsplit('.').nth(1).unwrap_or_default();
-        let own = [("service", label("service.name")), ("service-id", label("service.id")), ("slot", slot)];
-        let own = own.into_iter().map(|(key, value)| (format!("{KEPT}{key}"), value.to_owned()));
+        let own = [(KEPT_SERVICE, label("service.name")), (KEPT_SERVICE_ID, label("service.id")), (KEPT_SLOT, slot)];
+        let own = own.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
         let stack = config.spec.labels.get(NAMESPACE_LABEL).map(|stack| (NAMESPACE_LABEL.to_owned(), stack.clone()));
         let labels = own.chain(stack).chain([(KEPT_IMAGE.to_owned(), config.spec.image.clone())]).collect();
         SlotVolumes { containers: self.containers.clone(), unstarted: self.unstarted.clone(), task, labels }
@@ -205,7 +233,7 @@ impl RuntimeExecutor {
     fn image_volumes(&self, container: &ContainerDetails) -> Vec<VolumeMount> {
         let is_plain = |it: &&VolumeMount| it.labels.contains_key(ANONYMOUS) && it.driver_options.is_empty();
         let is_declared = |it: &&VolumeMount| {
-            it.labels.contains_key(PATH) || self.declared_paths(&container.image_id).contains(&clean(&it.target))
+            it.labels.contains_key(KEPT_PATH) || self.declared_paths(&container.image_id).contains(&clean(&it.target))
         };
         container.config.volumes.iter().filter(is_plain).filter(is_declared).cloned().collect()
     }
@@ -224,7 +252,7 @@ impl RuntimeExecutor {
         order: &TaskOrder,
         config: &mut ContainerConfig,
     ) -> Result<(), ExecError> {
-        config.volumes.iter_mut().for_each(|mount| mount.labels.retain(|key, _| !key.starts_with(KEPT)));
+        config.volumes.iter_mut().for_each(|mount| mount.labels.retain(|key, _| !key.starts_with(KEPT_PREFIX)));
         if config.volumes.iter().any(|mount| !mount.name.is_empty()) {
             let (slot, mut mounts) = (self.slot_volumes(order.task, config), std::mem::take(&mut config.volumes));
             // The files of the image must not take the place of those that the volume gets at the start.
@@ -234,7 +262,10 @@ impl RuntimeExecutor {
             };
             config.volumes = spawn_blocking(keep_empty).await.map_err(failure)?;
         }
-        for path in self.declared_paths(&config.spec.image) {
+        let slot = self.slot_volumes(order.task, config);
+        let mut paths = BTreeSet::from_iter(spawn_blocking(move || slot.bound_paths()).await.map_err(failure)?);
+        paths.extend(self.declared_paths(&config.spec.image));
+        for path in paths {
             let own = config.volumes.iter().position(|mount| clean(&mount.target) == path);
             let is_chosen = own
                 .map(|at| &config.volumes[at])
@@ -256,7 +287,7 @@ impl RuntimeExecutor {
             };
             let fresh = || VolumeMount { target: path.clone(), ..VolumeMount::default() };
             let mut mount = VolumeMount { name, ..own.map_or_else(fresh, |at| config.volumes.remove(at)) };
-            mount.labels.extend([(ANONYMOUS.to_owned(), String::new()), (PATH.to_owned(), path)]);
+            mount.labels.extend([(ANONYMOUS.to_owned(), String::new()), (KEPT_PATH.to_owned(), path)]);
             config.volumes.push(mount);
         }
         Ok(())
@@ -273,7 +304,10 @@ impl RuntimeExecutor {
                 copied.map_err(|error| failure(format!("{DATA_REFUSED}: {}", skep_proto::chain::chain(&error))))?;
             }
             let mounts = self.image_volumes(&container);
-            self.leave_other_volumes(task, &container.config, mounts.clone()).await?;
+            let (slot, mounted) = (self.slot_volumes(task, &container.config), mounts.clone());
+            if let Ok(Err(error)) = spawn_blocking(move || slot.leave_others(&mounted)).await {
+                tracing::warn!(task.id = %task, %error, "an anonymous volume cannot be marked as left");
+            }
             if mounts.is_empty() {
                 return Ok(());
             }
@@ -354,14 +388,6 @@ impl RuntimeExecutor {
             for mount in self.image_volumes(container).into_iter().filter(|mount| !is_kept(&mount.name)) {
                 self.keep_earlier(*task, &container.config, mount).await;
             }
-        }
-        if !self.has_volume_without_image() {
-            return;
-        }
-        for (task, container) in tasks.iter().rev() {
-            let mounts = self.image_volumes(container);
-            self.note_earlier_image(*task, &container.config, move |it| mounts.iter().any(|own| own.name == it.name))
-                .await;
         }
     }
 }

@@ -9,39 +9,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
+use skep_common::kept_volume::{INITIAL_FILES, LOST_BY, TURN, WRITTEN};
+
 use super::Volumes;
 use crate::volume::VolumeError;
 use crate::volume::directories::{RECORD, file_error};
 use crate::volume::record::VolumeRecord;
 
-/// The label with the summary, as `COUNT:TIMES`.
-const INITIAL_FILES: &str = "skep.kept.initial-files";
-
-/// Replaces the summary of a volume that counts as data, whatever its files are.
-const WRITTEN: &str = "written";
-
-/// With the id of a container that a reboot has ended, the label for the position of a volume among the
-/// anonymous volumes of that container.
-#[doc(hidden)]
-pub const LOST_BY: &str = "skep.kept.lost-by.";
-
-/// The label with the image of the last task, as its container names it. It is empty once the slot has left the volume.
-#[doc(hidden)]
-pub const KEPT_IMAGE: &str = "skep.kept.image";
-
-/// The label that orders the volumes of a slot and path by their last use.
-#[doc(hidden)]
-pub const TURN: &str = "skep.kept.turn";
-
 impl Volumes {
     /// Keeps the anonymous volumes of a task that a reboot has ended, unless its agent has chosen
-    /// among them already. Version 0.1 did not choose. Version 0.2 has noted no image, so the agent must find the
-    /// task of a chosen volume, too.
+    /// among them already. Version 0.1 did not choose.
     pub(crate) fn keep_lost(&self, container: &str, names: &[String]) {
         let has = |name: &str, label: &str| self.stored(name).is_some_and(|it| it.record.labels.contains_key(label));
         let has_chosen = names.iter().any(|name| has(name, TURN));
-        let needs_task = |name: &str| !has_chosen || (has(name, TURN) && !has(name, KEPT_IMAGE));
-        for (position, name) in names.iter().enumerate().filter(|(_, name)| needs_task(name)) {
+        for (position, name) in names.iter().enumerate().filter(|_| !has_chosen) {
             let label = (format!("{LOST_BY}{container}"), position.to_string());
             if let Err(error) = self.keep(name, [label].into(), false) {
                 tracing::warn!(volume = name, %error, "an anonymous volume cannot be kept; it goes with its task");

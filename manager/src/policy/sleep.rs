@@ -5,10 +5,11 @@ use std::time::Duration;
 use skep_proto::model::network::overlays;
 use skep_proto::model::stack::{SLEEP_LABEL, StackContent, parse_sleep, stack_of};
 use skep_proto::model::{
-    Availability, DesiredState, MountKind, Node, NodeState, ObjectKind, Service, ServiceSpec, Task, TaskState,
+    Availability, Capability, DesiredState, MountKind, Node, NodeState, ObjectKind, Service, ServiceSpec, Task,
+    TaskState,
 };
 
-use super::{NetworkMember, State};
+use crate::store::{NetworkMember, State};
 
 /// Returns the time in the label of a service, unless it means "never".
 fn own_time(spec: &ServiceSpec) -> Option<Duration> {
@@ -57,13 +58,13 @@ impl State {
     }
 
     /// Returns whether some services of a stack are asleep, or wait for their turn to wake.
-    pub(super) fn needs_waking(&self, name: &str) -> bool {
+    pub(crate) fn needs_waking(&self, name: &str) -> bool {
         self.stack(name)
             .is_some_and(|(_, it)| !it.rollout.asleep.is_empty() || (!it.rollout.waiting.is_empty() && !it.is_open()))
     }
 
     /// Returns whether a stack runs again, or cannot.
-    pub(super) fn has_woken(&self, name: &str) -> bool {
+    pub(crate) fn has_woken(&self, name: &str) -> bool {
         let services = || self.services_of_stack(name).filter(|it| !it.removing && !it.spec.mode.is_job());
         let is_starting = |service: &Service| {
             let tasks = || self.tasks_of(service.id);
@@ -121,7 +122,7 @@ impl State {
     /// Returns the obstacle that a node of an earlier release is for all stacks.
     fn old_edge(&self) -> Option<SleepObstacle> {
         let settings = self.edge_settings();
-        let is_old = |node: &Node| ["0.1.", "0.2."].iter().any(|it| node.description.engine_version.starts_with(it));
+        let is_old = |node: &Node| !Capability::ReportRequests.is_in(&node.description.engine_version);
         let node =
             self.nodes().find(|it| is_old(it) && it.status.state != NodeState::Down && settings.is_public(it))?;
         Some(SleepObstacle::OldEdge(node.description.hostname.clone(), node.description.engine_version.clone()))
