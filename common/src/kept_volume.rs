@@ -28,9 +28,6 @@ pub const KEPT_IMAGE: &str = "skep.kept.image";
 /// The last start of a task on the volume, in milliseconds since 1970.
 pub const KEPT_USED_AT: &str = "skep.kept.used-at";
 
-/// The time at which the slot has gone on without the volume.
-pub const KEPT_LEFT_AT: &str = "skep.kept.left-at";
-
 /// A summary of the files that came from the image, as `COUNT:TIMES`.
 pub const INITIAL_FILES: &str = "skep.kept.initial-files";
 

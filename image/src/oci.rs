@@ -196,15 +196,6 @@ impl Document {
     pub fn other_platform(&self, wanted: &Platform) -> Result<Option<Platform>, ImageError> {
         Ok(self.json::<OciConfig>()?.other_platform(wanted))
     }
-
-    /// Reads this document as an image configuration. Returns the paths that it declares as volumes.
-    ///
-    /// # Errors
-    /// If the document is not an image configuration.
-    #[doc(hidden)]
-    pub fn declared_volumes(&self) -> Result<Vec<String>, ImageError> {
-        Ok(self.json::<OciConfig>()?.image_config().volumes)
-    }
 }
 
 /// The platform of an image. The architecture names are those of the Go compiler.

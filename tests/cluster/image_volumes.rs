@@ -34,7 +34,7 @@ fn rows(machine: &Machine) -> Vec<usize> {
 }
 
 #[test]
-fn volume_of_the_image_without_a_mount_gets_one_warning() {
+fn lasting_notices_appear_once() {
     if !can_run() {
         return;
     }
@@ -53,7 +53,13 @@ fn volume_of_the_image_without_a_mount_gets_one_warning() {
         let warning = skep(&machine, &format!("stack {verb} -c {} shop", file.display())).err;
         assert!(warning.contains("add `- db-data:/pg/data`"), "{warning}");
     }
-    assert_eq!(skep(&machine, &format!("stack deploy -d -c {} shop", file.display())).err, "");
+    let deploy = || skep(&machine, &format!("stack deploy -d -c {} shop", file.display())).err;
+    assert_eq!(deploy(), "");
+    fs::write(&file, "services: {web: {image: pg, command: [sleep, '999'], tmpfs: /pg/data, annotations: [a=b]}}")
+        .unwrap();
+    let notices = deploy();
+    assert!(notices.contains("shop_db is not in the files") && notices.contains("has no effect"), "{notices}");
+    assert_eq!(deploy(), "");
 }
 
 #[test]

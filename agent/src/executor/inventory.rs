@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skep_common::kept_volume::{KEPT_LEFT_AT, KEPT_PATH, KEPT_SERVICE, KEPT_SERVICE_ID, KEPT_SLOT, KEPT_USED_AT};
+use skep_common::kept_volume::{KEPT_PATH, KEPT_SERVICE, KEPT_SERVICE_ID, KEPT_SLOT, KEPT_USED_AT};
 use skep_engine::container::{ContainerState, Containers};
 use skep_engine::volume::{ANONYMOUS, BoundCopy, Volume};
 use skep_proto::model::data::{
@@ -291,7 +291,6 @@ fn add_slot(report: &mut pb::ReplicaVolumes, volume: &Volume, is_mounted: bool) 
     let used_at = label(KEPT_USED_AT).parse().unwrap_or(volume.created_s.saturating_mul(1000));
     let slot = label(KEPT_SLOT).parse().unwrap_or(0);
     report.mounted.extend(is_mounted.then_some(slot));
-    report.left_at = label(KEPT_LEFT_AT).parse().unwrap_or(0).max(report.left_at);
     let last = report.used_at.entry(slot).or_default();
     *last = used_at.max(*last);
 }

@@ -3,7 +3,7 @@
 //! The managers usually wait for the predecessor. They cannot if they have lost contact with the node,
 //! or if they come from a backup and do not know the task.
 
-use skep_proto::model::{DesiredState, Moment, TaskId, TaskState};
+use skep_proto::model::{DesiredState, Moment, ServiceId, TaskId, TaskState};
 
 use super::{Worker, WorkerEffect};
 use crate::executor::template::expand;
@@ -31,16 +31,25 @@ impl Worker {
     fn has_predecessor(&self, id: TaskId) -> bool {
         let (Some(own), sources) = (self.tasks.get(&id), self.written_sources(id)) else { return false };
         // Until the managers answer, the node knows neither which tasks must go, nor the latest bindings.
-        !sources.is_empty()
-            && (self.is_unconfirmed
-                || self.tasks.iter().any(|(other_id, other)| {
-                    let is_unlisted = self.listed.as_ref().is_some_and(|listed| !listed.contains(other_id));
-                    let is_stopped =
-                        other.machine.desired() > DesiredState::Running && other.template.0 != own.template.0;
-                    (is_unlisted || is_stopped || other.machine.is_forgetting())
-                        && (TaskState::Starting..=TaskState::Running).contains(&other.machine.state())
-                        && self.written_sources(*other_id).iter().any(|source| sources.contains(source))
-                }))
+        if self.is_unconfirmed && !sources.is_empty() {
+            return true;
+        }
+        self.tasks.iter().any(|(other_id, other)| {
+            let is_unlisted = self.listed.as_ref().is_some_and(|listed| !listed.contains(other_id));
+            let is_stopped = other.machine.desired() > DesiredState::Running && other.template.0 != own.template.0;
+            let shares_source = || self.written_sources(*other_id).iter().any(|source| sources.contains(source));
+            // The tasks of a slot can share a volume of their image, which no spec names.
+            let shares_slot = || self.slot_of(id).is_some_and(|slot| self.slot_of(*other_id) == Some(slot));
+            (is_unlisted || is_stopped || other.machine.is_forgetting())
+                && (TaskState::Starting..=TaskState::Running).contains(&other.machine.state())
+                && (shares_source() || shares_slot())
+        })
+    }
+
+    /// Returns the service and the number of a replica.
+    fn slot_of(&self, id: TaskId) -> Option<(ServiceId, u32)> {
+        let Some(WorkerEffect::Prepare(order)) = self.prepare(id) else { return None };
+        (order.slot > 0).then_some((order.template.service, order.slot))
     }
 
     fn written_sources(&self, id: TaskId) -> Vec<String> {

@@ -40,7 +40,7 @@ impl TaskMoves {
         let done = self.total - open(&self.last).min(self.total);
         let verb = if self.drains() { "moved" } else { "started" };
         let overall = format!("overall progress: {done} out of {} tasks {verb}", self.total);
-        let tasks = self.last.moves.iter().map(|task| format!("{}: {}", place(task), task.reason));
+        let tasks = self.last.moves.iter().map(|task| format!("{}: {}", place(task), without_advice(&task.reason)));
         [overall].into_iter().chain(tasks).collect()
     }
 
@@ -66,7 +66,7 @@ impl TaskMoves {
     /// running. Also warns if the node is down, because its old tasks may still be running there.
     pub(super) fn warnings(&self, node: &str) -> Vec<String> {
         let (count, unconfirmed) = (self.last.unschedulable, self.last.unconfirmed);
-        let reasons = task_reasons(&self.last.moves).join("; ");
+        let reasons = task_reasons(&self.last.moves).join("\n  ");
         let stranded =
             (count > 0).then(|| format!("WARNING: {count} of the tasks moved off node {node} do not run: {reasons}"));
         let unconfirmed = (unconfirmed > 0).then(|| {
@@ -77,6 +77,11 @@ impl TaskMoves {
         let left_files = self.last.left_files.iter().map(|sentence| format!("WARNING: {sentence}"));
         stranded.into_iter().chain(unconfirmed).chain(left_files).collect()
     }
+}
+
+/// Returns a wait for data without its cures, which the last message of the command has.
+fn without_advice(reason: &str) -> &str {
+    reason.split_once("; ").map(|(fact, _)| fact).filter(|fact| fact.contains(", which has ")).unwrap_or(reason)
 }
 
 fn open(progress: &pb::NodeProgress) -> u32 {
@@ -102,7 +107,9 @@ fn task_reasons(moves: &[pb::MoveProgress]) -> Vec<String> {
         [first, rest @ ..] if !rest.is_empty() => format!("{first} and {} more: {reason}", rest.len()),
         other => format!("{}: {reason}", other.concat()),
     };
-    reasons.into_iter().take(REASONS_MAX).map(text).collect()
+    let rest = reasons.split_off(REASONS_MAX.min(reasons.len()));
+    let others: usize = rest.iter().map(|(_, places)| places.len()).sum();
+    reasons.into_iter().map(text).chain((others > 0).then(|| format!("and {others} more"))).collect()
 }
 
 #[cfg(test)]
@@ -133,6 +140,15 @@ mod tests {
         moves.update(drain(0, Vec::new()));
         assert_eq!(moves.lines(), ["overall progress: 2 out of 2 tasks moved"]);
         assert!(moves.is_done());
+    }
+
+    #[test]
+    fn cures_of_a_wait_appear_only_in_the_last_warning() {
+        let mut moves = TaskMoves::default();
+        let wait = task(1, "waits for node m2, which has volume v and is drained; make the node active");
+        moves.update(pb::NodeProgress { unschedulable: 1, ..drain(0, vec![wait]) });
+        assert_eq!(moves.lines()[1], "web.1: waits for node m2, which has volume v and is drained");
+        assert!(moves.warnings("m2")[0].ends_with("make the node active"));
     }
 
     #[test]

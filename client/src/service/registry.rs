@@ -42,6 +42,16 @@ impl RegistryFlags {
     pub(crate) async fn look_up(
         &self,
         daemon: &Daemon,
+        request: pb::ResolveImageRequest,
+    ) -> anyhow::Result<pb::ResolveImageReply> {
+        let reply = self.look_up_quietly(daemon, request).await?;
+        print_notice(&reply).map(|()| reply)
+    }
+
+    /// Like [`Self::look_up`], but leaves the notice of the reply to the caller.
+    pub(crate) async fn look_up_quietly(
+        &self,
+        daemon: &Daemon,
         mut request: pb::ResolveImageRequest,
     ) -> anyhow::Result<pb::ResolveImageReply> {
         let Ok(name) = ImageReference::parse(&request.reference) else { return Ok(Default::default()) };
@@ -179,7 +189,11 @@ pub(crate) async fn publish_image(daemon: &Daemon, stack: &str, name: &str, id: 
         stack: stack.to_owned(),
         ..Default::default()
     };
-    resolve(daemon, request).await.map(drop)
+    print_notice(&resolve(daemon, request).await?)
+}
+
+fn print_notice(reply: &pb::ResolveImageReply) -> anyhow::Result<()> {
+    if reply.notice.is_empty() { Ok(()) } else { print_to_stderr(&format!("NOTICE: {}", reply.notice)) }
 }
 
 async fn resolve(daemon: &Daemon, request: pb::ResolveImageRequest) -> anyhow::Result<pb::ResolveImageReply> {
@@ -189,15 +203,12 @@ async fn resolve(daemon: &Daemon, request: pb::ResolveImageRequest) -> anyhow::R
     if early.is_err() && std::io::stderr().is_terminal() {
         print_to_stderr(&format!("Waiting for the image {name}: for its registry, or for its copy on a second node"))?;
     }
-    let reply = match early {
+    let mut reply = match early {
         Ok(reply) => reply?.into_inner(),
         Err(_) => call.await?.into_inner(),
     };
-    if !reply.notice.is_empty() {
-        print_to_stderr(&format!("NOTICE: {}", reply.notice))?;
-    }
     if !reply.warning.is_empty() {
-        print_to_stderr(&format!("WARNING: {}", reply.warning))?;
+        print_to_stderr(&format!("WARNING: {}", std::mem::take(&mut reply.warning)))?;
     }
     Ok(reply)
 }

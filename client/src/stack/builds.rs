@@ -10,11 +10,11 @@ use skep_image_reference::{ImageReference, names_registry};
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use skep_proto::pb;
 
+use super::notices::Notices;
 use super::running::{RunningServices, container, containers_mut, image};
 use crate::build::{BuildJob, SecretSource, build};
 use crate::connect::Daemon;
 use crate::error;
-use crate::output::print_to_stderr;
 use crate::service::registry::{built_content, publish_image, stored_images};
 
 /// Maximum number of builds at the same time. Further ones wait.
@@ -151,6 +151,7 @@ impl<'a> StackBuilds<'a> {
         &self,
         daemon: &Daemon,
         running: &RunningServices,
+        notices: &mut Notices,
     ) -> anyhow::Result<BTreeMap<String, String>> {
         let mut kept = BTreeMap::new();
         for service in self.stack.spec.services.iter().map(pb::StackService::name) {
@@ -170,17 +171,17 @@ impl<'a> StackBuilds<'a> {
                 continue;
             }
             if built_content(daemon, &self.stack.spec.name, &name).await? != old.image_digest {
-                print_to_stderr(&format!(
-                    "NOTICE: {service} keeps its image, although {name} is now another one; --build updates it"
-                ))?;
+                notices.print(
+                    &format!("{service} keeps its image, although {name} is now another one; --build updates it"),
+                    "NOTICE",
+                )?;
             } else if name.contains('/') {
                 let cure = match names_registry(&name) {
                     true => format!("run `skep registry rm {name}`"),
                     false => format!("remove \"build\" and write docker.io/{name}"),
                 };
-                print_to_stderr(&format!(
-                    "NOTICE: {service} keeps the last build of {name}; to use a registry, {cure}"
-                ))?;
+                notices
+                    .print(&format!("{service} keeps the last build of {name}; to use a registry, {cure}"), "NOTICE")?;
             }
             kept.insert(service.to_owned(), old.image_digest.clone());
         }

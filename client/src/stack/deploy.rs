@@ -114,7 +114,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     refuse_remarks(&stack.remarks.missing)?;
     let commit = git::commit_of(stack.folder.as_ref()).unwrap_or_default();
     let builds = StackBuilds::of(&stack, &running)?;
-    let draft = flags.request.of(stack.spec.clone(), &files);
+    let draft = flags.request.of(&stack, stack.spec.clone(), &files);
     check_size("deploy", &draft)?;
     // The plan has all problems, with their line numbers. The user must see them before any registry
     // is contacted or any image is made. Otherwise, the plan is needed only to explain a refusal.
@@ -125,12 +125,10 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     let base = Some(begun?.base());
     let mut spec = stack.spec.clone();
     builds.run(daemon, &mut spec, flags.wait.quiet).await?;
-    let images = resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, false).await?;
+    let images =
+        resolve_images(daemon, &mut spec, (&builds, &running), (flags.request.resolve_image, false), &mut notices)
+            .await?;
     refuse_remarks(&flags.request.unbuilt_images(&stack, &spec, &running))?;
-    notices.warn_of_image_volumes(&spec, &images)?;
-    if !flags.request.prune {
-        notices.name_orphans(&spec, &running)?;
-    }
     for files in &mut files {
         files.send(daemon, flags.wait.quiet).await?;
     }
@@ -140,14 +138,16 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
         note,
         commit,
         base,
-        seen_notices: Some(notices.seen()),
-        ..flags.request.of(spec, &files)
+        seen_notices: Some(notices.seen(&stack.spec)),
+        ..flags.request.of(&stack, spec, &files)
     };
     let applied = send(daemon, flags, &stack, with_open_orders(request, &stack, &images)).await;
     if !checks_first && applied.as_ref().is_err_and(is_refusal) {
         check(daemon, &stack, draft).await?;
     }
-    follow(daemon, ("deploy", &flags.stack), &applied?, &flags.wait).await
+    let applied = applied?;
+    notices.name_orphans(&applied)?;
+    follow(daemon, ("deploy", &flags.stack), &applied, &flags.wait).await
 }
 
 /// Adds the registry logins to the request, and sends it to the managers.
@@ -216,14 +216,15 @@ pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<E
     let mut notices = Notices::default();
     let (mut stack, running, files) = flags.request.read(daemon, flags.stack.as_deref(), &mut notices).await?;
     let (builds, mut spec) = (StackBuilds::of(&stack, &running)?, stack.spec.clone());
-    let images = resolve_images(daemon, &mut spec, (&builds, &running), flags.request.resolve_image, true).await?;
-    notices.warn_of_image_volumes(&spec, &images)?;
+    let images =
+        resolve_images(daemon, &mut spec, (&builds, &running), (flags.request.resolve_image, true), &mut notices)
+            .await?;
     let preparation = builds.plan_lines() + &files.iter().map(TravellingFiles::plan_line).collect::<String>();
     let specs = spec.services.iter().flat_map(|it| &it.spec);
     let built: Vec<String> = specs.filter(|it| builds.makes(image(Some(it)))).map(|it| it.name.clone()).collect();
     let unbuilt = flags.request.unbuilt_images(&stack, &spec, &running);
     stack.remarks.missing.extend(unbuilt);
-    let mut request = with_open_orders(flags.request.of(spec, &files), &stack, &images);
+    let mut request = with_open_orders(flags.request.of(&stack, spec, &files), &stack, &images);
     // The next build may declare other volumes than the last one.
     request.volume_paths.retain(|service, _| !built.contains(service));
     check_size("plan", &request)?;
@@ -251,12 +252,12 @@ impl RequestFlags {
         let mut stack = self.files.stack(name, self.build, notices)?;
         let running = RunningServices::read(daemon, &stack).await?;
         name_images(daemon, &mut stack, &running).await?;
-        let files = travel::select(&mut stack, &running)?;
+        let files = travel::select(&mut stack, &running, notices)?;
         job_inputs::label_jobs(&mut stack, &running);
         Ok((stack, running, files))
     }
 
-    fn of(&self, mut spec: pb::StackSpec, files: &[TravellingFiles]) -> pb::DeployStackRequest {
+    fn of(&self, stack: &Stack, mut spec: pb::StackSpec, files: &[TravellingFiles]) -> pb::DeployStackRequest {
         files.iter().for_each(|files| files.mount(&mut spec));
         pb::DeployStackRequest {
             spec: Some(spec),
@@ -264,6 +265,7 @@ impl RequestFlags {
             allow_new_data: self.allow_new_data.iter().any(|it| it == ALL_SERVICES),
             allow_new_data_for: self.allow_new_data.iter().filter(|it| *it != ALL_SERVICES).cloned().collect(),
             allow_second_writer: self.allow_second_writer,
+            project_files: stack.project_files(super::archive::local_files),
             ..Default::default()
         }
     }
@@ -322,11 +324,11 @@ async fn resolve_images(
     daemon: &Daemon,
     stack: &mut pb::StackSpec,
     (builds, running): (&StackBuilds<'_>, &RunningServices),
-    when: ResolveImage,
-    dry_run: bool,
+    (when, dry_run): (ResolveImage, bool),
+    notices: &mut Notices,
 ) -> anyhow::Result<BTreeMap<String, pb::ImageVolumes>> {
     let live = if when == ResolveImage::Always { Vec::new() } else { list::specs_of(daemon, &stack.name).await? };
-    let kept = builds.kept(daemon, running).await?;
+    let kept = builds.kept(daemon, running, notices).await?;
     let is_unchanged = |spec: &pb::ServiceSpec| {
         let old = live.iter().find(|old| old.name == spec.name);
         kept.contains_key(&spec.name)
@@ -348,8 +350,13 @@ async fn resolve_images(
         specs.push((spec, if is_pinned { PinnedImages::Others } else { PinnedImages::All }));
     }
     let flags = &RegistryFlags { with_registry_auth: false, no_resolve_image: when == ResolveImage::Never, dry_run };
-    pin_images(specs, |request| flags.look_up(daemon, builds.lookup(request, !flags.no_resolve_image))).await?;
-    Ok(image_volumes(daemon, stack.services.iter().flat_map(|it| &it.spec), !flags.no_resolve_image).await)
+    let look_up = |request| flags.look_up_quietly(daemon, builds.lookup(request, !flags.no_resolve_image));
+    pin_images(specs, look_up).await?.iter().try_for_each(|text| notices.print(text, "NOTICE"))?;
+    let specs = || stack.services.iter().flat_map(|it| &it.spec);
+    let images = image_volumes(daemon, specs(), !flags.no_resolve_image).await;
+    let mut warnings = specs().flat_map(|spec| spec.image_volume_warnings(&images[&spec.name].paths));
+    warnings.try_for_each(|text| notices.print(&text, "WARNING"))?;
+    Ok(images)
 }
 
 #[cfg(test)]

@@ -92,7 +92,7 @@ impl FileFlags {
 fn convert(project: &Project, reads_builds: bool, notices: &mut Notices) -> anyhow::Result<(Stack, Vec<Remark>)> {
     let mut stack = if reads_builds { project.stack_with_builds(&ThisMachine) } else { project.stack(&ThisMachine) }?;
     let problems = project.locate_problems(&ThisMachine, &mut stack, service_problem);
-    stack.remarks.notices.iter().try_for_each(|notice| notices.print(&notice.message, &format!("NOTICE: {notice}")))?;
+    notices.print_remarks(&stack.remarks.notices)?;
     Ok((stack, problems))
 }
 

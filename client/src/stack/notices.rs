@@ -1,11 +1,9 @@
 //! Prints the notices of a deploy that the users of its stack have not seen yet. The managers remember them.
 
-use std::collections::BTreeMap;
-
-use skep_proto::model::stack::{notice_id, stack_of};
+use skep_compose::Remark;
+use skep_proto::model::stack::notice_id;
 use skep_proto::pb;
 
-use super::running::RunningServices;
 use crate::output::print_to_stderr;
 
 /// The notices that a command has found itself. The default prints all.
@@ -13,43 +11,53 @@ use crate::output::print_to_stderr;
 pub(super) struct Notices {
     known: Vec<u64>,
     found: Vec<u64>,
+    /// The services that the stack has before the deploy.
+    services: Vec<String>,
+}
+
+fn orphan_notice(service: &str) -> String {
+    format!("the service {service} is not in the files; --prune removes it")
 }
 
 impl Notices {
+    /// Returns the notices for the next deploy of a stack.
     pub(super) fn of(progress: &pb::StackProgress) -> Self {
-        Self { known: progress.known_notices.clone(), found: Vec::new() }
+        let services = progress.services.iter().map(|it| it.name.clone()).collect();
+        Self { known: progress.known_notices.clone(), found: Vec::new(), services }
     }
 
-    /// Prints a line, unless its fact is known. The fact has no line number, because that changes.
-    pub(super) fn print(&mut self, fact: &str, line: &str) -> anyhow::Result<()> {
-        let id = notice_id(fact);
-        self.found.push(id);
-        if self.known.contains(&id) { Ok(()) } else { print_to_stderr(line) }
+    /// Adds a fact, and returns whether it is new.
+    fn add(&mut self, fact: &str) -> bool {
+        self.found.push(notice_id(fact));
+        !self.known.contains(&notice_id(fact))
     }
 
-    /// Warns about each `VOLUME` at which a service mounts nothing. `images` has the names of the services as keys.
-    pub(super) fn warn_of_image_volumes(
-        &mut self,
-        stack: &pb::StackSpec,
-        images: &BTreeMap<String, pb::ImageVolumes>,
-    ) -> anyhow::Result<()> {
-        let specs = stack.services.iter().flat_map(|it| &it.spec).filter_map(|it| Some((it, images.get(&it.name)?)));
-        let mut warnings = specs.flat_map(|(spec, image)| spec.image_volume_warnings(&image.paths));
-        warnings.try_for_each(|warning| self.print(&warning, &format!("WARNING: {warning}")))
+    /// Prints a text after its `level`, unless it is known.
+    pub(super) fn print(&mut self, text: &str, level: &str) -> anyhow::Result<()> {
+        if self.add(text) { print_to_stderr(&format!("{level}: {text}")) } else { Ok(()) }
     }
 
-    /// Names the services of a stack that its files lack.
-    pub(super) fn name_orphans(&mut self, stack: &pb::StackSpec, running: &RunningServices) -> anyhow::Result<()> {
-        let is_declared = |name: &str| stack.services.iter().any(|it| it.name().eq_ignore_ascii_case(name));
-        let own = running.all.iter().filter(|it| stack_of(&it.labels) == Some(&stack.name));
-        own.filter(|it| !is_declared(&it.name)).try_for_each(|orphan| {
-            let line = format!("NOTICE: the service {} is not in the files; --prune removes it", orphan.name);
-            self.print(&line, &line)
-        })
+    /// Prints the new remarks on the files. Each edit changes their lines, so only the number of equal ones counts.
+    pub(super) fn print_remarks(&mut self, remarks: &[Remark]) -> anyhow::Result<()> {
+        for remark in remarks {
+            let count = remarks.iter().filter(|other| other.message == remark.message).count();
+            if self.add(&format!("{count} {}", remark.message)) {
+                print_to_stderr(&format!("NOTICE: {remark}"))?;
+            }
+        }
+        Ok(())
     }
 
-    /// Returns the part of a deploy that lets the managers remember these notices.
-    pub(super) fn seen(self) -> pb::SeenNotices {
-        pb::SeenNotices { ids: self.found }
+    /// Returns the part of a deploy that lets the managers remember these notices, and those about orphans.
+    pub(super) fn seen(&self, files: &pb::StackSpec) -> pb::SeenNotices {
+        let orphans = self.services.iter().filter(|name| files.services.iter().all(|it| it.name() != *name));
+        let ids = self.found.iter().copied().chain(orphans.map(|name| notice_id(&orphan_notice(name))));
+        pb::SeenNotices { ids: ids.collect() }
+    }
+
+    /// Names the services that a deploy has kept, although its files lack them.
+    pub(super) fn name_orphans(&mut self, plan: &pb::StackPlan) -> anyhow::Result<()> {
+        let mut orphans = plan.steps.iter().filter(|step| step.action() == pb::StackAction::Orphan);
+        orphans.try_for_each(|step| self.print(&orphan_notice(&step.name), "NOTICE"))
     }
 }

@@ -15,6 +15,7 @@ use skep_proto::pb::{self, MountKind};
 use skep_wire::build::StoredFiles;
 
 use super::archive::{MountedFiles, local_files};
+use super::notices::Notices;
 use super::running::{RunningServices, container, containers_mut};
 use crate::connect::Daemon;
 use crate::docker::ApiRequest;
@@ -51,7 +52,11 @@ enum Obstacle {
 
 /// Places the relative paths, and reads the files that travel. Prints a notice for each mount that
 /// stays a path of the node, and adds unreadable sources to the missing input of the stack.
-pub(super) fn select(stack: &mut Stack, running: &RunningServices) -> anyhow::Result<Vec<TravellingFiles>> {
+pub(super) fn select(
+    stack: &mut Stack,
+    running: &RunningServices,
+    notices: &mut Notices,
+) -> anyhow::Result<Vec<TravellingFiles>> {
     let RunningServices { all, data, is_on_node, .. } = running;
     let facts = PathFacts {
         services: all,
@@ -60,7 +65,7 @@ pub(super) fn select(stack: &mut Stack, running: &RunningServices) -> anyhow::Re
         can_renew: running.can_renew,
         local: &local_files,
     };
-    stack.place_paths(&facts).iter().try_for_each(|notice| print_to_stderr(&format!("NOTICE: {notice}")))?;
+    notices.print_remarks(&stack.place_paths(&facts))?;
     let mut selected = BTreeMap::<(&str, bool), TravellingFiles>::new();
     for mount in &stack.project_mounts {
         let title = match Path::new(&mount.source).strip_prefix(&stack.folder) {
@@ -83,7 +88,8 @@ pub(super) fn select(stack: &mut Stack, running: &RunningServices) -> anyhow::Re
                 selected.insert(key, files);
             }
             Err(Obstacle::NodePath(why)) if may_stay => {
-                print_to_stderr(&format!("NOTICE: {}: {title} stays a path on the node: {why}", mount.place))?;
+                let message = format!("{title} stays a path on the node: {why}");
+                notices.print_remarks(&[Remark { place: mount.place.clone(), message }])?;
             }
             Err(Obstacle::NodePath(why) | Obstacle::Unreadable(why)) => {
                 let advice = match mount {

@@ -20,6 +20,17 @@ fn names_and_labels_are_the_same_as_in_docker() {
 }
 
 #[test]
+fn cache_marks_become_labels_of_the_service() {
+    let volumes = "volumes: {pics: {x-skep: {cache: true}}, data: }";
+    let table = [("", [true, false]), ("x-skep: {cache: true}", [true, true])];
+    for (key, expected) in table {
+        let stack = stack(&(web(&format!("volumes: ['pics:/pics', 'data:/data']\n{key}")) + volumes));
+        let is_cache = |path| skep_proto::model::cache::is_cache(&stack.service("web").labels, path);
+        assert_eq!(["/pics", "/data"].map(is_cache), expected, "{key}");
+    }
+}
+
+#[test]
 fn keys_meant_for_docker_compose_are_converted_to_swarm_settings() {
     let keys = "restart: on-failure:3\ncontainer_name: shop-web\nmem_limit: 1g\ncpu_quota: 50000\nscale: 2\ngpus: [{count: 2}]\n\
                 devices: ['/dev/a:r']\npid: host\nsecurity_opt: ['no-new-privileges:true', 'label:type:a_t']\nentrypoint: ''\n\

@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::node_login::pull_with_logins;
 use super::pull::pull;
-use crate::oci::{Document, Platform};
+use crate::oci::Platform;
 use crate::registry::client::{RegistrySession, SharedTokens};
 use crate::registry::credentials;
 use crate::registry::error::RegistryError;
@@ -156,20 +156,6 @@ impl Registries {
     #[must_use]
     pub fn pull_with_node_login(&self, request: PullRequest, logins: CredentialStore) -> RunningPull {
         self.begin_pull(request, Some(logins))
-    }
-
-    /// Like [`Self::config`], with the logins that [`Self::pull_with_node_login`] tries.
-    ///
-    /// # Errors
-    /// As for [`Self::config`].
-    #[doc(hidden)]
-    pub async fn config_with_node_login(
-        &self,
-        request: &PullRequest,
-        logins: &CredentialStore,
-    ) -> Result<Document, RegistryError> {
-        let attempt = |login: Option<_>| async move { self.config(&request.name, login.as_ref()).await };
-        pull_with_logins(request, logins, attempt).await
     }
 
     fn begin_pull(&self, request: PullRequest, logins: Option<CredentialStore>) -> RunningPull {

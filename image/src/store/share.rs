@@ -131,15 +131,6 @@ impl ImageStore {
         self.install_platform((path, digest), None, exported, source).map(drop)
     }
 
-    /// Returns the configuration of the image that [`Self::install_blobs`] would add from this node's blobs.
-    ///
-    /// # Errors
-    /// If there is no image for this machine, or if a document is missing or wrong.
-    #[doc(hidden)]
-    pub fn config_in_blobs(&self, digest: &Digest) -> Result<Document, SearchError> {
-        Ok(find_config(&mut self.cluster_blobs(), digest, &Platform::of_this_processor())?.1)
-    }
-
     /// Like [`Self::install_blobs`], for any platform. Returns the id of the image.
     ///
     /// # Errors

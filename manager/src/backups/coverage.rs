@@ -20,6 +20,7 @@ use super::config_files::is_config_file;
 use super::retention::{self, KeepPlan};
 use crate::data::explain::bound_data;
 use crate::data::mark_on;
+use crate::data::overlap::holds_state;
 use crate::feature;
 use crate::policy::fallback_spec;
 use crate::store::{Change, DataClaim, DataView, State};
@@ -343,7 +344,13 @@ pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
 }
 
 /// Names the mounts with data that get no snapshots, or fewer. Without a target, names only those that ask for them.
-pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec, plan: KeepPlan<'_>) -> Vec<String> {
+/// `project_files` are host paths that came with the project, and so are most likely code.
+pub(crate) fn plan_notices(
+    state: &State,
+    (id, spec): (ServiceId, &ServiceSpec),
+    plan: KeepPlan<'_>,
+    project_files: &[String],
+) -> Vec<String> {
     let mut notices = Vec::new();
     let written = DataView::of_spec(state, id, spec).written_targets().map(|(mount, path)| (mount.source, path));
     let read = read_volumes(spec).filter(|(source, _)| !has_writer(state, source, plan.specs));
@@ -353,7 +360,8 @@ pub(crate) fn plan_notices(state: &State, id: ServiceId, spec: &ServiceSpec, pla
     for (source, path) in written.chain(read).chain(on_servers.map(|it| (it.source.clone(), it.target.as_str()))) {
         let policy = policy_at(spec, path);
         let is_asked = !policy_text(&spec.labels, path).is_empty();
-        if policy.mode == CaptureMode::Off || (!is_asked && state.backup_targets().next().is_none()) {
+        let is_code = project_files.contains(&source) && !holds_state(spec, path) && !is_config_file(&source, path);
+        if policy.mode == CaptureMode::Off || (!is_asked && (is_code || state.backup_targets().next().is_none())) {
             continue;
         }
         let subject = source_text(&source);

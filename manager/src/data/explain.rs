@@ -65,11 +65,11 @@ pub(crate) fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) ->
 
 /// Says how to mark the files of a service as a cache. Docker ignores the keys of Skep in a file.
 pub(super) fn cache_cure(state: &State, spec: &ServiceSpec) -> String {
-    match stack_of(&spec.labels).and_then(|stack| state.stack(stack)) {
-        Some(_) => "if it is a cache, add `x-skep: {cache: true}` to the volume or the service".to_owned(),
-        None => {
-            format!("if it has only caches, run `skep service update --label-add {CACHE_LABEL}=true {}`", spec.name)
-        }
+    let command = format!("run `skep service update --label-add {CACHE_LABEL}=true {}`", spec.name);
+    match stack_of(&spec.labels).map(|stack| state.stack(stack)) {
+        Some(Some(_)) => "if it is a cache, add `x-skep: {cache: true}` to the volume or the service".to_owned(),
+        Some(None) => format!("if it has only caches, {command} and add this label to `deploy.labels` in its file"),
+        None => format!("if it has only caches, {command}"),
     }
 }
 
@@ -140,7 +140,7 @@ impl<'a> DataStory<'a> {
 
     /// Names the restore of data that no reachable node has. The age of the snapshot counts until the loss
     /// of the node, because a restore loses the writes of that time.
-    fn restore_cure(&self, tie: &DataTie<'_>) -> Option<String> {
+    pub(super) fn restore_cure(&self, tie: &DataTie<'_>) -> Option<String> {
         let TieCause::Claim(claim) = tie.cause else { return None };
         let is_reachable = tie.nodes.iter().filter_map(|id| self.state.node(*id)).any(|node| node.has_contact());
         let record = self.state.backup_of_data(claim.mark.id?).filter(|_| !is_reachable)?;

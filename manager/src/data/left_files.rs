@@ -32,7 +32,9 @@ impl State {
 
     /// Names the nodes on which several replicas have left files in a volume of their image. No task waits for them.
     pub(crate) fn left_image_files(&self, service: &Service) -> Option<String> {
-        let view = Some(DataView::of(self, service, service.current())).filter(DataView::has_several_replicas)?;
+        let view = Some(DataView::of(self, service, service.current())).filter(DataView::has_several_replicas);
+        // With start-first, each release leaves such files, as the warning about the `VOLUME` has said.
+        let view = view.filter(|_| !service.spec.update.start_first)?;
         let prefix = image_volume_source(service.id, "");
         let mut sources = self.reported_sources(&prefix).filter(|it| !view.is_cache(&it[prefix.len()..]));
         sources.find_map(|source| {

@@ -7,7 +7,7 @@ use skep_common::kept_volume::KEPT_SERVICE_ID;
 use skep_common::project_volume::PATH_LABEL;
 use skep_proto::model::data::{ImageVolumeSource, image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
-use skep_proto::model::{DataKind, Mode, Mount, MountKind, ServiceSpec, Slot, UpdateState};
+use skep_proto::model::{Capability, DataKind, Mode, Mount, MountKind, ServiceSpec, Slot, UpdateState};
 use skep_proto::pb::{self, DataChoice};
 
 use super::explain::{DataStory, cache_cure, name_of, place_of};
@@ -145,8 +145,16 @@ impl<'a> DataStory<'a> {
         let [old, new] =
             [&self.live()?.spec.task.container, &self.task.container].map(|it| (&it.image, &it.image_digest));
         let is_dropped = |path: &&str| old != new && !image.paths.iter().any(|other| is_same_path(other, path));
-        let volumes = self.view.image_volumes().into_iter().filter(|_| self.view.claims_image_volumes());
-        let path = volumes.map(|(_, path)| path).find(is_dropped)?.escape_debug();
+        let mut volumes = self.view.image_volumes().into_iter().filter(|_| self.view.claims_image_volumes());
+        let (mount, path) = volumes.find(|(_, path)| is_dropped(path))?;
+        let path = path.escape_debug();
+        let mut holders = self.state.data_holders(&mount.source).filter_map(|(node, _)| self.state.node(node));
+        if holders.any(|node| !Capability::KeepImageVolumes.is_in(&node.description.engine_version)) {
+            return Some(DataLoss::new(
+                format!("no volume at {path}, because the new image has no VOLUME there"),
+                None,
+            ));
+        }
         let message = format!(
             "its anonymous volume at {path}, although the new image has no VOLUME there; if the image keeps its data \
              elsewhere, mount a named volume at {path} and copy the files, or {}",
@@ -292,7 +300,8 @@ impl<'a> DataStory<'a> {
     }
 
     fn lost_in(&self, slot: Slot) -> Option<DataLoss> {
-        let message = self.view.ties(slot).into_iter().filter(|tie| tie.nodes.is_empty()).find_map(|tie| {
+        let lost: Vec<_> = self.view.ties(slot).into_iter().filter(|tie| tie.nodes.is_empty()).collect();
+        let message = lost.iter().find_map(|tie| {
             let text = source_text(&tie.source);
             match tie.cause {
                 // A machine that has joined again reports on a path only after this deploy.
@@ -314,9 +323,10 @@ impl<'a> DataStory<'a> {
             }
         })?;
         let claims = |choice| self.new_claims(slot, choice, None);
+        let restore = lost.iter().find_map(|tie| self.restore_cure(tie));
         Some(DataLoss {
             message,
-            cure: Some("mount its disk or restore its files".to_owned()),
+            cure: restore.or_else(|| Some("mount its disk or restore its files".to_owned())),
             permit: claims(DataChoice::StartEmpty).or_else(|_| claims(DataChoice::UseCopy)),
         })
     }

@@ -139,7 +139,11 @@ impl ClaimBatch<'_> {
                 let uses = state.slots(service.id).flat_map(|(_, tasks)| DataUse::of_slot(state, service, &tasks));
                 for data_use in uses.chain(DataUse::of_idle_slots(state, service)) {
                     count += 1;
-                    data_use.claims().into_iter().for_each(|claim| self.record(claim));
+                    data_use
+                        .claims()
+                        .into_iter()
+                        .filter(|it| !state.is_disowned(it))
+                        .for_each(|claim| self.record(claim));
                 }
             }
         }

@@ -154,10 +154,11 @@ impl<'a> DataReviewer<'a> {
     fn decide(&mut self, spec: &ServiceSpec, losses: Vec<DataLoss>) {
         let change = self.change;
         let name = main_name(spec);
-        let short = short_name(&name, stack_of(&spec.labels).unwrap_or_default()).trim_start_matches('_');
+        let stack = stack_of(&spec.labels).unwrap_or_default();
+        let short = short_name(&name, stack).trim_start_matches('_');
         let flag = match change.origin {
             SpecOrigin::Files => format!("--allow-new-data={short}"),
-            _ => format!("`skep stack deploy --allow-new-data={short}`"),
+            _ => format!("`skep stack deploy --allow-new-data={short} {stack}`"),
         };
         let mut told = BTreeSet::new();
         for DataLoss { message, cure, permit } in losses {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{is_path, source_text};
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, DataMount, Mode, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Task};
+use skep_proto::model::{DataKind, DataMount, Mode, NodeId, Service, ServiceId, ServiceSpec, Task};
 
+use super::DataView;
 use super::explain::{DataStory, name_of};
-use super::{DataView, mark_on};
 use crate::store::State;
 
 /// Maximum number of nodes, and of slots, that a message names.
@@ -137,15 +137,7 @@ impl DataCheck<'_> {
             if !holders.contains(&home) {
                 return None;
             }
-            // A machine that has joined again leaves a node behind whose last report has the same copy.
-            let own = self.state.node(home).and_then(|it| mark_on(it, source)?.id);
-            let is_former = |it: &Node| {
-                it.status.state == NodeState::Down && own.is_some() && mark_on(it, source).and_then(|it| it.id) == own
-            };
-            let is_choice = |node: &NodeId| {
-                *node != home
-                    && self.state.node(*node).is_some_and(|it| self.spec.task.placement.allows(it) && !is_former(it))
-            };
+            let is_choice = |node: &NodeId| *node != home && self.view.allows(*node);
             let others: BTreeSet<NodeId> =
                 holders.into_iter().filter(|node| !is_path(source) && is_choice(node)).collect();
             return (!others.is_empty()).then(|| {

@@ -87,7 +87,8 @@ fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut P
     }
     let mut changes = Vec::new();
     for task in tasks.wanted().filter(|task| is_misplaced(view, task)) {
-        if !view.revision(task).is_some_and(must_not_overlap) && view.state.unbound_copy(task).is_none() {
+        let has_files = view.state.has_local_data(view.service) || view.state.unbound_copy(task).is_some();
+        if !view.revision(task).is_some_and(must_not_overlap) && !has_files {
             changes.push(Change::Report(vec![verdict(view, task)]));
             continue;
         }

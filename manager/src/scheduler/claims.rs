@@ -25,7 +25,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const CLAIMS_PER_USE: usize = 10;
 
 /// A claim that has changed in so many successive searches stays as it is, and its service waits.
-pub(super) const CHANGES_MAX: u32 = 20;
+const CHANGES_MAX: u32 = 20;
+
+/// After this time, the rules may change such a claim again.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// What the scheduler remembers of its searches for due claims.
 #[derive(Debug, Default)]
@@ -34,6 +37,8 @@ pub(super) struct ClaimSearch {
     pause: Range<Moment>,
     /// For each claim, the number of successive searches that have wanted to change it.
     changes: BTreeMap<ClaimKey, u32>,
+    /// The time for which these numbers count.
+    period: Range<Moment>,
     /// The number of writes to the claims at the last search. A proposal that has failed does not count.
     writes: u64,
 }
@@ -52,6 +57,10 @@ impl ClaimSearch {
     /// Returns the changes that the claims need. If there are none, begins a pause. A search reads all slots with
     /// data, and blocks the writers of the state. So one for each change would cost the square of their number.
     pub(super) fn due_changes(&mut self, state: &State, now: Moment) -> Vec<Change> {
+        if !self.period.contains(&now) {
+            self.period = now..now + RETRY_AFTER;
+            self.changes.clear();
+        }
         let DueClaims { changes, wanted, uses } = due_claims(state, &self.unsettled());
         let step = u32::from(self.writes != state.claims().writes());
         let count = |key: &ClaimKey| self.changes.get(key).map_or(1, |count| count.saturating_add(step));

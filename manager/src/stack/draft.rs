@@ -80,6 +80,8 @@ pub(super) struct StackDraft<'a> {
     pub(super) starts_anew: BTreeSet<ServiceId>,
     /// The notices that the plan leaves out. `None`: it has all.
     pub(super) known_notices: Option<BTreeSet<u64>>,
+    /// The host paths that came with the project of a deploy.
+    pub(super) project_files: Vec<String>,
     pub(super) plan: pb::StackPlan,
 }
 
@@ -120,6 +122,7 @@ impl<'a> StackDraft<'a> {
             repeated_steps,
             starts_anew,
             known_notices: None,
+            project_files: Vec::new(),
             plan,
         }
     }
@@ -193,7 +196,7 @@ impl<'a> StackDraft<'a> {
             step.notice = paused.into_iter().chain(replaced).chain(volumes).collect::<Vec<_>>().join("; ");
         }
         for warning in spec_warnings(self.state, &spec).chain(spec.ineffective_warnings()) {
-            self.notice_once(&name, &warning);
+            self.notice_once(&name, &warning, true);
         }
         if let Some(step) = self.plan.steps.last_mut().filter(|_| action != StackAction::Keep) {
             (step.before, step.after) = (before.map(|live| (&live.spec).into()), Some((&spec).into()));

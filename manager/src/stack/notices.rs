@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::stack::notice_id;
-use skep_proto::pb::StackAction;
 
 use super::draft::{StackDraft, services_of};
 use crate::store::{Change, State};
@@ -45,21 +44,15 @@ impl StackDraft<'_> {
         }
     }
 
-    /// Like [`Self::notice_for`], for a lasting fact. A service that does not change gets no new one.
-    pub(super) fn notice_once(&mut self, service: &str, text: &str) {
-        let mut steps = self.plan.steps.iter().filter(|step| step.kind == "service" && step.name == service);
-        let is_changed = steps.any(|step| step.action() != StackAction::Keep);
-        if !self.keep_known(text) && (is_changed || self.known_notices.is_none()) {
-            self.plan.lasting_notices.push(notice_id(text));
-            self.notice_for(service, text);
-        }
-    }
-
-    /// Returns whether users have seen a notice. The stack then goes on remembering it.
-    pub(super) fn keep_known(&mut self, text: &str) -> bool {
+    /// Like [`Self::notice_for`], for a lasting fact. Unless `is_due`, it only keeps a known one in the memory.
+    pub(super) fn notice_once(&mut self, service: &str, text: &str, is_due: bool) {
         let id = notice_id(text);
         let is_known = self.known_notices.as_ref().is_some_and(|known| known.contains(&id));
-        self.plan.lasting_notices.extend(is_known.then_some(id));
-        is_known
+        if is_known || is_due {
+            self.plan.lasting_notices.push(id);
+        }
+        if is_due && !is_known {
+            self.notice_for(service, text);
+        }
     }
 }

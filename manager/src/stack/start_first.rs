@@ -13,7 +13,7 @@ use skep_proto::pb;
 
 use super::draft::StackDraft;
 use crate::data::overlap::holds_state;
-use crate::store::State;
+use crate::store::{DataView, State};
 
 const START_FIRST: &str = "`deploy: {update_config: {order: start-first}}`";
 const STOP_FIRST: &str = "`deploy: {update_config: {order: stop-first}}`";
@@ -89,6 +89,7 @@ fn conflict(spec: &ServiceSpec) -> Option<StopFirstReason<'_>> {
 
 /// Returns why a service must stop first, or `None` if it can start first.
 fn reason_to_stop_first<'a>(
+    state: &State,
     spec: &'a ServiceSpec,
     image: Option<pb::ImageTraits>,
     live: Option<&Service>,
@@ -103,7 +104,10 @@ fn reason_to_stop_first<'a>(
         HealthTest::None => false,
         HealthTest::Command(_) | HealthTest::Shell(_) => true,
     };
+    // The next image may lack a `VOLUME` that stays mounted.
+    let keeps_volume = live.is_some_and(|live| !DataView::of_spec(state, live.id, spec).image_volumes().is_empty());
     match image {
+        _ if keeps_volume && spec.mode.is_single() => Some(StopFirstReason::ImageVolume),
         Some(image) if image.has_unmounted_volume => Some(StopFirstReason::ImageVolume),
         _ if !has_check && spec.ports.is_empty() && spec.routes.is_empty() => Some(StopFirstReason::NoReadiness),
         None if !starts_first => Some(StopFirstReason::UnknownImage),
@@ -134,7 +138,7 @@ impl StackDraft<'_> {
             return;
         }
         if open.update {
-            spec.update.start_first = reason_to_stop_first(spec, open.image, live).is_none();
+            spec.update.start_first = reason_to_stop_first(self.state, spec, open.image, live).is_none();
         }
         if open.rollback {
             spec.rollback.start_first = spec.update.start_first;
@@ -159,11 +163,7 @@ impl StackDraft<'_> {
         for (service, notice, is_due) in
             Vec::from_iter(self.wanted.values().filter_map(|(_, spec)| self.outage(spec, request)))
         {
-            if is_due {
-                self.notice_once(&service, &notice);
-            } else {
-                self.keep_known(&notice);
-            }
+            self.notice_once(&service, &notice, is_due);
         }
     }
 
@@ -193,7 +193,8 @@ impl StackDraft<'_> {
             Mode::Global => "each task of service",
             _ => return None,
         };
-        let reason = reason_to_stop_first(spec, open.image, Some(live)).filter(|_| !has_only_caches(&spec.labels))?;
+        let reason = reason_to_stop_first(self.state, spec, open.image, Some(live))
+            .filter(|_| !has_only_caches(&spec.labels))?;
         let notice = format!("{subject} {} will be away during its update, because {}", spec.name, reason.explain());
         let is_update =
             |step: &pb::StackStep| step.name == spec.name.as_str() && step.action() == pb::StackAction::Update;

@@ -37,6 +37,7 @@ impl StackDraft<'_> {
 
     /// Reviews what the files do to data. `specs` are those of the files.
     pub(super) fn check_data(&mut self, specs: &[ServiceSpec], request: &pb::DeployStackRequest) {
+        self.project_files.clone_from(&request.project_files);
         let declared: BTreeSet<String> = specs.iter().map(|spec| spec.name.folded()).collect();
         let known = || declared.iter().chain(self.live.keys());
         let mut new_data: BTreeSet<String> = known().filter(|_| request.allow_new_data).cloned().collect();
@@ -97,15 +98,20 @@ impl StackDraft<'_> {
             // The warnings would say that the service waits, which the problem or the claims replace.
             let is_refused = self.plan.problems.iter().any(|problem| problem.subject == spec.name.as_str());
             let is_bound_anew = |(_, change): &(Stage, Change)| matches!(change, Change::SetDataClaims(claims) if claims.iter().any(|it| it.service == spec.name.folded()));
-            let mut texts = plan_notices(self.state, *id, spec, KeepPlan { specs: &with_data, is_rollback });
+            let is_unchanged = self.live.get(&spec.name.folded()).is_some_and(|live| live.spec == *spec);
             if !is_refused && !self.changes.iter().any(is_bound_anew) {
-                texts.splice(..0, data_warnings(self.state, (*id, spec), &with_data));
+                // The first tasks make some warnings true. The mere repeat of their deploy does not begin with these.
+                let is_due = !is_unchanged || self.known_notices.is_none();
+                let warnings = data_warnings(self.state, (*id, spec), &with_data);
+                notices.extend(warnings.into_iter().map(|text| (spec.name.to_string(), text, is_due)));
             }
-            notices.extend(texts.into_iter().map(|text| (spec.name.to_string(), text)));
+            let texts =
+                plan_notices(self.state, (*id, spec), KeepPlan { specs: &with_data, is_rollback }, &self.project_files);
+            notices.extend(texts.into_iter().map(|text| (spec.name.to_string(), text, true)));
         }
         let mut seen = BTreeSet::new();
-        for (service, text) in notices.iter().filter(|(_, text)| seen.insert(text)) {
-            self.notice_once(service, text);
+        for (service, text, is_due) in notices.iter().filter(|(_, text, _)| seen.insert(text)) {
+            self.notice_once(service, text, *is_due);
         }
     }
 

@@ -1,6 +1,8 @@
 //! Warns if an image declares a `VOLUME` at which its service mounts nothing.
 
-use super::cache::is_cache;
+use skep_common::terminal::quote;
+
+use super::cache::{cache_label, is_cache};
 use super::mount::clean_path;
 use super::stack::{PRE_START_LABEL, stack_of};
 use crate::pb;
@@ -83,7 +85,8 @@ impl pb::ServiceSpec {
         let effect = match (self.has_replicas(), starts_first) {
             (true, true) => "; with start-first, a new task does not get the files of the old one",
             (true, false) => "; its files stay on their node, and hide those of newer images",
-            (false, _) => "; once written, it cannot move, and hides the files of newer images",
+            (false, true) => "; with start-first, two tasks write it at once, so a database needs stop-first",
+            (false, false) => "; once written, it cannot move, and hides the files of newer images",
         };
         let warning = |path: String| {
             let parent = targets.iter().filter(|target| path.starts_with(&format!("{target}/"))).max();
@@ -115,12 +118,17 @@ impl pb::ServiceSpec {
         matches!(&self.mode, Some(Mode::Replicated(mode)) if mode.replicas > 1)
     }
 
-    /// Returns the flag or the Compose line that mounts a tmpfs at a path.
+    /// Returns the flags or the Compose lines that mount a tmpfs at a path, or mark its files as a cache.
     fn cache_advice(&self, path: &str) -> String {
-        let path = path.escape_debug();
+        let label = cache_label(path);
+        let (path, label) = (path.escape_debug(), label.escape_debug());
         match stack_of(&self.labels) {
-            Some(_) => format!("add `tmpfs: {path}`"),
-            None => format!("use `--mount {}`", skep_common::terminal::quote(&format!("type=tmpfs,dst={path}"))),
+            Some(_) => format!("add `tmpfs: {path}`, or `{label}: \"true\"` to `deploy.labels`"),
+            None => format!(
+                "use `--mount {}` or `--label {}`",
+                quote(&format!("type=tmpfs,dst={path}")),
+                quote(&format!("{label}=true"))
+            ),
         }
     }
 
@@ -141,7 +149,7 @@ impl pb::ServiceSpec {
                 )
             }
             None => {
-                let mount = skep_common::terminal::quote(&format!("src={name}{slot},dst={path}"));
+                let mount = quote(&format!("src={name}{slot},dst={path}"));
                 format!("use `--mount {mount}`, or --mount-add in an update")
             }
         }

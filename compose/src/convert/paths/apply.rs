@@ -7,7 +7,9 @@ use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, MountKind};
 
 use super::choose::{PathChoice, choose};
-use super::{KEPT_LABEL, PathFacts, PathHome, ProjectPath, RelativeMount, SENT_LABEL, awaited_jobs, below, mounts};
+use super::{
+    KEPT_LABEL, LocalFiles, PathFacts, PathHome, ProjectPath, RelativeMount, SENT_LABEL, awaited_jobs, below, mounts,
+};
 use crate::convert::{ProjectMount, Stack};
 use crate::remark::{Place, Remark};
 
@@ -22,6 +24,13 @@ impl Stack {
     #[must_use]
     pub fn has_relative_paths(&self) -> bool {
         !self.relative_mounts.is_empty()
+    }
+
+    /// Returns the mounted relative paths that bring files along, such as code or settings.
+    #[doc(hidden)]
+    pub fn project_files(&self, local: impl Fn(&str) -> LocalFiles) -> Vec<String> {
+        let sources: BTreeSet<&String> = self.relative_mounts.iter().map(|mount| &mount.source).collect();
+        sources.into_iter().filter(|source| local(source).has_content()).cloned().collect()
     }
 
     /// Returns each bind mount of an awaited job whose source belongs to the project, with the job's name.
@@ -226,7 +235,7 @@ fn notice(choice: &PathChoice<'_>, facts: &PathFacts<'_>) -> Option<String> {
         (PathHome::Node(..), _) if !path.is_written() && !path.asks(false) => format!(
             "{name} stays a path on the node, because tasks write there or already use it; {SEND_TRUE} sends the files"
         ),
-        (PathHome::Node(..), None) if !path.asks(false) => {
+        (PathHome::Node(..), None) if !path.asks(false) && !path.local.has_content() => {
             format!("{name} is the path {source} on the node; if it exists, the tasks run only on nodes that have it")
         }
         (PathHome::Sent, _) if path.is_written() => format!(

@@ -337,7 +337,7 @@ fn deploy_names_only_the_volumes_that_get_no_snapshots() {
     let world = saved_database();
     let id = only_service(&world);
     let notices =
-        |spec: &ServiceSpec| plan_notices(&world.state, id, spec, KeepPlan { specs: &[], is_rollback: false });
+        |spec: &ServiceSpec| plan_notices(&world.state, (id, spec), KeepPlan { specs: &[], is_rollback: false }, &[]);
     let mut spec = world.service(id).spec.clone();
     assert_eq!(notices(&spec), Vec::<String>::new());
     spec.labels.insert(format!("{POLICY_LABEL}./db2"), "to=nowhere".to_owned());

@@ -80,3 +80,12 @@ fn files_are_guarded_again_when_they_cease_to_be_a_cache() {
     swarm.lose(home);
     assert_eq!(swarm.copies(swarm.named("a_db")), []);
 }
+
+#[test]
+fn cache_may_move_to_another_path() {
+    let (mut swarm, _) = Swarm::with_stack(&[cached(in_stack("a", "db", "data"), false)]);
+    let mut moved = edited(in_stack("a", "db", "data"), |spec| spec.task.container.mounts[0].target = "/e".into());
+    moved.labels.insert(cache_label("/e"), true.to_string());
+    swarm.deploy(&[moved], pruning()).unwrap();
+    assert_eq!(swarm.world.running(swarm.named("a_db"))[0].spec_version, 2);
+}

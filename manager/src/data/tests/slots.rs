@@ -74,18 +74,6 @@ fn slot_follows_its_data_to_a_machine_that_has_joined_again_but_not_to_a_namesak
 }
 
 #[test]
-fn former_node_of_a_machine_is_not_named_as_holder_of_other_data() {
-    let (mut swarm, service, (home, id)) = Swarm::with(db("data"));
-    swarm.lose(home);
-    swarm.world.wait(Duration::from_secs(1));
-    swarm.world.apply(nodes(4).split_off(3));
-    *swarm.disk(4) = swarm.disk(home).clone();
-    swarm.settle();
-    assert_eq!(swarm.copies(service), [(4, id)]);
-    assert_eq!(crate::data::warnings::data_warnings(&swarm.world.state, (service, &db("data")), &[]), [""; 0]);
-}
-
-#[test]
 fn slot_does_not_fail_over_to_the_clone_of_its_machine() {
     let (mut swarm, service, (home, _)) = Swarm::with(db("data"));
     *swarm.disk(home % 3 + 1) = swarm.disk(home).clone();
