@@ -42,7 +42,7 @@ impl State {
     }
 
     /// Stops the tasks that restored managers have placed before they heard of a user's choice.
-    pub(super) fn stop_tasks_on_given_up_data(&self) -> Vec<Change> {
+    pub(super) fn stops_for_given_up_data(&self) -> Vec<Change> {
         let claims = self.claims().iter().filter(|claim| self.is_given_up(claim));
         self.stop_tasks_of(claims.filter_map(|claim| Some((self.claimant(claim)?.id, claim.slot))))
     }

@@ -79,7 +79,7 @@ impl DataView<'_> {
         let name = &self.spec.name;
         let host = &node.description.hostname;
         let sentence = format!(
-            "{name}.{number} had left node {host} before that node reported files in {source}; return to them with \
+            "{name}.{number} had left node {host} before its files in {source} counted as data; return to them with \
              `skep service use-copy {name} --slot {number} --node {host}`, or remove the stopped container \
              and the files there"
         );

@@ -70,9 +70,10 @@ impl<'a> DataStory<'a> {
                 let source = self.view.source_in(&mount, *slot);
                 let Some(old) = self.view.replaced_claim(&source, target, *slot) else { continue };
                 decided.insert((*slot, Path::new(target)));
+                let order = if self.spec.update.start_first { ", for which it stops first once" } else { "" };
                 all.extend(match self.view.can_hand_over(old) && !is_shared(&source) {
                     true => Some(DataLoss::new(
-                        format!("a copy of its {} in {}", source_text(&old.source), source_text(&source)),
+                        format!("a copy of its {} in {}{order}", source_text(&old.source), source_text(&source)),
                         None,
                     )),
                     false => self.empty_source(old, &source, target),

@@ -47,7 +47,7 @@ pub(crate) fn due_claims(state: &State, frozen: &BTreeSet<ClaimKey>) -> DueClaim
         after,
     };
     let changes = match batch.claims.is_empty() {
-        true => state.stop_tasks_on_given_up_data(),
+        true => state.stops_for_given_up_data(),
         false => vec![Change::UpdateClaims(batch.claims.into_iter().map(update).collect())],
     };
     DueClaims { changes, wanted: batch.wanted, uses }
