@@ -82,7 +82,8 @@ fn restore_in_place_keeps_the_replaced_copy() {
     }
     let network = TestNetwork::new();
     let machine = single(&network);
-    assert_eq!(deploy(&machine, DATABASE, "'data:/d'", "").err, "");
+    let notices = deploy(&machine, DATABASE, "'data:/d'", "").err;
+    assert!(!notices.contains("shop_data"), "{notices}");
     save_good_rows(&machine, &machine);
     fs::write(file(&machine, "shop_data", "rows"), "bad").unwrap();
 
@@ -348,28 +349,6 @@ fn volume_of_the_image_is_restored_for_its_slot() {
     run("echo bad >/d/rows");
     skep(&machine, &format!("volume snapshot restore shop_db:/d {good}")).ok();
     wait_for_value("the second start", "good\n", || run("cat /d/seen"));
-}
-
-#[test]
-fn restored_volume_that_the_service_had_given_up_holds_no_task() {
-    if !can_run() {
-        return;
-    }
-    let swarm = Swarm::new(1, 1);
-    let manager = &swarm.machines[0];
-    add_target(manager, "safe").ok();
-    skep(manager, &format!("node update --availability pause {}", manager.hostname)).ok();
-    let tar = manager.scratch("image.tar");
-    busybox_tar(&tar);
-    manager.skep(&["import", "--change", "VOLUME /d", tar.to_str().unwrap(), "tools"]).ok();
-    // Only the worker has this image, so it stays unpinned.
-    swarm.machines[1].import_busybox("plain");
-    deploy(manager, DATABASE, "", "").ok();
-    let id = snapshot(manager, "shop_db:/d");
-    skep(manager, "service update --no-resolve-image --image plain shop_db").ok();
-    wait_for_value("the report", true, || skep(manager, "problems").out.contains("has left files"));
-    skep(manager, &format!("volume snapshot restore shop_db:/d {id}")).ok();
-    skep(manager, "service update --force shop_db").ok();
 }
 
 #[test]

@@ -110,17 +110,17 @@ fn restarted_daemon_starts_a_task_with_data_only_after_the_managers_have_answere
 }
 
 #[test]
-fn task_starts_after_the_end_of_a_forgotten_task_on_its_volume() {
+fn task_starts_after_the_end_of_a_forgotten_task_on_its_volume_or_in_its_slot() {
     let (old, new) = (TaskId::new(1), TaskId::new(2));
-    for (source, waits) in [("data", true), ("other", false)] {
+    for (source, slot, waits) in [("data", 2, true), ("other", 1, true), ("other", 2, false)] {
         let mut worker = Worker::new(NODE);
         let effects = worker.receive(NOW, on("data", 1, 1));
         settle(&mut worker, effects);
         worker.begin_session();
-        worker.receive(NOW, on(source, 2, 2));
+        worker.receive(NOW, Assignments { tasks: vec![TaskAssignment { slot, ..task(2, 2) }], ..on(source, 2, 2) });
         let inputs = [(new, TaskInput::Prepared(Ok(()))), (old, TaskInput::Stopped(Ok(None)))];
         let starts = inputs.map(|(id, input)| worker.step(NOW, id, input).contains(&WorkerEffect::Start(new)));
-        assert_eq!(starts, [!waits, waits], "{source}");
+        assert_eq!(starts, [!waits, waits], "{source} in slot {slot}");
     }
 }
 

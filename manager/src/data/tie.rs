@@ -50,7 +50,9 @@ pub(crate) fn repository_of(spec: &ServiceSpec) -> &str {
 
 /// Returns the name that a service or a volume has in the files of its stack.
 pub(super) fn short_name<'n>(name: &'n str, stack: &str) -> &'n str {
-    name.split_at_checked(stack.len()).filter(|(start, _)| start.eq_ignore_ascii_case(stack)).map_or(name, |it| it.1)
+    let is_prefix =
+        |(start, rest): &(&str, &str)| start.eq_ignore_ascii_case(stack) && rest.starts_with(['_', '/', '-']);
+    name.split_at_checked(stack.len()).filter(is_prefix).map_or(name, |it| it.1)
 }
 
 /// Returns whether two paths in a container are equal, apart from their spelling.

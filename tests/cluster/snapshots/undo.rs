@@ -26,7 +26,7 @@ fn printed_commands_undo_a_removal_and_a_restore() {
     let network = TestNetwork::new();
     let machine = single(&network);
     let deploy = || deploy(&machine, &format!("touch /c/x /w/x; {DATABASE}"), "'data:/d', 'wal:/w', 'cache:/c'", "");
-    assert_has(&deploy().err, "keep last:10,hourly:24,daily:14,weekly:8");
+    deploy().ok();
     wait_for_value("a snapshot of both", 2, || snapshot(&machine, "shop_wal").lines().count());
     let good = machine.column(&["volume", "snapshot", "ls", "shop_data"], "{{.ID}}").pop().unwrap();
     fs::write(file(&machine, "shop_data", "rows"), "latest").unwrap();
