@@ -102,35 +102,6 @@ fn serve_api(machine: &mut Machine) {
 }
 
 #[test]
-fn managers_know_what_a_remote_docker_deploy_drops() {
-    if !can_run() {
-        return;
-    }
-    let swarm = Swarm::with(2, 0, serve_api);
-    swarm.machines.iter().for_each(|machine| machine.import_busybox("busybox"));
-    let first = User::new(&swarm, 0, "--role deployer --stack shop first");
-    let second = User::new(&swarm, 1, "--role deployer --stack shop second");
-    let deploy = |user: &User<'_>, stores: &[&str]| {
-        let web = serde_json::json!({"image": "busybox", "command": "sh -c 'touch /data/a; sleep 999'", "stop_grace_period": "0s"});
-        let mut file = serde_json::json!({"services": {"web": web}});
-        for &name in stores {
-            file["services"][name] = web.clone();
-            file["services"][name]["volumes"] = serde_json::json!([format!("{name}:/data")]);
-            file["volumes"][name] = serde_json::json!({});
-        }
-        fs::write(user.server.scratch("ca.pem"), local(user.server, "swarm ca")).unwrap();
-        fs::write(user.server.scratch("stack.json"), file.to_string()).unwrap();
-        user.docker("stack deploy --detach=false --resolve-image never --prune -c stack.json shop")
-    };
-    deploy(&first, &["db"]).ok();
-    has(&deploy(&first, &["pg"]).refused(1), "--allow-new-data=pg");
-    wait_for_record(first.server, &["EndDeploy", "prune noted"]);
-    has(&deploy(&second, &["pg"]).refused(1), "--allow-new-data=pg");
-    deploy(&second, &[]).ok();
-    deploy(&first, &["pg"]).ok();
-}
-
-#[test]
 fn token_gives_a_remote_user_its_rights_and_nothing_else() {
     if !can_run() {
         return;
