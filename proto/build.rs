@@ -99,36 +99,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .skip_debug([".skep.v1.BackupSecrets", ".skep.v1.FollowerSecrets", ".skep.v1.StoredLoginRule"])
         .btree_map(".")
         .compile_fds(descriptors)?;
-    add_default_methods(&Path::new(&out).join("skep.v1.rs"))
-}
-
-/// Gives a default to each call that a service has got after its release, so that the servers of other
-/// programs still compile.
-#[expect(clippy::disallowed_methods, reason = "a build script: edits the generated code")]
-fn add_default_methods(path: &Path) -> Result<(), Box<dyn Error>> {
-    const ADDED: &[&str] = &[
-        "create_login_rule",
-        "list_login_pages",
-        "list_login_rules",
-        "log_in",
-        "end_deploy",
-        "get_recovery_key",
-        "list_moments",
-        "pause_routes",
-        "recover_node",
-        "report_slow_start",
-        "resume_routes",
-        "snapshot_before_removal",
-        "get_follower_log",
-        "update_follower",
-    ];
-    let mut code = std::fs::read_to_string(path)?;
-    for name in ADDED {
-        let start = code.find(&format!("  async fn {name}(")).ok_or_else(|| format!("no server has {name}"))?;
-        let end = start + code[start..].find(';').ok_or("a method has no end")?;
-        code.replace_range(end..=end, &format!(" {{ drop(request); Err(tonic::Status::unimplemented({name:?})) }}"));
-    }
-    Ok(std::fs::write(path, code)?)
+    Ok(())
 }
 
 /// Makes the descriptors small. Also moves each comment in front of its field, because grpcurl

@@ -67,7 +67,6 @@ pub trait Connect: Send + Sync + 'static {
     async fn connect(&self, address: &str) -> Result<Channel, ConnectError>;
 
     /// Like [`Connect::connect`], but waits longer for the handshake of a busy manager.
-    #[doc(hidden)]
     async fn connect_with_extra_time(&self, address: &str, _extra: Duration) -> Result<Channel, ConnectError> {
         self.connect(address).await
     }
@@ -146,7 +145,6 @@ pub async fn connect_with(address: &str, config: Arc<ClientConfig>) -> Result<Ch
 }
 
 /// Returns whether a manager with the node id of `identity` listens at HOST:PORT.
-#[doc(hidden)]
 pub async fn has_same_node(address: &str, identity: &Identity) -> bool {
     let Ok(configs) = Configs::new(identity) else { return false };
     let Ok(stream) = bounded(address.to_owned(), configs.renewal, CONNECT_MAX).await else { return false };

@@ -37,7 +37,6 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Sets the data to which slots are bound. Later tasks start on no other data with these names.
     /// Must not block.
-    #[doc(hidden)]
     fn bind_data(&self, _bound: &pb::BoundCopies) {}
 
     /// Waits until the volumes or the watched paths differ from the last description.
@@ -99,7 +98,6 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Returns the digests of the view that these pages have built. The next update may omit those
     /// parts. Must not block.
-    #[doc(hidden)]
     fn network_digests(&self) -> skep_proto::model::digest::PartDigests {
         Default::default()
     }
@@ -148,7 +146,6 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Gives the anonymous volumes that a reboot has left behind to the slots of these tasks, and removes
     /// the others.
-    #[doc(hidden)]
     async fn recover_volumes(&self, _started: &[TaskOrder]) {}
 
     /// Measures a running task for the autoscaler. Returns `None` if the task does not run. The call

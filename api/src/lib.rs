@@ -8,24 +8,15 @@
 //!
 //! Programs outside Skep use the re-exports of the other crates.
 
-#[doc(hidden)]
 pub mod channel;
-#[doc(hidden)]
 pub mod edge;
-#[doc(hidden)]
 pub mod feature;
-#[doc(hidden)]
 pub mod json;
-#[doc(hidden)]
 pub mod limits;
-#[doc(hidden)]
 pub mod proof;
-#[doc(hidden)]
 pub mod tunnel;
-#[doc(hidden)]
 pub mod validate;
 
 /// The commit from which the binary was built. `main` sets it, so that a new commit does not rebuild
 /// this crate.
-#[doc(hidden)]
 pub static COMMIT: std::sync::OnceLock<String> = std::sync::OnceLock::new();

@@ -49,7 +49,6 @@ pub async fn connect(tcp: TcpStream, name: &str, token: &BearerToken) -> io::Res
 ///
 /// # Errors
 /// If the connection fails, or if the server cannot prove its identity.
-#[doc(hidden)]
 pub async fn connect_to_swarm(
     tcp: TcpStream,
     name: &str,

@@ -68,7 +68,6 @@ pub fn service_problem(spec: &ServiceSpec) -> Option<String> {
 }
 
 /// Keeps the number of replicas that `scaled` has, within the autoscaling bounds of the new spec.
-#[doc(hidden)]
 pub fn keep_scaled_replicas(scaled: Option<&ServiceSpec>, spec: &mut ServiceSpec) {
     let mode = scaled.map_or(spec.mode, |scaled| scaled.mode);
     if let (Some(autoscale), Mode::Replicated { replicas }, Mode::Replicated { .. }) =
@@ -189,7 +188,6 @@ fn bytes(labels: &BTreeMap<String, String>) -> usize {
 }
 
 /// Checks a count against its limit.
-#[doc(hidden)]
 pub fn at_most(what: &'static str, count: usize, max: usize) -> Result<(), Invalid> {
     if count > max { Err(Invalid::TooMany { what, count, max }) } else { Ok(()) }
 }

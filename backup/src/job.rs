@@ -51,7 +51,6 @@ impl Meter {
     }
 
     /// Returns whether a capture has read all its sources, so that later writes cannot enter its snapshots.
-    #[doc(hidden)]
     pub fn is_moment_fixed(&self) -> bool {
         self.counts.is_moment_fixed.load(Ordering::Acquire)
     }

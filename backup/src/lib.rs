@@ -23,7 +23,6 @@ pub use error::{RepoError, RepoErrorKind};
 pub use format::{ContentId, RepositoryKey};
 pub use job::Meter;
 pub use repository::{CheckOptions, CheckSummary, PruneReport, Repository, SnapshotInfo, SnapshotList};
-#[doc(hidden)]
 pub use restore::{LostFiles, Replicas};
 pub use skep_wire::backup::new_recovery_key;
 pub use storage::{

@@ -98,7 +98,6 @@ impl Builder {
     ///
     /// # Errors
     /// Same as [`Self::check`].
-    #[doc(hidden)]
     pub async fn review(
         &self,
         request: BuildRequest,
@@ -122,7 +121,6 @@ impl Builder {
     ///
     /// # Errors
     /// If the disk is full.
-    #[doc(hidden)]
     pub async fn mark_for_stack(&self, built: &BuiltImage, names: Vec<String>) -> Result<()> {
         let (images, id) = (self.host.images.clone(), built.id().to_string());
         blocking(move || Ok(images.store().mark_stack_build(&id, &names)?)).await

@@ -40,7 +40,6 @@ pub trait BuildClient: Send + Sync {
     }
 
     /// Like [`Self::cluster_image`], for a platform, and with what the user should know.
-    #[doc(hidden)]
     async fn cluster_base(&self, name: &str, _: Option<&Platform>, search: ClusterSearch) -> io::Result<ClusterBase> {
         Ok(ClusterBase { digest: self.cluster_image(name, search).await?, ..ClusterBase::default() })
     }
@@ -66,7 +65,6 @@ pub enum ClusterSearch {
 }
 
 /// What the name of a base image means in a cluster.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct ClusterBase {
     /// The digest under which the machine has the cluster's image.
@@ -92,7 +90,6 @@ pub trait BuildLimits: Send + Sync {
     fn owns_name(&self, name: &str) -> bool;
 
     /// Returns the targets that the steps may reach, if all builds of the user are confined.
-    #[doc(hidden)]
     fn confined(&self) -> Option<Vec<skep_common::reach::ReachTarget>> {
         None
     }

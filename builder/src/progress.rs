@@ -17,7 +17,6 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 pub type StepNumber = u32;
 
 /// Stands for the step in a [`BuildEvent::Note`] that is a warning about the whole build.
-#[doc(hidden)]
 pub const WHOLE_BUILD: StepNumber = 0;
 
 /// An event of a build. Each step begins with `Started` and ends with `Finished`.

@@ -121,7 +121,6 @@ pub struct Sandbox {
     /// The limits of each step.
     pub resources: Resources,
     /// Set if the steps are confined, with the targets that they may reach.
-    #[doc(hidden)]
     pub confined: Option<Vec<ReachTarget>>,
 }
 

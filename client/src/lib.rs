@@ -70,7 +70,6 @@ mod remote;
 mod route;
 pub(crate) mod secret;
 pub(crate) mod service;
-#[doc(hidden)]
 pub mod shared;
 pub(crate) mod stack;
 pub(crate) mod swarm;

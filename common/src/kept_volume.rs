@@ -39,5 +39,4 @@ pub const WRITTEN: &str = "written";
 pub const LOST_BY: &str = "skep.kept.lost-by.";
 
 /// Marks a snapshot that was restored under a new name. The first mount with labels replaces it with these.
-#[doc(hidden)]
 pub const UNOWNED: &str = "skep.unowned";

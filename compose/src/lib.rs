@@ -34,7 +34,6 @@ pub use convert::{
     BuildSection, LocalFiles, PathFacts, ProjectMount, SERVICE_CONTEXT, ServiceBuild, ServiceCheck, Stack,
 };
 pub use load::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, absolute as absolute_path, load};
-#[doc(hidden)]
 pub use load::{check_env_files, env_text};
 pub use remark::{ComposeError, Place, Remark, Remarks};
 pub use yaml::compose_text;

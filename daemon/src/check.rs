@@ -198,7 +198,6 @@ fn disk_problems(data_dir: &Path) -> anyhow::Result<Vec<MachineProblem>> {
 }
 
 /// Examines whether `swarm init` or `swarm join` could use these values of `--advertise-addr` and `--listen-addr`.
-#[doc(hidden)]
 #[must_use]
 pub fn examine_advertised(advertised: &str, listen: &str) -> MachineCheck {
     let chosen =

@@ -57,9 +57,7 @@ mod task_sockets;
 mod telemetry;
 mod threads;
 
-#[doc(hidden)]
 pub use skep_api::COMMIT;
-#[doc(hidden)]
 pub use skep_api::edge::edge_part_name;
 pub use skep_image::registry::use_builtin_name_lookup;
 pub use sys::Allocator;

@@ -32,9 +32,7 @@ mod summary;
 mod terminal;
 mod view;
 
-#[doc(hidden)]
 pub use client::ApiLink;
 pub use diff::SpecFormat;
-#[doc(hidden)]
 pub use problems::{UNDELIVERED_ID, find_problems, list_problems};
 pub use server::{Dashboard, TokenCheck};

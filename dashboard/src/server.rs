@@ -73,11 +73,9 @@ pub(crate) struct Visitor {
 
 impl Dashboard {
     /// The path at which a visitor without a login causes a call to the leader.
-    #[doc(hidden)]
     pub const CODE_PATH: &str = "/ui/login/code";
 
     /// Returns the answer to a request of the page's script that has failed.
-    #[doc(hidden)]
     #[must_use]
     pub fn refusal(status: &Status) -> Response {
         (http_status(status), explain(status)).into_response()

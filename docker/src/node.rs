@@ -37,7 +37,6 @@ pub trait NodeInfo: Send + Sync + fmt::Debug {
     fn audit(&self, _record: pb::AuditRecord) {}
 
     /// Lets the leader take a snapshot of a volume before its removal. Returns `None` if it needs none.
-    #[doc(hidden)]
     fn snapshot_before_removal(&self, _volume: pb::FoundVolume) -> BoxFuture<'_, Option<pb::SafetySnapshot>> {
         Box::pin(std::future::ready(None))
     }

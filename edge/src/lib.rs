@@ -25,16 +25,13 @@ pub use config::{
     Upstream, UpstreamTask,
 };
 pub use error::EdgeError;
-#[doc(hidden)]
 pub use options::{AccessRules, CompressionScope, EdgeOptions, EdgePause, RouteOptions, RouteVersion};
 pub use process::{EDGE_WORD, Edge, check_port, halt, kill, main};
-#[doc(hidden)]
 pub use report::NotedRecord;
 pub use report::{
     AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, OpenRequests, RouteCounts, ServiceCounters, VersionCounts,
     VersionReport,
 };
-#[doc(hidden)]
 pub use server::serve_in_process;
 pub use site::PING_PATH;
 pub use tls::check_identity;

@@ -38,7 +38,6 @@ pub struct ServiceCounters {
 }
 
 /// The responses of one route to this node's clients.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteCounts {
@@ -49,7 +48,6 @@ pub struct RouteCounts {
 }
 
 /// The open requests of a task, without those whose response has begun and may never end.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OpenRequests {
@@ -69,7 +67,6 @@ impl std::iter::Sum for OpenRequests {
 }
 
 /// The requests of this node's clients for a route with two versions.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VersionReport {
@@ -84,7 +81,6 @@ pub struct VersionReport {
 }
 
 /// The requests of one version. Repeats do not count.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VersionCounts {

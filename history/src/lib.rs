@@ -14,7 +14,6 @@
 //!
 //! `frame` is the format, and `segments` and `ring` are the files. `live` links the logs, `seal` turns them into
 //! frames, and `budget` removes old data. `answer` serves a question, with `lines` for the search.
-#![doc(hidden)]
 
 mod answer;
 mod budget;

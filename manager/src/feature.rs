@@ -23,7 +23,10 @@ use skep_proto::model::FeatureLevel;
 use skep_proto::pb;
 
 /// The newest level that this version supports.
-pub const NEWEST: FeatureLevel = FeatureLevel(7);
+pub const NEWEST: FeatureLevel = FeatureLevel(8);
+
+/// The level of version 0.5. Its fields have the numbers 800 to 899 in their messages.
+pub const SAFE_DEFAULTS: FeatureLevel = FeatureLevel(8);
 
 /// The first level that supports configs and secrets.
 pub const OBJECTS: FeatureLevel = FeatureLevel(2);
@@ -51,7 +54,6 @@ pub(crate) const ROUTES: FeatureLevel = FeatureLevel(5);
 pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);
 
 /// The first level at which a slot is bound to the identity of its data.
-#[doc(hidden)]
 pub const DATA_IDENTITY: FeatureLevel = FeatureLevel(5);
 
 /// The first level at which the rollback of a stack runs no job, a removal can wait for its turn, and
@@ -59,7 +61,6 @@ pub const DATA_IDENTITY: FeatureLevel = FeatureLevel(5);
 pub(crate) const ORDERED_RELEASES: FeatureLevel = FeatureLevel(5);
 
 /// The level from which an image stores the stacks of its tags, and the subject of a signature.
-#[doc(hidden)]
 pub const IMAGE_OWNERS: FeatureLevel = FeatureLevel(5);
 
 /// The level that adds the webhook for problems.
@@ -116,7 +117,6 @@ pub(crate) const KEPT_ADDRESSES: FeatureLevel = FeatureLevel(7);
 
 /// The first level at which a follower works on several branches at once, remembers its last release, and has
 /// SSH addresses, tags and the names of its env files.
-#[doc(hidden)]
 pub const FOLLOWER_RELEASES: FeatureLevel = FeatureLevel(7);
 
 /// The level that adds confined stacks and tokens, and the logins of followers.

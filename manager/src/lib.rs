@@ -53,7 +53,6 @@ pub mod access;
 pub mod allocator;
 pub mod api;
 pub mod autoscaler;
-#[doc(hidden)]
 pub mod backups;
 pub mod balance;
 pub mod ca;
@@ -61,20 +60,15 @@ pub mod caller;
 mod certificates;
 mod data;
 pub mod dispatcher;
-#[doc(hidden)]
 pub mod edge_identity;
 pub mod feature;
 #[cfg(test)]
 mod fixture;
-#[doc(hidden)]
 pub mod follow;
 pub mod forward;
 pub mod group;
-#[doc(hidden)]
 pub mod guard;
-#[doc(hidden)]
 pub mod history;
-#[doc(hidden)]
 pub mod images;
 pub mod leader;
 pub mod limits;
@@ -91,12 +85,10 @@ mod routes;
 pub mod run;
 pub mod scheduler;
 mod site_certificate;
-#[doc(hidden)]
 pub mod stack;
 pub mod status;
 pub mod store;
 pub mod sys;
-#[doc(hidden)]
 pub mod volumes;
 
 pub use ca::NodeIdentity;

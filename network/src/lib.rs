@@ -171,5 +171,4 @@ pub use spec::{
     Protocol, PublishedPort, Subnet, needs_gateway, port_address,
 };
 pub(crate) use sys::in_namespace;
-#[doc(hidden)]
 pub use tables::confined::ClosedNodes;

@@ -235,14 +235,12 @@ impl Network {
     }
 
     /// Names the nodes that confined containers cannot reach. The next reconcile or confined container applies it.
-    #[doc(hidden)]
     pub fn close_nodes(&self, nodes: ClosedNodes) {
         *self.new_nodes.lock() = Some(nodes);
     }
 
     /// Confines a container on the gateway network, until its release. Call this before its interfaces are
     /// attached or restored.
-    #[doc(hidden)]
     pub fn confine(&self, id: &ContainerId, reach: Vec<ReachTarget>) {
         let mut state = self.state.lock();
         state.note_nodes(self.new_nodes.lock().take());

@@ -21,7 +21,6 @@
 
 pub mod certificate;
 pub mod chain;
-#[doc(hidden)]
 pub mod client;
 pub mod convert;
 pub mod derived;

@@ -7,7 +7,6 @@ use crate::pb;
 
 impl pb::ServiceSpec {
     /// Returns whether the spec has all the parts that the command line sends.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let has_policies =
@@ -18,7 +17,6 @@ impl pb::ServiceSpec {
 
 impl pb::LogOptions {
     /// Selects both streams if the options select none, and then all lines if they would give none.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_defaults(self) -> Self {
         if self.stdout || self.stderr {

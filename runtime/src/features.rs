@@ -57,7 +57,6 @@ pub fn has_overlayfs() -> bool {
 
 /// Returns what this machine lacks to give confined containers their own user ids, and what to do. An error that
 /// may pass is no obstacle: a container must then fail, and not run as the machine's root.
-#[doc(hidden)]
 #[must_use]
 pub fn id_mapping_obstacle(data_dir: &Path) -> Option<String> {
     let dir = data_dir.ancestors().find(|dir| dir.exists())?;

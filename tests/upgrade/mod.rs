@@ -8,12 +8,10 @@
 mod calls;
 mod claims;
 mod commands;
-mod first_release;
 mod followers;
 mod machine;
 mod routes;
 mod running;
-mod rust_paths;
 mod snapshots;
 mod stored;
 mod wire;

@@ -9,18 +9,13 @@
 //! The crate knows nothing of the swarm's messages, so a change of them rebuilds no crate that runs
 //! containers; see `skep_api` for those. Programs outside Skep use the re-exports of the other crates.
 
-#[doc(hidden)]
 pub mod backup;
-#[doc(hidden)]
 pub mod bodies;
-#[doc(hidden)]
 pub mod build;
-#[doc(hidden)]
 pub mod registry;
 
 /// Runs a blocking function, such as disk I/O, on a separate thread. A panic in the function
 /// propagates to the caller.
-#[doc(hidden)]
 pub async fn blocking<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(function).await {
         Ok(value) => value,

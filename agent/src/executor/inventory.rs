@@ -317,7 +317,6 @@ fn hide_mount_points(paths: &mut BTreeMap<String, DataKind>, shared: &mut BTreeS
 
 /// Names the data of existing services that is on this node's own disks, as in `volume data of service
 /// db`. The call blocks on these disks.
-#[doc(hidden)]
 #[must_use]
 pub fn data_of_services(containers: &Containers) -> Vec<String> {
     let (bindings, table) = (containers.volumes().bindings(), MountTable::read());

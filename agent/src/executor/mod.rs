@@ -40,7 +40,6 @@ pub mod cdi;
 mod cluster_images;
 pub mod container;
 pub mod describe;
-#[doc(hidden)]
 pub mod firewall;
 mod history;
 mod image_copy;
@@ -51,7 +50,6 @@ mod manager;
 mod memory_kills;
 mod needed_images;
 pub mod options;
-#[doc(hidden)]
 pub mod peer;
 pub mod run;
 mod supervisor;
@@ -64,7 +62,6 @@ mod usage;
 mod volume_moves;
 
 pub use api_socket::ApiSocketServer;
-#[doc(hidden)]
 pub use inventory::{data_of_services, data_refusal, required_copies, with_scratch_recorded};
 pub use load::disk_space;
 pub use run::RuntimeExecutor;

@@ -112,14 +112,12 @@ impl RuntimeExecutor {
     }
 
     /// Lets the node report when its machine does not have this address any more.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_own_address(self, own_address: Option<IpAddr>) -> Self {
         Self { own_address, ..self }
     }
 
     /// Lets the node keep the lines and the use of its tasks.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_history(self, history: Arc<NodeHistory>) -> Self {
         Self { history: Some(history), ..self }
@@ -127,7 +125,6 @@ impl RuntimeExecutor {
 
     /// Returns the number of the newest session, and its connection to the leader while it lasts. The
     /// channel closes when the executor is dropped.
-    #[doc(hidden)]
     #[must_use]
     pub fn sessions(&self) -> tokio::sync::watch::Receiver<(u64, Option<Channel>)> {
         self.supervisor.manager.sessions()

@@ -108,7 +108,6 @@ impl NetworkView {
     }
 
     /// Returns the digests by which the next leader recognizes the parts that it need not send.
-    #[doc(hidden)]
     #[must_use]
     pub fn digests(&self) -> PartDigests {
         self.digests.get_or_init(|| part_digests(&self.to_update().changes)).clone()

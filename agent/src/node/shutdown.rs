@@ -45,7 +45,6 @@ impl NodeMachine {
     }
 
     /// Like [`Self::leave`]. Without `hurry`, each task gets its grace period, in which it can save its data.
-    #[doc(hidden)]
     pub fn leave_with(&mut self, now: Moment, hurry: bool) -> Vec<NodeEffect> {
         let grace =
             if hurry { Duration::ZERO } else { skep_proto::model::stop::stop_time_max(self.worker.longest_grace()) };

@@ -108,7 +108,6 @@ pub struct AgentView {
     /// The heartbeat period that the managers have asked for.
     pub period: Duration,
     /// The explanation for users, if this machine has a copy of a running node's disk.
-    #[doc(hidden)]
     pub copy_notice: Option<String>,
 }
 
@@ -217,7 +216,6 @@ impl Agent {
     ///
     /// # Errors
     /// See [`Agent::start`].
-    #[doc(hidden)]
     pub async fn start_as_copy(
         config: AgentConfig,
         executor: Arc<dyn Executor>,

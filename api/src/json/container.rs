@@ -10,7 +10,6 @@ use super::parts::{
 };
 
 /// The name of the profile that switches seccomp or AppArmor off.
-#[doc(hidden)]
 pub const UNCONFINED: &str = "unconfined";
 
 /// Returns the value of `ContainerSpec`.
@@ -144,7 +143,6 @@ fn tmpfs_options(part: &pb::TmpfsOptions) -> Value {
 
 /// Returns the path of a secret or config in the container. Uses the default path if the user gave
 /// none.
-#[doc(hidden)]
 pub fn file_target(file: &pb::FileReference) -> &str {
     if file.target.is_empty() { &file.name } else { &file.target }
 }

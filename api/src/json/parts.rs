@@ -55,7 +55,6 @@ pub(super) fn true_or_null(is_set: bool) -> Value {
 }
 
 /// Returns the map, or null if it is empty.
-#[doc(hidden)]
 pub fn map_or_null(map: &BTreeMap<String, String>) -> Value {
     if map.is_empty() { Value::Null } else { json!(map) }
 }
@@ -72,7 +71,6 @@ pub(super) fn object_or_null(object: Value) -> Value {
 }
 
 /// Converts milliseconds to nanoseconds, the unit of Docker's API.
-#[doc(hidden)]
 pub fn nanos(ms: u64) -> u64 {
     ms.saturating_mul(1_000_000)
 }
@@ -84,7 +82,6 @@ pub(super) fn merged(objects: impl IntoIterator<Item = Value>) -> Value {
 }
 
 /// Returns the id, the version and the times of an object, together with its other fields.
-#[doc(hidden)]
 pub fn with_meta(meta: Option<&pb::Meta>, fields: Value) -> Value {
     let (version, created_at, updated_at) = meta.map_or((0, 0, 0), |it| (it.version, it.created_at, it.updated_at));
     let common = json!({

@@ -34,7 +34,6 @@ pub fn service(service: &pb::Service) -> Value {
 }
 
 /// Returns a service for Docker clients, which compare its specs with their own.
-#[doc(hidden)]
 pub fn service_for_docker(stored: &pb::Service) -> Value {
     let mut shown = service(stored);
     for place in ["/Spec/TaskTemplate", "/PreviousSpec/TaskTemplate"] {
@@ -47,7 +46,6 @@ pub fn service_for_docker(stored: &pb::Service) -> Value {
 ///
 /// The `docker` command adds the desired and the completed tasks to get the total of a global job.
 /// So the unfinished tasks of a failed run count as desired. Otherwise, the run would look complete.
-#[doc(hidden)]
 pub fn service_status(entry: &pb::ServiceEntry) -> Value {
     let is_global = |service: &&pb::Service| {
         matches!(service.spec.as_ref().and_then(|spec| spec.mode.as_ref()), Some(Mode::GlobalJob(_)))

@@ -12,7 +12,6 @@ use super::parts::{
 use super::spec::{add_zero_values, port_list, task_spec};
 
 /// The swarm networks, keyed by binary id.
-#[doc(hidden)]
 pub type NetworksById = BTreeMap<Vec<u8>, pb::Object>;
 
 /// Returns a task as `inspect` shows it.
@@ -53,7 +52,6 @@ fn name_container(task: &mut pb::Task) {
 /// - Job slots are numbered from 0, and job tasks have the desired state `complete`.
 /// - Each network includes its name and settings.
 /// - An ended task has no addresses, so that monitoring tools do not try to connect to it.
-#[doc(hidden)]
 pub fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) -> Value {
     let mut shown = task(entry);
     add_zero_values(&mut shown["Spec"]);
@@ -73,7 +71,6 @@ fn docker_slot(task: &pb::Task) -> u32 {
 }
 
 /// Returns the desired state of a task as Docker's clients see it.
-#[doc(hidden)]
 pub fn docker_desired_word(task: &pb::Task) -> &'static str {
     let is_complete = task.status.as_ref().is_some_and(|status| status.state() == pb::TaskState::Complete);
     let must_complete = is_complete || task.desired() == pb::DesiredState::Running;

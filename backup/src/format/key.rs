@@ -116,7 +116,6 @@ impl RepositoryKey {
     }
 
     /// Appends the encrypted form of `plain` to `output`. The fuzzer also uses it.
-    #[doc(hidden)]
     pub fn seal(&self, plain: &[u8], output: &mut Vec<u8>) {
         self.master.seal(random(), plain, output);
     }

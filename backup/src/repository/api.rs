@@ -78,7 +78,6 @@ impl Repository {
 
     /// Returns the first damage that an operation has met, even if it has succeeded. A check returns its
     /// findings instead.
-    #[doc(hidden)]
     pub fn damage(&self) -> Option<RepoError> {
         self.damage.lock().clone()
     }
@@ -91,7 +90,6 @@ impl Repository {
     ///
     /// # Errors
     /// If the target fails.
-    #[doc(hidden)]
     pub async fn contains(&self, snapshot: ContentId) -> Result<bool> {
         match self.storage.get(&format!("{}/{}/{snapshot}", self.path, Section::Snapshots), None).await {
             Err(error) if error.is_loss() => Ok(error.kind() == RepoErrorKind::Damaged),

@@ -27,7 +27,6 @@ impl Repository {
     ///
     /// # Errors
     /// If the target fails.
-    #[doc(hidden)]
     pub async fn is_stored_in(&self, folder: &Path) -> Result<bool> {
         let name = format!("{}/skep-probe", self.path);
         let token = ContentId::random().0;

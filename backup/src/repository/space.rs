@@ -7,7 +7,6 @@ use super::prune::all_top_trees;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::job::Meter;
 
-#[doc(hidden)]
 impl Repository {
     /// Returns the size of all packs.
     ///

@@ -40,7 +40,6 @@ pub struct StoredObject {
 }
 
 /// The objects below a folder.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FolderList {
     /// All objects, also the archived ones.
@@ -62,13 +61,11 @@ pub trait Storage: Send + Sync {
     async fn delete(&self, name: &str) -> Result<()>;
 
     /// Like [`Self::list`], and also says which objects are archived.
-    #[doc(hidden)]
     async fn list_whole(&self, folder: &str) -> Result<FolderList> {
         Ok(FolderList { objects: self.list(folder).await?, archived: BTreeSet::new() })
     }
 
     /// Like [`Self::put`]. Returns whether the target has answered with the right checksum of the data.
-    #[doc(hidden)]
     async fn put_confirmed(&self, name: &str, data: Bytes) -> Result<bool> {
         self.put(name, data).await.map(|()| false)
     }

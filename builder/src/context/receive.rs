@@ -65,7 +65,6 @@ struct FolderOrigin {
 ///
 /// # Errors
 /// If a build would refuse the folder.
-#[doc(hidden)]
 pub async fn folder_archive(folder: Box<dyn ClientFolder>, dir: &Path, images: ImageStore) -> Result<Vec<u8>> {
     let (events, _) = mpsc::channel(1);
     let reporter = BuildReporter::new(events, CancellationToken::new()).start("").await;

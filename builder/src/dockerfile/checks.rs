@@ -17,7 +17,6 @@ const WARNINGS_MAX: usize = 1000;
 pub(super) const DESCRIPTION_RULE: &str = "InvalidDefinitionDescription";
 
 /// An instruction that breaks a rule.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CheckWarning {
     /// The place.

@@ -49,7 +49,6 @@ impl PlannedBuild {
 }
 
 /// The result of the checks of a Dockerfile that has no errors.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct CheckReport {
     /// The name of the Dockerfile.

@@ -100,7 +100,6 @@ impl BuiltImage {
     }
 
     /// Returns the same image, whose files are exported in a folder such as `linux_amd64`.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_platform_folder(&self) -> Self {
         let platform: Platform = serde_json::from_slice(self.config()).unwrap_or_default();

@@ -20,7 +20,6 @@ mod web;
 
 pub(crate) use address::without_login;
 pub use address::{GitSource, hide_logins, is_web_url};
-#[doc(hidden)]
 pub use branches::{BranchHead, FollowedRemote, ListedRefs, SshIdentity};
 pub use git::{Checkout, GitAccess, checkout};
 pub(crate) use login::{LoginSecret, web_secrets};

@@ -38,7 +38,6 @@ pub struct Stack {
     /// The bind mounts whose files the caller should send to the nodes.
     pub project_mounts: Vec<ProjectMount>,
     /// The update orders that the files leave to the managers, by service name.
-    #[doc(hidden)]
     pub open_orders: BTreeMap<String, pb::OpenOrder>,
     /// The bind mounts with relative paths.
     pub(super) relative_mounts: Vec<RelativeMount>,

@@ -106,7 +106,6 @@ pub fn load(options: &LoadOptions, machine: &dyn ProjectFiles) -> std::result::R
 ///
 /// # Errors
 /// If a file is invalid.
-#[doc(hidden)]
 pub fn check_env_files(
     options: &LoadOptions,
     machine: &dyn ProjectFiles,
@@ -119,7 +118,6 @@ pub fn check_env_files(
 }
 
 /// Returns the text of an env file, which may be in UTF-16 or begin with a byte order mark.
-#[doc(hidden)]
 #[must_use]
 pub fn env_text(bytes: &[u8]) -> String {
     let text = match bytes {

@@ -49,7 +49,6 @@ pub fn find_problems(daemon: ApiLink) -> BoxFuture<'static, Result<Vec<pb::Swarm
 }
 
 /// Like [`find_problems`], with the notes for people.
-#[doc(hidden)]
 #[must_use]
 pub fn list_problems(daemon: ApiLink) -> BoxFuture<'static, Result<pb::ProblemList, Status>> {
     Box::pin(async move {

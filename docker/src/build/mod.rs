@@ -38,5 +38,4 @@ pub(crate) use rights::BuildRights;
 pub use skep_wire::build::{
     BuildOutput, BuildReport, CANCELLED, ClientDockerfile, NativeBuild, StoredFiles, rpc, send_files,
 };
-#[doc(hidden)]
 pub use skep_wire::build::{PUSHED, recorded_folder};

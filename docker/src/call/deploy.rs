@@ -13,7 +13,6 @@ use skep_proto::pb;
 const NAMES_MAX: usize = 1_024;
 
 /// Lives as long as the connection of a client.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct DockerSession(StackDeploy);
 

@@ -72,7 +72,6 @@ impl LimitedClient {
     }
 
     /// Takes away all calls that change the swarm, and the images that are not for committers.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_follower(self, makes_previews: bool) -> Self {
         let audience = if makes_previews { TokenAudience::PreviewCommitters } else { TokenAudience::Committers };
@@ -80,7 +79,6 @@ impl LimitedClient {
     }
 
     /// Gives its builds logins for base images that the client itself does not have.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_logins(self, logins: BTreeMap<String, pb::RegistryLogin>) -> Self {
         Self { logins, ..self }

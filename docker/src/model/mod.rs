@@ -52,7 +52,6 @@ pub use skep_wire::bodies::{
     ThrottleDevice, TmpfsOptions, Ulimit, Updated, Volume, VolumeCreate, VolumeDriver, VolumeList, VolumeOptions,
     VolumeUsage, VolumesPruned, Waited, WeightDevice,
 };
-#[doc(hidden)]
 pub use skep_wire::bodies::{VolumePruneReport, VolumeSnapshotReport};
 pub(crate) use system::{AuthReply, Info, MachineSummary, ObjectCounts, VersionSummary, node_plugins};
 pub(crate) use volume::{VOLUME_FILTERS, is_prunable, wants_volume};

@@ -88,7 +88,6 @@ impl Edge {
     ///
     /// # Errors
     /// If the process does not start or does not answer.
-    #[doc(hidden)]
     pub async fn apply_with(
         &self,
         config: Arc<EdgeConfig>,
@@ -114,7 +113,6 @@ impl Edge {
     }
 
     /// Lets later configurations name a drained task again. Restored managers can start a task that has ended.
-    #[doc(hidden)]
     pub async fn forget_stop(&self, task: &str) {
         self.link.stopped.lock().remove(task);
         let command = EdgeCommand::ForgetStop(task.to_owned());
@@ -123,7 +121,6 @@ impl Edge {
     }
 
     /// Returns the open requests of a task, or `None` if the process does not answer.
-    #[doc(hidden)]
     pub async fn open_requests(&self, task: &str) -> Option<OpenRequests> {
         let task = task.to_owned();
         self.blocking(move |link| link.open_requests(&task)).await.ok()
@@ -141,7 +138,6 @@ impl Edge {
     ///
     /// # Errors
     /// If the process does not answer.
-    #[doc(hidden)]
     pub async fn version_reports(&self) -> Result<BTreeMap<String, VersionReport>, EdgeError> {
         Ok(self.blocking(|link| link.ask_newest(&EdgeCommand::Versions)).await?.unwrap_or_default())
     }
@@ -150,7 +146,6 @@ impl Edge {
     ///
     /// # Errors
     /// If the process does not answer.
-    #[doc(hidden)]
     pub async fn route_counts(&self) -> Result<BTreeMap<String, RouteCounts>, EdgeError> {
         Ok(self.blocking(|link| link.ask_newest(&EdgeCommand::RouteCounts)).await?.unwrap_or_default())
     }
@@ -159,14 +154,12 @@ impl Edge {
     ///
     /// # Errors
     /// If a process does not answer.
-    #[doc(hidden)]
     pub async fn idle_times(&self) -> Result<BTreeMap<String, Duration>, EdgeError> {
         self.blocking(EdgeLink::idle_times).await
     }
 
     /// Waits until one of these upstreams has a request, and returns its key. Returns `None` if a process ends, or
     /// at the next call. The upstreams must be in force.
-    #[doc(hidden)]
     pub async fn until_visited(&self, keys: Vec<String>) -> Option<String> {
         let mut readers = JoinSet::new();
         for socket in self.blocking(move |link| link.watch_visits(keys)).await.ok()? {
@@ -188,7 +181,6 @@ impl Edge {
     ///
     /// # Errors
     /// If the process does not answer.
-    #[doc(hidden)]
     pub async fn noted_log(&self, query: AccessQuery) -> Result<Vec<NotedRecord>, EdgeError> {
         self.blocking(move |link| link.access_log(query)).await
     }
@@ -197,14 +189,12 @@ impl Edge {
     ///
     /// # Errors
     /// If the process does not answer.
-    #[doc(hidden)]
     pub async fn hanging_requests(&self) -> Result<Vec<NotedRecord>, EdgeError> {
         Ok(self.blocking(|link| link.ask_newest(&EdgeCommand::Hanging)).await?.unwrap_or_default())
     }
 
     /// Removes the failed and slow requests from all processes, and returns them by service, with the number of
     /// further ones. An edge before version 0.4.0 has none.
-    #[doc(hidden)]
     pub async fn take_failed_requests(&self) -> BTreeMap<String, (Vec<NotedRecord>, u64)> {
         let take = |link: &EdgeLink| {
             let mut all = BTreeMap::<String, (Vec<NotedRecord>, u64)>::new();

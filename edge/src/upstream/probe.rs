@@ -25,7 +25,6 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(2);
 const REDIRECTS_MAX: usize = 10;
 
 /// A GET for one task.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct TaskProbe {
     /// The `Host` header.
@@ -41,7 +40,6 @@ pub struct TaskProbe {
 }
 
 /// The ways in which a probe gets no status.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeFailure {
     /// The task accepts no connection.

@@ -200,7 +200,6 @@ impl Containers {
     ///
     /// # Errors
     /// If a container cannot be suspended.
-    #[doc(hidden)]
     pub async fn hold(&self, references: &[String], limit: Duration) -> Result<Hold, ContainerError> {
         let ids = references.iter().filter_map(|it| Some(self.engine.find(it).ok()?.id.clone())).collect();
         Ok(self.engine.machine.runtime().hold(ids, limit).await?)

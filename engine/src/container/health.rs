@@ -38,7 +38,6 @@ impl HealthCheck {
     }
 
     /// Returns the earliest time after the start at which failing checks make a container unhealthy.
-    #[doc(hidden)]
     #[must_use]
     pub fn time_to_fail(&self) -> Duration {
         let retries = if self.retries == 0 { RETRIES } else { self.retries };

@@ -62,7 +62,6 @@ pub enum VolumeError {
         users: Vec<String>,
     },
     /// The volume holds the data of services.
-    #[doc(hidden)]
     #[error(
         "remove volume {name}: it holds the data of service {}; remove the service first, or use --force, after which \
          the service waits for its data",

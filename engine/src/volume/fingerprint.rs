@@ -21,7 +21,6 @@ const SALT_FILE: &str = "engine/data-salt";
 const UNSTABLE_INODES: [i128; 2] = [0x4d44, 0x2011_bab0];
 
 /// Returns the id for a list of values. Ids are stored, so this function must never change.
-#[doc(hidden)]
 #[must_use]
 pub fn data_id(parts: &[&[u8]]) -> NonZeroU64 {
     let mut hash = Context::new(&SHA256);
@@ -34,7 +33,6 @@ pub fn data_id(parts: &[&[u8]]) -> NonZeroU64 {
 }
 
 /// Creates ids that no other machine has.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Fingerprints {
     file: PathBuf,

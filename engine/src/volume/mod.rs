@@ -56,13 +56,10 @@ mod record;
 mod volumes;
 
 pub use error::VolumeError;
-#[doc(hidden)]
 pub use fingerprint::{Fingerprints, data_id};
 pub use model::{MoveMark, NewVolume, Volume};
 pub use mount_table::filesystems;
-#[doc(hidden)]
 pub use mount_table::{MountEntry, mount_entries};
 pub use record::{ANONYMOUS, PLACEHOLDER};
 pub use volumes::Volumes;
-#[doc(hidden)]
 pub use volumes::{BoundCopy, DataBindings, VolumeIdentity};

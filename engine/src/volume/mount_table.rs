@@ -20,7 +20,6 @@ pub fn filesystems(table: &[u8]) -> Vec<(PathBuf, String)> {
 }
 
 /// A line of the mount table.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountEntry {
     /// No other mount has this number while this one exists.
@@ -36,7 +35,6 @@ pub struct MountEntry {
 }
 
 /// Parses the text of `/proc/self/mountinfo`.
-#[doc(hidden)]
 #[must_use]
 pub fn mount_entries(table: &[u8]) -> Vec<MountEntry> {
     let text = |field: &[u8]| unescaped(field).to_string_lossy().into_owned();

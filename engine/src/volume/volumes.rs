@@ -198,7 +198,6 @@ impl Volumes {
     ///
     /// # Errors
     /// Like [`Self::remove`]. Also if the volume may hold the data of a removed service.
-    #[doc(hidden)]
     pub fn prune_one(&self, name: &str) -> Result<u64, VolumeError> {
         let volume = self.existing(name)?;
         self.bindings().allow(name, &volume, Removal::Prune)?;

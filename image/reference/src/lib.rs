@@ -133,7 +133,6 @@ pub fn is_digest(text: &str) -> bool {
 }
 
 /// Returns whether a reference spells out its registry: `docker.io/library/web` does, and `web` does not.
-#[doc(hidden)]
 #[must_use]
 pub fn names_registry(text: &str) -> bool {
     text.split_once('/').is_some_and(|(first, _)| is_host(first))

@@ -18,7 +18,6 @@ mod transfer;
 
 pub use files::{BlobStore, BlobUpload};
 pub use parts::{DOCUMENT_BYTES_MAX, ImageParts, PartsError};
-#[doc(hidden)]
 pub use skep_wire::bodies::BlobUsage;
 pub use space::{KeptBlobs, KeptBlobsQuestion, SweptBlobs};
 pub use transfer::{BlobPeer, BlobSource};

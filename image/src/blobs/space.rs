@@ -47,7 +47,6 @@ pub enum SweptBlobs {
 
 impl BlobStore {
     /// Asks the leader which blobs must stay. Returns `None` if this node does not reach one.
-    #[doc(hidden)]
     pub async fn kept(&self) -> Option<KeptBlobs> {
         let (question, answer) = oneshot::channel();
         let asking = async {
@@ -62,7 +61,6 @@ impl BlobStore {
     }
 
     /// Measures the files. Without `kept`, all of them count as needed.
-    #[doc(hidden)]
     #[must_use]
     pub fn usage(&self, kept: Option<&KeptBlobs>) -> BlobUsage {
         let mut usage = BlobUsage::default();
@@ -83,7 +81,6 @@ impl BlobStore {
     ///
     /// # Errors
     /// If a file operation fails.
-    #[doc(hidden)]
     pub fn free(&self, kept: &KeptBlobs, swept: &SweptBlobs) -> io::Result<u64> {
         let is_older = |metadata: &Metadata, age| {
             metadata.modified().is_ok_and(|used| kept.asked_at.duration_since(used).is_ok_and(|since| since >= age))
@@ -118,7 +115,6 @@ impl BlobStore {
     }
 
     /// Returns whether the disk is so full that unused content should go.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_disk_almost_full(&self) -> bool {
         let limit = u64::from(DiskWatermarks::default().high_percent);
@@ -129,7 +125,6 @@ impl BlobStore {
     ///
     /// # Errors
     /// If it cannot.
-    #[doc(hidden)]
     pub fn check_room(&self, bytes: u64) -> Result<(), ImageError> {
         let (used, total) = self.0.dir().space()?;
         let reserve = (total / 50).min(RESERVE_BYTES_MAX);

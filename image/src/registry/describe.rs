@@ -77,7 +77,6 @@ impl Registries {
     ///
     /// # Errors
     /// If the registry has no such image, denies access or cannot be reached.
-    #[doc(hidden)]
     pub async fn config(
         &self,
         name: &ImageReference,

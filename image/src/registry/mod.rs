@@ -87,5 +87,4 @@ pub use settings::{RegistrySettings, SettingsError};
 pub use skep_wire::bodies::FoundRepository;
 pub use skep_wire::registry::{CredentialError, CredentialStore, Credentials, split_search_term};
 pub use web::WebFile;
-#[doc(hidden)]
 pub use web_client::PooledWebClient;

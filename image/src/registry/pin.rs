@@ -55,7 +55,6 @@ impl Registries {
     }
 
     /// Returns whether the registry sends the manifest with the digest in `name`. No stored copy counts.
-    #[doc(hidden)]
     pub async fn has_manifest(&self, name: &ImageReference, credentials: Option<&Credentials>) -> bool {
         let Some(digest) = &Digest::of_reference(name) else { return false };
         let ask = |session: RegistrySession| async move { session.manifest("", Some(digest)).await };
@@ -82,7 +81,6 @@ impl Registries {
     }
 
     /// Like [`Self::pin`], but ignores a local image that is not from the registry in its name.
-    #[doc(hidden)]
     pub async fn pin_in_registry(
         &self,
         name: &ImageReference,
@@ -110,7 +108,6 @@ impl Registries {
 }
 
 /// The image that a name has in its registry.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct RegistryPin {
     /// `NAME@DIGEST` from the registry or from the last pull, or an empty text.

@@ -50,7 +50,6 @@ pub trait Reclaimable: fmt::Debug + Send + Sync {
     fn reclaim(&self, wanted_bytes: u64) -> u64;
 
     /// Drops the remains of removed builds. They had these `layers`, and the last one is from `built_at`.
-    #[doc(hidden)]
     fn forget_builds(&self, _layers: &BTreeSet<Digest>, _built_at: std::time::SystemTime) {}
 }
 

@@ -87,7 +87,6 @@ impl ImageStore {
     }
 
     /// Measures the compressed layers, which the store keeps beside the unpacked ones for pushes and copies.
-    #[doc(hidden)]
     #[must_use]
     pub fn archive_usage(&self) -> BlobUsage {
         let (catalogue, users) = (self.catalogue(), self.inner.state.lock().users());

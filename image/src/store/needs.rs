@@ -72,7 +72,6 @@ impl ImageStore {
     ///
     /// # Errors
     /// If the disk fails.
-    #[doc(hidden)]
     pub fn mark_stack_build(&self, id: &str, names: &[String]) -> Result<(), ImageError> {
         let names: Vec<String> =
             names.iter().map(|name| super::image_store::new_name(name)).collect::<Result<_, _>>()?;
@@ -89,7 +88,6 @@ impl ImageStore {
     }
 
     /// Returns the ids of the images that go by themselves once the cluster has released them.
-    #[doc(hidden)]
     #[must_use]
     pub fn swarm_builds(&self) -> Vec<String> {
         self.catalogue().images.iter().filter(|(_, it)| is_build(&it.record)).map(|(id, _)| id.to_string()).collect()
@@ -99,7 +97,6 @@ impl ImageStore {
     ///
     /// # Errors
     /// If the list cannot be stored. It is in force all the same.
-    #[doc(hidden)]
     pub fn set_needs(&self, references: BTreeSet<String>, builds: &[(String, bool)]) -> Result<(), ImageError> {
         let is_stored = {
             let needs = &mut self.inner.state.lock().needs;
@@ -122,7 +119,6 @@ impl ImageStore {
     ///
     /// # Errors
     /// If the disk fails.
-    #[doc(hidden)]
     pub fn remove_released_builds(&self, recent_use: Duration) -> Result<RemovedImages, ImageError> {
         let select = |catalogue: &Catalogue, users: &ImageUsers| {
             let needs = self.inner.state.lock().needs.clone();

@@ -50,7 +50,6 @@ impl ImageStore {
     }
 
     /// Returns the questions of [`BlobStore::kept`]. An earlier receiver gets no further ones.
-    #[doc(hidden)]
     #[must_use]
     pub fn kept_blobs_questions(&self) -> mpsc::Receiver<KeptBlobsQuestion> {
         let (sender, receiver) = mpsc::channel(1);
@@ -63,7 +62,6 @@ impl ImageStore {
     }
 
     /// Returns whether an image was loaded, imported or pulled, and not made on this machine.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_loaded(&self, id: &Digest) -> bool {
         self.catalogue().entry(id).is_some_and(|entry| entry.record.is_loaded)
@@ -135,7 +133,6 @@ impl ImageStore {
     ///
     /// # Errors
     /// If there is no image for the platform, if a blob is missing or wrong, or if the disk is full.
-    #[doc(hidden)]
     pub fn install_platform(
         &self,
         (path, digest): (&str, &Digest),

@@ -27,10 +27,8 @@ pub mod service;
 pub mod service_progress;
 pub mod tokens;
 pub mod validate;
-#[doc(hidden)]
 pub mod webhook;
 
-#[doc(hidden)]
 pub use crate::requests::{data, routes};
 #[doc(inline)]
 pub use crate::requests::{error, lookup, network, rollout, single_writer};

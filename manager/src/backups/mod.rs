@@ -50,7 +50,6 @@ pub use holders::{former_holders, state_holder, state_lacks_holder};
 pub(crate) use jobs::may_use;
 pub use losses::{Losses, RestoredSwarm};
 pub(crate) use lost_copies::{is_replaced, records_for_claims};
-#[doc(hidden)]
 pub use restored::{is_time_notice, snapshots_of_job, utc_time};
 pub(crate) use retention::{KeepPlan, shortening_notices};
 pub use run::check_period;

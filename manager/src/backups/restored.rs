@@ -108,7 +108,6 @@ impl RestoreDraft<'_> {
     }
 }
 
-#[doc(hidden)]
 impl RestoredSwarm<'_> {
     /// Returns the volumes that a restore has brought back since the managers were restored.
     #[must_use]

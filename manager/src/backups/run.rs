@@ -23,7 +23,6 @@ const REST_FACTOR: u32 = 50;
 const TRANSACTIONS_MAX: usize = 1_000;
 
 /// Returns the time between two scheduled checks of a repository. Only tests shorten it.
-#[doc(hidden)]
 #[must_use]
 pub fn check_period() -> Duration {
     let seconds = std::env::var("SKEP_TEST_CHECK_SECONDS").ok().and_then(|text| text.parse::<u32>().ok());

@@ -48,7 +48,6 @@ pub struct NodeSession {
 }
 
 /// What an agent has from its earlier sessions, according to its `Hello` message.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct EarlierSession {
     network_parts: PartDigests,

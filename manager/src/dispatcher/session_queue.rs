@@ -92,13 +92,11 @@ impl SessionQueue {
     }
 
     /// Lets the first update omit what the agent has. Call this before that update.
-    #[doc(hidden)]
     pub fn continue_from(&mut self, earlier: EarlierSession) {
         self.machine.continue_from(earlier);
     }
 
     /// Lowers the size up to which a swarm is small, so that a few simulated nodes can form a large one.
-    #[doc(hidden)]
     pub fn set_small_swarm_max(&mut self, nodes: usize) {
         self.machine.set_small_swarm_max(nodes);
     }

@@ -89,7 +89,6 @@ pub struct LocalCalls<S>(Forward<S>);
 
 impl<S> LocalCalls<S> {
     /// Returns the Raft id of the leader, while this manager is in contact with one.
-    #[doc(hidden)]
     #[must_use]
     pub fn leader(&self) -> watch::Receiver<Option<u64>> {
         self.0.forwarder.context.leader.clone()

@@ -14,7 +14,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 static SENT_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Returns how many bytes the managers of this process have sent to their callers, TLS included.
-#[doc(hidden)]
 #[must_use]
 pub fn sent_bytes() -> usize {
     SENT_BYTES.load(Ordering::Relaxed)

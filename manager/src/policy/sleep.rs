@@ -45,7 +45,6 @@ impl State {
     }
 
     /// Returns whether a service gets no tasks, because its stack is idle.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_asleep(&self, service: &Service) -> bool {
         let asleep = self.stack_around(service).map(|stack| &stack.rollout.asleep);

@@ -116,7 +116,6 @@ pub mod run;
 mod seal;
 mod segment;
 mod snapshot;
-#[doc(hidden)]
 pub mod testing;
 mod timing;
 

@@ -26,7 +26,6 @@ pub fn admit(
 ///
 /// # Errors
 /// As for [`admit`].
-#[doc(hidden)]
 pub fn admit_service(
     state: &State,
     (id, spec): (ServiceId, &ServiceSpec),
@@ -57,7 +56,6 @@ pub fn admit_service(
 }
 
 /// Returns the changes with which a user removes one service.
-#[doc(hidden)]
 #[must_use]
 pub fn removal(state: &State, service: &Service) -> Vec<Change> {
     state.removal_of(service)

@@ -130,7 +130,6 @@ pub enum ApiError {
         count: usize,
     },
     /// The node has the only copy of some data.
-    #[doc(hidden)]
     #[error(
         "remove node {name}: only this node has {data}; start it and move the data with `skep node update \
          --availability drain --move-volumes {name}`, or use --force, after which these services wait for their data, \
@@ -143,7 +142,6 @@ pub enum ApiError {
         data: String,
     },
     /// The node keeps snapshots for the backup target `nodes`.
-    #[doc(hidden)]
     #[error(
         "remove node {name}: it keeps the snapshots of volume {volume}; start and drain it, or use --force, which loses them"
     )]

@@ -93,7 +93,6 @@ impl Manager {
     ///
     /// # Errors
     /// If the state belongs to no cluster, or no keys can be generated.
-    #[doc(hidden)]
     pub fn separate_for_trial(state: &mut State) -> Result<Vec<String>, ManagerError> {
         let spec = state.cluster().ok_or(ManagerError::NoCluster)?.spec;
         let fresh = generate_cluster(spec, sys::now()).map_err(ManagerError::Keys)?;

@@ -40,7 +40,6 @@ pub(crate) mod objects;
 mod order;
 pub mod progress;
 mod race;
-#[doc(hidden)]
 pub mod restored_data;
 mod revision;
 pub mod rollback;

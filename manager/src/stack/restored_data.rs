@@ -26,7 +26,6 @@ pub struct StepRepetition {
     pub gaps: Vec<String>,
 }
 
-#[doc(hidden)]
 impl RestoredSwarm<'_> {
     /// Plans to run the steps again that the data of these snapshots lacks. Their services wait for them.
     #[must_use]

@@ -78,7 +78,6 @@ impl BackupTable {
     }
 }
 
-#[doc(hidden)]
 impl Change {
     /// Returns the change that stores a record about backups.
     #[must_use]
@@ -116,7 +115,6 @@ impl ApplyContext<'_> {
     }
 }
 
-#[doc(hidden)]
 impl State {
     /// Returns the backup targets with their secrets, ordered by name.
     pub fn backup_targets(&self) -> impl Iterator<Item = &pb::BackupTarget> {

@@ -145,7 +145,6 @@ fn secret_failure(record: &HostRecord, now: Moment) -> CertificateStatus {
     }
 }
 
-#[doc(hidden)]
 impl State {
     /// Returns the certificate that the edges must use for each host and wildcard.
     pub fn served_certificates(&self) -> impl Iterator<Item = (&str, &CertificateWithKey)> {

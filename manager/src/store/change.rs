@@ -123,7 +123,6 @@ pub enum Change {
     /// Creates the cluster if `meta.version` is 0. Replaces it otherwise.
     PutCluster(Box<Cluster>),
     /// Writes certificates of routes, or their settings.
-    #[doc(hidden)]
     SetCertificates(super::certificates::CertificateChange),
     /// Checks a join token, and counts this use if the token has a use limit. Refused if the token
     /// is not valid. Another change in the same transaction creates the new node.
@@ -133,10 +132,8 @@ pub enum Change {
     /// Removes an API token, if it exists.
     RemoveApiToken(ApiTokenId),
     /// Makes a new token a rule for logins.
-    #[doc(hidden)]
     SetLoginRule(Box<skep_proto::pb::StoredLoginRule>),
     /// Adds a login to the rule with this id, and removes the expired logins.
-    #[doc(hidden)]
     AddLogin {
         /// The token of the rule.
         rule: ApiTokenId,
@@ -144,22 +141,16 @@ pub enum Change {
         token: Box<ApiToken>,
     },
     /// Replaces the state of the notifications.
-    #[doc(hidden)]
     SetNotify(super::rule::notify::NotifyRecord),
     /// Stores, replaces or ends the pause of a host or a stack.
-    #[doc(hidden)]
     SetRoutePause(Box<skep_proto::pb::RoutePause>),
     /// Stores, replaces or removes the follower of a branch.
-    #[doc(hidden)]
     SetFollower(Box<skep_proto::pb::Follower>),
     /// Stores or removes a fact about a release.
-    #[doc(hidden)]
     SetReleaseRecord(Box<skep_proto::pb::ReleaseRecord>),
     /// Stores or forgets a service that a user has removed from its stack.
-    #[doc(hidden)]
     SetFormerService(Box<skep_proto::pb::FormerService>),
     /// Stores the unwritten volumes of a node that does not report them.
-    #[doc(hidden)]
     SetInspectedVolumes(NodeId, Vec<String>),
     /// Adds records to the audit log. It must be the last change of its transaction.
     Audit(Box<skep_proto::pb::AuditBatch>),
@@ -363,13 +354,10 @@ pub enum Change {
     /// `Committed` also binds the users of the volumes to the target.
     SetVolumeMove(Box<VolumeMove>),
     /// Stores or removes a backup target, the status of a volume, or a backup job.
-    #[doc(hidden)]
     SetBackupRecord(Box<skep_proto::pb::BackupRecord>),
     /// Binds slots to data that a user has chosen. Replaces their claims on these sources.
-    #[doc(hidden)]
     SetDataClaims(Vec<super::DataClaim>),
     /// Stores the claims that the leader has derived from the reports. Skipped if one of them has changed.
-    #[doc(hidden)]
     UpdateClaims(Vec<super::ClaimUpdate>),
     /// Removes a named object.
     RemoveObject {

@@ -68,7 +68,6 @@ pub enum Refusal {
     #[error("create the token: the swarm has {} tokens; remove unused ones", crate::limits::API_TOKENS_MAX)]
     ApiTokensFull,
     /// The rule of a login was removed meanwhile.
-    #[doc(hidden)]
     #[error("log in: the rule was removed")]
     NoLoginRule,
     /// Another service already has the name of the new service.

@@ -59,7 +59,6 @@ mod audit;
 mod away;
 pub mod backup;
 mod backup_table;
-#[doc(hidden)]
 pub mod certificates;
 pub mod change;
 mod change_log;
@@ -116,7 +115,6 @@ pub use change_log::ChangeLog;
 pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
 pub(crate) use claims::{ClaimKey, ClaimState};
-#[doc(hidden)]
 pub use claims::{ClaimUpdate, DataClaim};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{FileError, ResolvedFiles};
@@ -135,9 +133,7 @@ pub(crate) use rule::followers::put_login;
 pub(crate) use rule::route::check_route_overlap;
 pub(crate) use run::edges::{EdgeReports, OpenQuestion, RouteTable};
 pub(crate) use run::one_offs::OneOff;
-#[doc(hidden)]
 pub use run::stack_uses::StackUse;
-#[doc(hidden)]
 pub use run::testing;
 pub(crate) use run::turns::UpdateTurn;
 pub(crate) use run::update_pause;

@@ -11,7 +11,6 @@ use skep_proto::pb::{self, BackupTargetMode};
 
 use super::{Change, ChangedObjects, Refusal, State, Transaction};
 
-#[doc(hidden)]
 impl State {
     /// Returns a hash of all that a restore needs. Tasks and the results of backups do not change it.
     #[must_use]

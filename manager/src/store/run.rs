@@ -11,7 +11,6 @@ mod restarts;
 pub(crate) mod review;
 mod snapshot;
 pub(super) mod stack_uses;
-#[doc(hidden)]
 pub mod testing;
 mod trust_mismatch;
 pub(super) mod turns;
@@ -37,7 +36,6 @@ use super::read_guard::ReadGuard;
 use super::retired::RetiredReason;
 use super::state::State;
 use crate::feature::{self, ManagerLevels};
-#[doc(hidden)]
 pub use backups::TargetAccess;
 pub use epochs::EpochClaim;
 pub(crate) use publish::update_pause;
@@ -165,20 +163,17 @@ impl Store {
     }
 
     /// Returns whether two handles lead to the same state.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
 
     /// Gives the components of this manager their way to other servers.
-    #[doc(hidden)]
     pub fn set_web(&self, web: Arc<dyn WebClient>) {
         self.inner.web.send_replace(Some(web));
     }
 
     /// Waits until the daemon has called [`Store::set_web`], and returns that client.
-    #[doc(hidden)]
     pub async fn web(&self) -> Arc<dyn WebClient> {
         let mut changes = self.inner.web.subscribe();
         loop {
@@ -213,7 +208,6 @@ impl Store {
     }
 
     /// Records whether this node's agent has a session with a leader that this manager does not hear.
-    #[doc(hidden)]
     pub fn set_cut_off(&self, is_cut_off: bool) {
         self.inner.is_cut_off.store(is_cut_off, Ordering::Relaxed);
     }

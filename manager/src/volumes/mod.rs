@@ -31,13 +31,11 @@ mod start;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
 pub use advance::{advance, after_report, orders};
 pub use error::MoveError;
 pub(crate) use error::VolumeRequestError;
 pub use run::run;
 pub use service::VolumeService;
-#[doc(hidden)]
 pub use start::start;
 
 pub(crate) use crate::requests::{Handover, HandoverJudge, check_room};

@@ -36,7 +36,6 @@ impl NameScope<'_> {
 
 /// Returns the id under which the full names of the services on a network are stored once more. Such a
 /// name hides equal aliases and hostnames, on all networks of a container.
-#[doc(hidden)]
 #[must_use]
 pub fn full_names_on(network_id: &str) -> String {
     format!("full names on {network_id}")

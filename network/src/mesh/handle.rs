@@ -137,7 +137,6 @@ impl Mesh {
     }
 
     /// Sets the TCP port of this machine that the peers may call at its ingress address.
-    #[doc(hidden)]
     pub fn set_peer_port(&self, port: Option<u16>) {
         self.change().ingress.peer_port = port;
     }
@@ -150,7 +149,6 @@ impl Mesh {
 
     /// Makes the ingress work as on a kernel whose nftables lack the hook `egress`, so that tests
     /// can try this on any kernel.
-    #[doc(hidden)]
     pub fn avoid_egress_hook(&self) {
         self.change().ingress.use_answer_filter();
     }
@@ -295,7 +293,6 @@ impl Mesh {
 
     /// Sends a small test packet on each port to the next `count` peers that `is_up` accepts. A port
     /// that cannot be tested has no sample.
-    #[doc(hidden)]
     pub fn sample_paths(&self, count: usize, is_up: impl Fn(u16) -> bool) -> Vec<PortSample> {
         let state = self.0.state.lock();
         let paths = if state.is_complete { state.paths() } else { Vec::new() };

@@ -113,7 +113,6 @@ mod wireguard;
 pub use balancers::MeshMember;
 pub use error::MeshError;
 pub use features::KernelFeatures;
-#[doc(hidden)]
 pub use flows::forget_connections;
 pub use handle::Mesh;
 pub use model::{

@@ -78,7 +78,6 @@ impl IngressNetwork {
 
     /// Returns the address of a peer on the ingress device. Peer N has the Nth address of the
     /// subnet, not counting the gateway.
-    #[doc(hidden)]
     #[must_use]
     pub fn address(self, peer: u16) -> Ipv4Addr {
         let first = self.subnet.network().to_bits();

@@ -61,7 +61,6 @@ pub struct PeerPath {
 }
 
 /// The result of sending small test packets to a few peers on one UDP port.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortSample {
     /// The UDP port.

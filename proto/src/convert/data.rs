@@ -79,7 +79,6 @@ impl From<&DataMarks> for pb::DataMarks {
     }
 }
 
-#[doc(hidden)]
 impl pb::CopyEvent {
     /// Returns the messages for some events.
     #[must_use]

@@ -81,7 +81,6 @@ impl FromStr for BearerToken {
 
 /// The public text of a rule for logins. It is also the audience of identity tokens, so that a client
 /// cannot be made to fetch one that counts at another swarm.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoginRuleText {
     /// The digest of the swarm's CA.
@@ -107,7 +106,6 @@ impl fmt::Display for LoginRuleText {
 }
 
 /// Returns the challenge of PKCE for a verifier. A login also uses it as its nonce. *Source*: RFC 7636.
-#[doc(hidden)]
 #[must_use]
 pub fn login_challenge(verifier: &str) -> String {
     URL_SAFE_NO_PAD.encode(Sha256::digest(verifier))
@@ -146,7 +144,6 @@ impl ApiToken {
     }
 
     /// Returns the name of its rule, if this token is a login.
-    #[doc(hidden)]
     #[must_use]
     pub fn rule_name(&self) -> Option<&str> {
         self.name.split_once(':').map(|(rule, _)| rule)

@@ -17,7 +17,6 @@ impl fmt::Debug for pb::BackupSecrets {
     }
 }
 
-#[doc(hidden)]
 impl pb::BackupTarget {
     /// Returns whether the target consists of the other nodes.
     #[must_use]
@@ -87,7 +86,6 @@ impl pb::BackupTarget {
     }
 }
 
-#[doc(hidden)]
 impl pb::VolumeBackup {
     /// Returns the time of the newest snapshot in any target.
     #[must_use]
@@ -102,7 +100,6 @@ impl pb::VolumeBackup {
     }
 }
 
-#[doc(hidden)]
 impl pb::BackupJob {
     /// Returns the node that does the work.
     #[must_use]
@@ -129,7 +126,6 @@ impl pb::BackupJob {
     }
 }
 
-#[doc(hidden)]
 impl pb::JobRepository {
     /// Returns the name of the target.
     #[must_use]
@@ -138,7 +134,6 @@ impl pb::JobRepository {
     }
 }
 
-#[doc(hidden)]
 impl pb::SafetySnapshot {
     /// Returns whether the snapshot does not exist.
     #[must_use]
@@ -147,7 +142,6 @@ impl pb::SafetySnapshot {
     }
 }
 
-#[doc(hidden)]
 impl pb::VolumeSnapshot {
     /// Returns the position among the snapshots of a volume. It does not depend on a clock.
     #[must_use]
@@ -156,7 +150,6 @@ impl pb::VolumeSnapshot {
     }
 }
 
-#[doc(hidden)]
 impl pb::SnapshotSelector {
     /// The value of `snapshot` beside a time. No id begins with it.
     pub const BEFORE: &str = "before";

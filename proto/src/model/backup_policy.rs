@@ -77,14 +77,12 @@ pub fn policy_text<'a>(labels: &'a BTreeMap<String, String>, path: &str) -> &'a 
 }
 
 /// Returns the settings of a policy without its command, and the command.
-#[doc(hidden)]
 #[must_use]
 pub fn split_command(text: &str) -> (&str, Option<&str>) {
     text.split_once("tar_command=").map_or((text, None), |(settings, command)| (settings, Some(command.trim())))
 }
 
 /// Returns the retention that the text of a policy states, or `None` if it leaves it open.
-#[doc(hidden)]
 #[must_use]
 pub fn written_keep(text: &str) -> Option<Retention> {
     let mut settings = split_command(text).0.split(';').filter_map(|setting| setting.split_once('='));
@@ -105,7 +103,6 @@ impl Default for BackupPolicy {
 
 impl BackupPolicy {
     /// Returns whether a pause deserves a warning. A user who has chosen another limit has accepted it.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_long_pause(&self, pause: Duration) -> bool {
         pause > Duration::from_secs(2) && self.max_pause == Self::default().max_pause
@@ -204,11 +201,9 @@ impl fmt::Display for Retention {
 
 impl Retention {
     /// The retention of a volume without the setting `keep`.
-    #[doc(hidden)]
     pub const STANDARD: Self = Self([10, 24, 14, 8, 0, 0]);
 
     /// Keeps every snapshot.
-    #[doc(hidden)]
     pub const ALL: Self = Self([1_000_000_000, 0, 0, 0, 0, 0]);
 
     /// Returns the rules that keep what either keeps.

@@ -153,7 +153,6 @@ pub struct ClusterSpec {
     /// Whether a restarted manager stays locked until it receives the unlock key.
     pub autolock: bool,
     /// Whether the list of problems lacks the note that the swarm has no backup target.
-    #[doc(hidden)]
     pub hides_backup_note: bool,
     /// Dangerous options that new service containers must not use.
     pub denied: DeniedOptions,

@@ -83,7 +83,6 @@ impl DangerousOption {
     }
 
     /// Like [`Self::is_used_by`], but an option also counts if it only repeats the default.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_named_by(self, task: &TaskSpec) -> bool {
         self.is_used_by(task)

@@ -18,7 +18,6 @@ use super::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use super::template::{Piece, Placeholder, pieces};
 
 /// The label that tells a node that a template belongs to a job. No stored service has it.
-#[doc(hidden)]
 pub const JOB_LABEL: &str = "skep.template.job";
 
 /// The paths that describe a machine. They hold no data of an application.
@@ -68,7 +67,6 @@ pub struct NodeData {
     /// `shop_eu_data` alone fits both `shop` and `shop_eu`.
     pub stacks: BTreeSet<String>,
     /// The identities of the volumes and paths.
-    #[doc(hidden)]
     pub marks: DataMarks,
 }
 
@@ -94,7 +92,6 @@ impl NodeData {
     }
 
     /// Returns whether the node reports the first file of a copy before the end of its task.
-    #[doc(hidden)]
     #[must_use]
     pub fn reports_first_writes(&self) -> bool {
         self.marks.first_writes.as_ref().is_some_and(|it| !it.is_inspected)
@@ -240,7 +237,6 @@ pub fn is_system_path(path: &Path) -> bool {
 
 /// Returns whether an application can do without its files at this path. *Source:* the Filesystem
 /// Hierarchy Standard.
-#[doc(hidden)]
 #[must_use]
 pub fn is_disposable(path: &Path) -> bool {
     is_system_path(path)
@@ -254,7 +250,6 @@ pub fn is_path(source: &str) -> bool {
 }
 
 /// The source of the anonymous volumes that a service has at a `VOLUME` of its image. Its text is `:SERVICE-ID:PATH`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageVolumeSource<'a> {
     pub service: ServiceId,
@@ -288,14 +283,12 @@ impl fmt::Display for ImageVolumeSource<'_> {
 }
 
 /// Returns the source that stands for the anonymous volume of a service at a `VOLUME` of its image.
-#[doc(hidden)]
 #[must_use]
 pub fn image_volume_source(service: ServiceId, path: &str) -> String {
     ImageVolumeSource { service, path }.to_string()
 }
 
 /// Returns the path in the container, if a source comes from [`image_volume_source`].
-#[doc(hidden)]
 #[must_use]
 pub fn image_volume_path(source: &str) -> Option<&str> {
     ImageVolumeSource::split(source).map(|(_, path)| path)
@@ -325,7 +318,6 @@ impl TaskSpec {
     }
 
     /// Returns the mounts that can hold data, each with its path in the container.
-    #[doc(hidden)]
     pub fn data_targets(&self) -> impl Iterator<Item = (DataMount, &str)> {
         self.container.mounts.iter().filter_map(|mount| Some((DataMount::of(mount)?, mount.target.as_str())))
     }

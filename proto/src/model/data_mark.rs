@@ -63,10 +63,8 @@ pub struct DataMarks {
     /// Whether the node passes a `VOLUME` of an image on to a recreated service, or into a named volume.
     pub hands_over: bool,
     /// The owner and the mode of each empty volume of a slot, unless they are those of a new volume.
-    #[doc(hidden)]
     pub owners: BTreeMap<String, pb::DirectoryOwner>,
     /// `None` if the node can report the end of a task before the first file of its copy.
-    #[doc(hidden)]
     pub first_writes: Option<Box<pb::FirstWrites>>,
 }
 

@@ -12,11 +12,9 @@ pub const TOKEN_PREFIX: &str = "follow/";
 pub const COMMIT_LEN: usize = 12;
 
 /// The variable with the commit that a follower deploys.
-#[doc(hidden)]
 pub const COMMIT_VARIABLE: &str = "SKEP_COMMIT";
 
 /// Returns the start of the command that changes a setting of a follower.
-#[doc(hidden)]
 #[must_use]
 pub fn follow_command(follower: &str) -> String {
     let quote = if follower.contains('*') { "'" } else { "" };
@@ -24,7 +22,6 @@ pub fn follow_command(follower: &str) -> String {
 }
 
 /// The path and the server of an address for git.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepositoryAddress<'a> {
     /// It is `ssh` also for `USER@HOST:PATH`.
@@ -57,7 +54,6 @@ impl fmt::Debug for pb::FollowerSecrets {
     }
 }
 
-#[doc(hidden)]
 impl pb::FollowSpec {
     /// Returns the part of a branch for which the `*` stands, or `None` if the branch does not match.
     #[must_use]
@@ -82,7 +78,6 @@ impl pb::FollowSpec {
     }
 }
 
-#[doc(hidden)]
 impl pb::Follower {
     /// Returns the settings.
     #[must_use]
@@ -109,7 +104,6 @@ impl pb::Follower {
     }
 }
 
-#[doc(hidden)]
 impl pb::FollowedStack {
     /// Returns the commit as the history has it.
     #[must_use]

@@ -8,11 +8,9 @@ use std::str::FromStr;
 pub const ID_TEXT_LEN: usize = 25;
 
 /// Minimum length of an id prefix. Ordinary names, such as `db` and `dns`, often begin an id.
-#[doc(hidden)]
 pub const ID_PREFIX_MIN: usize = 4;
 
 /// Metadata with which a call that only reads accepts shorter id prefixes.
-#[doc(hidden)]
 pub const SHORT_IDS_HEADER: &str = "short-ids";
 
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";

@@ -44,19 +44,16 @@ pub fn is_of_stack(repository: &str, stack: &str) -> bool {
 
 /// The start of the name under which a node stores the build of a limited token. So the build replaces
 /// no image of the node.
-#[doc(hidden)]
 pub const TOKEN_BUILD_PREFIX: &str = "stacks.invalid/";
 
 /// Returns the stack whose tokens may push to a repository, as in [`is_of_stack`]. Of `shop` and
 /// `shop_eu`, the longer one counts.
-#[doc(hidden)]
 pub fn repository_stack(repository: &str, is_stack: impl Fn(&str) -> bool) -> Option<&str> {
     longest_stack(repository, &['_'], is_stack)
 }
 
 /// Returns the stack whose tokens alone may use an image of a node. `STACK-SERVICE` is the name of
 /// `docker compose build`. A loaded `redis` is the public image, even if a stack has this name.
-#[doc(hidden)]
 pub fn node_image_stack(repository: &str, is_loaded: bool, is_stack: impl Fn(&str) -> bool) -> Option<&str> {
     match repository.strip_prefix(TOKEN_BUILD_PREFIX) {
         Some(name) => Some(repository_stack(name, is_stack).unwrap_or(repository)),
@@ -66,7 +63,6 @@ pub fn node_image_stack(repository: &str, is_loaded: bool, is_stack: impl Fn(&st
 }
 
 /// The persons who decide what a limited token builds and runs.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenAudience {
     /// An admin has given them the token.
@@ -100,7 +96,6 @@ fn longest_stack<'a>(repository: &'a str, separators: &[char], is_stack: impl Fn
 }
 
 /// Gives a name without a digest the digest that it has in `old`. So a failed lookup replaces no task.
-#[doc(hidden)]
 pub fn keep_pin<'a>(name: &mut String, mut old: impl Iterator<Item = &'a str>) {
     if let Some(pinned) = old.find(|old| old.split_once('@').is_some_and(|(bare, _)| bare == name)) {
         pinned.clone_into(name);
@@ -124,7 +119,6 @@ impl ContainerSpec {
     }
 
     /// Applies [`keep_pin`] to the images of mounts and pre-start steps.
-    #[doc(hidden)]
     pub fn keep_pins_of(&mut self, old: &Self) {
         for mount in self.mounts.iter_mut().filter(|mount| mount.kind == MountKind::Image) {
             keep_pin(&mut mount.source, old.mounts.iter().map(|mount| mount.source.as_str()));
@@ -137,7 +131,6 @@ impl ContainerSpec {
 
 impl pb::ContainerSpec {
     /// Returns the images of mounts and pre-start steps.
-    #[doc(hidden)]
     pub fn other_images(&self) -> impl Iterator<Item = &str> {
         let mounted = self.mounts.iter().filter(|mount| mount.kind() == pb::MountKind::Image);
         mounted.map(|mount| mount.source.as_str()).chain(self.pre_start.iter().map(|step| step.image.as_str()))

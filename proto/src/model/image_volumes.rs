@@ -20,7 +20,6 @@ pub fn image_repository(image: &str) -> &str {
 
 impl pb::ReplicaVolumes {
     /// Returns an upper limit for the bytes in a report.
-    #[doc(hidden)]
     #[must_use]
     pub fn size(&self) -> usize {
         27 + self.service.len() + self.stack.len() + 20 * self.used_at.len() + 5 * self.mounted.len()
@@ -29,7 +28,6 @@ impl pb::ReplicaVolumes {
 
 impl pb::ImageVolumes {
     /// Returns the paths for the managers, if they are known.
-    #[doc(hidden)]
     #[must_use]
     pub fn volume_paths(&self) -> Option<pb::VolumePaths> {
         let paths = self.paths.iter().map(|path| clean_path(path)).collect();
@@ -39,7 +37,6 @@ impl pb::ImageVolumes {
 
 impl pb::DeployStackRequest {
     /// Tells the managers what the client has read in the image of a service.
-    #[doc(hidden)]
     pub fn describe_image(&mut self, service: &str, image: &pb::ImageVolumes) {
         let mut specs = self.spec.iter().flat_map(|it| &it.services).flat_map(|it| &it.spec);
         if let Some(order) = self.open_orders.get_mut(service) {
@@ -51,7 +48,6 @@ impl pb::DeployStackRequest {
 
 impl pb::ServiceSpec {
     /// Returns the request for the volumes of the service's image.
-    #[doc(hidden)]
     #[must_use]
     pub fn image_volumes_request(&self) -> pb::ListImageVolumesRequest {
         let container = self.task.as_ref().and_then(|task| task.container.as_ref());
@@ -60,7 +56,6 @@ impl pb::ServiceSpec {
     }
 
     /// Returns the facts about the service's image that decide its update order, if they are known.
-    #[doc(hidden)]
     #[must_use]
     pub fn image_traits(&self, image: &pb::ImageVolumes) -> Option<pb::ImageTraits> {
         image.is_known.then(|| pb::ImageTraits {
@@ -70,7 +65,6 @@ impl pb::ServiceSpec {
     }
 
     /// Returns a warning for each of these paths that would get an anonymous volume.
-    #[doc(hidden)]
     #[must_use]
     pub fn image_volume_warnings(&self, declared: &[String]) -> Vec<String> {
         let mounts = self.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
@@ -105,7 +99,6 @@ impl pb::ServiceSpec {
     }
 
     /// Returns whether the warnings of [`Self::image_volume_warnings`] can be new after an update from `before`.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_have_new_volumes(&self, before: &pb::TaskSpec) -> bool {
         let facts = |task: &pb::TaskSpec| {

@@ -29,35 +29,26 @@
 pub mod api_token;
 pub mod attempt;
 pub mod autoscale;
-#[doc(hidden)]
 pub mod backup;
-#[doc(hidden)]
 pub mod backup_policy;
-#[doc(hidden)]
 pub mod cache;
 mod capability;
 pub mod cluster;
-#[doc(hidden)]
 pub mod confine;
 pub mod constraint;
 pub mod container;
 pub mod danger;
 pub mod data;
-#[doc(hidden)]
 pub mod data_mark;
-#[doc(hidden)]
 pub mod digest;
 pub mod disconnect;
 pub mod file;
 pub mod file_template;
-#[doc(hidden)]
 pub mod follow;
 pub mod grant;
-#[doc(hidden)]
 pub mod history;
 pub mod id;
 pub mod image;
-#[doc(hidden)]
 pub mod image_volumes;
 pub mod ineffective;
 pub mod job;
@@ -68,25 +59,19 @@ pub mod mount;
 pub mod name;
 pub mod network;
 pub mod node;
-#[doc(hidden)]
 pub mod node_copy;
 pub mod object;
-#[doc(hidden)]
 pub mod one_off;
 pub mod placement;
-#[doc(hidden)]
 pub mod recovery_key;
-#[doc(hidden)]
 pub mod redact;
 pub mod rights;
 pub mod rollout;
-#[doc(hidden)]
 pub mod route;
 pub mod schedule;
 pub mod service;
 pub mod spec;
 pub mod stack;
-#[doc(hidden)]
 pub mod stop;
 pub mod subnet;
 pub mod task;
@@ -99,7 +84,6 @@ pub mod volume_move;
 pub use api_token::{ApiToken, BearerToken};
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
 pub use autoscale::{Autoscale, MetricTarget, ScaleEvent};
-#[doc(hidden)]
 pub use capability::Capability;
 pub use cluster::{
     BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation, SnapshotSettings,
@@ -127,7 +111,6 @@ pub use placement::{Affinity, GenericResource, MoveStatus, Placement, PlacementS
 pub use rights::{API_SOCKET_LABEL, Allowance, ApiRights, ApiRole};
 pub use rollout::{FailureAction, FailureRatio, Rollback, SlotFailures, SpecHistory, SpecOutcome, SpecRecord};
 pub use schedule::{Cron, MissedRuns, Schedule, ScheduleError, Zone};
-#[doc(hidden)]
 pub use service::FailureEvidence;
 pub use service::{Freshness, Revision, Service, TaskFailure, UpdateState, UpdateStatus};
 pub use spec::{

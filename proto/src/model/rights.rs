@@ -20,7 +20,6 @@ pub const PEER_HEADER: &str = "skep-peer";
 pub const TASK_HEADER: &str = "skep-task";
 /// Metadata of GetStackPlan with the name of the deploy call that the plan prepares. The audit log records
 /// a refusal under that name.
-#[doc(hidden)]
 pub const PLAN_FOR_HEADER: &str = "plan-for";
 /// The container label that asks for a read-only API socket. Its value is the path of the socket.
 pub const API_SOCKET_LABEL: &str = "skep.api-socket";
@@ -89,14 +88,11 @@ pub enum Allowance {
     /// A service of others that a route asks for forward auth. Its name is in lower case.
     Service(String),
     /// A port of a node or a link-local service, for a confined stack.
-    #[doc(hidden)]
     Reach(ReachTarget),
     /// A further server, `HOST[:PORT]` in lower case, from which a follower may fetch submodules and files of LFS.
-    #[doc(hidden)]
     GitServer(String),
     /// No exception, but a limit: all specs and builds are confined. It stands in this list because older
     /// managers refuse an unknown entry, but would drop an unknown field.
-    #[doc(hidden)]
     Confined,
 }
 

@@ -232,7 +232,6 @@ impl Service {
     }
 
     /// Returns whether the history marks an earlier spec version as failed.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_failed_version(&self, spec_version: u64) -> bool {
         self.history.past.iter().any(|it| it.spec_version == spec_version && it.outcome == SpecOutcome::Failed)

@@ -2,7 +2,6 @@
 //!
 //! A spec stores its routes as messages. The API checks them before they are stored.
 
-#[doc(hidden)]
 pub mod passwords;
 #[cfg(test)]
 mod tests;
@@ -49,7 +48,6 @@ pub fn wildcard_of(host: &str) -> Option<String> {
 }
 
 /// Returns whether a host is a wildcard for which a CA demands a DNS challenge.
-#[doc(hidden)]
 #[must_use]
 pub fn is_public_wildcard(host: &str) -> bool {
     host.strip_prefix("*.").is_some_and(|domain| domain.contains('.')) && !is_private_name(host)
@@ -57,7 +55,6 @@ pub fn is_public_wildcard(host: &str) -> bool {
 
 impl pb::ChallengeZone {
     /// Returns the zone of a wildcard, without values. The wildcard's own address record covers the server.
-    #[doc(hidden)]
     #[must_use]
     pub fn of(wildcard: &str) -> Self {
         let [name, server] = ["_acme-challenge", "skep-ns"].map(|label| wildcard.replacen('*', label, 1));
@@ -65,7 +62,6 @@ impl pb::ChallengeZone {
     }
 
     /// Returns the record that delegates the zone, as a line of a zone file.
-    #[doc(hidden)]
     #[must_use]
     pub fn delegation(&self) -> String {
         format!("{}. NS {}.", self.name, self.server)
@@ -187,14 +183,12 @@ impl pb::HttpRoute {
     }
 
     /// Returns whether the route has an option that version 0.2.0 does not know.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_site_options(&self) -> bool {
         self.https || self.compress != 0 || self.hide_password || self.allow_preflight || self.is_unjudged
     }
 
     /// Returns the wildcards for which the route asks the CA.
-    #[doc(hidden)]
     pub fn ordered_wildcards(&self) -> impl Iterator<Item = &str> {
         self.hosts().filter(|host| self.tls() == RouteTls::Auto && is_public_wildcard(host))
     }
@@ -233,7 +227,6 @@ impl pb::HttpRoute {
 
 impl ServiceSpec {
     /// Returns the port of the tasks for one of the service's routes. 0 means that the image decides.
-    #[doc(hidden)]
     #[must_use]
     pub fn port_of(&self, route: &pb::HttpRoute) -> u32 {
         let mut targets = self.ports.iter().filter(|port| port.protocol == Protocol::Tcp).map(|port| port.target);
@@ -251,7 +244,6 @@ impl pb::EdgeSettings {
     }
 
     /// Returns the networks whose connections must begin with a PROXY header.
-    #[doc(hidden)]
     #[must_use]
     pub fn senders(&self) -> &[String] {
         self.proxy_senders.as_ref().map_or(&[], |senders| &senders.networks)

@@ -136,7 +136,6 @@ pub struct TaskFailure {
 }
 
 /// What has shown that an update fails.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureEvidence {
     /// A task did not start, or did not keep running.
@@ -158,14 +157,12 @@ impl FailureEvidence {
 
 impl TaskFailure {
     /// Returns a failure that requests have shown. `slot` is any slot of the service.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_requests(slot: Slot, reason: String) -> Self {
         Self { task: FailureEvidence::NO_TASK, slot, node: None, reason }
     }
 
     /// Returns what has shown the failure.
-    #[doc(hidden)]
     #[must_use]
     pub fn evidence(&self) -> FailureEvidence {
         FailureEvidence::of(self.task)
@@ -231,7 +228,6 @@ impl Service {
     }
 
     /// Returns the ports to which the routes of the service lead. 0 means that the image decides.
-    #[doc(hidden)]
     #[must_use]
     pub fn http_ports(&self) -> Vec<u32> {
         let routes = self.spec.routes.iter().filter(|_| !self.removing);

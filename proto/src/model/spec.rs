@@ -79,7 +79,6 @@ impl MinAvailable {
 
     /// Returns the minimum during an update. It leaves one replica free, because the update could never begin
     /// otherwise.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_update(self, replicas: u32) -> u32 {
         self.of(replicas).min(replicas.saturating_sub(1))

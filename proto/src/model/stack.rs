@@ -22,7 +22,6 @@ pub const PRE_START_LABEL: &str = "skep.stack.pre-start-of";
 
 /// The service label with the time without requests after which a stack sleeps. Each service with a
 /// route must have it.
-#[doc(hidden)]
 pub const SLEEP_LABEL: &str = "skep.sleep";
 
 /// Maximum number of revisions in the history of a stack. Older ones are dropped.
@@ -33,11 +32,9 @@ pub const REVISIONS_MAX: usize = 10;
 pub const HISTORY_BYTES_MAX: usize = 2 << 20;
 
 /// The kind of a step that only warns of data.
-#[doc(hidden)]
 pub const DATA_STEP: &str = "data";
 
 /// Returns the id under which a stack remembers that its users have seen a notice.
-#[doc(hidden)]
 #[must_use]
 pub fn notice_id(text: &str) -> u64 {
     Sha256::digest(text).iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
@@ -50,7 +47,6 @@ pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
 }
 
 /// Parses a value of [`SLEEP_LABEL`]. The result is zero for "never", and `None` for an invalid value.
-#[doc(hidden)]
 #[must_use]
 pub fn parse_sleep(text: &str) -> Option<Duration> {
     let time = if text.is_empty() { Duration::ZERO } else { skep_common::duration::parse(text)? };
@@ -97,7 +93,6 @@ impl StackContent {
     }
 
     /// Returns whether the newest revision may still complete.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_open(&self) -> bool {
         matches!(self.state(), Some(pb::StackState::Deploying | pb::StackState::Failed))
@@ -110,7 +105,6 @@ impl StackContent {
     }
 
     /// Returns whether the newest revision undoes a deploy that has failed.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_automatic_rollback(&self) -> bool {
         self.is_rollback()
@@ -202,7 +196,6 @@ impl pb::StackRevision {
     }
 
     /// Returns the state that a history shows. A completed revision has failed if a wait for it has failed.
-    #[doc(hidden)]
     #[must_use]
     pub fn shown_state(&self) -> pb::StackState {
         match self.state() {
@@ -220,7 +213,6 @@ impl pb::StackRevision {
 
 impl pb::StackProgress {
     /// Returns the state of the stack from which a deploy begins.
-    #[doc(hidden)]
     #[must_use]
     pub fn base(&self) -> pb::StackBase {
         let mut base = pb::StackBase::default();

@@ -50,7 +50,6 @@ pub struct VolumeMove {
     /// Time of the last change. The store sets this field.
     pub updated_at: Moment,
     /// The slots whose tasks the move has stopped, as `SERVICE.SLOT`.
-    #[doc(hidden)]
     pub stopped_slots: Vec<String>,
 }
 

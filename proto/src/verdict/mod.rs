@@ -1,7 +1,6 @@
 //! Decides from a progress message whether a wait is over. The command line and the gRPC calls
 //! that wait share these rules.
 
-#[doc(hidden)]
 pub mod routes;
 pub mod service;
 pub mod stack;

@@ -10,7 +10,6 @@ pub const PENDING_TIME_MAX: Duration = Duration::from_secs(20);
 
 impl pb::RouteProgress {
     /// Judges the routes of a service whose tasks have matched its spec for the time `waited`.
-    #[doc(hidden)]
     #[must_use]
     pub fn judged(entries: Vec<pb::RouteEntry>, waited: Duration) -> Self {
         let is_late = waited >= PENDING_TIME_MAX;
@@ -27,7 +26,6 @@ impl pb::RouteProgress {
     }
 
     /// Returns whether the verdict is still open.
-    #[doc(hidden)]
     #[must_use]
     pub fn waits(&self) -> bool {
         !self.pending.is_empty() || self.awaits_certificates
@@ -36,7 +34,6 @@ impl pb::RouteProgress {
 
 impl pb::ReleaseReport {
     /// Says why the release waits, if it does.
-    #[doc(hidden)]
     #[must_use]
     pub fn wait_line(&self) -> Option<String> {
         let reason = match self.wait() {
@@ -53,7 +50,6 @@ impl pb::ReleaseReport {
 
 impl pb::ServiceProgress {
     /// Ends the wait for certificates. Their absence is only a warning, also for a client that has no more time.
-    #[doc(hidden)]
     pub fn forgo_certificates(&mut self) {
         if let Some(routes) = &mut self.routes {
             routes.awaits_certificates = false;
@@ -63,7 +59,6 @@ impl pb::ServiceProgress {
 
 impl pb::StackProgress {
     /// Says why requests hold the release of the stack, or of one of its services.
-    #[doc(hidden)]
     #[must_use]
     pub fn release_wait(&self) -> Option<String> {
         let of_services = self.services.iter().filter_map(|it| it.progress.as_ref()?.release.as_ref());
@@ -71,7 +66,6 @@ impl pb::StackProgress {
     }
 
     /// Does the same as [`pb::ServiceProgress::forgo_certificates`] for all services.
-    #[doc(hidden)]
     pub fn forgo_certificates(&mut self) {
         self.services.iter_mut().flat_map(|it| &mut it.progress).for_each(pb::ServiceProgress::forgo_certificates);
     }

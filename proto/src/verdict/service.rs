@@ -12,7 +12,6 @@ const REASONS_MAX: usize = 3;
 
 impl pb::SlotProgress {
     /// Returns what has shown the failure that this message describes.
-    #[doc(hidden)]
     #[must_use]
     pub fn evidence(&self) -> FailureEvidence {
         TaskId::from_bytes(&self.task).map_or(FailureEvidence::Task, FailureEvidence::of)
@@ -66,7 +65,6 @@ fn stuck_message(progress: &pb::ServiceProgress, name: &str) -> String {
 }
 
 /// Returns the reasons why tasks do not run. Slots with the same reason are listed together.
-#[doc(hidden)]
 #[must_use]
 pub fn reasons(progress: &pb::ServiceProgress) -> Vec<String> {
     let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();

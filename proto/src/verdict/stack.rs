@@ -105,7 +105,6 @@ pub fn first_unfinished(progress: &pb::StackProgress) -> Option<String> {
 }
 
 /// Says for which route a converged service waits.
-#[doc(hidden)]
 #[must_use]
 pub fn pending_route(progress: &pb::ServiceProgress) -> Option<String> {
     let routes = progress.routes.as_ref().filter(|routes| !routes.pending.is_empty())?;

@@ -39,7 +39,6 @@ pub use live::{
     StreamSelection,
 };
 pub use option_error::OptionError;
-#[doc(hidden)]
 pub use options::NodeIsolation;
 pub use options::{
     Device, JsonAttributes, LogExtras, LogTarget, Mount, MountAccess, MountSource, NamespaceMode, Namespaces,

@@ -142,7 +142,6 @@ pub enum NetworkMode {
 }
 
 /// Keeps a confined container from its machine. It reaches no port of a node, and no link-local service.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIsolation {
     /// The targets that it may reach nevertheless.

@@ -170,7 +170,6 @@ pub struct ContainerSpec {
     /// means a temporary directory, whose content is lost if the machine crashes.
     pub home: Option<PathBuf>,
     /// Set for a confined container.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub isolation: Option<NodeIsolation>,
 }

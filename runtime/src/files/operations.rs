@@ -254,7 +254,6 @@ pub fn copy_from_image(layers: &[PathBuf], path: &str, target: &Path) -> Result<
 ///
 /// # Errors
 /// If a directory cannot be created or changed, or if the image cannot be read.
-#[doc(hidden)]
 pub fn prepare_directory(
     top: &Path,
     subpath: &str,

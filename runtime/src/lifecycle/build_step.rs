@@ -37,7 +37,6 @@ impl Runtime {
     }
 
     /// Returns the memory limit of all build steps together in bytes, if the machine can set one.
-    #[doc(hidden)]
     #[must_use]
     pub fn memory_of_builds(&self) -> Option<u64> {
         let group = self.build_groups().into_iter().find(|group| group.has("memory"))?;

@@ -60,7 +60,6 @@ impl Runtime {
     ///
     /// # Errors
     /// If a container is being killed, or cannot be suspended in time. All containers then continue.
-    #[doc(hidden)]
     pub async fn hold(self: &Arc<Self>, ids: BTreeSet<ContainerId>, limit: Duration) -> Result<Hold, RuntimeError> {
         let containers: Vec<_> = ids.iter().filter_map(|id| self.registry.get(id).ok()).collect();
         let runtime = Arc::clone(self);
@@ -68,7 +67,6 @@ impl Runtime {
     }
 
     /// Returns whether a hold has suspended the container within the last `time`.
-    #[doc(hidden)]
     #[must_use]
     pub fn was_held_within(&self, id: &ContainerId, time: Duration) -> bool {
         let Ok(container) = self.registry.get(id) else { return false };

@@ -32,7 +32,6 @@ impl IdRanges {
 
 impl Runtime {
     /// Returns why confined containers keep the user ids of this machine. Only the first call asks the kernel.
-    #[doc(hidden)]
     #[must_use]
     pub fn id_mapping_obstacle(&self) -> Option<&str> {
         self.id_ranges.obstacle.get_or_init(|| id_mapping_obstacle(&self.config.data_dir)).as_deref()

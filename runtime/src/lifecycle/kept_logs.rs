@@ -42,7 +42,6 @@ impl Runtime {
     }
 
     /// Returns the directories that can have the log files of a container, the one with older lines first.
-    #[doc(hidden)]
     #[must_use]
     pub fn log_dirs(&self, id: &ContainerId) -> Vec<PathBuf> {
         let own = self.registry.get(id).ok().map(|container| container.dirs.logs(&container.record.spec));

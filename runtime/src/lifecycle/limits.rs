@@ -29,7 +29,6 @@ impl Runtime {
 
     /// Returns whether a container has run into its own memory limit. If not, a kill for the lack of
     /// memory came from outside. The answer holds until the container is removed.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_reached_memory_limit(&self, id: &ContainerId) -> bool {
         let Ok(container) = self.registry.get(id) else { return false };

@@ -62,7 +62,6 @@ pub(crate) mod watch;
 
 pub use error::RuntimeError;
 pub use halt::halt;
-#[doc(hidden)]
 pub use hold::{Hold, HoldError};
 pub use live::read_logs;
 pub use runtime::Runtime;

@@ -36,7 +36,6 @@ impl Runtime {
     }
 
     /// Returns how many processes of a container the kernel has killed for lack of memory.
-    #[doc(hidden)]
     #[must_use]
     pub fn memory_kills(&self, id: &skep_common::ContainerId) -> u64 {
         self.registry.get(id).map_or(0, |container| cgroup::memory_kills(&container.groups))

@@ -61,7 +61,6 @@ fn encode(out: &mut Vec<u8>, mut line: LogLine, attributes: &BTreeMap<String, St
 }
 
 /// Decodes one line of a file. Returns `None` if the line is damaged.
-#[doc(hidden)]
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<LogLine> {
     let record: JsonRecord<'_> = serde_json::from_slice(bytes).ok()?;

@@ -41,7 +41,6 @@ pub mod tag;
 
 pub use codec::{FileLimits, LineSplitter};
 pub use config::{JsonFile, LogConfig, LogOptionError, ReceiverConfig, SyslogConfig, SyslogFormat, SyslogServer};
-#[doc(hidden)]
 pub use directory::paths_in_order;
 pub use forward as net;
 pub use line::{LogItem, LogLine, LogQuery, Stream};

@@ -46,13 +46,11 @@ pub struct ShimOptions {
     /// the kernel kills the process with the highest score.
     pub oom_score_adj: i32,
     /// The user ids of a confined container.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ids: Option<MappedIds>,
 }
 
 /// The user ids of a confined container.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MappedIds {
     pub(crate) range: IdRange,

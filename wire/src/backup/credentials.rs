@@ -106,7 +106,6 @@ impl fmt::Debug for S3Credentials {
 }
 
 /// Returns the text of a file in UTF-8 or UTF-16, with the line ends of Unix.
-#[doc(hidden)]
 pub fn decode_text(file: &[u8]) -> String {
     let wide = |unit: fn([u8; 2]) -> u16| {
         String::from_utf16_lossy(&file.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())

@@ -60,12 +60,10 @@ impl RepoError {
     }
 
     /// Returns whether the object exists, but in an archive from which it cannot be read.
-    #[doc(hidden)]
     pub fn is_archived(&self) -> bool {
         self.is_archived
     }
 
-    #[doc(hidden)]
     pub fn archived(name: &str) -> Self {
         let message = format!(
             "{name} is archived in the target (Glacier); remove the lifecycle rule that does this, and restore the \
@@ -74,50 +72,41 @@ impl RepoError {
         Self { is_archived: true, ..Self::new(RepoErrorKind::Damaged, message) }
     }
 
-    #[doc(hidden)]
     pub fn retry_after(&self) -> Duration {
         self.retry_after
     }
 
-    #[doc(hidden)]
     pub fn with_retry_after(self, retry_after: Duration) -> Self {
         Self { retry_after, ..self }
     }
 
     /// Returns whether the target has answered, and its data is missing or wrong.
-    #[doc(hidden)]
     pub fn is_loss(&self) -> bool {
         matches!(self.kind, RepoErrorKind::NotFound | RepoErrorKind::Damaged)
     }
 
-    #[doc(hidden)]
     pub fn damaged(what: impl Display) -> Self {
         Self::new(RepoErrorKind::Damaged, format!("{what} is damaged in the target"))
     }
 
-    #[doc(hidden)]
     pub fn lost(what: impl Display) -> Self {
         Self::new(RepoErrorKind::Damaged, format!("{what} is damaged or missing in the target"))
     }
 
-    #[doc(hidden)]
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(RepoErrorKind::Invalid, message)
     }
 
-    #[doc(hidden)]
     pub fn cancelled() -> Self {
         Self::new(RepoErrorKind::Cancelled, "the operation was cancelled")
     }
 
     /// Describes a local failure. A `RepoError` that has passed through I/O code stays as it is.
-    #[doc(hidden)]
     pub fn local(action: impl Display, error: impl Into<io::Error>) -> Self {
         let describe = |error| Self::new(RepoErrorKind::Local, format!("failed to {action}: {error}"));
         error.into().downcast().unwrap_or_else(describe)
     }
 
-    #[doc(hidden)]
     pub fn file(verb: &str, path: &Path, error: impl Into<io::Error>) -> Self {
         Self::local(format_args!("{verb} {}", path.display()), error)
     }

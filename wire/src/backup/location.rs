@@ -18,17 +18,12 @@ const REGION_DOMAINS: [&str; 3] = [".digitaloceanspaces.com", ".your-objectstora
 /// A server, a bucket and a folder in it. Its text is a URL that means the same with any credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct S3Location {
-    #[doc(hidden)]
     pub endpoint: String,
-    #[doc(hidden)]
     pub bucket: String,
     /// Empty, or ends with a slash.
-    #[doc(hidden)]
     pub prefix: String,
-    #[doc(hidden)]
     pub region: String,
     /// Whether requests name the bucket in the host, and not in the path.
-    #[doc(hidden)]
     pub is_virtual_host: bool,
 }
 
@@ -39,7 +34,6 @@ impl S3Location {
     }
 
     /// Returns a sentence for a failed URL whose first part was taken as a server, but may mean a bucket.
-    #[doc(hidden)]
     pub fn doubt(url: &str) -> Option<String> {
         let first = url.trim().strip_prefix("s3://")?.split(['/', '?']).next()?;
         (first.contains('.') && !is_server(first) && !url.contains('@') && !url.contains("endpoint=")).then(|| {

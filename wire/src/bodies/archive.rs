@@ -6,12 +6,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PathHeader {
-    #[doc(hidden)]
     pub name: String,
-    #[doc(hidden)]
     pub size: u64,
     pub mode: u32,
-    #[doc(hidden)]
     pub mtime: String,
     pub link_target: String,
 }

@@ -44,26 +44,17 @@ pub struct ExecStart {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ExecInspect {
     #[serde(rename = "ID")]
-    #[doc(hidden)]
     pub id: String,
     pub running: bool,
     pub exit_code: Option<i32>,
-    #[doc(hidden)]
     pub process_config: ProcessConfig,
-    #[doc(hidden)]
     pub open_stdin: bool,
-    #[doc(hidden)]
     pub open_stderr: bool,
-    #[doc(hidden)]
     pub open_stdout: bool,
-    #[doc(hidden)]
     pub can_remove: bool,
     #[serde(rename = "ContainerID")]
-    #[doc(hidden)]
     pub container_id: String,
-    #[doc(hidden)]
     pub detach_keys: String,
-    #[doc(hidden)]
     pub pid: u32,
 }
 

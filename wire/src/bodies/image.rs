@@ -14,24 +14,19 @@ pub struct ImageSummary {
     pub containers: i64,
     pub created: i64,
     pub id: String,
-    #[doc(hidden)]
     pub labels: Option<BTreeMap<String, String>>,
-    #[doc(hidden)]
     pub parent_id: String,
-    #[doc(hidden)]
     pub repo_digests: Option<Vec<String>>,
     pub repo_tags: Option<Vec<String>>,
     pub shared_size: i64,
     pub size: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub virtual_size: Option<u64>,
 }
 
 impl ImageSummary {
     /// Changes the summary to the form in `/system/df`: adds the number of containers and the size
     /// of the shared layers, and replaces empty lists by `null`.
-    #[doc(hidden)]
     pub fn with_usage(mut self, containers: usize, shared_bytes: u64) -> Self {
         self.containers = i64::try_from(containers).unwrap_or(i64::MAX);
         self.shared_size = i64::try_from(shared_bytes).unwrap_or(i64::MAX);

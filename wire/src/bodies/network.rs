@@ -20,32 +20,23 @@ pub struct NetworkResource {
     #[serde(rename = "EnableIPv6")]
     pub enable_ipv6: bool,
     #[serde(rename = "IPAM")]
-    #[doc(hidden)]
     pub ipam: Ipam,
     pub internal: bool,
-    #[doc(hidden)]
     pub attachable: bool,
-    #[doc(hidden)]
     pub ingress: bool,
-    #[doc(hidden)]
     pub config_from: ConfigFrom,
-    #[doc(hidden)]
     pub config_only: bool,
-    #[doc(hidden)]
     pub containers: BTreeMap<String, NetworkContainer>,
-    #[doc(hidden)]
     pub options: BTreeMap<String, String>,
     #[serde(deserialize_with = "null_as_default")]
     pub labels: BTreeMap<String, String>,
     /// Whether `docker network prune` would remove the network.
     #[serde(skip)]
-    #[doc(hidden)]
     pub is_dangling: bool,
 }
 
 impl NetworkResource {
     /// Replaces the MTU of a predefined network, if the operator has chosen one.
-    #[doc(hidden)]
     pub fn with_mtu(mut self, mtu: Option<u32>) -> Self {
         if let Some((shown, mtu)) = self.options.get_mut("com.docker.network.driver.mtu").zip(mtu) {
             *shown = mtu.to_string();

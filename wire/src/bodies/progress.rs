@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ErrorLine {
     #[serde(rename = "errorDetail", default)]
-    #[doc(hidden)]
     pub detail: ErrorDetail,
     pub error: String,
 }
@@ -19,7 +18,6 @@ pub struct ErrorDetail {
 }
 
 impl ErrorLine {
-    #[doc(hidden)]
     pub fn new(error: &str) -> Self {
         Self { detail: ErrorDetail { message: error.to_owned() }, error: error.to_owned() }
     }
@@ -53,13 +51,11 @@ fn is_zero(number: &u64) -> bool {
 
 impl ProgressLine {
     /// Returns a line about the whole image.
-    #[doc(hidden)]
     pub fn status(status: impl Into<String>) -> Self {
         Self { status: status.into(), detail: None, id: None }
     }
 
     /// Returns the progress message `Pulling from REPOSITORY`, which starts an image pull.
-    #[doc(hidden)]
     pub fn pulling(repository: &str, tag: &str) -> Self {
         Self { status: format!("Pulling from {repository}"), detail: None, id: Some(tag.to_owned()) }
     }

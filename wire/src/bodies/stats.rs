@@ -12,15 +12,11 @@ use super::null_as_default;
 pub struct Stats {
     pub name: String,
     pub id: String,
-    #[doc(hidden)]
     pub read: String,
-    #[doc(hidden)]
     pub preread: String,
     pub pids_stats: PidsStats,
     pub blkio_stats: BlockStats,
-    #[doc(hidden)]
     pub num_procs: u32,
-    #[doc(hidden)]
     pub storage_stats: BTreeMap<String, u64>,
     pub cpu_stats: CpuStats,
     pub precpu_stats: CpuStats,
@@ -35,7 +31,6 @@ pub struct PidsStats {
     #[serde(skip_serializing_if = "is_zero")]
     pub current: u64,
     #[serde(skip_serializing_if = "is_zero")]
-    #[doc(hidden)]
     pub limit: u64,
 }
 
@@ -43,28 +38,19 @@ pub struct PidsStats {
 #[serde(default)]
 pub struct BlockStats {
     pub io_service_bytes_recursive: Option<Vec<BlockEntry>>,
-    #[doc(hidden)]
     pub io_serviced_recursive: Option<Vec<BlockEntry>>,
-    #[doc(hidden)]
     pub io_queue_recursive: Option<()>,
-    #[doc(hidden)]
     pub io_service_time_recursive: Option<()>,
-    #[doc(hidden)]
     pub io_wait_time_recursive: Option<()>,
-    #[doc(hidden)]
     pub io_merged_recursive: Option<()>,
-    #[doc(hidden)]
     pub io_time_recursive: Option<()>,
-    #[doc(hidden)]
     pub sectors_recursive: Option<()>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BlockEntry {
-    #[doc(hidden)]
     pub major: u64,
-    #[doc(hidden)]
     pub minor: u64,
     pub op: String,
     pub value: u64,
@@ -78,7 +64,6 @@ pub struct CpuStats {
     pub system_cpu_usage: u64,
     #[serde(skip_serializing_if = "is_zero")]
     pub online_cpus: u64,
-    #[doc(hidden)]
     pub throttling_data: Throttling,
 }
 
@@ -87,11 +72,8 @@ pub struct CpuStats {
 pub struct CpuUsage {
     pub total_usage: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[doc(hidden)]
     pub percpu_usage: Vec<u64>,
-    #[doc(hidden)]
     pub usage_in_kernelmode: u64,
-    #[doc(hidden)]
     pub usage_in_usermode: u64,
 }
 
@@ -109,12 +91,10 @@ pub struct MemoryStats {
     #[serde(skip_serializing_if = "is_zero")]
     pub usage: u64,
     #[serde(skip_serializing_if = "is_zero")]
-    #[doc(hidden)]
     pub max_usage: u64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "null_as_default")]
     pub stats: BTreeMap<String, u64>,
     #[serde(skip_serializing_if = "is_zero")]
-    #[doc(hidden)]
     pub failcnt: u64,
     #[serde(skip_serializing_if = "is_zero")]
     pub limit: u64,
@@ -124,18 +104,12 @@ pub struct MemoryStats {
 #[serde(default)]
 pub struct NetworkStats {
     pub rx_bytes: u64,
-    #[doc(hidden)]
     pub rx_packets: u64,
-    #[doc(hidden)]
     pub rx_errors: u64,
-    #[doc(hidden)]
     pub rx_dropped: u64,
     pub tx_bytes: u64,
-    #[doc(hidden)]
     pub tx_packets: u64,
-    #[doc(hidden)]
     pub tx_errors: u64,
-    #[doc(hidden)]
     pub tx_dropped: u64,
 }
 

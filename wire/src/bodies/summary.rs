@@ -15,7 +15,6 @@ pub struct ContainerSummary {
     pub names: Vec<String>,
     pub image: String,
     #[serde(rename = "ImageID")]
-    #[doc(hidden)]
     pub image_id: String,
     pub command: String,
     pub created: u64,
@@ -29,7 +28,6 @@ pub struct ContainerSummary {
     pub labels: BTreeMap<String, String>,
     pub state: String,
     pub status: String,
-    #[doc(hidden)]
     pub host_config: HostConfigSummary,
     pub network_settings: NetworkSettingsSummary,
     #[serde(deserialize_with = "null_as_default")]
@@ -55,22 +53,16 @@ pub struct NetworkSettingsSummary {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MountSummary {
-    #[doc(hidden)]
     pub r#type: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     pub source: String,
-    #[doc(hidden)]
     pub destination: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    #[doc(hidden)]
     pub driver: String,
-    #[doc(hidden)]
     pub mode: String,
     #[serde(rename = "RW")]
-    #[doc(hidden)]
     pub is_writable: bool,
-    #[doc(hidden)]
     pub propagation: String,
 }
 
@@ -90,7 +82,6 @@ impl ContainerSummary {
     /// Replaces the image name with the image id if the name no longer refers to the container's
     /// image. `id_of` looks up the current id for a name. A name with a digest is always kept,
     /// because it cannot refer to a different image.
-    #[doc(hidden)]
     pub fn with_current_image(mut self, id_of: impl FnOnce(&str) -> Option<String>) -> Self {
         if !self.image.contains('@') && id_of(&self.image).as_ref() != Some(&self.image_id) {
             self.image.clone_from(&self.image_id);
@@ -100,7 +91,6 @@ impl ContainerSummary {
 
     /// Adds the sizes of the writable layer and of the whole root filesystem in bytes. As in
     /// Docker, the size of an empty writable layer is left out.
-    #[doc(hidden)]
     pub fn with_size(mut self, (writable, root): (u64, u64)) -> Self {
         (self.size_rw, self.size_root_fs) = (Some(writable).filter(|size| *size != 0), Some(root));
         self

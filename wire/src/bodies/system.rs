@@ -13,13 +13,10 @@ pub struct EventMessage {
     /// The fields `status`, `id` and `from` are from old versions of Docker. Only events of
     /// containers and images have them.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub status: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub from: Option<String>,
     #[serde(rename = "Type")]
     pub kind: String,
@@ -27,9 +24,7 @@ pub struct EventMessage {
     pub action: String,
     #[serde(rename = "Actor")]
     pub actor: Actor,
-    #[doc(hidden)]
     pub scope: String,
-    #[doc(hidden)]
     pub time: u64,
     #[serde(rename = "timeNano")]
     pub time_nano: u64,
@@ -56,7 +51,6 @@ pub struct DiskUsage {
 }
 
 /// [`DiskUsage`] with the blobs of the cluster's registry. `LayersSize` includes them, for Docker's clients.
-#[doc(hidden)]
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeDiskUsage {
     #[serde(flatten)]

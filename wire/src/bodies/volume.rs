@@ -11,13 +11,11 @@ use super::null_as_default;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Volume {
-    #[doc(hidden)]
     pub created_at: String,
     pub driver: String,
     pub labels: Option<BTreeMap<String, String>>,
     pub mountpoint: String,
     pub name: String,
-    #[doc(hidden)]
     pub options: Option<BTreeMap<String, String>>,
     pub scope: String,
     /// Docker's field for the details of a driver. Set only if the volume has the mark of a move.
@@ -36,7 +34,6 @@ pub struct VolumeUsage {
 
 impl Volume {
     /// Adds the number of containers that refer to the volume, and the size of its files.
-    #[doc(hidden)]
     pub fn with_usage(mut self, ref_count: usize, size: i64) -> Self {
         self.usage_data = Some(VolumeUsage { ref_count, size });
         self
@@ -74,7 +71,6 @@ pub struct VolumesPruned {
 }
 
 /// The response body of `/volumes/prune`, with a field that Docker does not have.
-#[doc(hidden)]
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct VolumePruneReport {
@@ -87,7 +83,6 @@ pub struct VolumePruneReport {
 
 /// The result of the snapshot before the removal of a volume. Only a client that sets the parameter
 /// `snapshot` gets it.
-#[doc(hidden)]
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct VolumeSnapshotReport {

@@ -139,7 +139,6 @@ async fn next_packet(input: &mut RpcInput) -> Result<FilePacket, Status> {
 pub struct FolderReceiver(pub Rpc);
 
 /// Returns the folder of a client that sends these encoded packets. The fuzzer uses it.
-#[doc(hidden)]
 #[must_use]
 pub fn recorded_folder(packets: Vec<Bytes>) -> Box<dyn ClientFolder> {
     Box::new(FolderReceiver(Rpc::recorded(packets)))

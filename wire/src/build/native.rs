@@ -27,7 +27,6 @@ pub struct NativeBuild {
 
 impl NativeBuild {
     /// Returns the word "image" and the tags, for the audit log.
-    #[doc(hidden)]
     pub fn title(&self) -> String {
         self.outputs.iter().flat_map(BuildOutput::tags).fold("image".to_owned(), |text, tag| text + " " + tag)
     }
@@ -63,7 +62,6 @@ pub enum BuildOutput {
 
 impl BuildOutput {
     /// Returns the names that the image gets.
-    #[doc(hidden)]
     pub fn tags(&self) -> &[String] {
         if let Self::Image { tags, .. } = self { tags } else { &[] }
     }
@@ -96,7 +94,6 @@ pub struct StoredFiles {
 }
 
 /// The start of the transfer by which clients learn the `NAME@DIGEST` of a pushed image.
-#[doc(hidden)]
 pub const PUSHED: &str = "pushing manifest for ";
 
 /// The error by which clients recognize a cancelled step.

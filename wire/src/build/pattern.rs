@@ -14,7 +14,6 @@ use super::text::{decode, quoted};
 pub struct PatternError(String);
 
 /// Returns the relative form of a path, without `.`, empty names and the `..` that can be resolved.
-#[doc(hidden)]
 pub fn clean_path(path: &str) -> String {
     let mut names = Vec::new();
     for name in path.split('/') {

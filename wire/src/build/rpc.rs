@@ -27,7 +27,6 @@ use tonic::codec::{DecodeBuf, Decoder, EncodeBody, EncodeBuf, Encoder};
 use tonic::{Code, Status, Streaming};
 
 /// Size of the pieces in which files and streams are sent.
-#[doc(hidden)]
 pub const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of queued messages of a call. The sender waits while the queue is full.
 const QUEUED_MAX: usize = 64;
@@ -135,7 +134,6 @@ impl RpcOutput {
     }
 
     /// Like [`Self::send`], for a blocking thread.
-    #[doc(hidden)]
     pub fn send_blocking(&self, message: &impl Message) -> io::Result<()> {
         self.0.blocking_send(Ok(message.encode_to_vec().into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
@@ -153,13 +151,11 @@ impl RpcOutput {
         Ok(())
     }
 
-    #[doc(hidden)]
     pub fn is_closed(&self) -> bool {
         self.0.is_closed()
     }
 
     /// Aborts the call, so that the other side cannot take a part for the whole.
-    #[doc(hidden)]
     pub async fn fail(&self, status: Status) {
         // This fails only if the call has already ended.
         let _ = self.0.send(Err(status)).await;
@@ -180,7 +176,6 @@ impl Write for RpcOutput {
 
 impl Rpc {
     /// Returns a call whose other side sends these messages, and ignores all answers.
-    #[doc(hidden)]
     pub fn recorded(messages: Vec<Bytes>) -> Self {
         let (output, answers) = channel();
         tokio::spawn(answers.count());
@@ -203,7 +198,6 @@ impl Rpc {
     }
 
     /// Ends the output, and waits until the server has ended the call.
-    #[doc(hidden)]
     pub async fn finish(self) -> Result<(), Status> {
         let Self { mut input, output } = self;
         drop(output);
@@ -249,17 +243,14 @@ fn channel() -> (RpcOutput, ReceiverStream<Result<Bytes, Status>>) {
 
 /// Makes calls on a connection.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct RpcCaller {
     sender: SendRequest<Body>,
     /// The shared key of the session, with which a Docker client names its project.
-    #[doc(hidden)]
     pub project: String,
 }
 
 impl RpcCaller {
     /// Returns the caller, and a future that must run until the connection ends.
-    #[doc(hidden)]
     pub async fn connect(connection: Box<dyn Transport>) -> Option<(Self, BoxFuture<'static, hyper::Result<()>>)> {
         let mut client = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
         client.initial_stream_window_size(CALL_WINDOW_BYTES).initial_connection_window_size(CONNECTION_WINDOW_BYTES);
@@ -268,7 +259,6 @@ impl RpcCaller {
     }
 
     /// Begins a call. Does not wait for the server, which may need a message before it answers.
-    #[doc(hidden)]
     pub fn call(&self, path: &str, metadata: &[(&str, &[String])]) -> Rpc {
         let mut request =
             Request::post(format!("http://session{path}")).header(CONTENT_TYPE, GRPC).header(TE, "trailers");
@@ -301,7 +291,6 @@ impl RpcCaller {
     }
 
     /// Makes a call with one message in each direction.
-    #[doc(hidden)]
     pub async fn ask<M: Message + Default>(&self, path: &str, question: &impl Message) -> Result<M, Status> {
         let Rpc { mut input, output } = self.call(path, &[]);
         // If the server has already refused the call, the input has the reason.
@@ -334,7 +323,6 @@ impl Decoder for Unparsed {
 }
 
 /// Converts the failure of a call for the builder.
-#[doc(hidden)]
 pub fn io_error(status: Status) -> io::Error {
     io::Error::other(status.message())
 }

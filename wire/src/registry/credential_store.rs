@@ -106,7 +106,6 @@ impl CredentialStore {
     }
 
     /// Returns a store whose file and helpers are in `directory`.
-    #[doc(hidden)]
     pub fn in_directory(directory: &Path) -> Self {
         Self { path: directory.join("config.json"), environment: vec![("PATH", directory.into())] }
     }
@@ -130,7 +129,6 @@ impl CredentialStore {
     }
 
     /// Like [`Self::get`], but does not block while a helper runs, and limits the helper's time.
-    #[doc(hidden)]
     pub async fn get_in_background(&self, registry: &str) -> Result<Option<Credentials>, CredentialError> {
         let config = self.read()?;
         let Some(helper) = config.helper(registry) else { return Ok(config.credentials(registry)) };

@@ -51,7 +51,6 @@ impl Credentials {
     }
 
     /// Returns the `Authorization` header value for a [`Self::registry_token`].
-    #[doc(hidden)]
     pub fn bearer(&self) -> Option<String> {
         match self {
             Self::Password { username, password } if username == REGISTRY_TOKEN_USER => {
@@ -63,7 +62,6 @@ impl Credentials {
 
     /// Returns the `Authorization` header value for Basic authentication. Returns `None` for an
     /// identity token, because only a token service accepts such a token.
-    #[doc(hidden)]
     pub fn basic(&self) -> Option<String> {
         match self {
             Self::Password { username, password } => {

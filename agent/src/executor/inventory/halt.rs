@@ -14,7 +14,6 @@ use super::source::{MountTable, Source};
 
 /// Calls `halt`, which stops all containers, and records the bound data that it has left empty. The
 /// daemon must not run.
-#[doc(hidden)]
 pub fn with_scratch_recorded<T>(data_dir: &Path, halt: impl FnOnce() -> T) -> T {
     let root = data_dir.join("volumes");
     let is_usable = check_responds(&root, SHORT_RESPONSE_TIME).is_ok() && root.exists();

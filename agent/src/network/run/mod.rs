@@ -10,6 +10,5 @@ mod probe;
 mod tasks;
 
 pub use apply::NodeNetworks;
-#[doc(hidden)]
 pub use edge::ServiceRequests;
 pub use tasks::ConnectTaskError;

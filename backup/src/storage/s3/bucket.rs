@@ -51,7 +51,6 @@ pub trait S3Signer: Send + Sync {
     async fn sign(&self, request: &S3Request) -> Result<String>;
 
     /// Returns a URL that permits a write. It may demand the header `Content-MD5` with the value `md5`.
-    #[doc(hidden)]
     async fn sign_upload(&self, name: &str, _md5: &str) -> Result<String> {
         self.sign(&S3Request::Put(name.into())).await
     }
@@ -113,7 +112,6 @@ impl S3Bucket {
     ///
     /// # Errors
     /// If the name is invalid.
-    #[doc(hidden)]
     pub fn upload_url(&self, name: &str, md5: &str) -> Result<String> {
         check_name(name)?;
         let key = format!("{}{name}", self.location.prefix);

@@ -20,14 +20,12 @@ const SEND_TRUE: &str = "\"x-skep: {send: true}\" in the long syntax of the moun
 
 impl Stack {
     /// Returns whether a mount has a relative path.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_relative_paths(&self) -> bool {
         !self.relative_mounts.is_empty()
     }
 
     /// Returns the mounted relative paths that bring files along, such as code or settings.
-    #[doc(hidden)]
     pub fn project_files(&self, local: impl Fn(&str) -> LocalFiles) -> Vec<String> {
         let sources: BTreeSet<&String> = self.relative_mounts.iter().map(|mount| &mount.source).collect();
         sources.into_iter().filter(|source| local(source).has_content()).cloned().collect()
@@ -35,14 +33,12 @@ impl Stack {
 
     /// Returns the name and the source of each path that [`Stack::place_paths`] has left on a node or in a
     /// volume, unless its mount says how to treat it.
-    #[doc(hidden)]
     #[must_use]
     pub fn unsent_paths(&self) -> &[(String, String)] {
         &self.unsent_paths
     }
 
     /// Returns each bind mount of an awaited job whose source belongs to the project, with the job's name.
-    #[doc(hidden)]
     #[must_use]
     pub fn inputs_of_jobs(&self) -> Vec<(&str, &pb::Mount)> {
         let jobs = awaited_jobs(&self.spec);
@@ -56,7 +52,6 @@ impl Stack {
     }
 
     /// Returns the client's path and the line of a relative mount, unless it has `send: false`.
-    #[doc(hidden)]
     #[must_use]
     pub fn relative_source(&self, service: &str, target: &str) -> Option<(&str, &Place)> {
         let mount = self.relative_mounts.iter().find(|it| it.service == service && it.target == target)?;
@@ -65,7 +60,6 @@ impl Stack {
 
     /// Replaces the client's folder in the mounts with relative paths, and updates `project_mounts`.
     /// Returns the notices, and adds the refusals to the missing input.
-    #[doc(hidden)]
     pub fn place_paths(&mut self, facts: &PathFacts<'_>) -> Vec<Remark> {
         let paths = self.project_paths(facts);
         if let Some(path) = paths.get(PATHS_MAX) {

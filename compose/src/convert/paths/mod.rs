@@ -28,7 +28,6 @@ use crate::remark::Place;
 const KEPT_LABEL: &str = "skep.stack.kept-paths";
 
 /// The content of a path on the client's machine.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalFiles {
     /// Nothing is there.
@@ -54,7 +53,6 @@ impl LocalFiles {
 }
 
 /// The facts outside of the Compose files on which the home of a path depends.
-#[doc(hidden)]
 #[expect(missing_debug_implementations, reason = "a field is a function")]
 pub struct PathFacts<'a> {
     /// The services of all stacks that the client may see.

@@ -24,7 +24,6 @@ const DELETED_MAX: usize = 1_024;
 type CopyEvents = BTreeMap<NonZeroU64, (u64, u64)>;
 
 /// Binds a service to a volume or path of this machine.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BoundCopy {
@@ -41,7 +40,6 @@ pub struct BoundCopy {
 }
 
 /// The bound data and the deleted volumes of this machine.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataBindings {
@@ -131,7 +129,6 @@ impl BindingsFile {
     }
 }
 
-#[doc(hidden)]
 impl Volumes {
     /// Stores that a service is about to write to a named volume, so that a prune keeps its files. Does
     /// nothing for another name, or for a volume with mount options.

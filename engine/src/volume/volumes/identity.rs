@@ -16,7 +16,6 @@ use crate::volume::record::{CarriedIdentity, VolumeRecord};
 use crate::volume::{VolumeError, options};
 
 /// Identifies the data of a volume on all machines.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeIdentity {
     /// A move carries the id along. Any other copy has another id.
@@ -25,7 +24,6 @@ pub struct VolumeIdentity {
     pub generation: u32,
 }
 
-#[doc(hidden)]
 impl Volumes {
     /// Returns the source of the ids of this machine's directories.
     #[must_use]

@@ -31,7 +31,6 @@ impl Volumes {
     }
 
     /// Like [`Self::has_kept_data`], but after the first `true`, the volume stays even without files.
-    #[doc(hidden)]
     #[must_use]
     pub fn confirm_kept_data(&self, name: &str) -> bool {
         let has_data = self.has_kept_data(name);
@@ -47,7 +46,6 @@ impl Volumes {
     ///
     /// # Errors
     /// If the volume is missing, or if its record cannot be written.
-    #[doc(hidden)]
     pub fn keep(&self, name: &str, labels: BTreeMap<String, String>, is_unused: bool) -> Result<(), VolumeError> {
         let _lock = self.lock(name);
         let before = self.existing(name)?.record;
@@ -74,7 +72,6 @@ impl Volumes {
 
     /// Returns whether [`Self::keep`] was called for a volume, and the volume has data. Files that
     /// cannot be read count as data.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_kept_data(&self, name: &str) -> bool {
         let Some(initial) = self.stored(name).and_then(|it| it.record.labels.get(INITIAL_FILES).cloned()) else {

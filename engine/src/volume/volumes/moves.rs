@@ -196,7 +196,6 @@ impl Volumes {
     ///
     /// # Errors
     /// See [`Self::install`].
-    #[doc(hidden)]
     pub fn install_or_await(&self, name: &str, move_id: &str) -> Result<bool, VolumeError> {
         self.install(name, move_id)?;
         let is_here = self.get(name).is_ok_and(|volume| !volume.is_old());
@@ -269,7 +268,6 @@ impl Volumes {
     ///
     /// # Errors
     /// If a mark cannot be stored. The call can be repeated.
-    #[doc(hidden)]
     pub fn keep_unknown_moves(&self, is_known: &dyn Fn(&str) -> bool, is_restored: bool) -> Result<(), VolumeError> {
         self.install_missed()?;
         let may_have_left = |volume: &StoredVolume| {

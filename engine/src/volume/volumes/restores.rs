@@ -21,7 +21,6 @@ const RESTORING: &str = ".restoring";
 /// The label with the name of the copy from which a volume was installed.
 const RESTORED: &str = "skep.restored";
 
-#[doc(hidden)]
 impl Volumes {
     /// Returns a folder for the temporary files of snapshots, on the filesystem of the volumes.
     #[must_use]

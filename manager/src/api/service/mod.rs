@@ -21,5 +21,4 @@ mod task;
 mod verdict;
 
 pub use control::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
-#[doc(hidden)]
 pub use notify::{post_message, post_to_webhook};

@@ -78,7 +78,6 @@ pub async fn post_to_webhook(store: &Store, url: &str, json: String) -> io::Resu
 ///
 /// # Errors
 /// Like [`post_to_webhook`]. The kind `InvalidData` means that the receiver works, and has refused the request.
-#[doc(hidden)]
 pub async fn post_message(store: &Store, request: Result<Request<Bytes>, http::Error>) -> io::Result<()> {
     let request = request.map_err(io::Error::other)?;
     let posting = async { store.web().await.send(request, &WebOptions::default()).await };

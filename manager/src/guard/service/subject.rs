@@ -13,7 +13,6 @@ use crate::limits::REQUEST_BYTES_MAX;
 const READ_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the object that a request names, as in `service web`, for the audit log.
-#[doc(hidden)]
 pub async fn named_object(request: http::Request<Body>) -> Option<String> {
     let (kind, field) = name_field(request.uri().path().rsplit('/').next()?)?;
     let reading = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect();

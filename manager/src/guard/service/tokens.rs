@@ -34,7 +34,6 @@ impl ApiTokens {
     }
 
     /// Returns whether the swarm has a rule for logins.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_login_rules(&self) -> bool {
         self.0.read().login_rules().next().is_some()

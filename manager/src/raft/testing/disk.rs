@@ -72,7 +72,6 @@ impl MemoryDisk {
     ///
     /// # Panics
     /// Never, because no other thread has the store.
-    #[doc(hidden)]
     #[must_use]
     pub fn new_restored(raft_id: u64, state: State, term: u64) -> Self {
         let metadata = SnapshotMetadata { index: state.index(), term, ..new_cluster_base(raft_id) };

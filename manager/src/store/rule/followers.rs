@@ -16,20 +16,17 @@ pub(in super::super) type FollowerTable = BTreeMap<String, Arc<pb::Follower>>;
 
 impl State {
     /// Returns all followers, with their secrets.
-    #[doc(hidden)]
     pub fn followers(&self) -> impl Iterator<Item = &Arc<pb::Follower>> {
         self.followers.values()
     }
 
     /// Returns a follower, with its secrets.
-    #[doc(hidden)]
     #[must_use]
     pub fn follower(&self, name: &str) -> Option<&Arc<pb::Follower>> {
         self.followers.get(&name.to_ascii_lowercase())
     }
 
     /// Returns whether any manager may take a follower over, because its own one is down or gone.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_vacant(&self, follower: &pb::Follower) -> bool {
         let node = follower.node.parse().ok().and_then(|id| self.node(id));

@@ -22,7 +22,6 @@ impl fmt::Debug for NotifyRecord {
 
 impl Change {
     /// Returns the change that replaces the state of the notifications.
-    #[doc(hidden)]
     #[must_use]
     pub fn notify(state: pb::NotifyState) -> Self {
         Self::SetNotify(NotifyRecord(Arc::new(state)))
@@ -31,14 +30,12 @@ impl Change {
 
 impl State {
     /// Returns the state of the notifications.
-    #[doc(hidden)]
     #[must_use]
     pub fn notify(&self) -> &pb::NotifyState {
         &self.notify.0
     }
 
     /// Forgets the webhook, so that a copy of the swarm posts nothing.
-    #[doc(hidden)]
     pub fn switch_notify_off(&mut self) {
         self.notify = NotifyRecord::default();
     }

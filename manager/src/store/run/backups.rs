@@ -19,7 +19,6 @@ use crate::store::State;
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The access of a manager to the targets. Each target has its secrets, and each error is a sentence.
-#[doc(hidden)]
 #[async_trait::async_trait]
 pub trait TargetAccess: Debug + Send + Sync {
     /// Tests a target, and makes this swarm its writer. Returns the spelling of the recovery key to store.
@@ -92,7 +91,6 @@ impl BackupLink {
 
 impl Store {
     /// Gives this manager its way to the backup targets.
-    #[doc(hidden)]
     pub fn set_target_access(&self, access: Arc<dyn TargetAccess>) {
         *self.inner.backups.access.lock() = Some(access);
     }

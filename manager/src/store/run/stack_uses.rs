@@ -63,7 +63,6 @@ impl Drop for StackUse {
 
 impl Store {
     /// Begins to wake a stack, if this manager leads.
-    #[doc(hidden)]
     pub fn use_stack(&self, name: &str) -> StackUse {
         let name = name.to_ascii_lowercase();
         *self.edges().uses.open.lock().entry(name.clone()).or_default() += 1;

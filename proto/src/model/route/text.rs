@@ -179,7 +179,6 @@ impl pb::ServiceSpec {
     ///
     /// # Errors
     /// If a route is invalid.
-    #[doc(hidden)]
     pub fn complete_routes(&mut self) -> Result<(), ConvertError> {
         self.routes.retain(|route| !route.from_label);
         self.routes.iter_mut().try_for_each(pb::HttpRoute::normalize)?;

@@ -6,7 +6,6 @@ use super::wire::FileHeader;
 
 /// The machine's ids of a user namespace. The first id of the first range is its root, and each range
 /// continues the previous one. Other ids stay as they are, so the default changes nothing.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnerRanges {
     /// The ids of users.

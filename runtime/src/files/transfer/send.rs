@@ -43,7 +43,6 @@ pub fn send_tree(root: &Path, out: &mut dyn Write, meter: &TransferMeter) -> Res
 ///
 /// # Errors
 /// Same as [`send_tree`].
-#[doc(hidden)]
 pub fn send_tree_of(
     owners: OwnerRanges,
     root: &Path,

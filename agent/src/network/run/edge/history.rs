@@ -11,7 +11,6 @@ use super::NodeNetworks;
 use super::feed::record;
 
 /// What the edge has seen of one service.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct ServiceRequests {
     /// The stack of the service.
@@ -36,14 +35,12 @@ fn latencies(counters: &ServiceCounters) -> [u64; 8] {
 
 impl NodeNetworks {
     /// Returns whether an edge runs, or may run.
-    #[doc(hidden)]
     pub async fn has_edge(&self) -> bool {
         !matches!(self.0.edge.process.counters().await, Ok(None))
     }
 
     /// Returns the requests of each service with a route. Returns `None` if the edge does not answer, or if no
     /// leader has sent the routes. The edge then keeps its records.
-    #[doc(hidden)]
     pub async fn take_requests(&self) -> Option<BTreeMap<String, ServiceRequests>> {
         let edge = &self.0.edge;
         let routes = edge.state.lock().routes.clone()?;

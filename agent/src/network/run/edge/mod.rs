@@ -93,21 +93,18 @@ impl NodeEdge {
 
 impl NodeNetworks {
     /// Returns the configuration that this daemon has last given to its edge.
-    #[doc(hidden)]
     #[must_use]
     pub fn edge_config(&self) -> Option<Arc<EdgeConfig>> {
         self.0.edge.state.lock().config.clone()
     }
 
     /// Returns the machine's address for each other edge. Users know only this address.
-    #[doc(hidden)]
     #[must_use]
     pub fn edge_machines(&self) -> BTreeMap<SocketAddr, String> {
         self.0.wanted.lock().view.edge_machines()
     }
 
     /// Returns the reasons why routes do not work on this node.
-    #[doc(hidden)]
     #[must_use]
     pub fn edge_faults(&self) -> Vec<pb::EdgeFault> {
         self.0.edge.report.borrow().faults.clone()
