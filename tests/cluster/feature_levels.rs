@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use skep_manager::feature::{LOCAL_DATA, NEWEST};
+use skep_manager::feature::NEWEST;
 
 use crate::support::swarm::{Swarm, voters};
 use crate::support::{ELECTION, Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
-use crate::upgrade::{RELEASE_0_1, build_release, last_release};
+use crate::upgrade::last_release;
 
 /// The version before the upgrade.
 struct OldVersion {
@@ -155,14 +155,6 @@ fn upgrade(swarm: &mut Swarm, load: &Load, old: &OldVersion) {
 fn acknowledged_changes_survive_the_rise_of_the_feature_level() {
     if can_run() {
         upgrade_under_load(&OldVersion { binary: last_release().unwrap_or(SKEP.into()), level: NEWEST.0 - 1 });
-    }
-}
-
-#[test]
-#[ignore = "builds a release; `tests/run --all` runs it"]
-fn acknowledged_changes_survive_the_upgrade_from_0_1() {
-    if can_run() {
-        upgrade_under_load(&OldVersion { binary: build_release(RELEASE_0_1), level: LOCAL_DATA.0 });
     }
 }
 

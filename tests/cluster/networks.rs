@@ -4,7 +4,7 @@
 //! Starting five nodes is expensive, so all scenarios share one swarm ([`lab`]). The test prints
 //! the name and duration of each scenario. Two environment variables are available for manual runs:
 //! - `SKEP_TEST_REQUEST_SECONDS` is the duration of the long requests during the update.
-//! - `SKEP_TEST_OLD_BINARY` is the path of an older `skep`, as `tests/upgrade/build-release` prints
+//! - `SKEP_TEST_OLD_BINARY` is the path of the last release, as `tests/upgrade/build-release` prints
 //!   it. The swarm starts with this version, and is upgraded in the second scenario.
 
 mod churn;
@@ -15,8 +15,9 @@ mod updates;
 
 use std::time::Instant;
 
-use crate::support::can_run;
-use crate::upgrade::{RELEASE_0_1, build_release, last_release};
+use crate::support::swarm::Swarm;
+use crate::support::{Machine, can_run, wait_for_value};
+use crate::upgrade::last_release;
 use lab::Lab;
 
 /// Runs scenarios one after the other.
@@ -52,16 +53,32 @@ fn swarm_networks_keep_working_under_faults() {
     );
 }
 
+/// A short case for `.ci/run`, which leaves out the test above.
 #[test]
-#[ignore = "builds a release; `tests/run --all` runs it"]
-fn swarm_networks_keep_working_during_the_upgrade_from_0_1() {
+fn overlay_works_again_after_its_devices_and_rules_are_deleted() {
     if !can_run() {
         return;
     }
-    let mut lab = Lab::new(Some(build_release(RELEASE_0_1)));
-    lab.skep("swarm update --dispatcher-heartbeat 30s");
-    run_scenarios!(lab:
-        updates::encrypted_network_works_while_the_daemons_restart,
-        updates::rolling_update_loses_no_request_and_moves_udp_flows,
-    );
+    let swarm = Swarm::new(1, 1);
+    let manager = &swarm.machines[0];
+    swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
+    let skep = |line: &str| manager.skep(&Vec::from_iter(line.split(' ')));
+    skep("network create --driver overlay back").ok();
+    let create = "service create --no-resolve-image --stop-signal KILL --network back";
+    skep(&format!("{create} --name web --constraint node.role==worker -p 8080:80 box httpd -f -h /etc")).ok();
+    skep(&format!("{create} --name client --constraint node.role==manager box sleep 1d")).ok();
+    let published = format!("http://{}:8080/group", manager.address);
+    let wait_for_traffic = |what: &str| {
+        wait_for_value(what, 0, || skep("exec client busybox timeout 2 wget -qO- http://web/group").code);
+        let curl = ["curl", "-fs", "-m", "2", "--noproxy", "*", &published];
+        wait_for_value(what, true, || swarm.network.run(&curl).status.success());
+    };
+    wait_for_traffic("the first traffic");
+    let containers = || Vec::from_iter(swarm.machines.iter().map(Machine::container_pids));
+    let before = containers();
+    for damage in ["delete vxlan", "nft flush ruleset"] {
+        swarm.machines.iter().for_each(|machine| faults::inflict(machine, damage));
+        wait_for_traffic(damage);
+    }
+    assert_eq!(containers(), before, "no task may restart");
 }

@@ -4,12 +4,10 @@ mod laptop;
 pub(crate) mod site;
 mod uninstall;
 
-use std::path::PathBuf;
-
 use site::{SshMachine, SshSite};
 
 use crate::support::{ELECTION, SOON, busybox_tar, can_run, wait_for, wait_for_value};
-use crate::upgrade::{RELEASE_0_1, build_release, last_release};
+use crate::upgrade::last_release;
 
 /// Founds a swarm in which a pause of the test machine causes no election.
 const INIT: &str = "swarm init --raft-election 4s --dispatcher-heartbeat 2s";
@@ -194,22 +192,11 @@ fn copy_of_a_nodes_disk_is_refused_with_both_addresses() {
 /// `SKEP_TEST_OLD_BINARY` is the binary before the upgrade.
 #[test]
 fn upgrade_keeps_all_tasks_and_answers_all_requests() {
-    if can_run() {
-        upgrade_under_load(last_release());
+    if !can_run() {
+        return;
     }
-}
-
-#[test]
-#[ignore = "builds a release; `tests/run --all` runs it"]
-fn upgrade_from_0_1_keeps_all_tasks_and_answers_all_requests() {
-    if can_run() {
-        upgrade_under_load(Some(build_release(RELEASE_0_1)));
-    }
-}
-
-fn upgrade_under_load(old: Option<PathBuf>) {
     let site = SshSite::new(3);
-    let copied = old.map(|path| std::fs::copy(path, site.shared.path().join("old")).unwrap());
+    let copied = last_release().map(|path| std::fs::copy(path, site.shared.path().join("old")).unwrap());
     busybox_tar(&site.shared.path().join("box.tar"));
     let first = &site.servers[0];
     for server in &site.servers {

@@ -210,17 +210,10 @@ fn daemon_away(cluster: &mut Cluster, node: usize, signal: Signal, seconds: u64)
 }
 
 fn upgrade(cluster: &mut Cluster, nodes: &[usize]) -> Result<()> {
-    let is_slow = cluster.settings.slow_upgrade;
-    if is_slow {
-        cluster.ask("swarm update --dispatcher-heartbeat 10s")?;
-    }
     for &node in nodes {
         cluster.machines[node].binary.clone_from(&cluster.settings.binary);
         daemon_away(cluster, node, Term, 0)?;
         cluster.wait_for_tasks()?;
-    }
-    if is_slow {
-        cluster.ask("swarm update --dispatcher-heartbeat 1s")?;
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! Checks that the claims of a release still bind its slots to their data.
 
-use super::machine::{on_each, skep, unlock, unpack_data_directory, wait_for_rows};
-use super::{SINCE_0_2, SINCE_0_3, fixture, fixture_text};
-use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for};
+use super::machine::{on_each, open, open_worker, skep, unlock, unpack_data_directory, wait_for_rows};
+use super::{SINCE_0_2, SINCE_0_3, SINCE_0_4, fixture, fixture_text};
+use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for, wait_for_value};
 
 /// Deploys the file of the stack `gone`, which the release has removed.
 fn deploy_removed(machine: &Machine, release: &str, stack: &str) -> CommandResult {
@@ -90,4 +90,58 @@ fn permits_of_a_release_let_their_services_start_empty() {
             assert_eq!(machine.data_dir().join("volumes/emptied/_data").read_dir().unwrap().count(), 0);
         }
     });
+}
+
+#[test]
+fn data_of_stopped_and_removed_services_of_a_release_returns_after_a_prune() {
+    if !can_run() {
+        return;
+    }
+    on_each(SINCE_0_4, |machine, release| {
+        wait_for_claimed_data(machine, release);
+        let pruned = skep(machine, "volume prune -af");
+        assert!(pruned.err.contains("Kept volume dropped") && pruned.err.contains("Kept volume stopped"), "{pruned:?}");
+        skep(machine, "service scale -d stopped=1 resting_files=1").ok();
+        skep(machine, "service create -d --name dropped --mount src=dropped,dst=/data tiny:1 /show /greeting wait")
+            .ok();
+        skep(machine, &format!("stack deploy -d -c {} vanished", fixture(release, "implicit.yml").display())).ok();
+        wait_for_rows(machine, "stopped", "/data", "the rows of the stopped service");
+        wait_for_rows(machine, "dropped", "/data", "the rows of the dropped service");
+        wait_for_rows(machine, "resting_files", "/kept", "the rows of the resting stack");
+        wait_for_rows(machine, "vanished_files", "/kept", "the rows of the vanished stack");
+    });
+}
+
+/// The release has created this service with `--volume-move after=0s`. Its data is on the worker.
+#[test]
+fn service_that_a_release_has_allowed_to_leave_its_data_starts_empty() {
+    if !can_run() {
+        return;
+    }
+    on_each(SINCE_0_4, |machine, _| {
+        wait_for_value("the task", 0, || skep(machine, "exec cache /show /greeting").code);
+        assert_eq!(machine.data_dir().join("volumes/cache/_data").read_dir().unwrap().count(), 0);
+    });
+}
+
+#[test]
+fn worker_of_a_release_returns_with_its_data_and_its_lost_copy() {
+    if !can_run() {
+        return;
+    }
+    for release in SINCE_0_4 {
+        let network = TestNetwork::new();
+        let Some(manager) = open(&network, release) else { return };
+        let worker = open_worker(&network, release);
+        worker.wait_until_ready(&manager);
+        wait_for_rows(&manager, "departed", "/data", "the rows of departed");
+        wait_for_rows(&manager, "recovered", "/data", "the rows since the loss");
+        wait_for("the problem of the lost copy", SOON, || {
+            skep(&manager, "problems").out.find("Node m2 has returned with its copy of volume recovered")
+        });
+        let copies = manager.column(&["volume", "ls", "--cluster", "-f", "name=recovered"], "{{.Node}} {{.State}}");
+        assert_eq!(copies, ["m1 current", "m2 replaced"]);
+        skep(&manager, "service use-copy -d recovered --node m2").ok();
+        wait_for_rows(&manager, "recovered", "/data", "the rows of the lost copy");
+    }
 }

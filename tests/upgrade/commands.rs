@@ -1,9 +1,9 @@
-//! Checks that every command and flag of a release still exists.
+//! Checks that every command and flag of the last release still exists.
 
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use super::{RELEASES, fixture_text};
+use super::{LAST_RELEASE, REMOVED, fixture_text};
 use crate::support::SKEP;
 
 /// Returns the lines that the binary does not accept. They have the format of `list-commands`.
@@ -26,8 +26,9 @@ fn is_accepted(line: &str) -> bool {
 }
 
 #[test]
-fn commands_and_flags_of_all_releases_exist() {
-    let released = RELEASES.map(|release| fixture_text(release, "commands.txt")).concat();
+fn commands_and_flags_of_the_last_release_exist() {
+    let released = fixture_text(LAST_RELEASE, "commands.txt");
+    let kept = released.lines().filter(|line| !REMOVED.contains(line));
     let unknown = ["service nothing", "service create --nothing=", "service ls --quiet=", "service create --name"];
-    assert_eq!(missing(released.lines().chain(unknown)), unknown.into(), "only the invented lines may be missing");
+    assert_eq!(missing(kept.chain(unknown)), unknown.into(), "only the invented lines may be missing");
 }

@@ -57,9 +57,21 @@ pub(super) fn open(network: &TestNetwork, release: &str) -> Option<Machine> {
         }
         mount_target(&mut machine, release);
     }
+    // The history must not expire as the fixture ages.
+    machine.options.push("--history-days=3650".to_owned());
     machine.start();
     unlock(&machine, release);
     Some(machine)
+}
+
+/// Starts the worker of a release. Call it after [`open`], so that the machine gets its old address.
+pub(super) fn open_worker(network: &TestNetwork, release: &str) -> Machine {
+    let folder = format!("{release}/worker");
+    network.machine_with(|machine| {
+        unpack_data_directory(machine, &folder);
+        machine.disk = Some(mount_volumes(machine, &folder).expect("the manager has got a loop device"));
+        mount_target(machine, release);
+    })
 }
 
 /// Runs a check on the manager of each of these releases.

@@ -1,15 +1,17 @@
 //! Tests the two promises to the users of a release: its stored data opens whole, and programs that
 //! use its commands and its gRPC API keep working.
 //!
-//! `releases/COMMIT` contains what the binary of that commit wrote, and its interfaces.
-//! `make-fixtures` creates such a folder. So these tests need neither the git history nor the old
-//! binary. Only the callers of [`build_release`] need both.
+//! `releases/COMMIT` contains what the binary of that commit wrote. The last one also has its
+//! interfaces. `make-fixtures` creates such a folder. So only [`running`] needs the git history
+//! and the old binary.
 
 mod calls;
 mod claims;
 mod commands;
 mod followers;
+mod history;
 mod machine;
+mod rights;
 mod routes;
 mod running;
 mod snapshots;
@@ -18,13 +20,17 @@ mod wire;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 /// The commits of all releases, oldest first.
-const RELEASES: [&str; 5] = ["3c3fbbc6", "d8809833", RELEASE_0_1, "d2af7d78", "093c22df"];
+const RELEASES: [&str; 6] = ["3c3fbbc6", "d8809833", "1bdd662d", "d2af7d78", "093c22df", LAST_RELEASE];
 
-/// The release 0.1.0, with feature level 4. Its nodes know no identities of data, and no `swarm upgrade`.
-pub(crate) const RELEASE_0_1: &str = "1bdd662d";
+/// The release whose commands, gRPC API and running nodes this version supports.
+const LAST_RELEASE: &str = "a79e906f";
+
+/// The names of the last release that this version has removed on purpose. The changelog has the
+/// upgrade step for each. The forms are a line of `commands.txt`, `Service/Call`, `Message.field`
+/// and `Enum.VALUE`. The number of a removed field must be reserved.
+const REMOVED: &[&str] = &["service create --volume-move=", "service update --volume-move=", "Control/EndDeploy"];
 
 /// The releases with claims, routes and snapshots.
 const SINCE_0_2: &[&str] = RELEASES.split_at(3).1;
@@ -32,13 +38,9 @@ const SINCE_0_2: &[&str] = RELEASES.split_at(3).1;
 /// The releases with followers, sleeping stacks and paused routes, whose leader decides the claims.
 const SINCE_0_3: &[&str] = RELEASES.split_at(4).1;
 
-/// Builds a release from the git history, and returns the path of its binary.
-pub(crate) fn build_release(commit: &str) -> PathBuf {
-    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/build-release"));
-    let output = script.arg(commit).stderr(Stdio::inherit()).output().unwrap();
-    assert!(output.status.success(), "the release cannot be built");
-    String::from_utf8(output.stdout).unwrap().trim().into()
-}
+/// The releases with history, logins, confined stacks, wildcards and lost copies. They also have
+/// the files of their worker, in the folder `worker`.
+const SINCE_0_4: &[&str] = RELEASES.split_at(5).1;
 
 /// Returns the binary of the last release, if `SKEP_TEST_OLD_BINARY` names it.
 pub(crate) fn last_release() -> Option<PathBuf> {

@@ -1,11 +1,15 @@
 //! Upgrades running nodes of the last release, whose services have data.
 
+mod postgres;
+
 use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
 
 use skep_manager::feature::NEWEST;
 
+use super::LAST_RELEASE;
 use super::machine::skep;
-use super::{RELEASES, build_release};
 use crate::feature_levels::feature_level;
 use crate::support::swarm::{Swarm, voters};
 use crate::support::{CommandResult, Machine, SKEP, busybox_tar, can_run, wait_for_value};
@@ -23,6 +27,12 @@ volumes: {data: {}}";
 const GONE: &str = "
 services: {store: {<<: *box, volumes: ['stock:/data']}}
 volumes: {stock: {}}";
+
+/// Builds the last release from the git history, and returns the path of its binary.
+fn build_last_release() -> PathBuf {
+    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/build-release"));
+    CommandResult::of(script.arg(LAST_RELEASE).stderr(Stdio::inherit()).output().unwrap()).ok().trim().into()
+}
 
 /// Deploys services on the workers. Their image has the `VOLUME` /data.
 fn deploy(manager: &Machine, stack: &str, text: &str) -> CommandResult {
@@ -44,7 +54,7 @@ fn wait_for_own_rows(manager: &Machine, task: &str) {
 
 /// Returns a swarm of the last release with the stack `shop`, and with the data of the removed stack `gone`.
 fn swarm_with_data() -> Swarm {
-    let old = build_release(RELEASES[RELEASES.len() - 1]);
+    let old = build_last_release();
     let swarm = Swarm::with(3, 2, |machine| machine.binary.clone_from(&old));
     let manager = &swarm.machines[0];
     // A slow restart of a daemon must not move a task.
@@ -71,8 +81,9 @@ fn upgrade(swarm: &mut Swarm, index: usize) {
     machine.stop();
     machine.binary = SKEP.into();
     machine.start();
+    let nodes = swarm.machines.len();
     swarm.wait_until("all nodes to be ready", |lines| {
-        voters(lines) == 3 && lines.iter().filter(|line| line.contains(" Ready")).count() == 5
+        voters(lines) == 3 && lines.iter().filter(|line| line.contains(" Ready")).count() == nodes
     });
 }
 
@@ -91,10 +102,11 @@ fn data_survives_the_upgrade_from_the_last_release() {
         return;
     }
     let mut swarm = swarm_with_data();
-    for nodes in [0..3, 3..5] {
+    // The level waits for the workers.
+    for (nodes, level) in [(0..3, feature_level(&swarm.machines[0])), (3..5, NEWEST.0)] {
         let before = containers(&swarm);
         nodes.for_each(|index| upgrade(&mut swarm, index));
-        wait_for_value("the feature level", NEWEST.0, || feature_level(&swarm.machines[0]));
+        wait_for_value("the feature level", level, || feature_level(&swarm.machines[0]));
         TASKS.iter().for_each(|task| wait_for_own_rows(&swarm.machines[0], task));
         assert_eq!(containers(&swarm), before);
         replace_tasks(&swarm.machines[0]);

@@ -21,11 +21,17 @@ pub(super) fn assert_same_answers(machine: &Machine, release: &str, file: &str) 
     for question in questions {
         let (command, expected) = question.split_once('\n').unwrap();
         let found = machine.skep_during_election(&words(command)).ok();
-        let is_same = match (serde_json::from_str(expected), serde_json::from_str(&found)) {
-            (Ok(expected), Ok(found)) => is_part_of(&expected, &found),
-            _ => expected.trim() == found.trim(),
-        };
+        let (old, new) = (expected.trim().lines(), found.trim().lines());
+        let is_same =
+            old.clone().count() == new.clone().count() && old.zip(new).all(|(old, new)| is_same_line(old, new));
         assert!(is_same, "skep {command}\n{release} printed:\n{expected}\nthis version prints:\n{found}");
+    }
+}
+
+fn is_same_line(old: &str, new: &str) -> bool {
+    match (serde_json::from_str(old), serde_json::from_str(new)) {
+        (Ok(old), Ok(new)) => is_part_of(&old, &new),
+        _ => old == new,
     }
 }
 

@@ -1,21 +1,39 @@
-//! Checks that the proto files are compatible with those of each release.
+//! Checks that the proto files are compatible with those of the last release.
 //!
-//! Calls keep their paths. Fields and enum values keep their numbers and types. A message between
-//! nodes may lose a field if its number is reserved, but a message of the users' API may not.
+//! The public calls and their messages keep their names, numbers and types. Stored messages keep
+//! their numbers and types, and may lose a field if its number is reserved. All other messages are
+//! only sent between nodes, and are not compared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use prost::Message;
+use prost_types::descriptor_proto::ReservedRange;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet, MethodDescriptorProto,
 };
+use skep_proto::pb;
 
-use super::{RELEASES, fixture};
+use super::{LAST_RELEASE, REMOVED, fixture};
 
-/// The services that programs of users call.
-const USER_SERVICES: [&str; 4] = ["Control", "Local", "Authority", "Tunnels"];
+/// The messages that nodes write to their disks or to backups. They stand for all that they contain.
+const STORED: [&str; 14] = [
+    ".skep.v1.Assignment",
+    ".skep.v1.AuditRecord",
+    ".skep.v1.BackupPart",
+    ".skep.v1.Entry",
+    ".skep.v1.FollowedLog",
+    ".skep.v1.FrameHeader",
+    ".skep.v1.HistoryAnswer",
+    ".skep.v1.NetworkUpdate",
+    ".skep.v1.RequestRecords",
+    ".skep.v1.SecretPermit",
+    ".skep.v1.SnapshotChunk",
+    ".skep.v1.StackSnapshot",
+    ".skep.v1.TaskStatus",
+    ".skep.v1.TaskTemplate",
+];
 
 /// The definitions of all proto files, by their full names.
 #[derive(Clone, Default)]
@@ -48,45 +66,57 @@ impl Schema {
         }
     }
 
-    fn of_release(release: &str) -> Self {
-        Self::decode(&fs::read(fixture(release, "descriptors.binpb")).unwrap())
+    fn of_last_release() -> Self {
+        Self::decode(&fs::read(fixture(LAST_RELEASE, "descriptors.binpb")).unwrap())
     }
 }
 
 struct Comparison<'a> {
     old: &'a Schema,
     new: &'a Schema,
-    /// Whether names must stay, too. Generated code and JSON depend on them.
-    keeps_names: bool,
-    /// Whether the messages that are being compared belong to the users' API.
-    is_for_users: bool,
+    /// Whether the messages that are being compared belong to the users' API. Their names must stay,
+    /// because generated code and JSON depend on them.
+    is_public: bool,
+    removed: &'a [&'a str],
     compared: BTreeSet<(&'a str, &'a str)>,
     problems: Vec<String>,
 }
 
-/// Returns the changes from `old` to `new` that break a client, a node or stored data.
-fn breaking_changes(old: &Schema, new: &Schema, keeps_names: bool) -> Vec<String> {
+/// Returns the changes from `old` to `new` that break a client or stored data.
+fn breaking_changes(old: &Schema, new: &Schema, removed: &[&str]) -> Vec<String> {
     let mut comparison =
-        Comparison { old, new, keeps_names, is_for_users: true, compared: BTreeSet::new(), problems: Vec::new() };
+        Comparison { old, new, is_public: true, removed, compared: BTreeSet::new(), problems: Vec::new() };
     // Each message is compared once, so the stricter rule for the users' API must come first.
-    let is_for_users = |path: &str| USER_SERVICES.iter().any(|service| path.contains(&format!(".{service}/")));
-    old.calls.keys().filter(|path| is_for_users(path)).for_each(|path| comparison.call(path));
-    comparison.is_for_users = false;
-    old.calls.keys().filter(|path| !is_for_users(path)).for_each(|path| comparison.call(path));
-    for name in old.messages.keys() {
-        if new.messages.contains_key(name) {
-            comparison.message(name, name);
-        } else if keeps_names {
-            comparison.problems.push(format!("{name} is gone"));
+    for path in old.calls.keys() {
+        if path.split_once('/').is_some_and(|(service, _)| pb::PUBLIC_SERVICES.contains(&service)) {
+            comparison.call(path);
         }
+    }
+    comparison.is_public = false;
+    for name in STORED {
+        comparison.message(name, name);
     }
     comparison.problems
 }
 
+/// Returns a name without its package.
+fn short(name: &str) -> &str {
+    name.trim_start_matches('.').trim_start_matches("skep.v1.")
+}
+
 impl<'a> Comparison<'a> {
     fn call(&mut self, path: &str) {
-        let old = &self.old.calls[path];
-        let Some(new) = self.new.calls.get(path) else { return self.problems.push(format!("{path} is gone")) };
+        let (old, new) = (&self.old.calls[path], self.new.calls.get(path));
+        let path = short(path);
+        let Some(new) = new else {
+            if !self.removed.contains(&path) {
+                self.problems.push(format!("{path} is gone"));
+            }
+            return;
+        };
+        if (old.input_type(), old.output_type()) != (new.input_type(), new.output_type()) {
+            self.problems.push(format!("{path} has other messages"));
+        }
         if (old.client_streaming(), old.server_streaming()) != (new.client_streaming(), new.server_streaming()) {
             self.problems.push(format!("{path} has other streams"));
         }
@@ -100,21 +130,21 @@ impl<'a> Comparison<'a> {
         }
         let (old, new) = (&self.old.messages[name], &self.new.messages[new_name]);
         for field in &old.field {
-            let (place, number) = (format!("{name}.{}", field.name()), field.number());
+            let (place, number) = (format!("{}.{}", short(name), field.name()), field.number());
             let is_reserved = new.reserved_range.iter().any(|range| (range.start()..range.end()).contains(&number));
             match new.field.iter().find(|other| other.number() == number) {
                 Some(other) if shape(old, field) != shape(new, other) => {
                     self.problems.push(format!("{place} has another type"));
                 }
                 Some(other) => self.field(&place, field, other),
-                None if is_reserved && !self.is_for_users => {}
+                None if is_reserved && (!self.is_public || self.removed.contains(&place.as_str())) => {}
                 None => self.problems.push(format!("{place} is gone")),
             }
         }
     }
 
     fn field(&mut self, place: &str, old: &'a FieldDescriptorProto, new: &'a FieldDescriptorProto) {
-        if self.keeps_names && (old.name(), old.type_name()) != (new.name(), new.type_name()) {
+        if self.is_public && (old.name(), old.type_name()) != (new.name(), new.type_name()) {
             self.problems.push(format!("{place} has another name"));
         }
         match old.r#type() {
@@ -129,9 +159,13 @@ impl<'a> Comparison<'a> {
             return;
         }
         for value in &self.old.enums[name].value {
-            let mut others = self.new.enums[new_name].value.iter();
-            if !others.any(|other| (other.number(), other.name()) == (value.number(), value.name())) {
-                self.problems.push(format!("{name}.{} is gone", value.name()));
+            let place = format!("{}.{}", short(name), value.name());
+            let is_kept = self.new.enums[new_name]
+                .value
+                .iter()
+                .any(|other| other.number() == value.number() && (!self.is_public || other.name() == value.name()));
+            if !is_kept && !self.removed.contains(&place.as_str()) {
+                self.problems.push(format!("{place} is gone"));
             }
         }
     }
@@ -145,30 +179,43 @@ fn shape(message: &DescriptorProto, field: &FieldDescriptorProto) -> (Type, Labe
 }
 
 #[test]
-fn proto_files_are_compatible_with_all_releases() {
-    let current = Schema::decode(skep_proto::pb::DESCRIPTORS);
-    for release in RELEASES {
-        // The second release has renamed messages and fields of the first one.
-        let problems = breaking_changes(&Schema::of_release(release), &current, release != RELEASES[0]);
-        assert!(problems.is_empty(), "these changes break {release}: {problems:#?}");
-    }
+fn proto_files_are_compatible_with_the_last_release() {
+    let problems = breaking_changes(&Schema::of_last_release(), &Schema::decode(pb::DESCRIPTORS), REMOVED);
+    assert!(problems.is_empty(), "these changes break {LAST_RELEASE}: {problems:#?}");
 }
 
 #[test]
 fn comparison_finds_each_kind_of_breaking_change() {
-    let [first, second, ..] = RELEASES.map(Schema::of_release);
-    let lost = breaking_changes(&first, &second, false);
-    for name in ["Local/ListContainers", "Raft/Converse", "ClusterReply.nodes", "SwarmState.SWARM_STATE_PENDING"] {
-        assert!(lost.iter().any(|problem| problem.ends_with(&format!("{name} is gone"))), "{name}: {lost:#?}");
-    }
-    let changed = |message: &str, edit: fn(&mut FieldDescriptorProto)| {
-        let mut new = second.clone();
-        edit(&mut new.messages.get_mut(message).unwrap().field[0]);
-        breaking_changes(&second, &new, true)
+    type Edit = fn(&mut DescriptorProto);
+    let old = Schema::of_last_release();
+    let renumber: Edit = |it| it.field[0].number = Some(99);
+    let rename: Edit = |it| it.field[0].name = Some("other".into());
+    let reserve: Edit = |it| {
+        let number = it.field.remove(0).number();
+        it.reserved_range.push(ReservedRange { start: Some(number), end: Some(number + 1) });
     };
-    let (request, stored) = (".skep.v1.RefRequest", ".skep.v1.Entry");
-    assert_eq!(changed(request, |field| field.set_type(Type::Uint64)), [format!("{request}.ref has another type")]);
-    assert_eq!(changed(request, |field| field.set_label(Label::Repeated)), [format!("{request}.ref has another type")]);
-    assert_eq!(changed(request, |field| field.name = Some("id".into())), [format!("{request}.ref has another name")]);
-    assert_eq!(changed(stored, |field| field.number = Some(99)), [format!("{stored}.transactions is gone")]);
+    let cases: [(&str, Edit, &[&str], &[&str]); 10] = [
+        ("RefRequest", |it| it.field[0].set_type(Type::Uint64), &[], &["RefRequest.ref has another type"]),
+        ("RefRequest", |it| it.field[0].set_label(Label::Repeated), &[], &["RefRequest.ref has another type"]),
+        ("RefRequest", rename, &[], &["RefRequest.ref has another name"]),
+        ("RefRequest", reserve, &[], &["RefRequest.ref is gone"]),
+        ("RefRequest", reserve, &["RefRequest.ref"], &[]),
+        ("RefRequest", renumber, &["RefRequest.ref"], &["RefRequest.ref is gone"]),
+        ("Ref", renumber, &[], &["Ref.id is gone"]),
+        ("Ref", rename, &[], &[]),
+        ("Ref", reserve, &[], &[]),
+        ("LoadReport", renumber, &[], &[]),
+    ];
+    for (message, edit, removed, expected) in cases {
+        let mut new = old.clone();
+        edit(new.messages.get_mut(&format!(".skep.v1.{message}")).unwrap());
+        assert_eq!(breaking_changes(&old, &new, removed), expected, "{message}");
+    }
+
+    let mut new = old.clone();
+    new.calls.retain(|path, _| !path.ends_with("/GetCluster") && !path.contains(".Dispatcher/"));
+    new.enums.get_mut(".skep.v1.TimelineKind").unwrap().value.remove(1);
+    let gone = ["Control/GetCluster", "TimelineKind.TIMELINE_KIND_RELEASE"];
+    assert_eq!(breaking_changes(&old, &new, &[]), gone.map(|name| format!("{name} is gone")));
+    assert_eq!(breaking_changes(&old, &new, &gone), [""; 0]);
 }

@@ -33,6 +33,11 @@ fn shell(machine: &Machine, script: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+/// Runs one of the [`DAMAGES`].
+pub(super) fn inflict(machine: &Machine, damage: &str) {
+    shell(machine, &format!("{DELETE}; {damage}")).unwrap();
+}
+
 /// Disconnects a worker until its task is replaced, and uses up all free addresses with other
 /// tasks. In other orchestrators, new tasks then get addresses that are still in use on the worker.
 pub(super) fn disconnected_node_causes_no_duplicate_task_or_address(lab: &mut Lab) {
@@ -66,7 +71,7 @@ pub(super) fn deleted_kernel_objects_are_restored(lab: &mut Lab) {
     let tasks = lab.wait_until_current(ALL);
     for damage in DAMAGES {
         for node in [0, tasks.web[0].node] {
-            shell(&lab.swarm.machines[node], &format!("{DELETE}; {damage}")).unwrap();
+            inflict(&lab.swarm.machines[node], damage);
         }
         let damaged = Instant::now();
         let outage = eventually(&format!("traffic after `{damage}`"), || {
