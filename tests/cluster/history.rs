@@ -115,7 +115,6 @@ fn token_sees_the_past_of_its_stack_until_an_admin_purges_it() {
         let flags = format!("--name {stack}_web --label com.docker.stack.namespace={stack} --mode replicated-job");
         skep(&machine, &format!("service create {flags} box echo secret-of-{stack}")).ok();
         wait_for_parts(&machine, "timeline", &[&format!("{stack}_web")]);
-        wait_for_parts(&machine, &format!("service logs {stack}_web --raw --grep secret"), &["secret-of-"]);
         skep(&machine, &format!("service rm {stack}_web")).ok();
     }
     let token = skep(&machine, "token create -q ci --role deployer --stack shop").ok();
@@ -123,8 +122,7 @@ fn token_sees_the_past_of_its_stack_until_an_admin_purges_it() {
         let mut command = machine.skep_command(&Vec::from_iter(line.split(' ')));
         CommandResult::of(command.env("SKEP_TOKEN", token.trim()).output().unwrap())
     };
-    wait_for_value("the end of the services", "", || skep(&machine, "service ls -q").ok());
-    wait_for_value("the line", "secret-of-shop\n", || with_token("stack logs shop --raw --grep secret").ok());
+    assert_eq!(with_token("stack logs shop --raw --grep secret").ok(), "secret-of-shop\n");
     assert!(with_token("service logs shop_eu_web --grep secret").refused(1).contains("nothing in the swarm"));
     with_token("stack logs shop_eu --grep secret").refused(1);
     let timeline = with_token("timeline").ok();
