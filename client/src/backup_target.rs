@@ -266,6 +266,8 @@ fn row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> Row {
         "Folder": target.prefix,
         "CheckDays": target.check_parts(),
         "Status": match target.mode() {
+            BackupTargetMode::ReadOnly if target.is_automatic() => "resting",
+            BackupTargetMode::Active if target.is_automatic() && wanted.is_empty() => "ok",
             BackupTargetMode::ReadOnly => "read-only",
             BackupTargetMode::Trial => "trial",
             BackupTargetMode::Active if !error.is_empty() => "failing",

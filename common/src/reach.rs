@@ -17,6 +17,15 @@ pub struct ReachTarget {
     pub port: Option<u16>,
 }
 
+/// The rules for the connections of one container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Reach {
+    /// The exceptions.
+    pub targets: Vec<ReachTarget>,
+    /// Whether all other addresses are closed, and not only those of nodes and link-local services.
+    pub is_sealed: bool,
+}
+
 impl ReachTarget {
     /// The advice for a text that is no target.
     pub const FORM: &str = "an address or a network with an optional port, such as 10.0.0.5:5432 or 10.0.0.0/24";

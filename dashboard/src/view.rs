@@ -352,16 +352,8 @@ impl<'a> ClusterView<'a> {
     }
 
     pub(crate) async fn volume_backups(&self) -> Result<Vec<pb::VolumeBackup>, Status> {
-        Ok(self.backups().await?.volumes)
-    }
-
-    pub(crate) async fn backup_note(&self) -> Result<String, Status> {
-        Ok(self.backups().await?.note)
-    }
-
-    async fn backups(&self) -> Result<pb::VolumeBackups, Status> {
         let mut client = BackupsClient::new(self.client.channel()).max_decoding_message_size(usize::MAX);
-        self.read_one("backups", unary(client.list_volume_backups(pb::ListVolumeBackupsRequest {}))).await
+        Ok(self.read_one("backups", unary(client.list_volume_backups(pb::ListVolumeBackupsRequest {}))).await?.volumes)
     }
 
     pub(crate) async fn routes(&self, request: pb::ListRoutesRequest) -> Result<pb::RouteList, Status> {

@@ -6,7 +6,7 @@ use std::os::fd::BorrowedFd;
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 use skep_common::ContainerId;
-use skep_common::reach::ReachTarget;
+use skep_common::reach::Reach;
 
 use super::machine_links::MachineLinks;
 use super::state::NetworkState;
@@ -241,7 +241,7 @@ impl Network {
 
     /// Confines a container on the gateway network, until its release. Call this before its interfaces are
     /// attached or restored.
-    pub fn confine(&self, id: &ContainerId, reach: Vec<ReachTarget>) {
+    pub fn confine(&self, id: &ContainerId, reach: Reach) {
         let mut state = self.state.lock();
         state.note_nodes(self.new_nodes.lock().take());
         state.confined.insert(id.clone(), reach);

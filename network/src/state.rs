@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::ContainerId;
-use skep_common::reach::ReachTarget;
+use skep_common::reach::Reach;
 
 use super::bridges::Bridges;
 use super::links::Links;
@@ -30,7 +30,7 @@ pub(crate) struct NetworkState {
     pub(crate) endpoints: EndpointTable,
     pub(crate) ports: Ports,
     /// The confined containers, each with the targets that it may reach.
-    pub(crate) confined: BTreeMap<ContainerId, Vec<ReachTarget>>,
+    pub(crate) confined: BTreeMap<ContainerId, Reach>,
     pub(crate) reserved: ReservedPorts,
     pub(crate) repairs: RepairLog,
     /// Whether an attempt to turn on IPv6 for the default network has failed.
@@ -356,7 +356,7 @@ fn port_addresses(links: &Links, endpoints: &EndpointTable) -> BTreeSet<PortAddr
     ports.flat_map(|(port, endpoint)| PortAddress::of(port, endpoint)).collect()
 }
 
-fn confined_members(confined: &BTreeMap<ContainerId, Vec<ReachTarget>>, endpoints: &EndpointTable) -> ConfinedMembers {
+fn confined_members(confined: &BTreeMap<ContainerId, Reach>, endpoints: &EndpointTable) -> ConfinedMembers {
     let mac = |id| Some(endpoints.of(id).iter().find(|endpoint| endpoint.network().id == GATEWAY_NETWORK)?.mac);
     confined.iter().filter_map(|(id, targets)| Some((mac(id)?, targets.clone()))).collect()
 }

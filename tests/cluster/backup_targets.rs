@@ -89,21 +89,12 @@ fn daemon_tells_the_truth_about_backups_and_keeps_secrets() {
     // restic does this to the owner of a lock.
     machine.signal(Signal::SIGHUP);
     deploy(&machine, "", "").ok();
-    missing_target_is_only_a_note(&machine);
     volume_is_not_stored_in_itself(&machine);
     errors_have_no_values_of_variables(&machine);
 }
 
-fn missing_target_is_only_a_note(machine: &Machine) {
-    let noted =
-        |result: &CommandResult| result.err.contains("no backup: volume shop_data") && result.out == "No problems.\n";
-    wait_for("the note", SOON, || Some(skep(machine, "problems")).filter(noted)).ok();
-    assert_eq!(skep(machine, "problems --format json").err, "");
-    skep(machine, "swarm update --backup-note=false").ok();
-    assert_eq!(skep(machine, "problems").err, "");
-}
-
 fn volume_is_not_stored_in_itself(machine: &Machine) {
+    assert_eq!(skep(machine, "backup-target ls -q").ok(), "");
     let folder = machine.data_dir().join("volumes/shop_data/_data/bucket");
     skep(machine, &format!("backup-target add inner {} --check-days 90", folder.display())).ok();
     wait_for("the problem", SOON, || skep(machine, "problems").out.find("inner is stored in the swarm itself"));

@@ -268,7 +268,7 @@ fn viewer_is_refused(browser: &Browser<'_>, machine: &Machine) {
         ("images", "box"),
         ("routes", "https://web.test"),
         ("routes", "internal CA"),
-        ("backups", "skep backup-target add"),
+        ("backups", "Swarm saved"),
         ("events", "picky"),
         ("audit", "Not allowed"),
         ("actions/restart/web", "needs the role operator"),

@@ -121,9 +121,8 @@ fn commit_reaches_nothing_outside_its_stack() {
     skep(manager, &format!("stack follow shop {URL}#main --env-file {variables} {}", repository.secret())).ok();
     let seen = manager.skep(&["exec", "shop_web.1", "sh", "-c", "echo $SEEN"]).ok();
     assert_eq!(seen, "repository stored unset\n");
-    wait_for("the managers to know the data", SOON, || {
-        skep(manager, "problems").err.contains("no backup").then_some(())
-    });
+    skep(manager, &format!("backup-target add disk {}", manager.scratch("target").display())).ok();
+    wait_for("the managers to know the data", SOON, || skep(manager, "backup-target ls").out.find("/1 "));
     for (keys, reason) in [
         (format!("env_file: {marker}"), "marker"),
         ("env_file: link".to_owned(), "link"),

@@ -173,16 +173,21 @@ fn scheduled_snapshots_displace_none_of_a_user() {
 }
 
 #[test]
-fn host_path_is_a_problem_until_it_is_excluded() {
+fn absolute_path_is_a_problem_until_it_is_excluded() {
     if !can_run() {
         return;
     }
     let network = TestNetwork::new();
     let machine = single(&network);
-    assert_has(&deploy(&machine, DATABASE, "'./rows:/d'", "").err, "gets NO snapshots, because it is a host path");
+    let rows = machine.scratch("rows").display().to_string();
+    assert_has(
+        &deploy(&machine, DATABASE, &format!("'{rows}:/d'"), "").err,
+        "gets NO snapshots, because it is a host path",
+    );
     let is_named = || skep(&machine, "problems -q").out.contains("unprotected/");
     wait_for_value("the problem", true, is_named);
-    deploy(&machine, DATABASE, "{type: bind, source: ./rows, target: /d, x-skep: {backup: false}}", "").ok();
+    deploy(&machine, DATABASE, &format!("{{type: bind, source: {rows}, target: /d, x-skep: {{backup: false}}}}"), "")
+        .ok();
     assert!(!is_named());
 }
 

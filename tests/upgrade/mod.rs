@@ -30,7 +30,13 @@ const LAST_RELEASE: &str = "a79e906f";
 /// The names of the last release that this version has removed on purpose. The changelog has the
 /// upgrade step for each. The forms are a line of `commands.txt`, `Service/Call`, `Message.field`
 /// and `Enum.VALUE`. The number of a removed field must be reserved.
-const REMOVED: &[&str] = &["service create --volume-move=", "service update --volume-move=", "Control/EndDeploy"];
+const REMOVED: &[&str] = &[
+    "service create --volume-move=",
+    "service update --volume-move=",
+    "Control/EndDeploy",
+    "swarm update --backup-note",
+    "swarm update --backup-note=",
+];
 
 /// The releases with claims, routes and snapshots.
 const SINCE_0_2: &[&str] = RELEASES.split_at(3).1;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use skep_common::project_volume::SENT_LABEL;
 use skep_engine::container::{ContainerConfig, ContainerError, HealthCheck, HealthTest, LogChoice, VolumeMount};
+use skep_proto::model::backup::TRIAL_LABEL;
 use skep_proto::model::confine::ConfineMark;
 use skep_proto::model::container::{CgroupSettings, Privileges, UNCONFINED};
 use skep_proto::model::mount::{BindOptions, TmpfsOptions};
@@ -94,16 +95,19 @@ pub fn add_options(
     wanted.mounts.iter().try_for_each(|mount| add_mount(config, mount, order, node))
 }
 
-/// Returns the isolation of a confined task. `dir` has its secrets, configs and API socket.
+/// Returns the isolation of a confined task, or of a task in a trial restore. `dir` has its secrets, configs and API socket.
 pub(super) fn isolation(order: &TaskOrder, dir: &Path) -> Option<NodeIsolation> {
     let template = &order.template;
-    let mark = ConfineMark::of(&template.spec.container.labels)?;
+    let own = ConfineMark::of(&template.spec.container.labels);
+    let trial = template.service_labels.get(TRIAL_LABEL).map(|targets| ConfineMark::reaching(targets));
+    let has_own_ids = own.is_some() && template.spec.keeps_node_ids().is_none();
+    let is_sealed = trial.is_some();
+    let reach = Vec::from_iter(trial.or(own)?.reach);
     let owner = match stack_of(&template.service_labels) {
         Some(stack) => format!("stack {}", stack.to_ascii_lowercase()),
         None => format!("service {}", template.service),
     };
-    let id_owner = template.spec.keeps_node_ids().is_none().then_some(owner);
-    Some(NodeIsolation { reach: Vec::from_iter(mark.reach), id_owner, own_files: Some(dir.to_owned()) })
+    Some(NodeIsolation { reach, is_sealed, id_owner: has_own_ids.then_some(owner), own_files: Some(dir.to_owned()) })
 }
 
 fn add_privileges(spec: &mut ContainerSpec, wanted: &Privileges) {

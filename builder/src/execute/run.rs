@@ -86,7 +86,7 @@ impl ActiveStep {
         let reach = forced.or_else(|| self.build.request.sandbox.confined.clone())?;
         // A step mounts only its secrets from the run directory.
         let own_files = Some(self.build.host.runtime.run_dir().to_owned());
-        Some(NodeIsolation { reach, id_owner: Some(format!("build {id}")), own_files })
+        Some(NodeIsolation { reach, is_sealed: false, id_owner: Some(format!("build {id}")), own_files })
     }
 
     fn container_spec(&self, id: &ContainerId, run: &RunStep, mounts: &StepMounts) -> Result<ContainerSpec> {

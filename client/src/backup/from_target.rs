@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Args;
+use skep_common::reach::ReachTarget;
 use skep_proto::pb;
 use skep_proto::pb::rescue_client::RescueClient;
 use skep_proto::pb::restore_swarm_event::Event;
@@ -33,9 +34,12 @@ pub(super) struct FromTargetFlags {
     /// Id of the swarm, if the target has several with this key
     #[arg(long, value_name = "ID", conflicts_with = "file")]
     swarm: Option<String>,
-    /// Test the backups: create a separate swarm, which leaves the original and its targets alone
+    /// Test the backups: create a separate swarm, which reaches nothing outside and starts no scheduled job
     #[arg(long, conflicts_with_all = ["file", "force", "surviving_node"])]
     trial: bool,
+    /// Let the tasks of a trial reach this address or network, such as 10.0.0.5:5432 or 10.0.0.0/24
+    #[arg(long, value_name = "CIDR[:PORT]", requires = "trial", value_parser = str::parse::<ReachTarget>)]
+    reach: Vec<ReachTarget>,
     /// Ignore all that was saved after this time, such as 2h or 2025-01-02T13:00
     #[arg(long, value_name = "TIME", conflicts_with = "file")]
     before: Option<String>,
@@ -68,6 +72,7 @@ impl FromTargetFlags {
             options: Some(options),
             swarm: self.swarm.clone().unwrap_or_default(),
             is_trial: self.trial,
+            reach: self.reach.iter().map(ToString::to_string).collect(),
             before: before.map_or(0, |time| time.0.max(1)),
             surviving_nodes: self.surviving_node.clone(),
             start_timeout_ms: u64::try_from(self.timeout.unwrap_or(START_TIME_DEFAULT).as_millis())?,

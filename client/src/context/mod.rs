@@ -26,3 +26,4 @@ pub(crate) use choice::{HostChoice, token};
 pub(crate) use command::{ContextCommand, context_name, is_free_for, run, store_and_use};
 pub(crate) use failover::{CommandScope, ManagerChoice, explain, forget_other_swarm, forget_swarm, learn};
 pub(crate) use identity::{TokenLoginFlags, log_in};
+pub(crate) use store::store_recovery_key;

@@ -42,6 +42,15 @@ fn directory() -> Option<PathBuf> {
     named("SKEP_CONFIG").or_else(|| Some(named("HOME")?.join(".skep")))
 }
 
+/// Stores a recovery key beside the contexts, and returns the path of its file.
+pub(crate) fn store_recovery_key(folder: &str, key: &str) -> anyhow::Result<PathBuf> {
+    let dir = directory().context("HOME is not set")?.join("recovery-keys");
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+    let path = dir.join(folder.replace(|it: char| !it.is_ascii_alphanumeric(), "-"));
+    skep_common::disk::replace(&path, format!("{key}\n").as_bytes(), 0o600, true)?;
+    Ok(path)
+}
+
 impl ContextFile {
     pub(super) fn read() -> anyhow::Result<Self> {
         let Some(dir) = directory().filter(|dir| dir.is_dir()) else { return Ok(Self::default()) };

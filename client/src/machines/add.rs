@@ -381,7 +381,28 @@ async fn join_machines(
     let ids: Vec<&[u8]> = added.iter().map(|(_, id)| id.as_slice()).collect();
     namesakes::warnings(&nodes, &ids).iter().try_for_each(|text| print_to_stderr(&format!("WARNING: {text}")))?;
     connections::test(&swarm, &added, flags.timeout).await.map_err(|error| advised(error, true))?;
+    if let Some(line) = snapshot_line(&swarm).await {
+        print(&format!("{line}\n"))?;
+    }
     warn_about_two_managers(&swarm).await
+}
+
+/// Says what a swarm with only the automatic target keeps. Also stores its key on this machine, because
+/// only the managers have it, and a restore after their loss needs it.
+async fn snapshot_line(swarm: &Daemon) -> Option<String> {
+    let targets = swarm.backups().list_backup_targets(pb::ListBackupTargetsRequest {}).await.ok()?.into_inner().targets;
+    let [target] = &targets[..] else { return None };
+    if !target.is_automatic() {
+        return None;
+    }
+    let request = pb::BackupTargetRequest { name: target.name.clone(), force: false };
+    let key = swarm.backups().get_recovery_key(request).await.ok();
+    let file = key.and_then(|it| context::store_recovery_key(&target.prefix, &it.into_inner().key).ok());
+    let place = file.map_or_else(|| "`skep backup-target key nodes`".to_owned(), |it| it.display().to_string());
+    Some(format!(
+        "Other nodes keep snapshots of each volume (recovery key: {place}); only a bucket survives the loss of all \
+         machines: see `skep backup-target add --help`."
+    ))
 }
 
 async fn found(machine: &CheckedMachine, flags: &NodeAddFlags) -> anyhow::Result<Daemon> {

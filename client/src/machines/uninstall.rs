@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use skep_proto::model::backup::NODES;
 use skep_proto::pb;
 use tokio::sync::OnceCell;
 use tonic::Code;
@@ -146,8 +147,9 @@ impl Uninstallation<'_> {
         if let Some(node) = node.as_ref().filter(|_| info.as_ref().is_some_and(|info| !info.node_id.is_empty())) {
             let nodes = &self.swarm().await?.nodes;
             let is_stuck = |volume: &pb::VolumeBackup, status: &pb::RepositoryStatus| {
-                let can_follow = |other: &KnownNode| other.is_up && other.id != node.id && other.id != volume.node;
-                status.holder == node.id && (status.wanted_since == 0 || !nodes.iter().any(can_follow))
+                let is_lost = volume.protected_since > 0 && !nodes.iter().any(|it| it.is_up && it.id == volume.node);
+                let is_stuck = if status.target == NODES { is_lost } else { !can_pass_on(nodes, node, volume, status) };
+                status.holder == node.id && is_stuck
             };
             self.refuse_snapshots(is_stuck).await?;
         }
@@ -208,8 +210,10 @@ impl Uninstallation<'_> {
         if let Some(node) = node.as_ref().filter(|_| info.as_ref().is_some_and(|info| !info.node_id.is_empty())) {
             login.say("moving its tasks and snapshots, and leaving the swarm")?;
             retire(&self.swarm().await?.daemon, &node.name, &id_text(&node.id), limit).await?;
-            let is_kept = |_: &pb::VolumeBackup, status: &pb::RepositoryStatus| {
-                status.holder == node.id || status.former_holders.contains(&node.id)
+            let nodes = &self.swarm().await?.nodes;
+            let is_kept = |volume: &pb::VolumeBackup, status: &pb::RepositoryStatus| {
+                (status.holder == node.id || status.former_holders.contains(&node.id))
+                    && (status.target != NODES || (status.failures == 0 && can_pass_on(nodes, node, volume, status)))
             };
             until(limit, || self.refuse_snapshots(is_kept)).await?;
             let warnings = until(limit, || leave(login, self.flags.force)).await?;
@@ -266,4 +270,14 @@ async fn require_down(daemon: &Daemon, id: &str) -> anyhow::Result<()> {
     let status = entry(daemon, id.to_owned()).await?.node.unwrap_or_default().status.unwrap_or_default();
     ensure!(status.state() == pb::NodeState::Down, "remove the node: it is not down; see `skep node ls`");
     Ok(())
+}
+
+/// Returns whether another node will take the snapshots of a volume from a holder that leaves.
+fn can_pass_on(
+    nodes: &[KnownNode],
+    holder: &KnownNode,
+    volume: &pb::VolumeBackup,
+    status: &pb::RepositoryStatus,
+) -> bool {
+    status.wanted_since > 0 && nodes.iter().any(|it| it.is_up && it.id != holder.id && it.id != volume.node)
 }

@@ -118,7 +118,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     refuse_remarks(&stack.remarks.missing)?;
     let commit = git::commit_of(stack.folder.as_ref()).unwrap_or_default();
     let builds = StackBuilds::of(&stack, &running)?;
-    let draft = flags.request.of(&stack, stack.spec.clone(), &files);
+    let draft = flags.request.of(stack.spec.clone(), &files);
     check_size("deploy", &draft)?;
     // The plan has all problems, with their line numbers. The user must see them before any registry
     // is contacted or any image is made. Otherwise, the plan is needed only to explain a refusal.
@@ -151,7 +151,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
             .iter()
             .flat_map(|_| FollowedDeploy::unsent_files(&stack))
             .collect(),
-        ..flags.request.of(&stack, spec, &files)
+        ..flags.request.of(spec, &files)
     };
     let applied = send(daemon, flags, &stack, with_open_orders(request, &stack, &images)).await;
     if !checks_first && applied.as_ref().is_err_and(is_refusal) {
@@ -236,7 +236,7 @@ pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<E
     let built: Vec<String> = specs.filter(|it| builds.makes(image(Some(it)))).map(|it| it.name.clone()).collect();
     let unbuilt = flags.request.unbuilt_images(&stack, &spec, &running);
     stack.remarks.missing.extend(unbuilt);
-    let mut request = with_open_orders(flags.request.of(&stack, spec, &files), &stack, &images);
+    let mut request = with_open_orders(flags.request.of(spec, &files), &stack, &images);
     // The next build may declare other volumes than the last one.
     request.volume_paths.retain(|service, _| !built.contains(service));
     check_size("plan", &request)?;
@@ -273,7 +273,7 @@ impl RequestFlags {
         Ok((stack, running, files))
     }
 
-    fn of(&self, stack: &Stack, mut spec: pb::StackSpec, files: &[TravellingFiles]) -> pb::DeployStackRequest {
+    fn of(&self, mut spec: pb::StackSpec, files: &[TravellingFiles]) -> pb::DeployStackRequest {
         files.iter().for_each(|files| files.mount(&mut spec));
         pb::DeployStackRequest {
             spec: Some(spec),
@@ -281,7 +281,6 @@ impl RequestFlags {
             allow_new_data: self.allow_new_data.iter().any(|it| it == ALL_SERVICES),
             allow_new_data_for: self.allow_new_data.iter().filter(|it| *it != ALL_SERVICES).cloned().collect(),
             allow_second_writer: self.allow_second_writer,
-            project_files: stack.project_files(super::archive::local_files),
             ..Default::default()
         }
     }

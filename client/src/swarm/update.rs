@@ -42,9 +42,6 @@ pub(crate) struct SwarmUpdateFlags {
     /// ntfy (your own server: ntfy+URL) or another program; - reads the URL from standard input
     #[arg(long, value_name = "URL|off")]
     notify: Option<String>,
-    /// Whether `problems` and the dashboard say that data has no backup, while the swarm has no target
-    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    backup_note: Option<bool>,
     #[command(flatten)]
     edge: crate::route::EdgeFlags,
     /// Refuse services that newly use these options: privileged, capabilities, devices,
@@ -103,7 +100,6 @@ impl SwarmUpdateFlags {
             || self.daemon_grace_period.is_some()
             || self.task_history_limit.is_some()
             || self.notify.is_some()
-            || self.backup_note.is_some()
             || self.cert_expiry.is_some()
             || self.autolock.is_some()
             || !self.deny_option.is_empty()
@@ -123,9 +119,6 @@ impl SwarmUpdateFlags {
         }
         if let Some(life) = self.cert_expiry {
             spec.certificate_life_ms = millis(life);
-        }
-        if let Some(is_shown) = self.backup_note {
-            spec.hides_backup_note = !is_shown;
         }
         if let Some(autolock) = self.autolock {
             spec.autolock = autolock;

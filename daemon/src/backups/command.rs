@@ -11,14 +11,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_backup::CaptureSource;
 use skep_engine::container::{ContainerDetails, ContainerState, Containers, VolumeMount};
-use skep_engine::volume::Volume;
 use skep_proto::model::one_off;
 use skep_proto::model::redact::without_secrets;
+use skep_proto::pb;
 use skep_runtime::ContainerId;
 use skep_runtime::container::{ExecSpec, RunningExec, StreamSelection};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use super::snapshot::FoundData;
 use super::{RepoResult, local, refused};
 
 /// An error has this many of the last bytes of the command's standard error.
@@ -44,19 +45,25 @@ struct TarOutput {
 /// Starts the command. Returns `None` if no task of the service runs on the volume.
 pub(super) async fn start(
     containers: &Containers,
-    volume: &Volume,
-    service: &str,
+    volume: &FoundData,
+    wanted: &pb::BackupJobVolume,
     text: &str,
 ) -> RepoResult<Option<(CaptureSource, TarCommand)>> {
     let is_task = |it: &ContainerDetails| {
         let labels = &it.config.spec.labels;
-        labels.get("com.docker.swarm.service.name").is_some_and(|name| name == service)
+        labels.get("com.docker.swarm.service.name").is_some_and(|name| *name == wanted.service)
             && one_off::of_container(&it.id, labels).is_none()
             && it.state == ContainerState::Running
     };
-    let task = volume.users.iter().filter_map(|id| containers.get(id).ok()).find(is_task);
-    let Some(task) = task else { return Ok(None) };
-    let mount = task.config.volumes.iter().find(|mount| mount.name == volume.name).cloned().unwrap_or_default();
+    let with_mount = |task: ContainerDetails| {
+        let bind = task.mounts.iter().find(|it| it.source == Path::new(&wanted.source));
+        let bind = bind.map(|it| VolumeMount { target: it.target.clone(), ..VolumeMount::default() });
+        let mount = task.config.volumes.iter().find(|it| it.name == volume.name).cloned().or(bind)?;
+        Some((task, mount))
+    };
+    let Some((task, mount)) = containers.list().into_iter().filter(is_task).find_map(with_mount) else {
+        return Ok(None);
+    };
     let below = root_of_archive(containers, &task, &mount, text);
     let spec = ExecSpec { command: ["/bin/sh", "-c", text].map(str::to_owned).into(), ..ExecSpec::default() };
     let id = ContainerId::new(task.id.clone()).map_err(refused)?;

@@ -3,14 +3,15 @@
 //! The disk says how far each copy has come, so an installation continues after any interruption.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use skep_backup::RepoError;
 use skep_common::kept_volume::{INITIAL_FILES, SLOT_LABELS, TURN, WRITTEN};
 use skep_engine::volume::{ANONYMOUS, Volume, Volumes};
-use skep_proto::model::data::image_volume_path;
+use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::pb;
 
+use super::host_path::PathCopy;
 use super::{RepoResult, local, refused};
 
 /// The name of a replaced copy has at most this many characters of the name of its volume.
@@ -36,7 +37,7 @@ pub(super) struct RestoredCopy {
 
 /// How far a copy has come on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CopyStage {
+pub(super) enum CopyStage {
     Lost,
     /// The copy lies beside its volume.
     Complete,
@@ -88,6 +89,24 @@ impl RestoredCopy {
         job.volumes.iter().cloned().enumerate().map(copy).collect()
     }
 
+    /// Returns the copy, if it is that of a host path.
+    pub(super) fn of_path(&self) -> Option<PathCopy> {
+        is_path(&self.order.source).then(|| PathCopy::new(&self.volumes, &self.copy, &self.order.source))
+    }
+
+    /// Returns the folder for the files, or `None` if the copy is complete.
+    pub(super) fn begin(&self) -> RepoResult<Option<PathBuf>> {
+        match (self.volumes.begin_restore(&self.copy).map_err(local)?, self.of_path()) {
+            (Some(_), Some(path)) => path.begin().map(Some),
+            (folder, _) => Ok(folder),
+        }
+    }
+
+    /// Returns the free space for the files.
+    pub(super) fn room_bytes(&self) -> RepoResult<u64> {
+        self.of_path().map_or_else(|| self.volumes.room_bytes().map_err(local), |path| path.room_bytes())
+    }
+
     fn is_anonymous(&self) -> bool {
         image_volume_path(&self.order.source).is_some()
     }
@@ -119,7 +138,9 @@ impl RestoredCopy {
     }
 
     fn stage(&self) -> CopyStage {
-        if self.volumes.is_restored_from(self.name(), &self.copy) {
+        if let Some(path) = self.of_path() {
+            path.stage()
+        } else if self.volumes.is_restored_from(self.name(), &self.copy) {
             CopyStage::Installed
         } else if !self.volumes.has_restored_copy(&self.copy) {
             CopyStage::Lost
@@ -132,7 +153,7 @@ impl RestoredCopy {
 
     /// Records that the files of the copy are verified and synced.
     pub(super) fn complete(&self) -> RepoResult<()> {
-        let mut labels = self.order.labels.clone();
+        let mut labels = self.of_path().map_or_else(|| Ok(self.order.labels.clone()), |path| path.labels())?;
         if self.is_anonymous() {
             let turn = anonymous_volumes(&self.volumes, &labels).last().map_or(0, |(turn, _)| *turn) + 1;
             let own = [(ANONYMOUS, String::new()), (TURN, turn.to_string()), (INITIAL_FILES, WRITTEN.to_owned())];
@@ -149,16 +170,22 @@ impl RestoredCopy {
         }
     }
 
-    /// Makes a copy that lacks files a volume of its own, and returns the name of that.
+    /// Makes a copy that lacks files a volume or a path of its own, and names that.
     pub(super) fn set_aside(&self) -> RepoResult<String> {
+        if let Some(path) = self.of_path() {
+            return Ok(path.set_aside()?.display().to_string());
+        }
         let name = format!("{:.NAME_CHARS_MAX$}-intact-{:.8}", self.name(), self.copy);
         self.volumes.complete_restore(&self.copy, BTreeMap::new()).map_err(local)?;
         self.volumes.install_restore(&self.copy, &name, &format!("{name}-earlier")).map_err(local)?;
-        Ok(name)
+        Ok(format!("volume {name}"))
     }
 
     /// Returns the id of the installed data.
     fn install(&self) -> RepoResult<u64> {
+        if let Some(path) = self.of_path() {
+            return path.install();
+        }
         // A task may have got a volume with a later turn during the download.
         if self.is_anonymous() && self.stage() == CopyStage::Complete {
             self.complete()?;

@@ -14,6 +14,7 @@ mod check;
 mod command;
 mod export;
 mod holder;
+mod host_path;
 mod install;
 mod intact;
 mod listing;

@@ -23,15 +23,28 @@ fn is_in_the_way(state: ContainerState, is_task: bool, allows_tasks: bool) -> bo
 /// Checks that a copy can replace its volume.
 fn check(containers: &Containers, copy: &RestoredCopy, allows_tasks: bool) -> RepoResult<()> {
     let volumes = containers.volumes();
-    volumes.check_replaceable(copy.name()).map_err(local)?;
-    let users = volumes.get(copy.name()).map(|volume| volume.users).unwrap_or_default();
-    for user in users.iter().filter_map(|id| containers.get(id).ok()) {
+    let mut users = containers.list();
+    if let Some(path) = copy.of_path() {
+        path.check()?;
+        users.retain(|it| it.mounts.iter().any(|mount| mount.source.starts_with(copy.name())));
+    } else {
+        volumes.check_replaceable(copy.name()).map_err(local)?;
+        let ids = volumes.get(copy.name()).map(|volume| volume.users).unwrap_or_default();
+        users.retain(|it| ids.contains(&it.id));
+    }
+    for user in users {
         let is_task = user.config.spec.labels.keys().any(|key| key.starts_with("com.docker.swarm."));
         if is_in_the_way(user.state, is_task, allows_tasks) {
             return Err(refused(format!("container {} uses volume {}; stop it first", user.name, copy.name())));
         }
     }
     Ok(())
+}
+
+async fn until_room_below(copy: &RestoredCopy, bytes: u64) {
+    while copy.room_bytes().is_ok_and(|free| free > bytes) {
+        tokio::time::sleep(MEASURE_EVERY).await;
+    }
 }
 
 impl BackupWorker {
@@ -47,16 +60,14 @@ impl BackupWorker {
     pub(super) async fn download(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
         for (position, copy) in self.copies(job, true).await?.into_iter().enumerate() {
             let size_bytes = copy.order.repositories.first().map_or(0, |place| place.size_bytes);
-            let volumes = self.containers.volumes().clone();
-            let name = copy.copy.clone();
-            let begin =
-                move || Ok((volumes.begin_restore(&name).map_err(local)?, volumes.room_bytes().map_err(local)?));
+            let begun = copy.clone();
+            let begin = move || Ok((begun.begin()?, begun.room_bytes()?));
             let (Some(directory), free) = blocking(begin).await? else { continue };
             let node = job.node_name.clone();
             let loss = tokio::select! {
                 restored = self.restore_intact(job, position, &directory, meter) => restored?,
                 // Files with holes may fit although their size is too large.
-                () = self.until_room_below(free / 2), if size_bytes > free => {
+                () = until_room_below(&copy, free / 2), if size_bytes > free => {
                     let [needed, free] = [size_bytes, free].map(|bytes| bytes / 1_000_000);
                     return Err(refused(format!(
                         "it needs {needed} MB, but node {node} has {free} MB free; free some space, or choose another \
@@ -72,18 +83,12 @@ impl BackupWorker {
                 }
                 Some(loss) => {
                     let name = blocking(move || copy.set_aside()).await?;
-                    let place = format!("volume {name} on node {node}");
+                    let place = format!("{name} on node {node}");
                     return Err(refused(format!("nothing was replaced, and the intact files are in {place}; {loss}")));
                 }
             }
         }
         Ok(())
-    }
-
-    async fn until_room_below(&self, bytes: u64) {
-        while self.containers.volumes().room_bytes().is_ok_and(|free| free > bytes) {
-            tokio::time::sleep(MEASURE_EVERY).await;
-        }
     }
 
     /// Gives the copies the names of their volumes. Once it has replaced files, it outwaits every obstacle.
@@ -103,9 +108,11 @@ impl BackupWorker {
                 }
             }
         };
-        let kept = copies.iter().filter_map(RestoredCopy::kept);
-        job.notices
-            .extend(kept.map(|name| format!("node {} keeps the replaced files in volume {name}", job.node_name)));
+        let kept = copies.iter().filter_map(|copy| match copy.of_path() {
+            Some(path) => path.kept().map(|it| it.display().to_string()),
+            None => copy.kept().map(|name| format!("volume {name}")),
+        });
+        job.notices.extend(kept.map(|place| format!("node {} keeps the replaced files in {place}", job.node_name)));
         for (volume, id) in job.volumes.iter_mut().zip(installed?) {
             volume.data_id = id;
         }

@@ -1,5 +1,6 @@
 //! Takes snapshots, and lets old ones expire.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use skep_backup::{
 };
 use skep_engine::volume::{Volume, Volumes};
 use skep_proto::model::backup_policy::{CaptureMode, Retention};
-use skep_proto::model::data::image_volume_path;
+use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 
@@ -18,10 +19,34 @@ use super::install::anonymous_volumes;
 use super::listing::{describe, tags};
 use super::mending::Mending;
 use super::pause::WriterPause;
-use super::{BackupWorker, RepoResult, blocking, command, error_text, local, refused, retention};
+use super::{BackupWorker, RepoResult, blocking, command, error_text, host_path, local, refused, retention};
 
-/// Returns the volume with the data that the leader means. Other data must not enter its repository.
-pub(super) fn find(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResult<Volume> {
+/// The cache of a host path has this beginning, which no name of a volume has.
+pub(super) const PATH_CACHE: &str = ":";
+
+/// The files of a volume or of a host path on this node.
+pub(super) struct FoundData {
+    /// The name of the volume, or of the cache of a host path.
+    pub(super) name: String,
+    pub(super) path: PathBuf,
+}
+
+/// Returns the data that the leader means. Other data must not enter its repository.
+pub(super) fn find(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResult<FoundData> {
+    if !is_path(&wanted.source) {
+        return find_volume(volumes, wanted).map(|it| FoundData { name: it.name, path: it.path });
+    }
+    let path = host_path::resolved(&wanted.source);
+    if volumes.snapshot_dir().starts_with(&path) {
+        return Err(refused("it contains the data directory of the node; give it `x-skep: {backup: false}`"));
+    }
+    if host_path::identity(volumes, &path).ok() != Some(wanted.data_id) {
+        return Err(refused(absence(wanted)));
+    }
+    Ok(FoundData { name: format!("{PATH_CACHE}{}", wanted.backup), path })
+}
+
+fn find_volume(volumes: &Volumes, wanted: &pb::BackupJobVolume) -> RepoResult<Volume> {
     let gone = || refused(absence(wanted));
     if image_volume_path(&wanted.source).is_some() {
         let all = anonymous_volumes(volumes, &wanted.labels);
@@ -50,6 +75,13 @@ fn obstacle(wanted: &pb::BackupJobVolume, has_options: bool, current: Option<u64
 
 fn absence(wanted: &pb::BackupJobVolume) -> String {
     format!("the data of volume {} is no longer on this node", wanted.volume)
+}
+
+/// Copies a mounted file into a folder while its writers pause, and returns that folder.
+async fn copied_file(file: PathBuf, folder: PathBuf, pause: &WriterPause) -> RepoResult<CaptureSource> {
+    pause.freeze().await?;
+    let copied = blocking(move || host_path::copy_file(&file, &folder).map(|()| folder)).await;
+    pause.thaw().await.and(copied).map(CaptureSource::Directory)
 }
 
 fn with_remedy(error: RepoError) -> RepoError {
@@ -144,19 +176,23 @@ impl BackupWorker {
             }
             let volumes = self.containers.volumes().clone();
             let asked = wanted.clone();
-            let volume = blocking(move || find(&volumes, &asked)).await?;
-            let mut source = CaptureSource::Directory(volume.path.clone());
-            if let CaptureMode::Command(text) = &policy.mode
-                && let Some((output, command)) =
-                    command::start(&self.containers, &volume, &wanted.service, text).await?
+            let found = blocking(move || find(&volumes, &asked)).await?;
+            let work = self.containers.volumes().snapshot_dir().join(&found.name);
+            let mut source = CaptureSource::Directory(found.path.clone());
+            // The mounts of containers name a host path as it was written.
+            let names = [found.path.clone(), wanted.source.clone().into()];
+            if found.path.is_file() {
+                let pause = WriterPause::new(self.containers.clone(), names.into(), policy.max_pause);
+                source = copied_file(found.path, work.join("file"), &pause).await?;
+            } else if let CaptureMode::Command(text) = &policy.mode
+                && let Some((output, command)) = command::start(&self.containers, &found, wanted, text).await?
             {
                 source = output;
                 commands.push(command);
             } else if policy.mode != CaptureMode::Live {
-                paused.push(volume.path);
+                paused.extend(names);
                 limit = limit.max(policy.max_pause);
             }
-            let work = self.containers.volumes().snapshot_dir().join(&volume.name);
             request.volumes.push(CaptureVolume {
                 source,
                 repositories: repositories.clone(),

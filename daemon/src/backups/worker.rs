@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use skep_backup::{Meter, RepoError, retrying};
 use skep_engine::container::Containers;
+use skep_engine::volume::Volumes;
 use skep_proto::pb::backup_agent_client::BackupAgentClient;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 use tokio::time::{Instant, sleep, timeout};
@@ -17,6 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::snapshot::PATH_CACHE;
 use super::targets::check_writer;
 use super::{RepoResult, Targets, blocking, local, refused};
 
@@ -28,6 +30,9 @@ const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
 
 /// A job fails if it reads and sends nothing for this long. A database may need minutes for a checkpoint.
 const STALL_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// The cache of a host path goes after this time without a snapshot.
+const PATH_CACHE_AGE_MAX: Duration = Duration::from_secs(8 * 24 * 3_600);
 
 /// The work for the current phase of each job.
 type RunningJobs = BTreeMap<(String, Phase), AbortOnDropHandle<()>>;
@@ -70,6 +75,15 @@ impl JobStep {
 /// Returns whether a restored copy belongs to one of these jobs.
 fn is_needed(copy: &str, jobs: &[String]) -> bool {
     copy.rsplit_once('-').is_some_and(|(job, _)| jobs.iter().any(|id| id == job))
+}
+
+fn is_unused_cache(volumes: &Volumes, entry: &fs::DirEntry) -> bool {
+    let name = entry.file_name().to_string_lossy().into_owned();
+    if !name.starts_with(PATH_CACHE) {
+        return volumes.get(&name).is_err();
+    }
+    let age = entry.metadata().and_then(|it| it.modified()).ok().and_then(|time| time.elapsed().ok());
+    age.is_some_and(|age| age > PATH_CACHE_AGE_MAX)
 }
 
 impl BackupWorker {
@@ -115,7 +129,7 @@ impl BackupWorker {
         blocking(move || {
             volumes.abandon_restores(&|copy| is_needed(copy, &open)).map_err(local)?;
             let caches = fs::read_dir(volumes.snapshot_dir()).into_iter().flatten().flatten();
-            let mut unused = caches.filter(|entry| volumes.get(&entry.file_name().to_string_lossy()).is_err());
+            let mut unused = caches.filter(|entry| is_unused_cache(&volumes, entry));
             unused.try_for_each(|entry| fs::remove_dir_all(entry.path())).map_err(|error| refused(error.to_string()))
         })
         .await

@@ -41,7 +41,9 @@ impl LeaderMetrics {
         let mut backups = BackupsClient::new(link.clone()).max_decoding_message_size(usize::MAX);
         let mut routes = RoutesClient::new(link).max_decoding_message_size(usize::MAX);
         let reading = async move {
-            let targets = backups.list_backup_targets(pb::ListBackupTargetsRequest {}).await.ok()?.into_inner().targets;
+            let mut targets =
+                backups.list_backup_targets(pb::ListBackupTargetsRequest {}).await.ok()?.into_inner().targets;
+            targets.retain(|it| !it.is_automatic() || (it.is_active() && it.state.is_some()));
             let volumes = backups.list_volume_backups(pb::ListVolumeBackupsRequest {}).await.ok()?.into_inner().volumes;
             let routes = routes.list_routes(pb::ListRoutesRequest::default()).await.ok()?.into_inner();
             Some(Self { targets, volumes, routes })

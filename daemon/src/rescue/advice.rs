@@ -32,7 +32,8 @@ impl<'a> Aftermath<'a> {
         }
         if self.is_trial {
             advice.push(
-                "This trial writes to no target, and sends no notifications. End it with `skep swarm leave --force`."
+                "This trial writes to no target, sends no notifications, and starts no scheduled job. Its tasks reach \
+                 only their own networks and the addresses of --reach. End it with `skep swarm leave --force`."
                     .to_owned(),
             );
             return advice;
@@ -43,7 +44,7 @@ impl<'a> Aftermath<'a> {
                     .to_owned(),
             );
         }
-        for target in self.targets.iter().filter(|it| !it.is_active()) {
+        for target in self.targets.iter().filter(|it| !it.is_active() && !it.is_automatic()) {
             let name = &target.name;
             advice.push(match target.is_copy_of_nodes() {
                 true => format!("When all volumes have new snapshots, run `skep backup-target rm {name}`."),

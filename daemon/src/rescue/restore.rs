@@ -119,6 +119,10 @@ impl SwarmRestore {
         let blobs = self.local.runtime.images().cluster_blobs();
         if let Some(store) = self.store().await {
             self.own_target(&store.read(), saved)?;
+            ensure!(
+                self.request.reach.is_empty() || store.read().trial_reach() == Some(self.request.reach.as_slice()),
+                "change --reach of a trial that has begun; run `skep swarm leave --force`, and repeat the command"
+            );
             self.check_survivors(&store.read())?;
             self.events.step("state", "restored earlier".to_owned()).await;
             let mut lacking = images(&store.read());
@@ -135,10 +139,11 @@ impl SwarmRestore {
         if self.request.is_trial {
             for name in Manager::separate_for_trial(&mut state)? {
                 let notice = format!(
-                    "The trial leaves out service {name}, which would write to the shared storage of the original."
+                    "The trial leaves out service {name}, which writes to shared storage or uses the network of its node."
                 );
                 self.events.send(Event::Notice(notice)).await;
             }
+            state.set_trial_reach(&self.request.reach);
         } else if !self.options.force {
             refuse_living_managers(&state).await?;
         }

@@ -45,7 +45,10 @@ pub(crate) async fn run(local: Arc<LocalService>) {
         let mut earlier = std::mem::take(&mut loops);
         if let Some((store, term)) = leading.await.flatten() {
             let targets: Vec<_> = store.read().backup_targets().filter(|it| it.is_active()).cloned().collect();
-            for pb::BackupTarget { name, writer, .. } in targets {
+            // The automatic target costs nothing in a swarm without data.
+            let has_data = store.read().volume_backups().any(|it| !it.repositories.is_empty());
+            for pb::BackupTarget { name, writer, .. } in targets.into_iter().filter(|it| has_data || !it.is_automatic())
+            {
                 let key = (store.epoch(), term, writer.clone());
                 let saver = StateSaver { local: Arc::clone(&local), store: store.clone(), name, writer };
                 let task = earlier.remove(&key).unwrap_or_else(|| AbortOnDropHandle::new(tokio::spawn(saver.run())));
@@ -107,6 +110,7 @@ impl StateSaver {
     async fn until_due(&self, target: &pb::BackupTarget, copy: &pb::StateCopy, fingerprint: u64, failures: u32) {
         let begun = Instant::now();
         let mut compared = copy.tried_index;
+        let lacked_holder = target.is_nodes() && state_holder(&self.store.read(), copy, 0).is_err();
         while begun.elapsed() < longest_wait(copy, failures) {
             sleep(LOOK_EVERY).await;
             let state = self.store.read();
@@ -119,6 +123,7 @@ impl StateSaver {
             let is_new = may_compare && std::mem::replace(&mut compared, state.index()) != state.index();
             if snapshots().any(|job| !job.is_scheduled)
                 || (is_new && state.backup_fingerprint() != fingerprint)
+                || (lacked_holder && state_holder(&state, copy, 0).is_ok())
                 || (is_saved(copy) && target.is_nodes() && state_lacks_holder(&state, copy, now()))
             {
                 return;

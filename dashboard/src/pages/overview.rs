@@ -6,7 +6,7 @@ use skep_proto::pb;
 use tonic::Status;
 
 use super::routes;
-use crate::html::{Tone, missing, prose, url};
+use crate::html::{Tone, missing, url};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::summary::{NodeSummary, ServiceSummary};
@@ -20,10 +20,9 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let (services, nodes) = tokio::try_join!(view.services(), view.nodes())?;
     let shown = &nodes[..nodes.len().min(NODES_MAX)];
     let limit = u32::try_from(TASKS_MAX / shown.len().max(8)).unwrap_or(1);
-    let (sites, found, note, cards) = tokio::join!(
+    let (sites, found, cards) = tokio::join!(
         routes::sites(view, &services),
         problems::of_swarm(view, &services, &nodes, problems::SHOWN_MAX),
-        problems::backup_note(view),
         join_all(shown.iter().map(|node| card(view, node, &services, limit))),
     );
     let body = html! {
@@ -36,7 +35,6 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
                 } }
             }
         } @else { (found.map_or_else(|status| missing(&status), problems::list)) }
-        @if let Some(note) = note { #note .card.padded.muted { (prose(&note)) } }
         (totals(&services, &nodes))
         (sites)
         h2 { "Nodes and their tasks" }

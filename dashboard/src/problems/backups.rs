@@ -1,5 +1,6 @@
 //! The problems of snapshots and of their targets.
 
+use skep_proto::model::backup::{HOLDER_FULL, NODES};
 use skep_proto::model::data::source_text;
 use skep_proto::pb::{self, BackupTargetMode};
 
@@ -18,6 +19,12 @@ pub(super) fn of_target(target: &pb::BackupTarget, now: u64) -> Option<Finding> 
     let problem =
         |part: &str, title: String| Finding::new(format!("target/{name}{part}"), Tone::Bad, title, "/ui/backups");
     let unsaved = problem("/state", format!("The state of the swarm is not saved in {name}"));
+    // The automatic target gets the state with the first volume. Nobody must attend to its short failures.
+    let is_failing = (1..now.saturating_sub(FIRST_COPY_MS)).contains(&state.failing_since);
+    let is_quiet = target.is_dormant() || !is_failing || state.error.contains(HOLDER_FULL);
+    if target.is_automatic() && is_quiet {
+        return None;
+    }
     match target.mode() {
         BackupTargetMode::Trial => {
             let trial = problem("", format!("Backup target {name} is read-only"));
@@ -61,7 +68,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
         let (tone, title) = match status {
             _ if targets.iter().any(|it| it.name == *target && !it.is_active()) => continue,
             _ if is_overdue(status, now) => (Tone::Bad, format!("The snapshot of {subject} to {target} is overdue")),
-            _ if status.error.is_empty() => continue,
+            _ if status.error.is_empty() || (target == NODES && status.failures < 2) => continue,
             _ => (Tone::Warning, format!("The snapshot of {subject} to {target} failed")),
         };
         let cause = if status.error.is_empty() { "two scheduled runs have not finished" } else { &status.error };
@@ -72,6 +79,12 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
     }
     found.extend(long_pause(volume, &subject, &page));
     found
+}
+
+/// Returns whether a problem is a failure of the automatic target that an absent node explains.
+pub(super) fn follows_from_outage(problem: &Finding) -> bool {
+    let is_snapshot = problem.id.starts_with("snapshot/") && problem.id.ends_with(&format!("/{NODES}"));
+    (is_snapshot && problem.tone == Tone::Warning) || problem.id == format!("target/{NODES}/state")
 }
 
 fn held_targets(volume: &pb::VolumeBackup) -> Vec<Finding> {
@@ -105,10 +118,13 @@ fn unprotected(data: &pb::VolumeBackup, has_target: bool) -> Finding {
     let finding =
         Finding::new(format!("unprotected/{}/{}", data.stack, data.source), Tone::Warning, title, "/ui/backups");
     if !has_target {
-        return finding.because("it has backup settings, but the swarm has no target", "run `skep backup-target add`");
+        return finding.because(
+            "it has backup settings, but the swarm has no target",
+            "add a node, or run `skep backup-target add`",
+        );
     }
     finding.because(
-        "host paths and volumes with mount options get no snapshots",
+        "a volume with mount options gets no snapshots, and an absolute host path only at the directory of a database",
         "add `:ro` if the service only reads it; otherwise put the data into a named volume, or accept this with \
          `x-skep: {backup: false}` on its mount",
     )

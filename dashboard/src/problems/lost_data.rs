@@ -2,7 +2,7 @@
 
 use maud::html;
 use skep_common::kept_volume::KEPT_SERVICE_ID;
-use skep_proto::model::data::ImageVolumeSource;
+use skep_proto::model::data::{ImageVolumeSource, is_path};
 use skep_proto::pb::{self, NodeState};
 
 use super::Finding;
@@ -69,6 +69,7 @@ pub(super) fn of_returned_copy(volume: &pb::VolumeBackup) -> Option<Finding> {
             "`skep volume rm $(skep volume ls -q --filter label={KEPT_SERVICE_ID}={})` on that node",
             source.service
         ),
+        None if is_path(&volume.source) => format!("`rm -r {}` on that node", quote(&volume.source)),
         None => format!("`skep volume rm --node {node} {}`", quote(&volume.volume)),
     };
     let advice = format!("{ways}, or drop it with {removal}");

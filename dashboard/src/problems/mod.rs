@@ -61,17 +61,8 @@ pub fn list_problems(daemon: ApiLink) -> BoxFuture<'static, Result<pb::ProblemLi
         view.outage.get().cloned().map_or(Ok(()), Err)?;
         let problems = found.into_iter().map(Finding::into_message).collect();
         let left_files = services.iter().map(|it| it.left_image_files.clone()).filter(|note| !note.is_empty());
-        Ok(pb::ProblemList { problems, notes: backup_note(&view).await.into_iter().chain(left_files).collect() })
+        Ok(pb::ProblemList { problems, notes: left_files.collect() })
     })
-}
-
-/// Returns the sentence that data has no backup, if the swarm has no target.
-pub(crate) async fn backup_note(view: &ClusterView<'_>) -> Option<String> {
-    let has_backups = view.cluster().await.ok()?.cluster?.feature_level >= BACKUPS_AND_ROUTES_LEVEL;
-    if !has_backups || !view.backup_targets().await.ok()?.is_empty() {
-        return None;
-    }
-    view.backup_note().await.ok().filter(|note| !note.is_empty())
 }
 
 /// Applies all rules.
@@ -117,6 +108,9 @@ pub(crate) async fn of_swarm(
         follow::forget_old_jobs(&mut found, &followers, services);
         follow::quiet_previews(&mut found, &followers, &routes);
         found.extend(of_backups(&targets, &volumes));
+        if nodes.iter().any(|node| node.status.state() != pb::NodeState::Ready) {
+            found.retain(|problem| !backups::follows_from_outage(problem));
+        }
         nodes.iter().for_each(|node| lost_data::offer_recovery(view, &mut found, node, &volumes));
     }
     Ok(found)

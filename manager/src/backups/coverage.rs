@@ -18,9 +18,9 @@ use skep_proto::pb::backup_record::Record;
 
 use super::config_files::is_config_file;
 use super::retention::{self, KeepPlan};
+use super::{automatic, host_paths};
 use crate::data::explain::bound_data;
 use crate::data::mark_on;
-use crate::data::overlap::holds_state;
 use crate::feature;
 use crate::policy::fallback_spec;
 use crate::store::{Change, DataClaim, DataView, State};
@@ -59,6 +59,14 @@ fn is_plain_volume(spec: &ServiceSpec, source: &str, path: &str) -> bool {
     !is_path(source) && volume_at(spec, path).is_none_or(|options| options.driver_options.is_empty())
 }
 
+/// Returns whether a written mount is of a kind that gets snapshots.
+fn is_coverable(state: &State, spec: &ServiceSpec, source: &str, path: &str) -> bool {
+    if is_path(source) {
+        return host_paths::is_data(state, spec, source, path) && host_paths::inner_path(state, source).is_none();
+    }
+    is_plain_volume(spec, source, path)
+}
+
 /// Returns whether a slot has written to its copy, or has got it from an empty snapshot.
 fn has_had_files(state: &State, claim: &DataClaim) -> bool {
     claim.is_filled() || claim.mark.id.and_then(|id| state.backup_of_data(id)).is_some_and(|it| !it.is_replaced)
@@ -67,7 +75,7 @@ fn has_had_files(state: &State, claim: &DataClaim) -> bool {
 /// Returns the copies that should have snapshots.
 pub(super) fn covered(state: &State) -> BTreeMap<DataId, CoveredCopy<'_>> {
     let mut all = BTreeMap::<DataId, CoveredCopy<'_>>::new();
-    for copy in written_copies(state).filter(|it| is_plain_volume(it.spec, &it.claim.source, &it.claim.target)) {
+    for copy in written_copies(state).filter(|it| is_coverable(state, it.spec, &it.claim.source, &it.claim.target)) {
         copy.add_to(&mut all);
     }
     for copy in state.services().filter(|it| !it.removing).flat_map(|it| read_copies(state, it)) {
@@ -266,7 +274,11 @@ pub(super) fn is_left_over(state: &State, record: &pb::VolumeBackup) -> bool {
 /// Returns a name that restored managers can derive again from a claim.
 fn repository_name(state: &State, volume: &str, id: DataId) -> String {
     let plain = |it: char| if it.is_ascii_alphanumeric() || it == '_' { it } else { '-' };
-    let name = format!("{}-{id:016x}", volume.chars().take(NAME_CHARS_MAX).map(plain).collect::<String>());
+    // A name that begins with a dash would be a flag in commands.
+    let name = format!(
+        "{}-{id:016x}",
+        volume.trim_start_matches('/').chars().take(NAME_CHARS_MAX).map(plain).collect::<String>()
+    );
     // A user can return to a copy whose repository has followed a restore.
     if state.volume_backup(&name).is_some() { format!("{name}-{}", state.index()) } else { name }
 }
@@ -349,14 +361,9 @@ pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
     labels.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
-/// Names the mounts with data that get no snapshots, or fewer. Without a target, names only those that ask for them.
-/// `project_files` are host paths that came with the project, and so are most likely code.
-pub(crate) fn plan_notices(
-    state: &State,
-    (id, spec): (ServiceId, &ServiceSpec),
-    plan: KeepPlan<'_>,
-    project_files: &[String],
-) -> Vec<String> {
+/// Names the mounts with data that get no snapshots, or fewer. Unless a user has added a target, a mount must
+/// ask for them to count.
+pub(crate) fn plan_notices(state: &State, (id, spec): (ServiceId, &ServiceSpec), plan: KeepPlan<'_>) -> Vec<String> {
     let mut notices = Vec::new();
     let written = DataView::of_spec(state, id, spec).written_targets().map(|(mount, path)| (mount.source, path));
     let read = read_volumes(spec).filter(|(source, _)| !has_writer(state, source, plan.specs));
@@ -366,8 +373,8 @@ pub(crate) fn plan_notices(
     for (source, path) in written.chain(read).chain(on_servers.map(|it| (it.source.clone(), it.target.as_str()))) {
         let policy = policy_at(spec, path);
         let is_asked = !policy_text(&spec.labels, path).is_empty();
-        let is_code = project_files.contains(&source) && !holds_state(spec, path) && !is_config_file(&source, path);
-        if policy.mode == CaptureMode::Off || (!is_asked && (is_code || state.backup_targets().next().is_none())) {
+        let is_expected = is_asked || automatic::has_chosen_target(state);
+        if policy.mode == CaptureMode::Off || (!is_asked && state.backup_targets().next().is_none()) {
             continue;
         }
         let subject = source_text(&source);
@@ -376,10 +383,15 @@ pub(crate) fn plan_notices(
         let (held, targets): (Vec<_>, Vec<_>) =
             targets.into_iter().partition(|it| super::own_storage::holds(state, &source, &it.name));
         let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
+        let is_other_path = is_path(&source) && !host_paths::is_data(state, spec, &source, path);
         let obstacles = [
-            (is_config_file(&source, path), "it is a configuration file on the host (add `:ro` to its mount)"),
-            (is_path(&source), "it is a host path (add `:ro` if it is only read, or put the data into a named volume)"),
-            (is_shared || !is_plain_volume(spec, &source, path), "it has mount options"),
+            (
+                is_other_path && is_config_file(&source, path),
+                "it is a configuration file on the host (add `:ro` to its mount)",
+            ),
+            (is_other_path, "it is a host path (add `:ro` if it is only read, or put the data into a named volume)"),
+            (host_paths::inner_path(state, &source).is_some(), "it contains another written path"),
+            (is_shared || !is_coverable(state, spec, &source, path), "it has mount options, or is on shared storage"),
             (targets.is_empty() && !held.is_empty(), "it holds the files of its target"),
             (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
             (
@@ -388,11 +400,14 @@ pub(crate) fn plan_notices(
             ),
         ];
         notices.extend(match obstacles.iter().find(|(applies, _)| *applies) {
-            Some((_, reason)) => Some(format!("{subject} gets NO snapshots, because {reason}")),
+            Some((_, reason)) => is_expected.then(|| format!("{subject} gets NO snapshots, because {reason}")),
             None => plan.shortening(state, (&source, path), spec),
         });
         let is_new = state.data_holders(&source).next().is_none() && state.claims().on_source(&source).next().is_none();
-        if is_new && state.volume_backups().any(|it| it.source == source && it.saved_at().is_some()) {
+        if is_new
+            && !is_path(&source)
+            && state.volume_backups().any(|it| it.source == source && it.saved_at().is_some())
+        {
             notices.push(format!(
                 "{subject} starts empty; `skep volume snapshot restore {source}` brings its earlier data back"
             ));
@@ -408,7 +423,7 @@ fn uncovered(state: &State) -> Vec<&DataClaim> {
     let lacks = |claim: &&DataClaim| {
         let spec = state.claimant(claim).map(|service| &service.spec);
         let spec = spec.filter(|spec| claim.is_filled() && policy_at(spec, &claim.target).mode != CaptureMode::Off);
-        spec.is_some_and(|spec| claim.is_shared || !is_plain_volume(spec, &claim.source, &claim.target))
+        spec.is_some_and(|spec| claim.is_shared || !is_coverable(state, spec, &claim.source, &claim.target))
     };
     state.claims().iter().map(|it| &**it).filter(|it| !is_config_file(&it.source, &it.target)).filter(lacks).collect()
 }
@@ -416,14 +431,16 @@ fn uncovered(state: &State) -> Vec<&DataClaim> {
 /// Returns a warning that names the data without snapshots.
 pub(super) fn uncovered_warning(state: &State) -> Option<String> {
     let names = bound_data(uncovered(state)).join(", ");
-    (!names.is_empty()).then(|| format!("host paths and volumes with mount options get NO snapshots: {names}"))
+    (!names.is_empty()).then(|| format!("these host paths and volumes with mount options get NO snapshots: {names}"))
 }
 
 /// Returns a record without a name for each source on the disk of a node that cannot get snapshots.
-/// Without a target, these are the volumes that ask for them.
+/// Without a target, these are the volumes that ask for them. Nobody has asked the automatic target for more.
 pub(super) fn uncovered_records(state: &State) -> Vec<pb::VolumeBackup> {
-    let claims: Vec<Cow<'_, DataClaim>> = if state.backup_targets().next().is_some() {
+    let claims: Vec<Cow<'_, DataClaim>> = if automatic::has_chosen_target(state) {
         uncovered(state).into_iter().map(Cow::Borrowed).collect()
+    } else if state.backup_targets().any(pb::BackupTarget::is_active) {
+        Vec::new()
     } else {
         covered(state).into_values().filter(|it| !it.policy_text().is_empty()).map(|it| it.claim).collect()
     };

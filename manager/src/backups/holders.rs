@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use skep_proto::model::backup::HOLDER_FULL;
 use skep_proto::model::{Availability, Moment, Node, NodeId, NodeState};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, HolderRight};
@@ -47,6 +48,14 @@ pub(crate) fn must_change(state: &State, data_node: NodeId, current: &[u8], now:
         NodeState::Down => holder.has_left() || now.since(holder.status.since) >= ABSENCE_MAX,
         _ => choose(state, data_node, current, 0) != Ok(holder.id),
     }
+}
+
+/// Returns whether a scheduled snapshot waits for a node: for a holder that may only reboot, or for any holder.
+pub(super) fn is_awaited(state: &State, data_node: NodeId, current: &[u8], now: Moment) -> bool {
+    let is_away = |node: &Node| !node.has_contact() && !node.has_left();
+    let holder = NodeId::from_bytes(current).ok().and_then(|id| state.node(id));
+    holder.is_some_and(|it| is_away(it) && now.since(it.status.since) < ABSENCE_MAX)
+        || (state.nodes().any(|it| is_away(it)) && choose(state, data_node, current, 0).is_err())
 }
 
 /// Returns the former holders of a repository after a snapshot on `next`.
@@ -99,16 +108,22 @@ fn uses(job: &pb::BackupJob, target: &pb::BackupTarget, holder: NodeId, path: &s
 pub(super) fn duty(state: &State, node: NodeId, path: &str) -> pb::HolderDuty {
     let find = || {
         let target = state.backup_targets().find(|it| it.is_nodes() && it.is_active())?;
+        let mut is_too_large = false;
         let (holder, former) = if path == target.state_path() {
             target.state.as_ref()?.holders.split_first()?
         } else {
             let status = state.volume_backup(path.strip_prefix(&target.repository_path(""))?)?.status(&target.name)?;
+            is_too_large = status.saved_at == 0 && status.error.contains(HOLDER_FULL);
             (&status.holder, status.former_holders.as_slice())
         };
-        let holder = state.node(NodeId::from_bytes(holder).ok()?).filter(|it| it.id != node && it.has_contact())?;
         if state.backup_jobs().any(|job| !job.has_ended() && uses(job, target, node, path)) {
             return None;
         }
+        // The rests of a first snapshot that did not fit must not take the room of other volumes.
+        if is_too_large {
+            return Some(pb::HolderDuty { successor: Vec::new(), is_stray: true });
+        }
+        let holder = state.node(NodeId::from_bytes(holder).ok()?).filter(|it| it.id != node && it.has_contact())?;
         Some(match former.contains(&node.to_bytes()) {
             true => pb::HolderDuty { successor: holder.id.to_bytes(), is_stray: false },
             false => pb::HolderDuty { successor: Vec::new(), is_stray: true },

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use skep_proto::model::backup_policy::split_command;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
-use skep_proto::model::{Moment, NodeId, NodeState, Seed};
+use skep_proto::model::{FeatureLevel, Moment, NodeId, NodeState, Seed};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
 use super::rebind;
+use crate::feature;
 use crate::requests::Handover;
 use crate::store::{Change, State};
 
@@ -143,7 +144,7 @@ pub(super) fn ended(state: &State, mut job: pb::BackupJob, now: Moment) -> Vec<C
             let is_same = |it: &pb::BackupTarget| it.name == status.target && it.writer == writer;
             let result = volume.repositories.iter().find(|it| it.target.as_ref().is_some_and(is_same));
             if let Some(result) = result {
-                update_status(status, &job, result, now);
+                update_status(status, &job, result, state.feature_level(), now);
             }
         }
         if record != *stored {
@@ -161,14 +162,24 @@ pub(super) fn ended(state: &State, mut job: pb::BackupJob, now: Moment) -> Vec<C
     changes
 }
 
-fn update_status(status: &mut pb::RepositoryStatus, job: &pb::BackupJob, result: &pb::JobRepository, now: Moment) {
+fn update_status(
+    status: &mut pb::RepositoryStatus,
+    job: &pb::BackupJob,
+    result: &pb::JobRepository,
+    level: FeatureLevel,
+    now: Moment,
+) {
     let error = if result.error.is_empty() { job.error.clone() } else { result.error.clone() };
     match job.kind() {
         Kind::Snapshot if error.is_empty() => {
             if status.holder != result.holder {
                 status.check_error.clear();
             }
+            // Only the target `nodes` has a holder. Its first snapshot says nothing about the cost of the next.
+            let is_incremental = status.saved_at > 0 && status.tried_at > 0 && status.holder == result.holder;
+            let is_measured = is_incremental && !result.holder.is_empty() && level >= feature::SAFE_DEFAULTS;
             *status = pb::RepositoryStatus {
+                work_ms: if is_measured { now.0.saturating_sub(job.started_at) } else { 0 },
                 tried_at: now.0,
                 failures: 0,
                 error,

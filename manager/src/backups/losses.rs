@@ -147,7 +147,9 @@ impl<'a> RestoredSwarm<'a> {
         }
         let unused = state.volume_backups().filter(|it| it.protected_since == 0 && !it.is_replaced);
         for record in unused.filter(|it| it.saved_at().is_some() && !self.is_back(it)) {
-            let name = if image_volume_path(&record.source).is_some() { " --as NAME" } else { "" };
+            // A restore in place would replace the data that a service has under this name.
+            let is_free = !is_path(&record.source) && state.data_users(&record.source).next().is_none();
+            let name = if image_volume_path(&record.source).is_some() || !is_free { " --as NAME" } else { "" };
             losses.notices.insert(format!(
                 "Volume {0} was no longer backed up, but has older snapshots: `skep volume snapshot restore {0}{name}`.",
                 record.volume
@@ -162,7 +164,7 @@ impl<'a> RestoredSwarm<'a> {
         let reason = match failure {
             Some(failure) => failure.as_str(),
             None if is_excluded => "its backup is turned off",
-            None if is_path(&claim.source) => "host paths are in no backup",
+            None if is_path(&claim.source) && self.record(claim).is_none() => "this host path is in no backup",
             None => "it has no snapshot",
         };
         let lacks = format!("{name} lacks {} of node {}: {reason}", source_text(&claim.source), claim.hostname);

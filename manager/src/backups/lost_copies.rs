@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use skep_proto::model::data::{ImageVolumeSource, is_path};
+use skep_proto::model::data::is_path;
 use skep_proto::model::data_mark::DataId;
 use skep_proto::model::{Moment, Node, Seed};
 use skep_proto::pb;
@@ -25,7 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(super) fn loss(state: &State, old: &DataClaim, saved_at: u64, decided: Moment) -> Option<(DataId, pb::LostCopy)> {
     let mut homes = state.nodes_with_data(old).into_iter().chain([old.node]).filter_map(|id| state.node(id));
     let has_stayed = homes.any(|it| it.has_contact() && it.status.since <= decided);
-    let is_lost = !old.is_shared && !is_path(&old.source) && old.is_filled() && !has_stayed;
+    let is_data = !is_path(&old.source) || old.mark.id.is_some_and(|id| state.backup_of_data(id).is_some());
+    let is_lost = !old.is_shared && is_data && old.is_filled() && !has_stayed;
     let lost_at = state.node(old.node).map_or(old.lost_at, |node| node.status.since).0;
     let copy = pb::LostCopy { saved_at, lost_at, service: old.service.clone() };
     (is_lost && state.feature_level() >= feature::LOST_COPIES).then_some((old.mark.id?, copy))
@@ -111,11 +112,8 @@ fn is_due(state: &State, record: &pb::VolumeBackup, node: &Node, now: Moment) ->
     let rests = |it: &pb::RepositoryStatus| {
         it.tried_at > node.status.since.0 && now < Moment(it.tried_at) + RETRY_DELAY * it.failures
     };
-    let mut writers = state.tasks_on(node.id).filter(|task| task.holds_resources() && !task.is_live()).filter(|task| {
-        let is_own = ImageVolumeSource::parse(&record.source).is_some_and(|it| it.service == task.service);
-        is_own || state.volume_user(task, node).is_some_and(|user| user.volumes.contains(&record.source))
-    });
+    let mut writers = state.tasks_on(node.id).filter(|task| task.holds_resources() && !task.is_live());
     record.repositories.iter().all(|it| it.saved_at <= lost_at && !rests(it))
         && !open.any(|it| it.backup == record.name)
-        && writers.next().is_none()
+        && !writers.any(|task| state.mounts_source(task, node.id, &record.source))
 }

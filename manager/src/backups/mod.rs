@@ -2,6 +2,7 @@
 //!
 //! - **Owns** the targets, one record for each copy of data, and the jobs (`store/backup_table.rs`).
 //! - **Input.** The claims of slots say which data exists, and the labels of services have the policies.
+//! - **Default.** The leader adds the target `nodes` by itself (`automatic.rs`).
 //! - **One writer.** An active job is the lease on its repositories, and its node asks the leader before
 //!   each write. An object in the target names the swarm that may write, which fences a former swarm.
 //! - **A repository belongs to data, not to a name.** So a new, empty volume cannot displace the
@@ -20,15 +21,16 @@
 //!
 //! Read next: `coverage.rs`, `schedule.rs` and `jobs.rs`; then `choice.rs`, `restore.rs` and `rebind.rs`.
 
+mod automatic;
 mod choice;
 mod config_files;
 mod coverage;
 mod damage;
 mod holders;
+mod host_paths;
 mod jobs;
 mod losses;
 mod lost_copies;
-mod note;
 mod own_storage;
 mod rebind;
 mod recovery;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::data::{is_path, source_text};
+use skep_proto::model::data::source_text;
 use skep_proto::model::{Moment, NodeId, NodeState, Seed, ServiceId, Slot};
 use skep_proto::pb;
 
@@ -191,8 +191,6 @@ impl RecoveryDraft<'_> {
     fn lack_of_snapshot(&self, claim: &DataClaim) -> &'static str {
         if self.state.is_member(claim) {
             "the other members of its cluster have newer data than any snapshot"
-        } else if is_path(&claim.source) {
-            "host paths get no snapshots"
         } else if self.state.backup_targets().next().is_none() {
             "the swarm has no backup target"
         } else if claim.is_filled() && is_dispensable(self.state, claim) {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::kept_volume::{KEPT_SERVICE, UNOWNED};
-use skep_proto::model::data::{image_volume_path, image_volume_source, source_text};
+use skep_proto::model::data::{image_volume_path, image_volume_source, is_path, source_text};
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Moment, Node, NodeState, Seed};
 use skep_proto::pb::{self, BackupJobKind};
@@ -16,7 +16,7 @@ use super::rebind::{
     arriving_slots, check_arrivals, data_id, is_dispensable, left_behind, moving_volume, other_data, rebound,
 };
 use super::restored::{time_notice, utc_time};
-use super::{SnapshotError, sources};
+use super::{SnapshotError, host_paths, sources};
 use crate::data::mark_on;
 use crate::feature;
 use crate::requests::{FreeDisks, Handover, check_slots, lookup};
@@ -127,6 +127,9 @@ impl RestoreDraft<'_> {
         let record = self.record(snapshot)?;
         if name.is_empty() {
             return Ok(Some(Cow::Borrowed(record)));
+        }
+        if is_path(name) {
+            return Err(format!("{name:?} is a path; --as takes the name of a volume"));
         }
         let claim = state.claims().on_source(name).max_by_key(|it| (state.claimant(it).is_some(), it.is_filled()));
         let mut holders = state.data_holders(name).filter_map(|(id, _)| state.node(id));
@@ -266,7 +269,11 @@ impl RestoreDraft<'_> {
         if self.request.name.is_empty() && !record.stack.is_empty() && record.volume.contains(':') {
             volume.labels.insert(NAMESPACE_LABEL.to_owned(), record.stack.clone());
         }
-        job.notices.push(time_notice(&volume.volume, snapshot, self.now));
+        let mut notice = time_notice(&volume.volume, snapshot, self.now);
+        if let Some(copy) = record.lost_copy.as_ref().filter(|it| it.lost_at < snapshot.created_at) {
+            notice += &format!(", but has the files of a node that was lost at {}", utc_time(copy.lost_at));
+        }
+        job.notices.push(notice);
         job.total_bytes = job.total_bytes.saturating_add(snapshot.size_bytes);
         let repository = |(target, id)| pb::JobRepository {
             snapshot: id,
@@ -316,6 +323,14 @@ impl RestoreDraft<'_> {
                 "service {} has other data with this name on node {}; choose another node with --to, or a name with --as",
                 other.service, job.node_name
             ));
+        }
+        if is_path(&source) {
+            if !claims.iter().any(|it| self.state.claimant(it).is_some()) {
+                return Err("no service writes to this path; deploy the stack, or give a name with --as".to_owned());
+            }
+            if let Some(inner) = host_paths::inner_path(self.state, &source) {
+                return Err(format!("it would also replace the path {inner}; give a name with --as"));
+            }
         }
         let mut labels: BTreeMap<String, String> = record.labels.clone();
         if image_volume_path(&source).is_some() {

@@ -6,7 +6,7 @@ use skep_proto::chain::chain;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{jobs, schedule};
+use super::{automatic, jobs, schedule};
 use crate::store::{ProposeError, Store, Transaction};
 use crate::sys;
 
@@ -44,6 +44,10 @@ async fn advance_backups(store: &Store) {
             let state = store.read();
             let at = sys::now();
             let mut steps = jobs::advance(&state, at, &link.silent_jobs(&state));
+            let target = automatic::plan(&state, at, sys::seed(), sys::seed());
+            if steps.is_empty() && !target.is_empty() {
+                steps.push(target);
+            }
             let began = Instant::now();
             if steps.is_empty() && began >= next_scan {
                 steps = schedule::plan(&state, at, check_period, sys::seed());

@@ -15,6 +15,7 @@ use skep_proto::model::{DataKind, Moment, Node, NodeId, Seed};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase as Phase, SnapshotCause as Cause};
 
+use super::automatic;
 use super::choice::short_id;
 use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, late_record};
 use super::jobs::{new_job, put};
@@ -78,6 +79,7 @@ impl SafetyDraft<'_, '_> {
         let place =
             |status| pb::JobRepository { snapshot: String::new(), ..destination(self.state, record, status, node) };
         let mut statuses: Vec<_> = record.repositories.iter().filter(is_used).collect();
+        statuses.retain(|it| !automatic::is_dormant(self.state, &it.target));
         // The targets get a snapshot together, so one that fails would delay the others.
         prefer(&mut statuses, |it| {
             it.failures == 0 && self.state.backup_target(&it.target).is_some_and(|it| it.is_active())
@@ -248,7 +250,7 @@ pub(crate) fn before_jobs_of(state: &State, stack: &str) -> Vec<pb::SafetySnapsh
     let is_own = |name: &String| state.service_by_name(name).is_some_and(|it| stack_of(&it.spec.labels) == Some(stack));
     let jobs = state.backup_jobs().filter(|it| it.cause() == Cause::Job && it.started_at >= deploy.created_at);
     let jobs = jobs.filter(|it| (it.has_ended() || it.awaited_until == 0) && it.services.iter().any(is_own));
-    jobs.map(|job| if job.has_ended() { outcome(job) } else { upload(job) }).collect()
+    jobs.map(|job| if job.has_ended() { outcome(state, job) } else { upload(job) }).collect()
 }
 
 /// Describes a snapshot before a job, whose upload goes on.
@@ -292,7 +294,7 @@ pub(super) fn before_restore(
             let volume = record.volume.escape_debug();
             format!("volume {volume} gets no snapshot before the restore, because none of its targets can be written")
         });
-        ordered.iter().map(|it| outcome(it).message).chain(texts).collect::<Vec<_>>()
+        ordered.iter().map(|it| outcome(state, it).message).chain(texts).collect::<Vec<_>>()
     };
     if !ordered.is_empty() {
         return ControlFlow::Continue(notices());
@@ -411,7 +413,7 @@ pub(super) fn record_for_removal(state: &State, node: &Node, source: &str) -> Op
 }
 
 /// Describes a safety snapshot that has ended. It counts if each volume has reached one target in time.
-pub(super) fn outcome(job: &pb::BackupJob) -> pb::SafetySnapshot {
+pub(super) fn outcome(state: &State, job: &pb::BackupJob) -> pb::SafetySnapshot {
     let volumes: Vec<String> = job.volumes.iter().map(|it| it.volume.escape_debug().to_string()).collect();
     let subject = format!("{} {}", if volumes.len() == 1 { "volume" } else { "volumes" }, volumes.join(", "));
     let step = match job.cause() {
@@ -432,9 +434,25 @@ pub(super) fn outcome(job: &pb::BackupJob) -> pb::SafetySnapshot {
     };
     let name = name_in_commands(volume);
     let command = format!("skep volume snapshot restore {name} {}", short_id(&place.snapshot));
+    if job.cause() == Cause::Removal && has_live_namesake(state, volume) {
+        let copy = format!("removed-{}", short_id(&place.snapshot));
+        let command = format!("{command} --as {copy}");
+        let message = format!(
+            "services use other data as volume {}; to read the removed copy in a new volume, run `{command}`",
+            volumes[0]
+        );
+        return pb::SafetySnapshot { volumes, command, message };
+    }
     let needs_service =
         job.cause() == Cause::Removal && job.volumes.iter().any(|it| ImageVolumeSource::parse(&it.source).is_some());
     let first = if needs_service { "start the service again, and " } else { "" };
-    let message = format!("to get {subject} back as before {step}, {first}run `{command}`");
+    let loss = if job.cause() == Cause::Removal { "" } else { "without all later writes, " };
+    let message = format!("to get {subject} back as before {step}, {loss}{first}run `{command}`");
     pb::SafetySnapshot { volumes, command, message }
+}
+
+/// Returns whether a service has files in another copy with the name of a volume. A restore would replace them.
+fn has_live_namesake(state: &State, volume: &pb::BackupJobVolume) -> bool {
+    let mut used = state.claims().on_source(&volume.source).filter(|it| state.claimant(it).is_some());
+    used.any(|it| it.is_filled() && it.mark.id != DataId::new(volume.data_id))
 }

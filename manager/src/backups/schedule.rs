@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_proto::model::backup::HOLDER_FULL;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
 use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, Task};
 use skep_proto::pb::backup_record::Record;
@@ -10,7 +11,8 @@ use skep_proto::pb::{self, BackupJobKind};
 
 use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_records};
 use super::jobs::{ended, job_repository, new_job, put};
-use super::{SnapshotError, holders, lost_copies, retention, safety};
+use super::{SnapshotError, automatic, holders, lost_copies, retention, safety};
+use crate::feature;
 use crate::store::{Change, State};
 
 /// A node gets no scheduled job while it has this many. The volume that has waited longest is next.
@@ -22,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 /// After this many failures in a row, their cause is not a passing one.
 const FAILURES_LASTING: u32 = 3;
 
-/// Minimum time between two attempts, if they keep using up the longest allowed pause.
+/// Minimum time between two attempts, if they keep using up the longest allowed pause, or the room of a holder.
 const OVERRUN_DELAY: Duration = Duration::from_secs(24 * 3_600);
 
 /// The first snapshot waits this long for a starting task, which may still create its database.
@@ -126,17 +128,42 @@ fn due_job(
                 job.volumes[0].repositories[0].check_part = part;
                 return Some(job);
             }
-            let has_new_holder = || {
-                status.failures == 0
-                    && copy.node(state).is_some_and(|it| holders::must_change(state, it, &status.holder, now))
+            let is_due = match target {
+                Some(target) if target.is_nodes() => is_due_on_nodes(state, group, copy, status, now),
+                _ => is_due(status, &copy.policy, now),
             };
-            if is_due(status, &copy.policy, now) || (target.is_some_and(pb::BackupTarget::is_nodes) && has_new_holder())
-            {
+            if is_due {
                 targets.insert(status.target.as_str());
             }
         }
     }
     (!targets.is_empty()).then(|| snapshot_job(state, group, &|name| targets.contains(name), now, seed))
+}
+
+/// Returns whether a member of a group asks for a snapshot on another node.
+fn is_due_on_nodes(
+    state: &State,
+    group: &[Member<'_>],
+    copy: &CoveredCopy<'_>,
+    status: &pb::RepositoryStatus,
+    now: Moment,
+) -> bool {
+    let node = copy.node(state);
+    if status.failures > 0 {
+        // A volume that no holder has ever had room for would fill their disks again and again.
+        let is_too_large = status.saved_at == 0 && status.error.contains(HOLDER_FULL);
+        let rests = is_too_large && status.failures > FAILURES_LASTING && now < Moment(status.tried_at) + OVERRUN_DELAY;
+        return !rests && is_due(status, &copy.policy, now);
+    }
+    // The group gets its snapshots together, so a member that fails sets the pace.
+    let fails = |(_, record): &Member<'_>| record.status(&status.target).is_some_and(|it| it.failures > 0);
+    if group.iter().any(fails) || node.is_some_and(|it| holders::is_awaited(state, it, &status.holder, now)) {
+        return false;
+    }
+    let is_frequent = copy.policy.schedule.is_none() && state.feature_level() >= feature::SAFE_DEFAULTS;
+    is_due(status, &copy.policy, now)
+        || (is_frequent && node.is_some() && now.since(Moment(status.saved_at)) >= automatic::period(status))
+        || node.is_some_and(|it| holders::must_change(state, it, &status.holder, now))
 }
 
 fn is_due(status: &pb::RepositoryStatus, policy: &BackupPolicy, now: Moment) -> bool {
@@ -211,6 +238,7 @@ pub(super) fn destination(
     let repository = job_repository(target.unwrap_or(&unknown), record);
     let holder = match target {
         None => Err("there is no such target; add it, or change \"to\" in x-skep.backup".to_owned()),
+        Some(it) if it.is_dormant() => Err("it rests while the swarm has one node, or a read-only target".to_owned()),
         Some(it) if !it.is_active() => Err(format!("it is read-only; see `skep backup-target resume {name}`")),
         Some(it) if it.is_nodes() => {
             holders::choose(state, node, &status.holder, status.failures).map(NodeId::to_bytes)
@@ -239,7 +267,11 @@ pub(super) fn requested_snapshots(
     now: Moment,
     seed: &mut Seed,
 ) -> Result<Vec<pb::BackupJob>, SnapshotError> {
-    let uses = |name: &str| target.is_empty() || target == name;
+    // A user who has added a target means that one, and must not fail for the automatic one.
+    let is_automatic = |name: &str| state.backup_target(name).is_some_and(pb::BackupTarget::is_automatic);
+    let has_other = |record: &&pb::VolumeBackup| wanted(record).any(|it| !is_automatic(&it.target));
+    let skips_automatic = records.iter().filter(|it| it.protected_since > 0).all(has_other);
+    let uses = |name: &str| target == name || (target.is_empty() && !(skips_automatic && is_automatic(name)));
     let names: BTreeSet<_> =
         records.iter().filter(|it| wanted(it).any(|it| uses(&it.target))).map(|it| &it.name).collect();
     let copies = covered(state);

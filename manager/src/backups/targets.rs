@@ -7,7 +7,7 @@ use skep_proto::model::{Moment, Seed, ServiceName};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
 
-use super::SnapshotError;
+use super::{SnapshotError, automatic};
 use crate::feature;
 use crate::store::{Change, ProposeError, Refusal, State};
 
@@ -51,8 +51,12 @@ pub(super) fn requested(
         let check_days = check_days.unwrap_or(stored.check_days);
         return Ok(pb::BackupTarget { secrets: Some(secrets), check_days, ..stored.clone() });
     }
-    if let Some(other) = state.backup_targets().find(|other| other.location == location) {
-        return invalid(&format!("target {} has the same location", other.name));
+    match state.backup_targets().find(|it| it.location == location && !automatic::is_replaceable(state, it)) {
+        Some(other) if other.is_automatic() => {
+            return invalid("the swarm already keeps snapshots on its other nodes; see `skep backup-target ls`");
+        }
+        Some(other) => return invalid(&format!("target {} has the same location", other.name)),
+        None => {}
     }
     if secrets.recovery_key.chars().count() < KEY_CHARS_MIN {
         return invalid(&format!("the recovery key needs at least {KEY_CHARS_MIN} characters"));
@@ -94,6 +98,11 @@ pub(super) fn storing(state: &State, target: &pb::BackupTarget) -> Vec<Change> {
         next.state.clone_from(&stored.state);
     }
     let mut changes = vec![Change::put_backup(Record::Target(next))];
+    if let Some(automatic) = state.backup_targets().find(|it| it.is_automatic() && it.name != target.name)
+        && target.is_nodes()
+    {
+        changes.extend(forgetting(state, automatic));
+    }
     let is_stuck = |it: &pb::RepositoryStatus| it.failures > 0 || it.holds_target;
     for record in state.volume_backups().filter(|it| it.status(&target.name).is_some_and(is_stuck)) {
         let mut record = record.clone();
@@ -106,24 +115,40 @@ pub(super) fn storing(state: &State, target: &pb::BackupTarget) -> Vec<Change> {
     changes
 }
 
-/// Returns the changes that forget a target.
+/// Returns the changes that forget a target and its snapshots.
+pub(super) fn forgetting(state: &State, target: &pb::BackupTarget) -> Vec<Change> {
+    let mut changes = vec![Change::remove_backup(Record::Target(target.without_secrets()))];
+    for record in state.volume_backups().filter(|it| it.status(&target.name).is_some()) {
+        let mut record = record.clone();
+        record.repositories.retain(|status| status.target != target.name);
+        changes.push(Change::put_backup(Record::Volume(record)));
+    }
+    changes
+}
+
+/// Returns the changes for a user who removes a target.
 pub(super) fn removal(state: &State, request: &pb::BackupTargetRequest) -> Result<Vec<Change>, SnapshotError> {
     let name = &request.name;
+    let target = find(state, name)?;
+    if target.mode() == BackupTargetMode::Trial {
+        let reason = "this swarm is a trial; end it with `skep swarm leave --force`";
+        return Err(SnapshotError::Refused(format!("remove backup target {name}: {reason}")));
+    }
     let mut lacking = BTreeSet::<(bool, String)>::new();
-    let mut changes = vec![Change::remove_backup(Record::Target(find(state, name)?.without_secrets()))];
-    for record in state.volume_backups().filter(|it| it.status(name).is_some()) {
-        let is_lost = record.status(name).is_some_and(|it| !it.holds_target);
-        let mut record = record.clone();
-        record.repositories.retain(|status| status.target != *name);
-        let takes_over =
-            |it: &pb::RepositoryStatus| it.saved_at > 0 && (it.wanted_since > 0 || record.protected_since == 0);
-        if is_lost && !request.force && !record.repositories.iter().any(takes_over) {
+    for record in state.volume_backups().filter(|it| it.status(name).is_some_and(|it| !it.holds_target)) {
+        let takes_over = |it: &pb::RepositoryStatus| {
+            it.target != *name && it.saved_at > 0 && (it.wanted_since > 0 || record.protected_since == 0)
+        };
+        if !request.force && !record.repositories.iter().any(takes_over) {
             let copy = if record.protected_since == 0 { "an earlier copy of " } else { "" };
             lacking.insert((record.protected_since == 0, format!("{copy}volume {}", record.volume)));
         }
-        changes.push(Change::put_backup(Record::Volume(record)));
     }
     if lacking.is_empty() {
+        let mut changes = forgetting(state, target);
+        if target.is_nodes() {
+            changes.extend(automatic::declining(state));
+        }
         return Ok(changes);
     }
     let names: Vec<String> = lacking.into_iter().map(|(_, name)| name).collect();

@@ -145,7 +145,7 @@ fn mounted_configuration_file_is_no_data_without_a_backup() {
         spec.task.container.mounts =
             vec![Mount { kind, source: source.into(), target: target.into(), ..Mount::default() }];
         let plan = KeepPlan { specs: &[], is_rollback: false };
-        let notice = coverage::plan_notices(&world.state, (ServiceId::new(0), &spec), plan, &[]).concat();
+        let notice = coverage::plan_notices(&world.state, (ServiceId::new(0), &spec), plan).concat();
         assert_eq!((notice.contains("add `:ro`"), notice.contains("named volume")), (true, is_data), "{notice}");
 
         let service = world.create(spec.clone());
@@ -315,23 +315,4 @@ fn partial_listing_does_not_choose_an_older_snapshot() {
     let mut world = database("");
     work(&mut world, "");
     assert!(restore(&mut world, &[(0, 1), (1, 1)]).unwrap_err().to_string().contains("the newest one cannot be read"));
-}
-
-#[test]
-fn files_of_a_project_get_no_notice_unless_they_hold_state() {
-    let world = database("");
-    let project_files = ["/srv/shop/src".to_owned(), "/srv/shop/pg".to_owned()];
-    for (source, target, has_notice) in [
-        ("/srv/shop/src", "/app/src", false),
-        ("/srv/shop/pg", "/var/lib/postgresql/data", true),
-        ("/srv/shop/uploads", "/app/uploads", true),
-    ] {
-        let mut spec = replicated(1);
-        let kind = MountKind::Bind(Default::default());
-        spec.task.container.mounts =
-            vec![Mount { kind, source: source.into(), target: target.into(), ..Mount::default() }];
-        let plan = KeepPlan { specs: &[], is_rollback: false };
-        let notices = coverage::plan_notices(&world.state, (ServiceId::new(0), &spec), plan, &project_files);
-        assert_eq!(!notices.is_empty(), has_notice, "{source}: {notices:?}");
-    }
 }

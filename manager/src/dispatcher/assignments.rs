@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
+use skep_proto::model::backup::TRIAL_LABEL;
 use skep_proto::model::data::JOB_LABEL;
 use skep_proto::model::{DesiredState, Mode, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
@@ -149,7 +150,8 @@ impl SentAssignments {
                 if self.tasks.insert(task.id, desired) != Some(desired) {
                     let key = (task.service, task.spec_version);
                     let fresh = !self.running.contains(&task.id) && self.templates.insert(key);
-                    let template = fresh.then(|| state.service(key.0).and_then(|s| template(s, key.1))).flatten();
+                    let template =
+                        fresh.then(|| state.service(key.0).and_then(|s| template(state, s, key.1))).flatten();
                     pages.task(assignment(task, desired), template);
                 }
             }
@@ -181,7 +183,7 @@ fn assignment(task: &Task, desired: DesiredState) -> pb::Assignment {
     }
 }
 
-fn template(service: &Service, spec_version: u64) -> Option<pb::TaskTemplate> {
+fn template(state: &State, service: &Service, spec_version: u64) -> Option<pb::TaskTemplate> {
     let revision = service.revisions.get(&spec_version)?;
     let mut spec = pb::TaskSpec::from(&revision.task);
     // Insert the job's environment variables first, so that the user's variables override them.
@@ -192,6 +194,10 @@ fn template(service: &Service, spec_version: u64) -> Option<pb::TaskTemplate> {
     }
     let mut service_labels = service.spec.labels.clone();
     service_labels.extend(service.spec.mode.is_job().then(|| (JOB_LABEL.to_owned(), String::new())));
+    match state.trial_reach() {
+        Some(targets) => service_labels.insert(TRIAL_LABEL.to_owned(), targets.join(",")),
+        None => service_labels.remove(TRIAL_LABEL),
+    };
     Some(pb::TaskTemplate {
         service_id: service.id.to_bytes(),
         spec_version,

@@ -1,6 +1,8 @@
 //! Decides whether a node may be removed from the swarm.
 
-use skep_proto::model::{Node, NodeRole, NodeState};
+use skep_proto::model::backup::NODES;
+use skep_proto::model::{Node, NodeId, NodeRole, NodeState};
+use skep_proto::pb;
 
 use super::error::ApiError;
 use super::single_writer::count_single_writers;
@@ -44,7 +46,13 @@ fn check_data(state: &State, node: &Node) -> Result<(), ApiError> {
 fn check_snapshots(state: &State, node: &Node) -> Result<(), ApiError> {
     let id = node.id.to_bytes();
     let mut records = state.volume_backups();
-    let held = records.find(|it| it.repositories.iter().any(|it| it.holder == id || it.former_holders.contains(&id)));
+    // The automatic target keeps a node only for data whose own node is gone, too.
+    let counts = |record: &pb::VolumeBackup, status: &pb::RepositoryStatus| {
+        let home = NodeId::from_bytes(&record.node).ok().and_then(|id| state.node(id));
+        status.target != NODES || (record.protected_since > 0 && !home.is_some_and(|it| it.has_contact()))
+    };
+    let holds = |status: &pb::RepositoryStatus| status.holder == id || status.former_holders.contains(&id);
+    let held = records.find(|record| record.repositories.iter().any(|it| holds(it) && counts(record, it)));
     let Some(record) = held.filter(|_| !node.has_left()) else { return Ok(()) };
     Err(ApiError::NodeHasSnapshots { name: node.description.hostname.clone(), volume: record.volume.clone() })
 }

@@ -80,8 +80,6 @@ pub(super) struct StackDraft<'a> {
     pub(super) starts_anew: BTreeSet<ServiceId>,
     /// The notices that the plan leaves out. `None`: it has all.
     pub(super) known_notices: Option<BTreeSet<u64>>,
-    /// The host paths that came with the project of a deploy.
-    pub(super) project_files: Vec<String>,
     pub(super) plan: pb::StackPlan,
 }
 
@@ -122,7 +120,6 @@ impl<'a> StackDraft<'a> {
             repeated_steps,
             starts_anew,
             known_notices: None,
-            project_files: Vec::new(),
             plan,
         }
     }

@@ -37,7 +37,6 @@ impl StackDraft<'_> {
 
     /// Reviews what the files do to data. `specs` are those of the files.
     pub(super) fn check_data(&mut self, specs: &[ServiceSpec], request: &pb::DeployStackRequest) {
-        self.project_files.clone_from(&request.project_files);
         let declared: BTreeSet<String> = specs.iter().map(|spec| spec.name.folded()).collect();
         let known = || declared.iter().chain(self.live.keys());
         let mut new_data: BTreeSet<String> = known().filter(|_| request.allow_new_data).cloned().collect();
@@ -105,8 +104,7 @@ impl StackDraft<'_> {
                 let warnings = data_warnings(self.state, (*id, spec), &with_data);
                 notices.extend(warnings.into_iter().map(|text| (spec.name.to_string(), text, is_due)));
             }
-            let texts =
-                plan_notices(self.state, (*id, spec), KeepPlan { specs: &with_data, is_rollback }, &self.project_files);
+            let texts = plan_notices(self.state, (*id, spec), KeepPlan { specs: &with_data, is_rollback });
             notices.extend(texts.into_iter().map(|text| (spec.name.to_string(), text, true)));
         }
         let mut seen = BTreeSet::new();

@@ -1,11 +1,12 @@
 //! Stores the backup targets, the status of the volumes in them, and the jobs of the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
-use skep_proto::model::data::ImageVolumeSource;
+use skep_proto::model::data::{ImageVolumeSource, is_path};
 use skep_proto::model::data_mark::DataId;
-use skep_proto::model::{NodeId, Task};
+use skep_proto::model::{NodeId, Slot, Task};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
@@ -167,15 +168,25 @@ impl State {
 impl State {
     /// Returns whether a task uses data that a restore replaces. `node` is its node, if that is known.
     pub(crate) fn is_user_of_restore(&self, job: &pb::BackupJob, task: &Task, node: Option<NodeId>) -> bool {
-        let user = self.node(job.node_id()).and_then(|node| self.volume_user(task, node));
         job.volumes.iter().any(|volume| {
-            let is_mounted = match ImageVolumeSource::parse(&volume.source) {
-                Some(source) => source.service == task.service,
-                None => user.as_ref().is_some_and(|user| user.volumes.contains(&volume.source)),
-            };
-            is_mounted
+            self.mounts_source(task, job.node_id(), &volume.source)
                 && node.is_none_or(|node| node == job.node_id() || volume.former_nodes.contains(&node.to_bytes()))
         })
+    }
+
+    /// Returns whether a task would mount a volume or a host path on a node.
+    pub(crate) fn mounts_source(&self, task: &Task, node: NodeId, source: &str) -> bool {
+        if let Some(anonymous) = ImageVolumeSource::parse(source) {
+            return anonymous.service == task.service;
+        }
+        if !is_path(source) {
+            let user = self.node(node).and_then(|node| self.volume_user(task, node));
+            return user.is_some_and(|user| user.volumes.contains(source));
+        }
+        let Some(service) = self.service(task.service) else { return false };
+        let slot = if let Slot::Replica(number) = task.slot { number } else { 0 };
+        let mut mounts = service.revision_of(task).into_iter().flat_map(|it| it.task.data_mounts());
+        mounts.any(|it| Path::new(&it.source_of(service.id, &service.spec, slot)).starts_with(source))
     }
 
     /// Returns whether a task must wait for the end of a restore.

@@ -110,7 +110,7 @@ impl Change {
     fn has_target_settings(&self) -> bool {
         match self {
             Self::PutCluster(cluster) => {
-                cluster.feature_level < feature::TARGET_SETTINGS && cluster.spec.hides_backup_note
+                cluster.feature_level < feature::TARGET_SETTINGS && cluster.spec.declines_automatic_target
             }
             Self::SetBackupRecord(change) => match &change.record {
                 Some(pb::backup_record::Record::Target(target)) => target.check_days > 0,

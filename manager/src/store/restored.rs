@@ -59,9 +59,22 @@ impl State {
         }
     }
 
+    /// Returns the addresses that tasks may reach, if this swarm is a trial restore.
+    #[must_use]
+    pub fn trial_reach(&self) -> Option<&[String]> {
+        self.backup_targets().find(|it| it.mode() == BackupTargetMode::Trial).map(|it| it.trial_reach.as_slice())
+    }
+
+    /// Lets the tasks of a trial reach these addresses.
+    pub fn set_trial_reach(&mut self, reach: &[String]) {
+        for target in self.backup_targets().cloned().collect::<Vec<_>>() {
+            self.set_backup_target(pb::BackupTarget { trial_reach: reach.to_vec(), ..target });
+        }
+    }
+
     /// Makes this the state of another swarm, with the id and the keys of `fresh`. Neither swarm accepts
     /// the nodes or the epochs of the other. Removes the services that would write to the files of the
-    /// original, and returns their names.
+    /// original, or use the network of their node, and returns their names.
     pub(crate) fn separate(&mut self, fresh: Cluster, now: Moment) -> Result<Vec<String>, Refusal> {
         let old = self.cluster().ok_or(Refusal::Cluster("it does not exist yet"))?;
         let Cluster { meta, lock, epoch, feature_level, edge, .. } = Cluster::clone(old);
@@ -81,7 +94,8 @@ impl State {
         self.switch_acme_off();
         self.switch_notify_off();
         self.pause_followers();
-        let writers = self.services().filter(|it| !it.removing && self.writes_shared_storage(it));
+        let is_on_host = |it: &Service| it.spec.task.networks.iter().any(|attached| attached.network == "host");
+        let writers = self.services().filter(|it| !it.removing && (self.writes_shared_storage(it) || is_on_host(it)));
         let remove = |it: &Service| Change::RemoveService { service: it.id, if_version: it.meta.version };
         let (names, changes): (Vec<_>, Vec<_>) = writers.map(|it| (it.spec.name.to_string(), remove(it))).unzip();
         for result in self.apply(self.index + 1, vec![Transaction { changes, at: now }], &mut ChangedObjects::default())

@@ -8,7 +8,7 @@
 //! table inet skep-confined {
 //!   map members { 02:42:ac:1d:00:02 : goto reach-… }
 //!   chain arriving (hook prerouting, priority mangle) { for new packets from the gateway bridge, look up @members }
-//!   chain reach-… { accept the allowed targets; goto closed }
+//!   chain reach-… { accept the allowed targets; goto closed, or for a sealed container: accept DNS; refuse }
 //!   chain closed { accept ICMP and DNS; refuse link-local services; accept routes; refuse the nodes }
 //! }
 //! ```
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skep_common::reach::ReachTarget;
+use skep_common::reach::{Reach, ReachTarget};
 
 use super::Table;
 use super::rule::Rule;
@@ -45,7 +45,7 @@ const CLOSED: &str = "closed";
 const REFUSE: &str = "refuse";
 
 /// The targets of each confined container, by its hardware address on the gateway bridge.
-pub(crate) type ConfinedMembers = BTreeMap<[u8; 6], Vec<ReachTarget>>;
+pub(crate) type ConfinedMembers = BTreeMap<[u8; 6], Reach>;
 
 /// The nodes of a swarm, as far as confined containers are concerned.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub(super) struct ConfinedTable {
     /// `None` until the leader has named the nodes. The addresses in the kernel stay until then.
     nodes: Option<ClosedNodes>,
     /// The lists of targets that have a chain. A chain outlives its last member until another one is added.
-    lists: BTreeSet<Vec<ReachTarget>>,
+    lists: BTreeSet<Reach>,
 }
 
 /// A rule of the table.
@@ -129,7 +129,7 @@ impl ConfinedRule {
     }
 }
 
-fn chain_name(targets: &[ReachTarget]) -> String {
+fn chain_name(targets: &Reach) -> String {
     format!("reach-{}", fingerprint(format!("{targets:?}"), 16))
 }
 
@@ -153,13 +153,18 @@ impl ConfinedTable {
             (CLOSED.to_owned(), Chain::plain(all(closed))),
             (REFUSE.to_owned(), Chain::plain(all(vec![Reset, Refuse(V4), Refuse(V6), Discard]))),
         ]);
-        for targets in &self.lists {
+        for reach in &self.lists {
             let accept = |target: &ReachTarget| match target.port {
                 Some(_) => vec![AcceptTarget(*target, Some(TCP)), AcceptTarget(*target, Some(UDP))],
                 None => vec![AcceptTarget(*target, None)],
             };
-            let rules = targets.iter().flat_map(accept).chain([Goto(CLOSED)]).collect();
-            chains.insert(chain_name(targets), Chain::plain(all(rules)));
+            let mut rules: Vec<_> = reach.targets.iter().flat_map(accept).collect();
+            if reach.is_sealed {
+                rules.extend([AcceptPort(UDP, DNS_PORT), AcceptPort(TCP, DNS_PORT), Goto(REFUSE)]);
+            } else {
+                rules.push(Goto(CLOSED));
+            }
+            chains.insert(chain_name(reach), Chain::plain(all(rules)));
         }
         chains
     }
@@ -192,8 +197,7 @@ impl Table {
         let mut is_right = self.has_rules(&table, &chains);
         let mut messages = table.remove();
         if !chains.is_empty() {
-            let member =
-                |(mac, targets): (&[u8; 6], &Vec<ReachTarget>)| (mac.to_vec(), chain_name(targets).into_bytes());
+            let member = |(mac, targets): (&[u8; 6], &Reach)| (mac.to_vec(), chain_name(targets).into_bytes());
             let mut sets = vec![(members(), Some(wanted.iter().map(member).collect::<BTreeSet<_>>()))];
             for version in [V4, V6] {
                 let elements = |known: &ClosedNodes| {
@@ -223,7 +227,7 @@ impl Table {
     /// Adds a container. `all` returns all members, for the case that the table must be replaced.
     pub(in super::super) fn add_confined(
         &mut self,
-        (mac, targets): ([u8; 6], &[ReachTarget]),
+        (mac, targets): ([u8; 6], &Reach),
         all: impl FnOnce() -> ConfinedMembers,
     ) -> Result<(), NetworkError> {
         if self.lacks_bridge_filter {

@@ -68,7 +68,7 @@ impl TryFrom<pb::ClusterSpec> for ClusterSpec {
         Ok(Self {
             task_history_limit: spec.task_history_limit,
             heartbeat: span_in(spec.heartbeat_ms, "the heartbeat period", heartbeat)?,
-            hides_backup_note: spec.hides_backup_note,
+            declines_automatic_target: spec.hides_backup_note,
             daemon_grace: span_in(daemon_grace_ms, "the grace period of daemons", 0..=DAEMON_GRACE_MS_MAX)?,
             certificate_life: span_in(spec.certificate_life_ms, "the life of certificates", life)?,
             autolock: spec.autolock,
@@ -89,7 +89,7 @@ impl From<&ClusterSpec> for pb::ClusterSpec {
         Self {
             task_history_limit: spec.task_history_limit,
             heartbeat_ms: span_ms(spec.heartbeat),
-            hides_backup_note: spec.hides_backup_note,
+            hides_backup_note: spec.declines_automatic_target,
             daemon_grace_ms: (spec.daemon_grace != DAEMON_GRACE_DEFAULT).then(|| span_ms(spec.daemon_grace)),
             certificate_life_ms: span_ms(spec.certificate_life),
             autolock: spec.autolock,

@@ -5,8 +5,14 @@ use std::fmt;
 use super::NodeId;
 use crate::pb::{self, BackupJobPhase};
 
-/// The location of the target that consists of the other nodes.
+/// The location of the target that consists of the other nodes, and the name of the automatic target.
 pub const NODES: &str = "nodes";
+
+/// A part of the error of a holder that has no room.
+pub const HOLDER_FULL: &str = "its disk is too full";
+
+/// The label of a template in a trial restore, with the addresses that its tasks may reach. No stored service has it.
+pub const TRIAL_LABEL: &str = "skep.template.trial";
 
 const CHECK_DAYS_DEFAULT: u32 = 30;
 
@@ -22,6 +28,18 @@ impl pb::BackupTarget {
     #[must_use]
     pub fn is_nodes(&self) -> bool {
         self.location == NODES
+    }
+
+    /// Returns whether this is the target that the leader adds by itself.
+    #[must_use]
+    pub fn is_automatic(&self) -> bool {
+        self.is_nodes() && self.name == NODES
+    }
+
+    /// Returns whether this is the automatic target, and the leader has paused it.
+    #[must_use]
+    pub fn is_dormant(&self) -> bool {
+        self.is_automatic() && !self.is_active()
     }
 
     /// Returns whether the target is a folder that all nodes have mounted.

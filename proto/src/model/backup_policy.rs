@@ -14,6 +14,9 @@ use crate::pb;
 /// The label with the policy for all volumes of a service. `skep.backup.PATH` is for the mount at PATH.
 pub const POLICY_LABEL: &str = "skep.backup";
 
+/// The label that lists the places at which a service writes to relative paths of its project, separated by colons.
+pub const PROJECT_DATA_LABEL: &str = "skep.stack.data-paths";
+
 /// The keys of a policy. The command comes last, because it takes the rest of the label.
 pub const POLICY_KEYS: [&str; 6] = ["schedule", "to", "keep", "max_pause", "mode", "tar_command"];
 
@@ -48,8 +51,8 @@ pub enum CaptureMode {
 /// The settings for the snapshots of one volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupPolicy {
-    /// The times of the snapshots, in UTC.
-    pub schedule: Cron,
+    /// The times of the snapshots, in UTC. `None`: the leader chooses them.
+    pub schedule: Option<Cron>,
     /// The names of the targets. Empty: all targets.
     pub targets: Vec<String>,
     /// The snapshots that stay.
@@ -92,7 +95,7 @@ pub fn written_keep(text: &str) -> Option<Retention> {
 impl Default for BackupPolicy {
     fn default() -> Self {
         Self {
-            schedule: "@every 1h".parse().expect("the expression is valid"),
+            schedule: None,
             targets: Vec::new(),
             keep: Retention::STANDARD,
             max_pause: Duration::from_secs(10),
@@ -136,7 +139,7 @@ impl BackupPolicy {
             ("false", "") => self.mode = CaptureMode::Off,
             ("mode", "live") => self.mode = CaptureMode::Live,
             ("mode", _) => return Err(format!("the mode is pause or live, not {value:?}")),
-            ("schedule", _) => self.schedule = value.parse().map_err(|error| format!("cannot {error}"))?,
+            ("schedule", _) => self.schedule = Some(value.parse().map_err(|error| format!("cannot {error}"))?),
             ("to", "") => return Err("\"to\" names no target; write false for no snapshots".to_owned()),
             ("to", _) => self.targets = value.split(',').map(|name| name.trim().to_owned()).collect(),
             ("keep", _) => self.keep = value.parse()?,
@@ -156,10 +159,11 @@ impl BackupPolicy {
         self.mode != CaptureMode::Off && (self.targets.is_empty() || self.targets.iter().any(|name| name == target))
     }
 
-    /// Returns the time of the first scheduled snapshot after a moment.
+    /// Returns the time of the first scheduled snapshot after a moment. The default is an hour later.
     #[must_use]
     pub fn next_after(&self, after: Moment) -> Moment {
-        let schedule = Schedule { cron: self.schedule.clone(), zone: Zone::default(), missed: MissedRuns::RunOnce };
+        let cron = self.schedule.clone().unwrap_or_else(|| "@every 1h".parse().expect("the expression is valid"));
+        let schedule = Schedule { cron, zone: Zone::default(), missed: MissedRuns::RunOnce };
         schedule.next_after(after).unwrap_or(Moment(u64::MAX))
     }
 }

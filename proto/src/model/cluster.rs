@@ -152,8 +152,8 @@ pub struct ClusterSpec {
     pub certificate_life: Duration,
     /// Whether a restarted manager stays locked until it receives the unlock key.
     pub autolock: bool,
-    /// Whether the list of problems lacks the note that the swarm has no backup target.
-    pub hides_backup_note: bool,
+    /// Whether a user has declined the automatic backup target.
+    pub declines_automatic_target: bool,
     /// Dangerous options that new service containers must not use.
     pub denied: DeniedOptions,
     /// Timing of Raft.
@@ -222,7 +222,7 @@ impl Default for ClusterSpec {
             task_history_limit: 5,
             heartbeat: Duration::from_secs(1),
             daemon_grace: DAEMON_GRACE_DEFAULT,
-            hides_backup_note: false,
+            declines_automatic_target: false,
             certificate_life: Duration::from_secs(90 * 24 * 3600),
             autolock: false,
             denied: DeniedOptions::default(),

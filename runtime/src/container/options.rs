@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use skep_common::reach::ReachTarget;
+use skep_common::reach::{Reach, ReachTarget};
 
 use super::ContainerId;
 
@@ -146,12 +146,21 @@ pub enum NetworkMode {
 pub struct NodeIsolation {
     /// The targets that it may reach nevertheless.
     pub reach: Vec<ReachTarget>,
+    /// Whether it reaches no other address outside its networks.
+    #[serde(default)]
+    pub is_sealed: bool,
     /// Containers with the same text share their range of ids. `None` keeps the ids of the machine, and so does
     /// a kernel that cannot map mounts.
     pub id_owner: Option<String>,
     /// A directory in memory with files for this container alone. Those that it mounts get shifted owners,
     /// because kernels before 6.3 cannot map a tmpfs.
     pub own_files: Option<PathBuf>,
+}
+
+impl NodeIsolation {
+    pub(crate) fn rules(&self) -> Reach {
+        Reach { targets: self.reach.clone(), is_sealed: self.is_sealed }
+    }
 }
 
 /// The standard input of a program.

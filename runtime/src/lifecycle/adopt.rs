@@ -160,7 +160,7 @@ fn restore_endpoints(
     }
     let connections = Connections::read(run_dir).unwrap_or_else(|| record.connections.clone());
     if let Some(isolation) = record.spec.isolation.as_ref().filter(|_| is_alive && !connections.endpoints.is_empty()) {
-        network.confine(id, isolation.reach.clone());
+        network.confine(id, isolation.rules());
     }
     if !connections.endpoints.is_empty() {
         network.restore_endpoints(id, if is_alive { &connections.endpoints } else { &[] });

@@ -282,7 +282,7 @@ pub(crate) fn lease(runtime: &Runtime, id: &ContainerId, spec: &ContainerSpec) -
     }
     connections.add(network.lease_endpoints(id, &specs)?);
     if let Some(isolation) = &spec.isolation {
-        network.confine(id, isolation.reach.clone());
+        network.confine(id, isolation.rules());
     }
     Ok(connections)
 }

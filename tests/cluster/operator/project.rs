@@ -159,6 +159,9 @@ impl Operator {
         if storage == Storage::Volume {
             let is_default = project.volume == format!("{}_data", project.stack);
             file["volumes"]["data"] = if is_default { json!({}) } else { json!({"name": project.volume}) };
+        } else {
+            // The operator also plays the loss of data that has no snapshots.
+            file["services"][&project.key]["deploy"] = json!({"labels": {"skep.backup./data": "false"}});
         }
         file
     }

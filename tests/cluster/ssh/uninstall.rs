@@ -31,7 +31,7 @@ fn node_with_data_is_uninstalled_only_with_force_and_keeps_its_files() {
     site.operator
         .sh(&format!("skep service create --no-resolve-image --update-monitor 1ms {on_manager} {writer}"))
         .ok();
-    site.operator.sh("skep backup-target add peers nodes").ok();
+    site.operator.sh("skep backup-target rm --force nodes; skep backup-target add peers nodes").ok();
     let early = ["once a service has files in it", "no service has files", "try again"];
     wait_for("a snapshot", SOON, || site.operator.sh("skep volume snapshot create shared").ok_unless(&early));
     assert_has(&site.operator.sh("skep node rm --uninstall --force m2").refused(1), &["snapshots of shared"]);

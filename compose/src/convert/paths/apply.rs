@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::project_volume::PATH_LABEL;
+use skep_proto::model::backup_policy::PROJECT_DATA_LABEL;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, MountKind};
 
 use super::choose::{PathChoice, choose};
-use super::{
-    KEPT_LABEL, LocalFiles, PathFacts, PathHome, ProjectPath, RelativeMount, SENT_LABEL, awaited_jobs, below, mounts,
-};
+use super::{KEPT_LABEL, PathFacts, PathHome, ProjectPath, RelativeMount, SENT_LABEL, awaited_jobs, below, mounts};
 use crate::convert::{ProjectMount, Stack};
 use crate::remark::{Place, Remark};
 
@@ -23,12 +22,6 @@ impl Stack {
     #[must_use]
     pub fn has_relative_paths(&self) -> bool {
         !self.relative_mounts.is_empty()
-    }
-
-    /// Returns the mounted relative paths that bring files along, such as code or settings.
-    pub fn project_files(&self, local: impl Fn(&str) -> LocalFiles) -> Vec<String> {
-        let sources: BTreeSet<&String> = self.relative_mounts.iter().map(|mount| &mount.source).collect();
-        sources.into_iter().filter(|source| local(source).has_content()).cloned().collect()
     }
 
     /// Returns the name and the source of each path that [`Stack::place_paths`] has left on a node or in a
@@ -171,6 +164,9 @@ fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>
                     .take()
                     .map(|it| pb::BindOptions { create_source: it.create_source && *may_create, ..it });
                 mount.bind = options.filter(|options| *options != pb::BindOptions::default());
+                if let Some(own) = path.mounts.iter().find(|it| it.target == mount.target && !mount.read_only) {
+                    lists.entry(PROJECT_DATA_LABEL).or_default().insert(&own.target);
+                }
                 if !path.is_written() && *stored != path.source {
                     lists.entry(KEPT_LABEL).or_default().insert(&path.name);
                 }

@@ -11,6 +11,7 @@ use nix::sys::statvfs::statvfs;
 use skep_agent::executor::peer::secure_as_source;
 use skep_backup::{ContentId, RepoErrorKind, Storage, TARGET_MARKER, is_object_name};
 use skep_proto::model::NodeId;
+use skep_proto::model::backup::HOLDER_FULL;
 use skep_proto::pb::{self, HolderRight, TargetMethod};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -136,7 +137,8 @@ impl Holder {
         let free = disk.blocks_available().saturating_mul(disk.fragment_size());
         if free.saturating_sub(call.data.len() as u64) < reserve {
             return Err(refused(format!(
-                "its disk is too full, because backups leave {} MB to the applications; free space there, or add a node",
+                "{HOLDER_FULL}, because backups leave {} MB to the applications; free space there, add a node, or \
+                 give the volume `x-skep: {{backup: false}}`",
                 reserve / 1_000_000
             )));
         }

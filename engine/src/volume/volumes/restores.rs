@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use skep_common::kept_volume::UNOWNED;
@@ -17,6 +17,9 @@ use crate::volume::record::{VolumeRecord, check};
 use crate::volume::{NewVolume, VolumeError};
 
 const RESTORING: &str = ".restoring";
+
+/// In the folder of a copy: a link to its files, if they are outside the data directory.
+const OUTSIDE: &str = "outside";
 
 /// The label with the name of the copy from which a volume was installed.
 const RESTORED: &str = "skep.restored";
@@ -39,9 +42,24 @@ impl Volumes {
         if dir.join(RECORD).exists() {
             return Ok(None);
         }
-        self.inner.dir.discard(&format!("{RESTORING}/{copy}"), false)?;
+        self.discard_copy(copy)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(file_error("create", &dir))?;
         Ok(Some(dir.join(DATA)))
+    }
+
+    /// Records that the caller writes the files of a begun copy to another place. They go with the copy.
+    ///
+    /// # Errors
+    /// If the record cannot be written.
+    pub fn place_restore(&self, copy: &str, place: &Path) -> Result<(), VolumeError> {
+        let link = self.restoring(copy).join(OUTSIDE);
+        std::os::unix::fs::symlink(place, &link).map_err(file_error("create", &link))
+    }
+
+    /// Returns the labels of a copy, if it is complete and not yet a volume.
+    #[must_use]
+    pub fn restored_labels(&self, copy: &str) -> Option<BTreeMap<String, String>> {
+        self.inner.dir.read(&format!("{RESTORING}/{copy}")).map(|record| record.labels)
     }
 
     /// Records that the files of a copy are verified and synced.
@@ -142,7 +160,14 @@ impl Volumes {
     pub fn abandon_restores(&self, is_open: &dyn Fn(&str) -> bool) -> Result<(), VolumeError> {
         let entries = fs::read_dir(self.restoring("")).into_iter().flatten().flatten();
         let copies = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        copies.filter(|it| !is_open(it)).try_for_each(|it| self.inner.dir.discard(&format!("{RESTORING}/{it}"), false))
+        copies.filter(|it| !is_open(it)).try_for_each(|it| self.discard_copy(&it))
+    }
+
+    fn discard_copy(&self, copy: &str) -> Result<(), VolumeError> {
+        if let Some(place) = fs::read_link(self.restoring(copy).join(OUTSIDE)).ok().filter(|it| it.exists()) {
+            fs::remove_dir_all(&place).map_err(file_error("remove", &place))?;
+        }
+        self.inner.dir.discard(&format!("{RESTORING}/{copy}"), false)
     }
 
     fn restoring(&self, copy: &str) -> PathBuf {

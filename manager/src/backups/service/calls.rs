@@ -20,7 +20,7 @@ use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncover
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::{cancellation, removal_jobs};
 use crate::backups::restore::RestoreDraft;
-use crate::backups::{SnapshotError, holders, lost_copies, note, safety, schedule, sources, targets};
+use crate::backups::{SnapshotError, automatic, holders, lost_copies, safety, schedule, sources, targets};
 use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::requests::{FreeDisks, Handover, HandoverJudge};
@@ -206,7 +206,7 @@ impl Backups for BackupService {
             tested.map_err(|error| SnapshotError::Refused(format!("add backup target {}: {error}", target.name)))?;
         let target = target.with_recovery_key(key);
         let mut warnings = if is_new && target.is_folder() { self.probe_folder(&target).await? } else { Vec::new() };
-        if target.is_nodes() && self.store.read().nodes().count() < 2 {
+        if target.is_nodes() && !target.is_automatic() && self.store.read().nodes().count() < 2 {
             warnings.push("the swarm has one node, so all snapshots fail until a second one joins".to_owned());
         }
         warnings.extend(uncovered_warning(&self.store.read()));
@@ -267,13 +267,17 @@ impl Backups for BackupService {
                 want(record, &BTreeSet::new(), sys::now());
             }
             for status in record.repositories.iter_mut().filter(|status| status.wanted_since > 0) {
+                if automatic::is_dormant(&state, &status.target) {
+                    status.wanted_since = 0;
+                    continue;
+                }
                 holders::show_outage(&state, status);
                 status.has_long_pause = copy.policy.is_long_pause(Duration::from_millis(status.pause_ms));
                 status.overdue_at = schedule::overdue_at(status, &copy.policy).0;
             }
         }
         volumes.extend(uncovered_records(&state).into_iter().filter(|it| is_visible(call.stacks(), it)));
-        Ok(Response::new(pb::VolumeBackups { volumes, note: note::of_missing_target(&state, call.stacks()) }))
+        Ok(Response::new(pb::VolumeBackups { volumes, ..Default::default() }))
     }
 
     async fn list_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::VolumeSnapshots> {

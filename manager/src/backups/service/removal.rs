@@ -46,7 +46,7 @@ pub(crate) async fn snapshot_before_removal(
         let job =
             job.ok_or_else(|| SnapshotError::Refused("find the snapshot before the removal; try again".into()))?;
         if job.has_ended() {
-            return Ok(Some(safety::outcome(&job)));
+            return Ok(Some(safety::outcome(&store.read(), &job)));
         }
     }
 }

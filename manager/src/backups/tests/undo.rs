@@ -120,7 +120,7 @@ fn removal_saves_all_volumes_of_the_task_and_names_the_command() {
     save(&mut world);
     let id = remove_db(&mut world).unwrap();
     save(&mut world);
-    let outcome = safety::outcome(world.state.backup_job(&id).unwrap());
+    let outcome = safety::outcome(&world.state, world.state.backup_job(&id).unwrap());
     assert_eq!(outcome.volumes, ["db", "db2"]);
     assert_eq!(outcome.command, "skep volume snapshot restore db 01234567");
 }
@@ -131,7 +131,7 @@ fn failed_snapshot_does_not_pass_the_earlier_one_off_as_its_own() {
     save(&mut world);
     let id = remove_db(&mut world).unwrap();
     work(&mut world, "the disk is full");
-    let outcome = safety::outcome(world.state.backup_job(&id).unwrap());
+    let outcome = safety::outcome(&world.state, world.state.backup_job(&id).unwrap());
     assert!(outcome.has_failed() && outcome.message.ends_with("the disk is full"), "{outcome:?}");
 }
 
@@ -364,7 +364,7 @@ fn deploy_names_only_the_volumes_that_get_no_snapshots() {
     let world = saved_database();
     let id = only_service(&world);
     let notices =
-        |spec: &ServiceSpec| plan_notices(&world.state, (id, spec), KeepPlan { specs: &[], is_rollback: false }, &[]);
+        |spec: &ServiceSpec| plan_notices(&world.state, (id, spec), KeepPlan { specs: &[], is_rollback: false });
     let mut spec = world.service(id).spec.clone();
     assert_eq!(notices(&spec), Vec::<String>::new());
     spec.labels.insert(format!("{POLICY_LABEL}./db2"), "to=nowhere".to_owned());

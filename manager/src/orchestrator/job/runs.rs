@@ -350,7 +350,8 @@ fn advance_schedule(view: &PlannerView<'_>, status: &mut JobStatus) {
         Some(due) if due <= now => {
             let is_skipped = schedule.missed == MissedRuns::Skip && is_missed(schedule, due, now);
             let missed = is_skipped.then(|| "the cluster had no leader at that time".to_owned());
-            match missed.or_else(|| status.obstacle(spec.job.concurrency)) {
+            let paused = view.state.trial_reach().map(|_| "schedules are paused in a trial restore".to_owned());
+            match paused.or(missed).or_else(|| status.obstacle(spec.job.concurrency)) {
                 Some(reason) => (status.skipped, status.last_skip) = (status.skipped + 1, Some((due, reason))),
                 None => status.begin_run((spec, view.service.spec_version), RunCause::Schedule, now),
             }

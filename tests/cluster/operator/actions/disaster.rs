@@ -12,7 +12,7 @@ use crate::support::{SOON, wait_for};
 
 impl Operator {
     /// The volumes return to their newest snapshots, and that of the shop lacks the last migration. Host paths are
-    /// in no backup, so the operator brings their files, as the restore advises.
+    /// excluded, so the operator brings their files, as the restore advises.
     pub(super) fn lose_all_machines(&mut self) -> Outcome {
         for action in REPAIRS {
             while self.act(*action).is_some() {}
@@ -61,7 +61,7 @@ impl Operator {
         let result = self.run(Skep, &line);
         assert_eq!(result.code, 1, "seed {}: the restore must name the host paths: {result:?}", self.seed);
         self.site.record_id(MANAGER);
-        let paths = result.err.lines().filter(|line| line.contains("host paths are in no backup"));
+        let paths = result.err.lines().filter(|line| line.contains("its backup is turned off"));
         paths.filter_map(|line| Some(line.strip_prefix("Not back: service ")?.split(' ').next()?.to_owned())).collect()
     }
 

@@ -1,0 +1,100 @@
+//! The target `nodes`, which the leader adds at the second node, and the pace of snapshots on other nodes.
+//!
+//! No user has asked for this target, so it must not be in the way. It rests while the swarm has one node,
+//! and it keeps no node from leaving. Its folder is not that of a target that a user adds, because the
+//! holders may still have repositories with another key there.
+
+use std::time::Duration;
+
+use skep_proto::model::backup::NODES;
+use skep_proto::model::{Cluster, Moment, Seed};
+use skep_proto::pb::backup_record::Record;
+use skep_proto::pb::{self, BackupTargetMode};
+
+use super::targets;
+use crate::feature;
+use crate::store::{Change, State};
+
+/// Time between two snapshots on other nodes, while they are cheap.
+const PERIOD_MIN: Duration = Duration::from_secs(5 * 60);
+
+/// The time between two snapshots is at least this many times the duration of the last one. A job also waits
+/// for disks and for the leader, so it takes about 2 % of a processor at most.
+const WORK_FACTOR: u32 = 30;
+
+/// The same for the pause, which may so take a second in five minutes.
+const PAUSE_FACTOR: u32 = 300;
+
+/// Returns the time after which other nodes get the next snapshot, unless the hourly one comes first.
+pub(super) fn period(status: &pb::RepositoryStatus) -> Duration {
+    let work = Duration::from_millis(status.work_ms).saturating_mul(WORK_FACTOR);
+    let pause = Duration::from_millis(status.pause_ms).saturating_mul(PAUSE_FACTOR);
+    PERIOD_MIN.max(work).max(pause)
+}
+
+/// Returns the changes that add, pause, resume or withdraw the target. `secret` must serve nothing else,
+/// because each draw of a seed reveals the others.
+pub(super) fn plan(state: &State, now: Moment, mut seed: Seed, mut secret: Seed) -> Vec<Change> {
+    let Some(cluster) = state.cluster() else { return Vec::new() };
+    if state.feature_level() < feature::SAFE_DEFAULTS || state.trial_reach().is_some() {
+        return Vec::new();
+    }
+    let has_two_ready = state.nodes().filter(|node| node.has_contact()).nth(1).is_some();
+    let has_chosen_one = state.backup_targets().any(is_rival);
+    let Some(target) = state.backup_targets().find(|it| it.is_automatic()) else {
+        if !has_two_ready || has_chosen_one || cluster.spec.declines_automatic_target {
+            return Vec::new();
+        }
+        return vec![Change::put_backup(Record::Target(pb::BackupTarget {
+            name: NODES.to_owned(),
+            location: NODES.to_owned(),
+            prefix: format!("{}-{:08x}", cluster.id, seed.draw() >> 96),
+            writer: format!("{:032x}", seed.draw()),
+            created_at: now.0,
+            secrets: Some(pb::BackupSecrets { recovery_key: format!("{:032x}", secret.draw()), ..Default::default() }),
+            ..Default::default()
+        }))];
+    };
+    let is_alone = state.nodes().filter(|node| !node.has_left()).nth(1).is_none();
+    // A restored swarm writes nothing until a user has resumed its other targets.
+    let is_restoring = state.backup_targets().any(|it| !(it.is_active() || it.is_automatic() || it.is_copy_of_nodes()));
+    let in_mode =
+        |mode: BackupTargetMode| targets::storing(state, &pb::BackupTarget { mode: mode.into(), ..target.clone() });
+    if has_chosen_one {
+        targets::forgetting(state, target)
+    } else if target.is_active() && is_alone {
+        in_mode(BackupTargetMode::ReadOnly)
+    } else if !target.is_active() && has_two_ready && !is_restoring {
+        in_mode(BackupTargetMode::Active)
+    } else {
+        Vec::new()
+    }
+}
+
+/// Returns whether a user's target has the location or the name of the automatic one.
+fn is_rival(target: &pb::BackupTarget) -> bool {
+    !target.is_automatic() && (target.is_nodes() || target.name == NODES)
+}
+
+/// Returns whether a user may put a target with another name in the place of this one.
+pub(super) fn is_replaceable(state: &State, target: &pb::BackupTarget) -> bool {
+    let has_snapshot = |record: &pb::VolumeBackup| record.status(NODES).is_some_and(|it| it.saved_at > 0);
+    target.is_automatic() && !state.volume_backups().any(has_snapshot)
+}
+
+/// Returns the change that keeps the leader from adding the target again.
+pub(super) fn declining(state: &State) -> Option<Change> {
+    let mut cluster = Cluster::clone(state.cluster()?);
+    let is_new = !std::mem::replace(&mut cluster.spec.declines_automatic_target, true);
+    is_new.then(|| Change::PutCluster(Box::new(cluster)))
+}
+
+/// Returns whether a user has added a target. Only then is data without snapshots worth a notice.
+pub(super) fn has_chosen_target(state: &State) -> bool {
+    state.backup_targets().any(|it| !it.is_automatic())
+}
+
+/// Returns whether a name is that of the automatic target while it rests.
+pub(super) fn is_dormant(state: &State, name: &str) -> bool {
+    state.backup_target(name).is_some_and(pb::BackupTarget::is_dormant)
+}

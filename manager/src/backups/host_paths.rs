@@ -1,0 +1,36 @@
+//! Decides which host paths hold the data of a stack, and so get snapshots.
+//!
+//! Other paths may belong to the machine or to another program, and a restore would replace them.
+
+use std::path::Path;
+
+use skep_proto::model::backup_policy::{PROJECT_DATA_LABEL, policy_label};
+use skep_proto::model::mount::clean_path;
+use skep_proto::model::{MountKind, ServiceSpec};
+
+use crate::data::overlap::holds_state;
+use crate::feature;
+use crate::store::State;
+
+/// The folders of container engines. Monitoring tools mount them at the same place, like those of a database.
+const ENGINE_FOLDERS: [&str; 4] = ["/var/lib/docker", "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/skep"];
+
+/// Returns whether the bind mount at `target` is a relative path, is at the directory of a database, or has settings.
+pub(super) fn is_data(state: &State, spec: &ServiceSpec, source: &str, target: &str) -> bool {
+    let mount = spec.task.container.mounts.iter().find(|it| it.target == target);
+    let mut relative = spec.labels.get(PROJECT_DATA_LABEL).into_iter().flat_map(|list| list.split(':'));
+    let is_meant = relative.any(|it| clean_path(it) == clean_path(target))
+        || holds_state(spec, target)
+        || spec.labels.contains_key(&policy_label(target));
+    is_meant
+        && state.feature_level() >= feature::SAFE_DEFAULTS
+        && mount.is_some_and(|it| matches!(it.kind, MountKind::Bind(_)) && !it.read_only)
+        && !ENGINE_FOLDERS.iter().any(|it| Path::new(source).starts_with(it) || Path::new(it).starts_with(source))
+}
+
+/// Returns a written path below `source`. A restore of the outer folder would take its data back in time, too.
+pub(super) fn inner_path<'a>(state: &'a State, source: &str) -> Option<&'a str> {
+    let prefix = format!("{source}/");
+    let paths = state.watched_paths().range(prefix.clone()..).take_while(move |it| it.starts_with(&prefix));
+    paths.map(String::as_str).find(|path| state.claims().on_source(path).any(|it| state.claimant(it).is_some()))
+}
