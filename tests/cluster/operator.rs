@@ -17,7 +17,7 @@
 //! | `SKEP_OPERATOR_ACTIONS` | the number of actions of the long form, in all swarms | 1000 |
 //! | `SKEP_OPERATOR_SWARMS` | the number of swarms that the long form runs at once | 4 |
 //!
-//! A seed fixes the choices of the operator. The scheduler still makes its own, so two runs can differ.
+//! A seed fixes the choices of the operator, and through [`steering`] the nodes of the data.
 //!
 //! Read next: [`actions`] for the work and how to add to it, [`checks`] for the rules, [`site`] for the
 //! machines, [`servers`] for the databases, and [`shop`] for the web site.
@@ -32,6 +32,7 @@ mod reports;
 mod servers;
 mod shop;
 mod site;
+mod steering;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

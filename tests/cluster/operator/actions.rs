@@ -20,7 +20,7 @@ mod strangers;
 mod undo;
 
 use super::knowledge::{Operator, SHOP};
-use super::site::Client;
+use super::site::{Client, MACHINES};
 
 /// The result of an action. It is `None` if there is nothing to which the action applies. It is false if
 /// the action was refused for a good reason, or if it has missed all data by chance.
@@ -130,9 +130,10 @@ impl Operator {
         self.add_backup_target();
         self.version = self.add_migration();
         self.migrations.insert(self.version);
-        for database in 0..self.databases.len() {
+        for (database, node) in (0..self.databases.len()).zip(self.dice.shuffled(0..MACHINES)) {
             let project = self.first_project(database);
-            self.harmless(Client::Skep, &self.deploy(&project, if database == SHOP { "" } else { "-d" }));
+            let line = self.deploy(&project, if database == SHOP { "" } else { "-d" });
+            self.deploy_on(node, (self.databases[database].name, project.revision), Client::Skep, &line);
         }
         self.check_shop_at_once();
         self.check();
@@ -141,7 +142,11 @@ impl Operator {
 
     /// Does an action, and checks the swarm.
     pub(super) fn act(&mut self, action: Action) -> Outcome {
-        let counts = (action.work)(self)?;
+        // An action may need more choices after a race. They must not shift those of the next actions.
+        let later = self.dice.split();
+        let outcome = (action.work)(self);
+        self.dice = later;
+        let counts = outcome?;
         self.check();
         self.actions += 1;
         self.note(&format!("action {} is done: {}", self.actions, action.name));

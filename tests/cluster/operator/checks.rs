@@ -87,6 +87,7 @@ impl Operator {
             Some(_) => {
                 database.is_home_forgotten = false;
                 database.runs = true;
+                database.written_later.clear();
                 database.writer.clone_from(&service.name);
                 database.source.clone_from(&service.source);
                 Ok(())
@@ -100,7 +101,8 @@ impl Operator {
 
     /// Compares the rows of a server with the acknowledged ones, and adds one.
     fn check_rows(&mut self, index: usize, server: &Server) -> Result<(), String> {
-        let (row, seed, engine) = (self.number(), self.seed, self.site.engine);
+        self.last_row += 1;
+        let (row, seed, engine) = (self.last_row, self.seed, self.site.engine);
         let database = &mut self.databases[index];
         let rows = engine.rows(server).map_err(|error| format!("{server:?} does not answer: {error}"))?;
         let lost = database.rows.difference(&rows).count();

@@ -10,6 +10,11 @@ impl Dice {
         (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) >> 16
     }
 
+    /// Returns new dice. Their use does not change the later numbers of these.
+    pub(super) fn split(&mut self) -> Self {
+        Self(self.next())
+    }
+
     pub(super) fn coin(&mut self) -> bool {
         self.next().is_multiple_of(2)
     }

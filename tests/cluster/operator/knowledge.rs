@@ -43,6 +43,9 @@ pub(super) struct Database {
     pub(super) writer: String,
     /// Whether a command has said that the service leaves the source.
     pub(super) has_left: bool,
+    /// The other sources to which a command has sent the service since its last row. One of them may be
+    /// the copy that it has written last.
+    pub(super) written_later: BTreeSet<String>,
     /// The source of which a second replica may have filled a copy on another node.
     pub(super) scaled_source: Option<String>,
     /// Whether it has stored a row in the last check.
@@ -68,6 +71,7 @@ impl Database {
             is_home_forgotten: false,
             writer: String::new(),
             has_left: false,
+            written_later: BTreeSet::new(),
             scaled_source: None,
             runs: false,
         }
@@ -93,6 +97,8 @@ pub(super) struct BackupNotes {
     pub(super) nodes: Vec<(Option<String>, bool)>,
     /// The home of each database, if the managers knew it.
     pub(super) homes: Vec<Option<usize>>,
+    /// [`Database::written_later`] of each database.
+    pub(super) written_later: Vec<BTreeSet<String>>,
     /// The version of the shop.
     pub(super) version: u64,
 }
@@ -112,6 +118,8 @@ pub(super) struct Operator {
     pub(super) second_writer: Arc<OnceLock<String>>,
     /// The number of finished actions.
     pub(super) actions: u64,
+    /// The checks count their rows apart from [`Self::number`], because they repeat themselves while they wait.
+    pub(super) last_row: u64,
     last_number: u64,
     begun: Instant,
 }
@@ -135,6 +143,7 @@ impl Operator {
             has_leftovers: false,
             second_writer: Arc::default(),
             actions: 0,
+            last_row: 0,
             last_number: 0,
             begun: Instant::now(),
         }

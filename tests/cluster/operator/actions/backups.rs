@@ -63,7 +63,7 @@ impl Operator {
         let is_on_worker = |it: &Database| it.storage == Storage::Volume && it.runs && it.home != Some(MANAGER);
         let lost = self.databases[self.database(is_on_worker)?].home?;
         let name = self.site.hostname(lost).to_owned();
-        self.node(|host| host.machine.hostname != name && host.has_disk && host.is_available())?;
+        let target = self.node(|host| host.machine.hostname != name && host.has_disk && host.is_available())?;
         let is_lost = |it: &Database| it.storage == Storage::Volume && it.home == Some(lost);
         let saved: Vec<usize> = (0..self.databases.len()).filter(|index| is_lost(&self.databases[*index])).collect();
         for index in &saved {
@@ -74,8 +74,9 @@ impl Operator {
         saved.iter().for_each(|index| self.snapshot_of(*index));
         self.cut_power(lost);
         let line = format!("node recover {name}");
-        let result =
-            wait_for(&line, SOON, || Some(self.run(Skep, &line)).filter(|it| !it.err.contains("it is not down")));
+        let result = self.with_only(&[target], || {
+            wait_for(&line, SOON, || Some(self.run(Skep, &line)).filter(|it| !it.err.contains("it is not down")))
+        });
         assert!(result.code == 0 || result.err.contains("keeps waiting"), "seed {}: {result:?}", self.seed);
         let mut titles = Vec::new();
         for index in saved {
@@ -127,14 +128,15 @@ impl Operator {
         self.command(MANAGER, &format!("backup --force {}", self.backup_files()));
         let nodes = self.site.hosts.iter().map(|host| (host.id.clone(), host.is_drained)).collect();
         let homes = self.databases.iter().map(|database| database.home.filter(|_| !database.is_home_forgotten));
-        self.backup = BackupNotes { nodes, homes: homes.collect(), version: self.version };
+        let written_later = self.databases.iter().map(|database| database.written_later.clone()).collect();
+        self.backup = BackupNotes { nodes, homes: homes.collect(), written_later, version: self.version };
         Some(true)
     }
 
     /// Replaces the state of the manager with the last backup. Then removes the nodes of the backup that
     /// no machine is any more. Machines that have joined since the backup are outside the swarm.
     pub(super) fn restore(&mut self) -> Outcome {
-        let BackupNotes { nodes, homes, version } = self.backup.clone();
+        let BackupNotes { nodes, homes, written_later, version } = self.backup.clone();
         self.command(MANAGER, "swarm leave --force");
         let address = &self.site.hosts[MANAGER].machine.address;
         self.command(MANAGER, &format!("restore --advertise-addr {address} {}", self.backup_files()));
@@ -162,7 +164,8 @@ impl Operator {
             let mut servers = self.databases.iter().flat_map(|database| self.servers(database.name));
             servers.all(|server| wanted.iter().any(|id| server.task.ends_with(id))).then_some(())
         });
-        for (database, home) in self.databases.iter_mut().zip(homes) {
+        for ((database, home), sources) in self.databases.iter_mut().zip(homes).zip(written_later) {
+            database.written_later.extend(sources);
             database.is_home_forgotten = database.home != home;
         }
         self.version = version;

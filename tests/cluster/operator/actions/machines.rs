@@ -38,7 +38,8 @@ impl Operator {
         self.mount_missing_disks(Some(node));
         let before = self.copies_from(node);
         let line = format!("node update --availability drain --move-volumes {}", self.site.hostname(node));
-        let is_drained = self.attempt(Skep, &line).code == 0;
+        let open = [node, self.new_home(Some(node)).unwrap_or(node)];
+        let is_drained = self.with_only(&open, || self.attempt(Skep, &line)).code == 0;
         self.site.hosts[node].is_drained = is_drained;
         // The next start of the database proves each move.
         for ((index, before), (_, after)) in before.into_iter().zip(self.copies_from(node)) {

@@ -42,7 +42,13 @@ impl Operator {
 
     pub(super) fn deploy_old_file(&mut self) -> Outcome {
         let project = self.old_file()?;
-        self.must_be_refused(&self.deploy(&project, "-d"));
+        let line = self.deploy(&project, "-d");
+        if self.databases[project.database].written_later.contains(&project.volume) {
+            let result = self.attempt(Skep, &line);
+            self.return_to_data(project.database, &result);
+            return Some(false);
+        }
+        self.must_be_refused(&line);
         Some(true)
     }
 
@@ -91,7 +97,7 @@ impl Operator {
     }
 
     /// Corrects the service after a command that may have given it other data. Until then, the service may
-    /// run on that data only if the command has named the data that it leaves.
+    /// run on that data only if the command has named the data that it leaves, or if it has written that data last.
     fn return_to_data(&mut self, index: usize, result: &CommandResult) {
         let database = &mut self.databases[index];
         let name = database.name;
@@ -100,16 +106,23 @@ impl Operator {
         if matches!(&own[..], [service] if service.source == database.source) {
             return;
         }
-        let has_left = own.iter().all(|it| it.source != database.source) && mentions(&result.err, &database.source);
+        let is_told = mentions(&result.err, &database.source);
+        let has_left = own.iter().all(|it| it.source != database.source)
+            && (is_told || own.iter().any(|it| database.written_later.contains(&it.source)));
         database.has_left = has_left;
+        if has_left {
+            database.written_later.extend(own.into_iter().map(|it| it.source).filter(|source| !source.is_empty()));
+        }
         self.check();
         let project = self.project_of(index);
-        // The service may have written the other data in the meantime, and may still be replacing its task.
-        let line = self.deploy(&project, "-d --prune");
-        // If its own data is out of reach, it may have written the other data last after an earlier mistake.
-        let may_have_written = has_left || self.databases[index].is_blocked(&self.site);
-        let first = if may_have_written { self.run(Skep, &line) } else { self.harmless(Skep, &line) };
+        // The service may still be replacing its task, so a refusal can seem to have changed something.
+        let first = self.run(Skep, &self.deploy(&project, "-d --prune"));
         if first.code != 0 {
+            let later = &self.databases[index].written_later;
+            let is_right = first.code == 1
+                && first.err.contains("--allow-new-data")
+                && later.iter().any(|source| mentions(&first.err, source));
+            assert!(is_right, "seed {}: only data in {later:?} is a reason for a refusal: {first:?}", self.seed);
             self.harmless(Skep, &self.deploy(&project, "-d --prune --allow-new-data"));
         }
         if project.replicas > 1 && !self.databases[index].is_blocked(&self.site) {

@@ -51,10 +51,9 @@ httpd -h /www
         }
         let name = format!("nap{}", self.number());
         let line = self.sleeper_deploy(&name);
-        self.harmless(Skep, &line);
-        let node = self.site.ask(&format!("service ps --format {{{{.Node}}}} {name}_db"));
-        let home = self.site.hosts.iter().position(|host| node.lines().next() == Some(host.machine.hostname.as_str()));
-        let mut sleeper = Sleeper { name, home: home.expect(&node), rows: BTreeSet::new() };
+        let home = self.new_home(None)?;
+        self.with_only(&[home], || self.harmless(Skep, &line));
+        let mut sleeper = Sleeper { name, home, rows: BTreeSet::new() };
         self.visit_sleeper(&mut sleeper);
         self.until_asleep(&sleeper);
         Some(sleeper)

@@ -148,30 +148,37 @@ impl Operator {
         let tasks = self.site.ask(&format!("service ps -f desired-state=running --format {{{{.Name}}}} {service}"));
         let client = self.client();
         self.databases[project.database].scaled_source = Some(project.volume);
-        if self.attempt(client, &format!("service scale -d {service}=2")).code != 0 {
-            self.command(MANAGER, &format!("service update -d --replicas-max-per-node 1 --replicas 2 {service}"));
-        }
+        let home = self.databases[project.database].home;
+        let open = Vec::from_iter(home.into_iter().chain(self.new_home(home)));
+        self.with_only(&open, || {
+            if self.attempt(client, &format!("service scale -d {service}=2")).code != 0 {
+                self.command(MANAGER, &format!("service update -d --replicas-max-per-node 1 --replicas 2 {service}"));
+            }
+            wait_for("both replicas to run or to wait", SOON, || {
+                let is_decided = |task: &&str| task.contains("|Running") || !task.ends_with('|');
+                (self.wanted_replicas(&service).lines().filter(is_decided).count() == 2).then_some(())
+            });
+        });
         if tasks.lines().any(|name| name.ends_with(".2")) {
             self.drop_added_first_slot(&service);
         }
         Some(true)
     }
 
+    /// Returns the name, the state and the error of each task that the managers want to run.
+    fn wanted_replicas(&self, service: &str) -> String {
+        let format = "{{.Name}}|{{.CurrentState}}|{{.Error}}";
+        self.site.ask(&format!("service ps -f desired-state=running --format {format} {service}"))
+    }
+
     /// An earlier scale-down has kept the second slot, so the added replica is the first. The next scale-down must
     /// keep the slot with the rows again.
     fn drop_added_first_slot(&self, service: &str) {
-        let line = format!(
-            "service ps -f desired-state=running --format {{{{.Name}}}}|{{{{.CurrentState}}}}|{{{{.Error}}}} {service}"
-        );
-        let is_decided = |task: &str| task.contains(".1|") && (task.contains("|Running") || !task.ends_with('|'));
-        wait_for("the added replica to run or to wait", SOON, || {
-            self.site.ask(&line).lines().any(is_decided).then_some(())
-        });
         self.harmless(Skep, &format!("service scale -d {service}=1"));
         wait_for("the added replica to end", SOON, || {
             let servers = servers::running(&self.site.cgroups());
             let runs = servers.iter().any(|it| it.belongs_to(service) && it.is_first());
-            (!runs && !self.site.ask(&line).contains(".1|")).then_some(())
+            (!runs && !self.wanted_replicas(service).contains(".1|")).then_some(())
         });
     }
 
@@ -195,7 +202,8 @@ impl Operator {
         self.must_be_refused(&self.deploy(&new, "-d --allow-new-data=tools"));
         let flag =
             if self.dice.coin() { format!("--allow-new-data={}", new.key) } else { "--allow-new-data".to_owned() };
-        self.harmless(Skep, &self.deploy(&new, &flag));
+        let node = self.new_home(None).expect("the database runs");
+        self.deploy_on(node, (self.databases[index].name, revision), Skep, &self.deploy(&new, &flag));
         let database = &mut self.databases[index];
         database.keep_only(BTreeSet::new());
         database.abandoned = Some(std::mem::replace(&mut database.source, new.volume));

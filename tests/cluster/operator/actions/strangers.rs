@@ -31,8 +31,8 @@ impl Operator {
         let mut database = database_service(&Engine::File.script(), &stack, revision);
         database["volumes"] = json!([format!("{volume}:/data")]);
         let file = json!({"services": {"db": database, "tools": idle_service()}, "volumes": {volume: {}}});
-        let client = self.client();
-        self.harmless(client, &format!("{} -d", self.deploy_files(&stack, &[file], &stack)));
+        let (client, node) = (self.client(), self.new_home(None)?);
+        self.deploy_on(node, (&stack, revision), client, &format!("{} -d", self.deploy_files(&stack, &[file], &stack)));
         let (server, rows) = wait_for(&format!("the unrelated stack {stack} to start"), SOON, || {
             let server = self.servers(&stack).pop()?;
             Engine::File.rows(&server).ok().map(|rows| (server, rows))
