@@ -140,10 +140,11 @@ impl HistoryScan<'_> {
 
     /// Returns the selected services of which this node has anything.
     pub(crate) fn series(&self) -> BTreeSet<SeriesName> {
-        let mut all = BTreeSet::from_iter(SeriesName::stored(&self.history.root));
-        all.extend(self.history.live_logs().iter().map(|log| SeriesName::of(&log.source)));
+        let mut all = BTreeSet::from_iter(self.history.live_logs().iter().map(|log| SeriesName::of(&log.source)));
         all.extend(self.history.minutes.lock().keys().cloned());
         all.extend(self.history.gaps.lock().keys().map(|(series, _)| series.clone()));
+        // Data moves from the places above to the segments. In this order, a concurrent move hides no service.
+        all.extend(SeriesName::stored(&self.history.root));
         let is_selected =
             |it: &SeriesName| self.question.selects(&it.stack, |own| own.has_service(&it.stack, &it.service));
         all.retain(|series| !series.service.is_empty() && is_selected(series));
