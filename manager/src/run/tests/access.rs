@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use skep_proto::model::{ClusterId, NodeId, NodeRole};
 use skep_proto::pb;
-use tonic::Code;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
 use super::client::{NodeCredentials, World, signing_request};
@@ -97,14 +97,14 @@ fn rpc_paths() -> BTreeSet<String> {
 /// The only RPC that a removed node can still call. All other RPCs refuse such a node.
 const SESSION: &str = "/skep.v1.Dispatcher/Session";
 
-/// Calls the RPC with an empty message, and returns the gRPC status code.
-async fn call(channel: Channel, path: &str) -> Code {
+/// Calls the RPC with an empty message, and returns its status.
+async fn call(channel: Channel, path: &str) -> Status {
     let mut grpc = Grpc::new(channel);
     grpc.ready().await.unwrap();
     let message = tonic::Request::new(tokio_stream::once(pb::Empty {}));
     let codec = ProstCodec::<pb::Empty, pb::Empty>::default();
     let answer = grpc.streaming(message, path.parse().unwrap(), codec).await;
-    answer.err().map_or(Code::Ok, |status| status.code())
+    answer.err().unwrap_or_else(|| Status::ok(""))
 }
 
 fn manager_of_cluster(world: &World, node: NodeId, cluster: ClusterId) -> NodeCredentials {
@@ -152,15 +152,17 @@ async fn every_rpc_accepts_only_its_allowed_callers() {
             let Some(lowest_caller) = lowest_caller(path) else {
                 panic!("{path} has no row in the table: add the callers that may use it")
             };
-            let code = call(channel.clone(), path).await;
+            let status = call(channel.clone(), path).await;
+            let code = status.code();
+            let has_reached_login = status.message().contains("the rule  does not exist");
             let is_expected = match lowest_caller {
                 // A caller without a valid certificate must not learn which RPCs exist.
                 None if kind == CallerKind::Anonymous => code == Code::Unauthenticated,
                 None if kind == CallerKind::Expired => code == Code::PermissionDenied,
                 None => code == Code::Unimplemented,
-                // The caller is admitted, but an empty request proves no identity.
+                // The caller is admitted, but an empty request names no rule.
                 Some(lowest_caller) if kind >= lowest_caller && path == "/skep.v1.Rights/LogIn" => {
-                    code == Code::Unauthenticated
+                    code == Code::Unauthenticated && has_reached_login
                 }
                 Some(lowest_caller)
                     if kind >= lowest_caller || (kind == CallerKind::Expired && path == "/skep.v1.Ca/Renew") =>
@@ -170,11 +172,11 @@ async fn every_rpc_accepts_only_its_allowed_callers() {
                 // A removed node may open a session, because the session tells it about the
                 // removal.
                 Some(_) if kind == CallerKind::Removed && path == SESSION => code == Code::Ok,
-                Some(_) if kind == CallerKind::Anonymous => code == Code::Unauthenticated,
+                Some(_) if kind == CallerKind::Anonymous => code == Code::Unauthenticated && !has_reached_login,
                 Some(_) => code == Code::PermissionDenied,
             };
             if !is_expected {
-                failures.push(format!("{kind:?} {path}: {code:?}"));
+                failures.push(format!("{kind:?} {path}: {status:?}"));
             }
         }
     }
