@@ -3,7 +3,7 @@
 mod postgres;
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use skep_manager::feature::NEWEST;
@@ -102,11 +102,14 @@ fn data_survives_the_upgrade_from_the_last_release() {
         return;
     }
     let mut swarm = swarm_with_data();
-    // The level waits for the workers.
-    for (nodes, level) in [(0..3, feature_level(&swarm.machines[0])), (3..5, NEWEST.0)] {
+    let mut levels = Vec::new();
+    for nodes in [0..3, 3..5] {
+        levels.push(feature_level(&swarm.machines[0]));
         let before = containers(&swarm);
         nodes.for_each(|index| upgrade(&mut swarm, index));
-        wait_for_value("the feature level", level, || feature_level(&swarm.machines[0]));
+        if swarm.machines.iter().all(|machine| machine.binary == Path::new(SKEP)) {
+            wait_for_value("the feature level", NEWEST.0, || feature_level(&swarm.machines[0]));
+        }
         TASKS.iter().for_each(|task| wait_for_own_rows(&swarm.machines[0], task));
         assert_eq!(containers(&swarm), before);
         replace_tasks(&swarm.machines[0]);
@@ -127,4 +130,5 @@ fn data_survives_the_upgrade_from_the_last_release() {
     });
     skep(manager, &format!("node update --availability active {home}")).ok();
     wait_for_own_rows(manager, "shop_named.1");
+    assert_eq!(levels[1], levels[0], "the feature level must wait for the workers");
 }
