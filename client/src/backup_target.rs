@@ -162,19 +162,16 @@ async fn add(daemon: &Daemon, flags: &NewTargetFlags) -> anyhow::Result<()> {
         only_tests: is_generated,
         check_days: *check_days,
     };
-    let mut has_new_key = false;
-    let mut added = loop {
-        let added = send(daemon, flags, &request).await?;
-        if added.is_new && request.keeps_key {
-            print_new_key(name, &key, !added.is_only_tested)?;
-            has_new_key = true;
-            request.keeps_key = false;
-        }
-        if !(request.only_tests && added.is_only_tested) {
-            break added;
-        }
+    let mut added = send(daemon, flags, &request).await?;
+    let has_new_key = is_generated && added.is_new;
+    if has_new_key {
+        print_new_key(name, &key)?;
+        request.keeps_key = false;
+    }
+    if request.only_tests {
         request.only_tests = false;
-    };
+        added = send(daemon, flags, &request).await?;
+    }
     // The shell has emptied the file in which the same command line has once saved the key.
     if is_generated && !has_new_key && is_output_an_emptied_file() {
         print_stored_key(daemon, name).await?;
@@ -220,12 +217,12 @@ async fn send(
     Err(status.into())
 }
 
-/// Prints a generated key. `exists` is true if an older leader has already added the target.
-fn print_new_key(name: &str, key: &str, exists: bool) -> anyhow::Result<()> {
+/// Prints a generated key.
+fn print_new_key(name: &str, key: &str) -> anyhow::Result<()> {
     let printed = print(&format!("{key}\n"));
     let files = rustix::fs::fstat(io::stdout()).ok().zip(rustix::fs::stat("/dev/null").ok());
     let is_discarded = files.is_some_and(|(output, null)| output.st_rdev == null.st_rdev);
-    if is_discarded || (exists && printed.is_err()) {
+    if is_discarded {
         return print_to_stderr(&format!("The recovery key of target {name} is {key}"));
     }
     printed.map_err(|_| anyhow::anyhow!("add backup target {name}: its recovery key cannot be written to the output"))

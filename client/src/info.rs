@@ -205,9 +205,8 @@ fn swarm_lines(lines: &mut Vec<String>, info: &pb::InfoReply) {
 /// also says when the swarm will switch to that level.
 fn feature_level(info: &pb::InfoReply) -> String {
     let (level, newest) = (info.feature_level, info.newest_feature_level);
-    let nodes = if level == skep_api::feature::OLDEST.0 { "nodes" } else { "managers" };
     if newest > level {
-        format!("{level} (the next one follows when all {nodes} run the new version)")
+        format!("{level} (the next one follows when all nodes run the new version)")
     } else {
         level.to_string()
     }

@@ -7,7 +7,6 @@ use serde_json::json;
 use skep_proto::model::moment::millis;
 use skep_proto::model::{Allowance, ApiRights, ApiRole, Moment};
 use skep_proto::pb;
-use tonic::Code;
 
 use crate::connect::Daemon;
 use crate::context::TokenLoginFlags;
@@ -132,10 +131,7 @@ async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
     let mut filters = flags.filters(&["id", "name", "role"])?;
     filters.expect_words("role", &["viewer", "operator", "deployer", "admin"])?;
     let tokens = collect(daemon.rights().list_api_tokens(pb::ListApiTokensRequest {}).await?.into_inner()).await?;
-    let rules = match daemon.rights().list_login_rules(pb::ListLoginRulesRequest {}).await {
-        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-        reply => reply?.into_inner().rules,
-    };
+    let rules = daemon.rights().list_login_rules(pb::ListLoginRulesRequest {}).await?.into_inner().rules;
     let mut rows = Vec::new();
     for token in tokens {
         let rights = ApiRights::try_from(token.rights.clone().unwrap_or_default())?;

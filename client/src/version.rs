@@ -62,7 +62,7 @@ fn page(versions: &Value) -> String {
     sides.map(|side| format!("{side}:\n{}", lines(&versions[side]))).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns the lines about the client or the daemon. Leaves out values that an older daemon lacks.
+/// Returns the lines about the client or the daemon. Leaves out values that are not known.
 fn lines(side: &Value) -> String {
     let values = [
         ("Version:", text(&side["Version"])),

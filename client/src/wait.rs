@@ -143,7 +143,7 @@ async fn wait_for_version(
     let release = wait.last.as_mut().and_then(|last| last.release.take());
     if wait.awaits_routes || release.is_some() {
         let services = Vec::from_iter(wait.last.filter(|_| wait.awaits_routes));
-        announce(daemon, ("service", service::name(service)), (services, release), (flags, deadline)).await?;
+        announce(services, release, flags.quiet)?;
     }
     Ok(Exit::Done)
 }

@@ -101,11 +101,10 @@ impl AuditQueue {
         }
         if !sending.is_empty() {
             let mut managers = AuditIntakeClient::new(networks.manager_channel()?);
-            let sent = timeout(REPORT_TIME_MAX, managers.report_audit(AuditReport { records: sending.clone() })).await;
-            // Managers of an earlier version have no audit log.
-            if sent.ok()?.is_err_and(|status| status.code() != tonic::Code::Unimplemented) {
-                return None;
-            }
+            timeout(REPORT_TIME_MAX, managers.report_audit(AuditReport { records: sending.clone() }))
+                .await
+                .ok()?
+                .ok()?;
         }
         Some(std::mem::take(&mut *sending).len())
     }

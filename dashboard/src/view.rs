@@ -324,14 +324,14 @@ impl<'a> ClusterView<'a> {
         Ok(stacks.collect())
     }
 
-    /// Returns the output of the running or last deploy of a followed stack. Older managers have none.
+    /// Returns the output of the running or last deploy of a followed stack.
     pub(crate) async fn follower_log(&self, stack: &str) -> Option<String> {
         let request = pb::FollowerLogRequest { stack: stack.to_owned(), ..Default::default() };
         let log = FollowersClient::new(self.client.channel()).get_follower_log(request).await.ok()?.into_inner();
         Some(String::from_utf8_lossy(&log.text).into_owned())
     }
 
-    /// Returns the followers of branches. Older managers have none, and refuse the call.
+    /// Returns the followers of branches.
     pub(crate) async fn followers(&self) -> Vec<pb::Follower> {
         let mut client = FollowersClient::new(self.client.channel()).max_decoding_message_size(usize::MAX);
         let list = self.read_one("followers", unary(client.list_followers(pb::ListFollowersRequest {}))).await;

@@ -28,10 +28,7 @@ pub use error::EdgeError;
 pub use options::{AccessRules, CompressionScope, EdgeOptions, EdgePause, RouteOptions, RouteVersion};
 pub use process::{EDGE_WORD, Edge, check_port, halt, kill, main};
 pub use report::NotedRecord;
-pub use report::{
-    AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, OpenRequests, RouteCounts, ServiceCounters, VersionCounts,
-    VersionReport,
-};
+pub use report::{AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, OpenRequests, RouteCounts, ServiceCounters};
 pub use server::serve_in_process;
 pub use site::PING_PATH;
 pub use tls::check_identity;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AuthService, SecretText};
 
-/// Accompanies a configuration. An edge of version 0.2.0 ignores it.
+/// Accompanies a configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EdgeOptions {

@@ -66,32 +66,6 @@ impl std::iter::Sum for OpenRequests {
     }
 }
 
-/// The requests of this node's clients for a route with two versions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct VersionReport {
-    /// The number of the newest version.
-    pub number: u64,
-    /// The requests of the earlier version.
-    pub earlier: VersionCounts,
-    /// The requests of the newest version, without those that the earlier one has failed too.
-    pub newest: VersionCounts,
-    /// The failures of the newest version, by texts such as `GET shop.example.com/cart got 500`.
-    pub paths: BTreeMap<String, u64>,
-}
-
-/// The requests of one version. Repeats do not count.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct VersionCounts {
-    /// Number of all requests.
-    pub requests: u64,
-    /// Number of requests that got 5xx, a broken response, or none in time.
-    pub failures: u64,
-    /// Number of these failures whose repeat the other version has not failed.
-    pub sole_failures: u64,
-}
-
 /// Selects records of the access log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -145,6 +119,5 @@ pub struct NotedRecord {
     /// The status from this version and that from the other one, if the request was repeated.
     pub repeat: Option<[u16; 2]>,
     /// Whether a client that is no crawler has got 5xx or a broken response, or has left a request that hung.
-    /// `None` from an edge of version 0.3.
-    pub has_failed: Option<bool>,
+    pub has_failed: bool,
 }

@@ -18,7 +18,7 @@
 //! `CONTRIBUTING.md` explains how a developer adds a feature level. Workers do not use feature
 //! levels, but workers of the first release keep the cluster at the oldest level.
 
-pub use skep_api::feature::{LOCAL_DATA, OLDEST};
+pub use skep_api::feature::OLDEST;
 use skep_proto::model::FeatureLevel;
 use skep_proto::pb;
 
@@ -49,6 +49,9 @@ pub(crate) const BACKUPS: FeatureLevel = FeatureLevel(5);
 
 /// The first level at which services can have routes.
 pub(crate) const ROUTES: FeatureLevel = FeatureLevel(5);
+
+/// The first level at which local data binds its tasks, and volumes can move.
+pub const LOCAL_DATA: FeatureLevel = FeatureLevel(4);
 
 /// The level that adds API tokens and the audit log.
 pub const API_RIGHTS: FeatureLevel = FeatureLevel(4);

@@ -217,9 +217,7 @@ impl From<PauseError> for Status {
             PauseError::Unknown(_) => Code::NotFound,
             PauseError::TwoTexts(_) | PauseError::LargePage(_) => Code::InvalidArgument,
             PauseError::ManyPages(_) => Code::ResourceExhausted,
-            PauseError::WholeStack { .. } | PauseError::LateNode(_) | PauseError::OldNode(_) => {
-                Code::FailedPrecondition
-            }
+            PauseError::WholeStack { .. } | PauseError::LateNode(_) => Code::FailedPrecondition,
         };
         status(code, &error)
     }

@@ -476,10 +476,6 @@ impl Control for FakeService {
         not_implemented()
     }
 
-    async fn end_deploy(&self, _: Request<pb::EndDeployRequest>) -> Result<Response<pb::Empty>, Status> {
-        not_implemented()
-    }
-
     async fn watch_stack(&self, _: Request<pb::RefRequest>) -> Result<Response<Self::WatchStackStream>, Status> {
         not_implemented()
     }

@@ -36,6 +36,8 @@ const REMOVED: &[&str] = &[
     "Control/EndDeploy",
     "swarm update --backup-note",
     "swarm update --backup-note=",
+    "NodeEntry.loose_data",
+    "HistoryPage.old_nodes",
 ];
 
 /// The releases with claims, routes and snapshots.

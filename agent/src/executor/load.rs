@@ -78,7 +78,7 @@ pub(super) async fn report(
             lost_address: own_address.filter(|it| !has_address(*it)).map(|it| it.to_string()).unwrap_or_default(),
         };
         history.into_iter().for_each(|history| super::history::note_load(history, runtime, &report));
-        // Ignore errors: older managers do not know the call, and the next report replaces this one.
+        // Ignore errors, because the next report replaces this one.
         drop(timeout(PERIOD, client.report_load(report)).await);
         (since, before) = (now, after);
         sleep(PERIOD).await;

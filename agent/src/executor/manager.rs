@@ -20,8 +20,7 @@ use super::tunnel::{self, GuestApi};
 /// Delay before a call is retried after the connection to the manager was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Delay before a long-lived stream is reopened. Older managers reject these streams every time, so
-/// without a delay the agent would retry in a busy loop.
+/// Delay before a long-lived stream is reopened.
 const LISTEN_DELAY: Duration = Duration::from_secs(5);
 
 /// Capacity of each task's queue of file change notices. If the queue overflows, the task fetches
@@ -181,7 +180,7 @@ impl ManagerLink {
                 _ = session.changed() => continue,
             };
             match result {
-                Err(status) if !matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented) => {
+                Err(status) if status.code() != Code::FailedPrecondition => {
                     tracing::debug!(%status, "the manager did not send the data of a task; will try again");
                     sleep(RETRY_DELAY).await;
                 }

@@ -33,7 +33,7 @@ pub(super) struct JournalWrite {
 impl ViewJournal {
     /// Records an update page before it is applied to the view.
     pub(super) fn record(&mut self, page: &pb::NetworkUpdate) {
-        // A new session begins with a snapshot, because a daemon of 0.2.0 cannot replay kept parts.
+        // A new session begins with a snapshot.
         self.room = self.room.filter(|_| !page.complete).and_then(|room| room.checked_sub(page.changes.len().max(1)));
         match self.room {
             Some(_) => self.waiting.push(page.clone()),

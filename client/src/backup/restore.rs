@@ -80,7 +80,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
     // only say that parts are missing.
     sending.await.context("read the backup")?.with_context(reading)?;
     print(&restored(&answer?.into_inner()))?;
-    // An older daemon has no targets.
+    // The restore has succeeded, even if the targets cannot be listed.
     let listed = daemon.backups().list_backup_targets(pb::ListBackupTargetsRequest {}).await;
     for target in listed.into_iter().flat_map(|reply| reply.into_inner().targets) {
         let name = target.name;

@@ -106,12 +106,7 @@ impl OneOffFlags {
 
 async fn run_request(daemon: &Daemon, request: pb::OneOffRequest) -> anyhow::Result<Exit> {
     // The container exists only while this stream is open.
-    let mut lease = match daemon.tunnels().create_one_off(request.clone()).await {
-        Err(status) if status.code() == Code::Unimplemented => {
-            return Err(anyhow!("run the command: the managers have an older version of skep; upgrade them"));
-        }
-        reply => reply?.into_inner(),
-    };
+    let mut lease = daemon.tunnels().create_one_off(request.clone()).await?.into_inner();
     let target = lease.message().await?.context("run the command: the managers have not answered; try again")?;
     let tunnel = TaskTunnel::new(daemon.tunnels(), TaskId::from_bytes(&target.task)?, "run");
     let client = daemon.docker().through(tunnel.clone());

@@ -9,7 +9,6 @@ use std::str::FromStr;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use hyper::StatusCode;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, split};
@@ -20,7 +19,6 @@ use tonic::Code;
 use super::task::missing_service;
 use crate::connect::Daemon;
 use crate::docker::ApiRequest;
-use crate::docker::error::status;
 use crate::docker::tunnel::TaskTunnel;
 use crate::error::message;
 use crate::exit::Exit;
@@ -68,7 +66,7 @@ pub(crate) async fn port_forward(daemon: &Daemon, flags: &PortForwardFlags) -> a
     let PortForwardFlags { service, ports: ForwardedPort { local, remote } } = flags;
     let tunnel = find_task(daemon, service).await?;
     let request = ApiRequest::get(PATH, &tunnel.container());
-    daemon.docker().through(tunnel).call(request).await.map_err(|error| explain(error, service))?;
+    daemon.docker().through(tunnel).call(request).await?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, *local)).await.map_err(|error| {
         anyhow!("listen on 127.0.0.1:{local}: {error}; choose another local port, or write 0:{remote} for any free one")
     })?;
@@ -107,14 +105,6 @@ async fn find_task(daemon: &Daemon, name: &str) -> anyhow::Result<TaskTunnel> {
     }
 }
 
-/// An older node refuses each call that it does not know.
-fn explain(error: anyhow::Error, name: &str) -> anyhow::Error {
-    if status(&error) != Some(StatusCode::FORBIDDEN) {
-        return error;
-    }
-    anyhow!("forward a port of {name}: the node of its task has an older version of Skep; run `skep swarm upgrade`")
-}
-
 async fn serve(daemon: Daemon, flags: PortForwardFlags, mut client: TcpStream) {
     let result = forward(&daemon, &flags, &mut client).await;
     if !matches!(result, Ok(true)) {
@@ -132,7 +122,7 @@ async fn forward(daemon: &Daemon, flags: &PortForwardFlags, client: &mut TcpStre
     let _closing = tunnel.close_on_drop();
     let request = ApiRequest::post(PATH, &tunnel.container()).with("port", &flags.ports.remote.to_string());
     let opened = daemon.docker().through(tunnel.clone()).attach(request).await;
-    let (from_task, mut to_task) = split(opened.map_err(|error| explain(error, &flags.service))?.connection);
+    let (from_task, mut to_task) = split(opened?.connection);
     let _ = client.set_nodelay(true);
     let (mut from_client, to_client) = client.split();
     let upload = async {

@@ -127,7 +127,7 @@ impl DockerClient {
         };
         let socket = main_socket.with_file_name(SOCKET);
         match connect_unix(&socket, "the Docker API of the daemon", "is the daemon running?").await {
-            // The main socket also serves this API, but not in earlier releases.
+            // The main socket also serves this API.
             Err(error) => UnixStream::connect(main_socket).await.map_err(|_| error),
             connected => connected,
         }

@@ -8,13 +8,12 @@ use regex::bytes::{Regex, RegexBuilder};
 use skep_proto::model::history::{CONTEXT_MAX, MS_NS, TAIL_MAX};
 use skep_proto::model::{NodeId, TaskId};
 use skep_proto::pb;
-use tonic::Code;
 
-use super::{client, explained, print_warnings, time_of};
+use super::{client, print_warnings, time_of};
 use crate::connect::Daemon;
 use crate::error::usage;
 use crate::log::{formatted_line, sink};
-use crate::output::{Sink, print_to_stderr, write};
+use crate::output::{Sink, write};
 
 /// A tail drops its older lines when it holds so many.
 const HELD_LINES_MAX: usize = 100_000;
@@ -82,14 +81,14 @@ impl SearchFlags {
         self.grep.as_ref().map(compile).transpose()
     }
 
-    /// Prints the lines of `target`. Returns false if older nodes or managers can serve only the plain command.
+    /// Prints the lines of `target`.
     pub(crate) async fn print(
         &self,
         daemon: &Daemon,
         target: pb::HistoryQuery,
         options: pb::LogOptions,
         style: LineStyle<'_>,
-    ) -> anyhow::Result<bool> {
+    ) -> anyhow::Result<()> {
         self.pattern()?;
         let tail = usize::try_from(options.tail).ok();
         let mut query = pb::HistoryQuery {
@@ -109,11 +108,7 @@ impl SearchFlags {
         if before + query.after > 0 {
             query.tail = 0;
         }
-        let may_be_plain = *self == Self::default();
-        let mut pages = match client(daemon).list_past_lines(query).await {
-            Err(status) if status.code() == Code::Unimplemented && may_be_plain => return Ok(false),
-            reply => reply.map_err(explained)?.into_inner(),
-        };
+        let mut pages = client(daemon).list_past_lines(query).await?.into_inner();
         let mut prefixes = Vec::new();
         let mut held = Vec::new();
         let shown = |prefixes: &[String], line: &pb::PastLine| {
@@ -121,13 +116,6 @@ impl SearchFlags {
             (sink(line.stderr), formatted_line(style.timestamps.then_some(line.time_ns / MS_NS), prefix, &line.data))
         };
         while let Some(page) = pages.message().await? {
-            // The first page names all old nodes.
-            if let Some(node) = page.old_nodes.first().filter(|_| may_be_plain) {
-                print_to_stderr(&format!(
-                    "WARNING: node {node} is too old for history, so only existing tasks are shown"
-                ))?;
-                return Ok(false);
-            }
             print_warnings(&page)?;
             prefixes.extend(page.sources.into_iter().map(|source| (style.prefix)(&log_source(source))));
             held.extend(page.lines);
@@ -140,8 +128,7 @@ impl SearchFlags {
             }
         }
         keep_last(&mut held, tail.unwrap_or(0), before);
-        write_lines(held.iter().map(|line| shown(&prefixes, line)))?;
-        Ok(true)
+        write_lines(held.iter().map(|line| shown(&prefixes, line)))
     }
 }
 

@@ -8,7 +8,6 @@ use skep_api::channel::DaemonChannel;
 use skep_common::terminal::escape_line;
 use skep_proto::pb;
 use skep_proto::pb::history_client::HistoryClient;
-use tonic::{Code, Status};
 
 use crate::connect::Daemon;
 use crate::flags::since::since;
@@ -22,16 +21,6 @@ pub(crate) fn client(daemon: &Daemon) -> HistoryClient<DaemonChannel> {
 /// Returns the time of a flag in Unix milliseconds, or 0 without the flag.
 pub(crate) fn time_of(flag: Option<&str>) -> anyhow::Result<u64> {
     flag.map_or(Ok(0), |text| Ok(since(text, now(), &zone())?.0.max(1)))
-}
-
-/// Explains the refusal of managers that know no history.
-pub(crate) fn explained(status: Status) -> anyhow::Error {
-    match status.code() {
-        Code::Unimplemented => {
-            anyhow::anyhow!("read the history: a manager has an older version of Skep; use `skep swarm upgrade`")
-        }
-        _ => status.into(),
-    }
 }
 
 /// Prints what is missing in an answer.

@@ -2,7 +2,7 @@
 
 use skep_proto::pb;
 
-use super::{client, explained};
+use super::client;
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::format::units::decimal_size;
@@ -18,7 +18,7 @@ pub(crate) async fn run(daemon: &Daemon, stack: String, services: Vec<String>) -
         false => existing(daemon, &services).await.is_ok_and(|names| names.is_empty()),
     };
     let query = pb::HistoryQuery { stack, refs: services, ..Default::default() };
-    let purged = client(daemon).purge_history(query).await.map_err(explained)?.into_inner();
+    let purged = client(daemon).purge_history(query).await?.into_inner();
     print(&format!("Erased the history of {names} on all nodes ({}).\n", decimal_size(purged.bytes)))?;
     if !is_gone {
         print_to_stderr(

@@ -8,7 +8,7 @@ use skep_common::terminal::escape_line;
 use skep_proto::model::history::time_text;
 use skep_proto::pb::{self, TimelineKind};
 
-use super::{client, explained, print_warnings, time_of};
+use super::{client, print_warnings, time_of};
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::output::{print_exact, print_to_stderr, zone};
@@ -42,7 +42,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: TimelineFlags) -> anyhow::Result
         refs: flags.names,
         ..Default::default()
     };
-    let mut pages = client(daemon).list_timeline(query).await.map_err(explained)?.into_inner();
+    let mut pages = client(daemon).list_timeline(query).await?.into_inner();
     let zone = zone();
     let mut is_empty = true;
     while let Some(page) = pages.message().await? {

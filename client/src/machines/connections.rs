@@ -16,7 +16,6 @@ use crate::connect::Daemon;
 use crate::error::{CommandError, all};
 use crate::exit::Exit;
 use crate::network::faults;
-use crate::output::print_to_stderr;
 
 /// The nodes open their data path only while the swarm publishes a port. This service has a port, but
 /// no task. If a command is interrupted, the next one removes the service.
@@ -52,12 +51,8 @@ pub(super) async fn test(swarm: &Daemon, added: &[(Login, Vec<u8>)], limit: Dura
             }
             Err(error) => vec![error],
         };
-        let untested = test_tcp_ports(swarm, id, &nodes, &mut found).await;
-        if !untested.is_empty() {
-            let names = untested.join(", ");
-            let warning = format!("WARNING: {}: an older Skep cannot test the TCP ports of {names}", login.name);
-            found.extend(print_to_stderr(&warning).err());
-        } else if found.is_empty() {
+        test_tcp_ports(swarm, id, &nodes, &mut found).await;
+        if found.is_empty() {
             found.extend(login.say("reaches the other nodes").err());
         }
         errors.extend(found.iter().map(|error| on_machine(&login.name, error)));
@@ -106,32 +101,22 @@ async fn fault_of_own_edge(swarm: &Daemon, id: &[u8], nodes: &[KnownNode]) -> an
     Ok(own.map(|part| part.problem).find(|problem| !problem.is_empty()))
 }
 
-/// Tests the TCP ports between a node and all others, in both directions. Adds the faults to `found`,
-/// and returns the names of the nodes that are too old for the test.
-async fn test_tcp_ports(swarm: &Daemon, id: &[u8], nodes: &[KnownNode], found: &mut Vec<anyhow::Error>) -> Vec<String> {
+/// Tests the TCP ports between a node and all others, in both directions. Adds the faults to `found`.
+async fn test_tcp_ports(swarm: &Daemon, id: &[u8], nodes: &[KnownNode], found: &mut Vec<anyhow::Error>) {
     let (own, peers): (Vec<&KnownNode>, Vec<&KnownNode>) =
         nodes.iter().filter(|node| node.is_up || node.id == id).partition(|node| node.id == id);
-    let mut untested = Vec::new();
     for peers in peers.chunks(PEERS_MAX) {
         let outward = own.iter().map(|node| connect(swarm, node, peers));
         let inward = peers.iter().map(|node| connect(swarm, node, &own));
         let (mut answers, of_peers) = tokio::join!(join_all(outward), join_all(inward));
         answers.extend(of_peers);
-        let is_old = |answer: &anyhow::Result<pb::PortTestReply>| answer.as_ref().is_ok_and(|reply| !reply.is_tested);
-        let old: Vec<&KnownNode> = answers.iter().filter(|(_, answer)| is_old(answer)).map(|(node, _)| *node).collect();
-        // An old node has not listened.
-        let silent: Vec<String> = old.iter().filter_map(|node| copy_address(node)).collect();
-        untested.extend(old.iter().map(|node| node.name.clone()));
         for (node, answer) in answers {
             match answer {
-                Ok(reply) => {
-                    found.extend(reply.blocked.iter().filter(|to| !silent.contains(to)).map(|to| blocked(node, to)));
-                }
+                Ok(reply) => found.extend(reply.blocked.iter().map(|to| blocked(node, to))),
                 Err(error) => found.push(error),
             }
         }
     }
-    untested
 }
 
 /// Lets a node connect to the TCP ports of other nodes, and wait for a connection from each of them.
@@ -142,12 +127,8 @@ async fn connect<'a>(
 ) -> (&'a KnownNode, anyhow::Result<pb::PortTestReply>) {
     let addresses = others.iter().flat_map(|other| [copy_address(other), manager_address(other)]).flatten().collect();
     let callers = u32::try_from(others.len()).unwrap_or(u32::MAX);
-    let answer = match swarm.tunnels().test_ports(pb::PortTest { node: node.id.clone(), addresses, callers }).await {
-        Ok(reply) => Ok(reply.into_inner()),
-        Err(status) if status.code() == Code::Unimplemented => Ok(pb::PortTestReply::default()),
-        Err(status) => Err(status.into()),
-    };
-    (node, answer)
+    let answer = swarm.tunnels().test_ports(pb::PortTest { node: node.id.clone(), addresses, callers }).await;
+    (node, answer.map(tonic::Response::into_inner).map_err(Into::into))
 }
 
 fn copy_address(node: &KnownNode) -> Option<String> {

@@ -35,7 +35,6 @@ pub(super) async fn ports(swarm: Option<&ReachedSwarm>, new: Vec<IpAddr>, listen
     let cluster = swarm.daemon.control().get_cluster(pb::Empty {}).await?.into_inner().cluster.unwrap_or_default();
     let chosen = u16::try_from(cluster.spec.unwrap_or_default().data_path_port).ok();
     ports.data_path = chosen.filter(|port| *port != 0).unwrap_or(ports.data_path);
-    // The first releases have no routes.
     let routes =
         swarm.daemon.routes().list_routes(pb::ListRoutesRequest::default()).await.map(|it| it.into_inner().routes);
     let mut certificates = routes.iter().flatten().flat_map(|entry| &entry.certificates);

@@ -23,6 +23,8 @@ pub(super) struct KnownNode {
     pub id: Vec<u8>,
     pub name: String,
     pub ip: String,
+    /// The version of Skep that the node has last reported.
+    pub version: String,
     /// The address for the traffic of containers.
     pub data_path_ip: String,
     pub ssh: Option<String>,
@@ -39,10 +41,12 @@ impl From<pb::NodeEntry> for KnownNode {
         let status = node.status.unwrap_or_default();
         let spec = node.spec.unwrap_or_default();
         let has_role = spec.role() != pb::NodeRole::Manager || (node.manager.is_some() && entry.reachable);
-        let pb::NodeDescription { hostname, data_path_address, .. } = node.description.unwrap_or_default();
+        let pb::NodeDescription { hostname, data_path_address, engine_version, .. } =
+            node.description.unwrap_or_default();
         Self {
             id: node.meta.unwrap_or_default().id,
             name: hostname,
+            version: engine_version,
             data_path_ip: if data_path_address.is_empty() { status.address.clone() } else { data_path_address },
             is_up: status.state() == pb::NodeState::Ready && has_role,
             ip: status.address,

@@ -190,11 +190,7 @@ impl Uninstallation<'_> {
         is_kept: impl Fn(&pb::VolumeBackup, &pb::RepositoryStatus) -> bool,
     ) -> anyhow::Result<()> {
         let mut client = self.swarm().await?.daemon.backups();
-        let volumes = match client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await {
-            // The leader is too old to have snapshots.
-            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-            reply => reply?.into_inner().volumes,
-        };
+        let volumes = client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await?.into_inner().volumes;
         let kept = volumes.iter().filter(|volume| volume.repositories.iter().any(|status| is_kept(volume, status)));
         let names = Vec::from_iter(kept.map(|volume| volume.volume.as_str())).join(", ");
         ensure!(

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use semver::Version;
 use skep_proto::pb;
@@ -31,6 +31,10 @@ const STABLE_AFTER_MS: u64 = 600_000;
 
 /// With a shorter grace period, a restart of a daemon can replace its tasks. The command then refuses.
 const GRACE_MS_MIN: u64 = 20_000;
+
+/// The oldest release that works beside this one, as its major and minor number, and its feature level.
+const OLDEST_PEER: (u64, u64) = (0, 4);
+const OLDEST_PEER_LEVEL: u32 = 7;
 
 /// Flags of `swarm upgrade`.
 #[derive(Args, Clone, Debug)]
@@ -75,6 +79,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &SwarmUpgradeFlags) -> anyhow::R
 
 impl SwarmUpgrade<'_> {
     async fn plan(&mut self) -> anyhow::Result<Vec<NodeMachine>> {
+        self.require_last_release().await?;
         self.recover_managers().await?;
         let nodes = &self.swarm.nodes;
         let targets: anyhow::Result<Vec<NodeMachine>> = match self.flags.nodes.as_slice() {
@@ -91,6 +96,39 @@ impl SwarmUpgrade<'_> {
         let mut due: Vec<NodeMachine> = checked.into_iter().flatten().collect();
         due.sort_by_key(|target| nodes.iter().position(|node| target.id.as_ref() == Some(&node.id)));
         Ok(due)
+    }
+
+    /// Names each node that cannot work beside this version, and each manager that holds the feature level too low.
+    async fn require_last_release(&self) -> anyhow::Result<()> {
+        let (old, recent): (Vec<_>, Vec<_>) = self.swarm.nodes.iter().partition(|node| is_too_old(&node.version));
+        let mut errors = Vec::new();
+        if !old.is_empty() {
+            let names = Vec::from_iter(old.iter().map(|node| format!("{} ({})", node.name, node.version))).join(", ");
+            errors.push(anyhow!(
+                "upgrade: this version does not work beside nodes before 0.4.0: {names}; first run `skep swarm \
+             upgrade` with the skep of 0.4.0, or replace skep by hand and restart all managers at once"
+            ));
+        }
+        let level = self.swarm.contact.feature_level;
+        if level >= OLDEST_PEER_LEVEL {
+            return all(errors);
+        }
+        for node in recent.into_iter().filter(|node| node.manager.is_some() && node.is_up) {
+            let entered = self.swarm.enter(&self.swarm.machine_of(node)?).await;
+            match entered.map(|(_, info)| info.newest_feature_level) {
+                Ok(OLDEST_PEER_LEVEL..) => {}
+                Ok(newest) => errors.push(anyhow!(
+                    "upgrade: the manager {} holds the feature level at {newest}, and this version needs \
+                 {OLDEST_PEER_LEVEL}; restart it without --feature-level-max",
+                    node.name
+                )),
+                Err(error) => errors.push(on_machine(&node.name, &error)),
+            }
+        }
+        all(errors)?;
+        bail!(
+            "upgrade: the feature level is {level}, and rises to {OLDEST_PEER_LEVEL} when all managers run; try again then"
+        )
     }
 
     /// Brings back the managers that are locked or still start.
@@ -288,11 +326,16 @@ fn require_managers(nodes: &[KnownNode]) -> anyhow::Result<()> {
 }
 
 fn require_grace(manager: &pb::InfoReply) -> anyhow::Result<()> {
-    match manager.daemon_grace_ms {
-        Some(GRACE_MS_MIN..) => Ok(()),
-        Some(_) => bail!("upgrade: a restart could replace tasks; run `skep swarm update --daemon-grace-period 1m`"),
-        None => bail!("upgrade: the managers are too old to keep the tasks during a restart; upgrade them by hand"),
-    }
+    ensure!(
+        manager.daemon_grace_ms() >= GRACE_MS_MIN,
+        "upgrade: a restart could replace tasks; run `skep swarm update --daemon-grace-period 1m`"
+    );
+    Ok(())
+}
+
+/// A node that has never reported a version does not count as old.
+fn is_too_old(version: &str) -> bool {
+    Version::parse(version).is_ok_and(|it| (it.major, it.minor) < OLDEST_PEER)
 }
 
 /// A version that cannot be read is lower than all others. Data about the build does not count.
@@ -312,6 +355,21 @@ fn version_of(info: &pb::InfoReply) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_nodes_before_the_last_release_are_too_old() {
+        for (version, expected) in [
+            ("0.1.0", true),
+            ("0.3.9", true),
+            ("0.4.0-rc.1", false),
+            ("0.4.0", false),
+            ("0.10.0", false),
+            ("1.0.0", false),
+            ("", false),
+        ] {
+            assert_eq!(is_too_old(version), expected, "{version}");
+        }
+    }
 
     #[test]
     fn release_candidate_is_older_than_its_release() {

@@ -6,7 +6,6 @@ use anyhow::{anyhow, ensure};
 use clap::Args;
 use skep_common::terminal::escape_line;
 use skep_proto::pb;
-use tonic::Code;
 
 use crate::connect::Daemon;
 use crate::error::all;
@@ -64,13 +63,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &RecoverFlags) -> anyhow::Result
 }
 
 async fn call(daemon: &Daemon, flags: &RecoverFlags, dry_run: bool) -> anyhow::Result<pb::NodeRecovery> {
-    match daemon.backups().recover_node(pb::RecoverNodeRequest { node: flags.node.clone(), dry_run }).await {
-        Err(status) if status.code() == Code::Unimplemented => Err(anyhow!(
-            "recover node {}: a manager runs an older version; use `skep volume snapshot restore` for each volume",
-            flags.node
-        )),
-        reply => Ok(reply?.into_inner()),
-    }
+    let request = pb::RecoverNodeRequest { node: flags.node.clone(), dry_run };
+    Ok(daemon.backups().recover_node(request).await?.into_inner())
 }
 
 /// Returns the lines that say what returns, and where.

@@ -113,13 +113,8 @@ impl EdgeFlags {
         }
         let earlier = daemon.routes().get_edge_settings(pb::GetEdgeSettingsRequest {}).await?.into_inner();
         let failed_before = failed_routes(daemon).await?;
-        let are_known = earlier.proxy_senders.is_some();
-        ensure!(
-            are_known || (self.edge_proxy_sender.is_empty() && self.edge_trusted_headers.is_none()),
-            "change the settings for proxies: the leader runs an older Skep; upgrade all managers first"
-        );
         daemon.routes().set_edge_settings(self.edit(earlier.clone())).await?;
-        if are_known && self.edge_proxy_protocol == Some(true) {
+        if self.edge_proxy_protocol == Some(true) {
             crate::output::print_to_stderr(
                 "WARNING: a visitor can choose its address wherever a trusted proxy omits the PROXY header; require \
                  the header with --edge-proxy-sender",

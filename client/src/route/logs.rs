@@ -80,7 +80,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &RouteLogsFlags) -> anyhow::Resu
 
 /// Prints the failed and slow requests from the history.
 async fn print_failed(daemon: &Daemon, flags: &RouteLogsFlags, query: pb::HistoryQuery) -> anyhow::Result<()> {
-    let mut pages = history::client(daemon).list_failed_requests(query).await.map_err(history::explained)?.into_inner();
+    let mut pages = history::client(daemon).list_failed_requests(query).await?.into_inner();
     while let Some(page) = pages.message().await? {
         history::print_warnings(&page)?;
         for pb::FailedRequest { record, revision, .. } in page.requests.into_iter().filter(|_| flags.tail != Some(0)) {

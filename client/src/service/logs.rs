@@ -21,8 +21,8 @@ use crate::output::{Sink, now, print_to_stderr, write, zone};
 /// waits a few seconds for a leader. After the last attempt, the user gets the daemon's error.
 const RETRIES_MAX: u32 = 10;
 /// Maximum time without a new message before the lines buffered for `--tail` are printed. Normally,
-/// they are printed when the manager reports that it has sent all existing lines. The timeout is
-/// needed for older managers, which never report this.
+/// they are printed when the manager reports that it has sent all existing lines. The timeout
+/// covers a node that hangs.
 const HOLD_MAX: Duration = Duration::from_secs(10);
 /// Delay between two attempts to restart a stream.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -109,7 +109,8 @@ pub(crate) async fn print_past(
     }
     let prefixes = flags.prefixes(daemon, services).await?;
     let style = LineStyle { timestamps: flags.log.timestamps, prefix: &mut |source| prefixes.prefix(source) };
-    flags.search.print(daemon, target, options, style).await
+    flags.search.print(daemon, target, options, style).await?;
+    Ok(true)
 }
 
 /// Prints the log lines in chronological order. With `--follow`, the command continues with the

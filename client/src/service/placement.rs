@@ -22,7 +22,7 @@ pub(crate) struct PlacementSettings {
     priority: Option<u32>,
     /// Whether a task may start on another node without its data, if the node with its volumes or
     /// host paths is away (default: never)
-    #[arg(long, alias = "volume-move", value_name = "never|after=DURATION", value_parser = parse_data_wait)]
+    #[arg(long,  value_name = "never|after=DURATION", value_parser = parse_data_wait)]
     start_without_data: Option<DataWait>,
     /// Move tasks to less loaded nodes automatically, at most once per this interval (0: never)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]

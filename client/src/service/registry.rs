@@ -171,8 +171,8 @@ pub(crate) async fn image_volumes<'a>(
 pub(crate) async fn stored_images(daemon: &Daemon, name: &ImageReference) -> anyhow::Result<Vec<pb::ImageContent>> {
     let selector = pb::ImageSelector { repository: name.repository(), ..Default::default() };
     let stored = match daemon.cluster_images().list_cluster_images(selector).await {
-        // The leader has an older version, or the name is outside the stacks of the token.
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Vec::new(),
+        // The name is outside the stacks of the token.
+        Err(status) if status.code() == Code::PermissionDenied => Vec::new(),
         reply => collect(reply?.into_inner()).await?,
     };
     Ok(stored.into_iter().filter_map(|entry| entry.image).collect())

@@ -67,7 +67,7 @@ pub(super) async fn name_images(daemon: &Daemon, stack: &mut Stack, running: &Ru
     for (service, own) in &stack.unnamed_images {
         let is_built = match running.service(service) {
             _ if !stack.builds.is_empty() => true,
-            None => running.stores_images && !built_content(daemon, &stack.spec.name, own).await?.is_empty(),
+            None => !built_content(daemon, &stack.spec.name, own).await?.is_empty(),
             spec => familiar(image(spec)) == familiar(own),
         };
         if is_built {
@@ -116,9 +116,6 @@ fn rename(spec: &mut pb::ServiceSpec, old: &str, new: &str) {
 impl<'a> StackBuilds<'a> {
     /// Orders the builds. Services with the same image share one build.
     pub(super) fn of(stack: &'a Stack, running: &RunningServices) -> anyhow::Result<Self> {
-        if let Some(why) = running.missing_upgrade("images").filter(|_| !stack.builds.is_empty()) {
-            bail!("build stack {}: {why}", stack.spec.name);
-        }
         let mut open = BTreeMap::new();
         for build in &stack.builds {
             let (name, ServiceBuild { service, place, section }) = (image_of(stack, &build.service), build);

@@ -287,7 +287,7 @@ impl RequestFlags {
 
     /// Returns a remark for each new service whose image was never built.
     fn unbuilt_images(&self, stack: &Stack, resolved: &pb::StackSpec, running: &RunningServices) -> Vec<Remark> {
-        if self.build || self.resolve_image == ResolveImage::Never || !running.stores_images {
+        if self.build || self.resolve_image == ResolveImage::Never {
             return Vec::new();
         }
         let lacks_image = |spec: &&pb::ServiceSpec| {

@@ -1,8 +1,6 @@
 //! Reads the facts of the cluster on which the builds and the files of a stack depend.
 
-use skep_api::feature;
 use skep_compose::Stack;
-use skep_proto::model::Capability;
 use skep_proto::pb;
 
 use super::list;
@@ -17,14 +15,6 @@ use crate::list::collect;
 pub(super) struct RunningServices {
     /// The services of all stacks that the user may see.
     pub(super) all: Vec<pb::ServiceSpec>,
-    /// Whether the feature level lets the cluster store images.
-    pub(super) stores_images: bool,
-    /// The hostname of a node that runs tasks, but is too old to get images from the cluster.
-    old_node: Option<String>,
-    /// The hostname of a node that runs tasks, but is too old to fill a volume with sent files.
-    pub(super) node_without_seeds: Option<String>,
-    /// Whether all nodes that run tasks can bring changed files into a volume.
-    pub(super) can_renew: bool,
     /// The volumes and paths of the nodes.
     pub(super) data: Vec<pb::NodeData>,
     /// Whether the paths of this machine are those of a node. The holder of a token is a guest there.
@@ -46,41 +36,16 @@ impl RunningServices {
             return Ok(Self::default());
         }
         let all = list::all_specs(daemon).await?.collect();
-        let level = daemon.local().info(pb::InfoRequest {}).await?.get_ref().feature_level;
         let nodes = collect(daemon.control().list_nodes(pb::ListNodesRequest::default()).await?.into_inner()).await?;
         let nodes = || nodes.iter().filter_map(|entry| entry.node.as_ref());
-        let working = || {
-            nodes().filter_map(|pb::Node { spec, status, description, .. }| {
-                let runs_tasks = status.as_ref()?.state() != pb::NodeState::Down
-                    && spec.as_ref()?.availability() != pb::Availability::Drain;
-                description.as_ref().filter(|it| runs_tasks && !it.engine_version.is_empty())
-            })
-        };
         Ok(Self {
             all,
-            stores_images: level >= feature::LOCAL_DATA.0,
-            // The versions that get images from the cluster also report their data.
-            old_node: working().find(|it| it.data.is_none()).map(|it| it.hostname.clone()),
-            node_without_seeds: working()
-                .find(|it| !Capability::SeedVolumes.is_in(&it.engine_version))
-                .map(|it| it.hostname.clone()),
-            can_renew: working().all(|it| Capability::RenewVolumes.is_in(&it.engine_version)),
             data: nodes()
                 .map(|node| node.description.as_ref().and_then(|it| it.data.clone()).unwrap_or_default())
                 .collect(),
             is_on_node: is_on_node(daemon.docker().host(), token().is_some(), is_client_only()),
             is_for_follower: false,
         })
-    }
-
-    /// Returns the reason why some nodes cannot get these `things` from the cluster.
-    pub(super) fn missing_upgrade(&self, things: &str) -> Option<String> {
-        if !self.stores_images {
-            return Some(format!("the swarm stores no {things} until all its managers are upgraded"));
-        }
-        self.old_node
-            .as_ref()
-            .map(|name| format!("the node {name:?} is too old to get {things} from the swarm; upgrade or drain it"))
     }
 
     pub(super) fn service(&self, name: &str) -> Option<&pb::ServiceSpec> {

@@ -58,13 +58,7 @@ pub(super) fn select(
     notices: &mut Notices,
 ) -> anyhow::Result<Vec<TravellingFiles>> {
     let RunningServices { all, data, is_on_node, .. } = running;
-    let facts = PathFacts {
-        services: all,
-        nodes: data,
-        is_on_node: *is_on_node,
-        can_renew: running.can_renew,
-        local: &local_files,
-    };
+    let facts = PathFacts { services: all, nodes: data, is_on_node: *is_on_node, can_renew: true, local: &local_files };
     notices.print_remarks(&stack.place_paths(&facts))?;
     let mut selected = BTreeMap::<(&str, bool), TravellingFiles>::new();
     for mount in &stack.project_mounts {
@@ -128,12 +122,6 @@ fn node_path(mount: &pb::Mount) -> Option<&String> {
 
 /// Fails if the nodes may have other files at this path than this machine.
 fn check(stack: &Stack, running: &RunningServices, mount: &ProjectMount) -> Result<(), Obstacle> {
-    if let Some(why) = running.missing_upgrade("files") {
-        return Err(Obstacle::NodePath(why));
-    }
-    if let Some(name) = running.node_without_seeds.as_ref().filter(|_| is_seed(mount)) {
-        return Err(Obstacle::NodePath(format!("the node {name:?} is too old to fill a volume; upgrade or drain it")));
-    }
     if mount.is_required {
         return Ok(());
     }

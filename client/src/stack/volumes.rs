@@ -12,7 +12,6 @@ use crate::connect::Daemon;
 use crate::error;
 use crate::json::id_text;
 use crate::output::{print, print_to_stderr};
-use crate::volume::cluster::explained;
 use crate::volume::undo::remove_on_node;
 
 /// Maximum number of volumes in a notice. The others are only counted.
@@ -31,7 +30,7 @@ pub(super) async fn external(daemon: &Daemon, stack: &str) -> anyhow::Result<BTr
 async fn list(daemon: &Daemon, stack: &str) -> anyhow::Result<pb::StackVolumes> {
     let mut client = daemon.volumes().max_decoding_message_size(usize::MAX);
     let reply = client.list_stack_volumes(pb::ListStackVolumesRequest { stack: stack.to_owned() }).await;
-    Ok(reply.map_err(explained)?.into_inner())
+    Ok(reply?.into_inner())
 }
 
 /// Removes the volumes of a removed stack on all nodes, and prints each. Fails if one may be left.

@@ -79,7 +79,7 @@ pub(super) async fn converge(
     if matches!(result, Ok(Exit::Done)) {
         let pb::StackProgress { services, release, .. } = last.take();
         let services = services.into_iter().filter_map(|service| service.progress).collect();
-        announce(daemon, ("stack", name), (services, release.filter(|_| applied.changes)), (flags, deadline)).await?;
+        announce(services, if applied.changes { release } else { None }, flags.quiet)?;
     }
     result
 }

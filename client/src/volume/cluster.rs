@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::anyhow;
 use serde_json::json;
 use skep_proto::pb;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::VolumeRemoveFlags;
 use super::snapshot::age;
@@ -57,8 +56,8 @@ pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<E
             && (filters.is_exact("node", &volume.node_name) || filters.is_exact("node", &id_text(&volume.node)))
     });
     let backups = match daemon.backups().list_volume_backups(pb::ListVolumeBackupsRequest {}).await {
-        // An older manager and the API socket of a task do not offer the call.
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Vec::new(),
+        // The API socket of a task does not offer the call.
+        Err(status) if status.code() == Code::PermissionDenied => Vec::new(),
         reply => reply?.into_inner().volumes,
     };
     let is_present = |it: &pb::VolumeBackup| !it.is_replaced || it.lost_copy.is_some();
@@ -95,17 +94,8 @@ pub(super) async fn remove(daemon: &Daemon, flags: &VolumeRemoveFlags) -> anyhow
 pub(super) async fn restore(daemon: &Daemon, node: Option<&str>, volume: String) -> anyhow::Result<Exit> {
     let node = resolve_self(daemon, node.unwrap_or_default()).await?;
     let request = pb::RestoreClusterVolumeRequest { volume: volume.clone(), node };
-    daemon.volumes().restore_cluster_volume(request).await.map_err(explained)?;
+    daemon.volumes().restore_cluster_volume(request).await?;
     print(&format!("{volume}\n")).map(|()| Exit::Done)
-}
-
-/// Returns the error of a call about the volumes of a node, which an older manager does not know.
-pub(crate) fn explained(status: Status) -> anyhow::Error {
-    if status.code() == Code::Unimplemented {
-        anyhow!("reach the volumes of the nodes: a manager runs an older version; upgrade the managers")
-    } else {
-        status.into()
-    }
 }
 
 fn last_snapshot(backup: &pb::VolumeBackup) -> String {

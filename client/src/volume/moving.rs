@@ -157,11 +157,12 @@ fn subject(entry: &pb::VolumeMoveEntry) -> String {
     format!("{} {}", if volumes.len() == 1 { "volume" } else { "volumes" }, volumes.join(", "))
 }
 
-/// Returns why the data has not arrived. A leader of an older version gives only the error.
+/// Returns why the data has not arrived.
 fn failure(entry: &pb::VolumeMoveEntry) -> Option<String> {
-    let error = Some(state(entry).error).filter(|it| !it.is_empty())?;
-    let plain = || format!("move {} to {}: {error}", subject(entry), entry.target_name);
-    Some(entry.verdict.as_ref().map_or_else(plain, |it| it.message.clone()).replace(char::is_control, " "))
+    if state(entry).error.is_empty() {
+        return None;
+    }
+    Some(entry.verdict.as_ref()?.message.replace(char::is_control, " "))
 }
 
 /// Returns the progress of one move: its step, and a bar while bytes are copied or verified.

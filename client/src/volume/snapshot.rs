@@ -213,15 +213,11 @@ async fn export(daemon: &Daemon, selector: pb::SnapshotSelector, path: Option<&P
         return Err(usage("failed to export the snapshot: --output needs a regular file; redirect the output instead"));
     }
     let mut file = path.map(|path| AtomicFile::create(path, true)).transpose()?;
-    let wants_selection = !selector.paths.is_empty();
     let mut parts = daemon.backups().export_snapshot(selector).await?.into_inner();
     let display = progress_output_on(Sink::Err);
     let mut screen = (file.is_some() && matches!(display, ProgressOutput::Terminal(_))).then(|| Screen::new(display));
     let mut bytes = 0;
     while let Some(part) = parts.message().await? {
-        if wants_selection && !part.is_selection {
-            bail!("export single files: the leader is too old for --path; upgrade it, or export the whole snapshot");
-        }
         match &mut file {
             Some(file) => file.write_all(&part.data).context("write the archive")?,
             None => write(Sink::Out, &part.data)?,

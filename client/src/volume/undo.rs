@@ -7,7 +7,6 @@ use hyper::{Method, StatusCode};
 use skep_proto::pb::{self, RemovalSnapshot};
 use skep_wire::bodies::VolumeSnapshotReport;
 
-use super::cluster::explained;
 use crate::connect::Daemon;
 use crate::docker::client::document;
 use crate::docker::{ApiRequest, DockerClient};
@@ -30,7 +29,7 @@ pub(crate) async fn remove_on_node(
     let send = |wish: RemovalSnapshot| async move {
         let wish = if request.snapshot() == RemovalSnapshot::Skip { RemovalSnapshot::Skip } else { wish };
         let request = pb::RemoveClusterVolumeRequest { snapshot: wish.into(), ..request.clone() };
-        anyhow::Ok(daemon.volumes().remove_cluster_volume(request).await.map_err(explained)?.into_inner().snapshot)
+        anyhow::Ok(daemon.volumes().remove_cluster_volume(request).await?.into_inner().snapshot)
     };
     remove(&request.volume, send).await
 }

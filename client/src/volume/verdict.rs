@@ -8,7 +8,7 @@ use skep_proto::pb::{self, HandoverState};
 use crate::error::all;
 use crate::output::{print, print_to_stderr};
 
-/// A verdict, or `None` from a leader of an older version.
+/// The verdict in an entry.
 pub(super) type LeaderVerdict<'a> = Option<&'a pb::HandoverVerdict>;
 
 /// Returns whether the leader has yet to decide.
@@ -36,14 +36,13 @@ pub(super) fn announce<'a>(services: impl Iterator<Item = &'a String>, is_quiet:
 /// # Errors
 /// If a verdict is a failure.
 pub(super) fn conclude<'a>(verdicts: impl Iterator<Item = LeaderVerdict<'a>>) -> anyhow::Result<()> {
-    let unknown = "the leader runs an older version, and does not say whether the services run; see `skep service ls`";
     let mut warnings = BTreeSet::new();
     let mut failures = BTreeSet::new();
-    for verdict in verdicts {
-        match verdict {
-            None => warnings.extend([unknown]),
-            Some(it) if it.state() == HandoverState::Done => warnings.extend(it.warnings.iter().map(String::as_str)),
-            Some(it) => failures.extend([it.message.as_str()]),
+    for verdict in verdicts.flatten() {
+        if verdict.state() == HandoverState::Done {
+            warnings.extend(verdict.warnings.iter().map(String::as_str));
+        } else {
+            failures.insert(verdict.message.as_str());
         }
     }
     let line = |text: &str| text.replace(char::is_control, " ");

@@ -147,18 +147,15 @@ fn placement(converter: &Converter<'_>, fields: &Fields<'_>, placement: &mut pb:
     fields.finish()
 }
 
-/// Returns how long a task waits for its data. The key has two names.
+/// Returns how long a task waits for its data.
 fn data_wait_ms(fields: &Fields<'_>) -> Result<Option<u64>> {
-    let read = |key| {
-        fields.get(key).parsed("never, or a time as in after=10m", |text| match text {
-            "never" => Some(None),
-            _ => text::duration_ms(text.strip_prefix("after=")?).map(Some),
-        })
-    };
-    match (read("start_without_data")?, read("volume_move")?) {
-        (Some(new), Some(old)) if new != old => Err(fields
-            .get("volume_move")
-            .error("is a second name of \"start_without_data\", but has another value; remove it")),
-        (new, old) => Ok(new.or(old).flatten()),
+    let removed = fields.get("volume_move");
+    if removed.is_set() {
+        return Err(removed.error("has another name; write \"start_without_data\""));
     }
+    let wait = fields.get("start_without_data").parsed("never, or a time as in after=10m", |text| match text {
+        "never" => Some(None),
+        _ => text::duration_ms(text.strip_prefix("after=")?).map(Some),
+    });
+    Ok(wait?.flatten())
 }

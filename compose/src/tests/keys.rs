@@ -182,7 +182,7 @@ fn one_shot_dependency_is_restarted_only_on_failure() {
 #[test]
 fn compose_extension_sets_skep_specific_options() {
     let keys = "deploy: {mode: replicated-job}\nx-skep:\n  job: {schedule: '@daily', timezone: Asia/Tokyo}\n  \
-                placement: {anti_affinity: ['web:soft'], volume_move: after=1s}";
+                placement: {anti_affinity: ['web:soft'], start_without_data: after=1s}";
     let stack = stack(&web(keys));
     assert_eq!(stack.service("web").job.as_ref().unwrap().schedule.as_ref().unwrap().timezone_rule, "JST-9");
     let placement = stack.task("web").placement.as_ref().unwrap();
@@ -191,17 +191,10 @@ fn compose_extension_sets_skep_specific_options() {
 }
 
 #[test]
-fn both_names_of_start_without_data_must_agree() {
-    for (keys, expected) in [
-        ("start_without_data: after=2s", Some(Some(2_000))),
-        ("start_without_data: after=1m, volume_move: after=60s", Some(Some(60_000))),
-        ("start_without_data: never", Some(None)),
-        ("start_without_data: never, volume_move: after=0s", None),
-    ] {
-        let text = web(&format!("x-skep: {{placement: {{{keys}}}}}"));
-        let stack = try_stack(&[("compose.yaml", &text)]).ok();
-        assert_eq!(stack.map(|it| it.task("web").placement.as_ref().unwrap().volume_move_after_ms), expected, "{keys}");
-    }
+fn volume_move_is_refused_with_the_key_to_write() {
+    let text = web("x-skep: {placement: {volume_move: after=0s}}");
+    let error = try_stack(&[("compose.yaml", &text)]).err().unwrap().to_string();
+    assert!(error.contains("write \"start_without_data\""), "{error}");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use skep_backup::SnapshotInfo;
 use skep_proto::model::moment::millis;
 use skep_proto::pb::{self, SnapshotCause as Cause};
 
-/// The tag of each snapshot that no schedule has ordered. Version 0.2.0 knows only this one.
+/// The tag of each snapshot that no schedule has ordered.
 const MANUAL: &str = "manual";
 
 /// The tags of safety snapshots.

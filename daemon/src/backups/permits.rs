@@ -85,7 +85,6 @@ impl Targets {
         };
         match result {
             Ok(reply) => Some(reply.into_inner()).filter(|it| !it.message.is_empty()),
-            Err(status) if status.code() == Code::Unimplemented => None,
             Err(status) => {
                 let message = format!("volume {name} has got no snapshot before the removal: {}", status.message());
                 Some(pb::SafetySnapshot { volumes: vec![name], message, ..Default::default() })

@@ -15,8 +15,8 @@ use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::snapshot::PATH_CACHE;
 use super::targets::check_writer;
@@ -24,9 +24,6 @@ use super::{RepoResult, Targets, blocking, local, refused};
 
 /// Interval of reports, and of attempts to get the jobs.
 pub(super) const TICK: Duration = Duration::from_secs(1);
-
-/// Delay before a manager of an older version is asked again.
-const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
 
 /// A job fails if it reads and sends nothing for this long. A database may need minutes for a checkpoint.
 const STALL_MAX: Duration = Duration::from_secs(30 * 60);
@@ -97,12 +94,11 @@ impl BackupWorker {
                 let _ = sessions.changed().await;
                 continue;
             };
-            let ended = tokio::select! {
-                ended = self.follow(channel, &mut running) => ended,
+            tokio::select! {
+                _ = self.follow(channel, &mut running) => {}
                 _ = sessions.changed() => continue,
-            };
-            let is_old = ended.is_err_and(|status| status.code() == Code::Unimplemented);
-            let _ = timeout(if is_old { OLD_MANAGER_DELAY } else { TICK }, sessions.changed()).await;
+            }
+            let _ = timeout(TICK, sessions.changed()).await;
         }
     }
 

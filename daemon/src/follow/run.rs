@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_docker::DockerApi;
-use skep_manager::feature::FOLLOWER_RELEASES;
 use skep_manager::store::Topics;
 use skep_proto::pb::follower_report::Step;
 use skep_proto::pb::{self, FollowerTask};
@@ -122,11 +121,7 @@ struct FollowerWork {
 impl FollowerWork {
     /// Reports the heads, and starts the steps that the leader orders. Returns the pause before the next look.
     async fn look(&mut self, round: &FollowerRound) -> Result<Duration, Status> {
-        let level = round.router.local.membership.read_manager(|it| it.store().read().feature_level()).await;
-        let is_concurrent = level.is_some_and(|level| level >= FOLLOWER_RELEASES);
-        // An older leader takes a listing during a step for the sign of a crash.
-        while !is_concurrent && self.steps.join_next().await.is_some() {}
-        let mut listing = pb::BranchListing { asked: round.follower.asked, is_concurrent, ..Default::default() };
+        let mut listing = pb::BranchListing { asked: round.follower.asked, is_concurrent: true, ..Default::default() };
         let mut pause = LOOK_PERIOD;
         let heads = self.list(round, &mut listing).await.unwrap_or_else(|error| {
             pause = if is_refused(&error.to_string()) { REFUSED_PERIOD } else { pause };

@@ -45,8 +45,7 @@ pub(crate) fn logs(
     Ok(Box::pin(lines.ready_chunks(LINES_MAX).map(|lines| Ok(pb::ContainerLogsReply { lines }))))
 }
 
-/// Finds a container. Also accepts the id of a task, because the first release used it as the id of
-/// the task's container.
+/// Finds a container. Also accepts the id of its task.
 fn find(containers: &Containers, reference: &str) -> Result<ContainerDetails, Status> {
     let found = match (containers.get(reference), reference.parse::<TaskId>()) {
         (Err(error @ ContainerError::NotFound { .. }), Ok(task)) => {

@@ -127,7 +127,7 @@ pub(crate) async fn join(membership: &Membership, request: pb::SwarmJoinRequest)
     })
 }
 
-/// Asks the manager of the new session how it sees this node. An older manager does not tell.
+/// Asks the manager of the new session how it sees this node.
 async fn check_nat(membership: &Membership, advertised: Option<IpAddr>) -> Option<String> {
     let channel = loop {
         match membership.config().tasks.networks.manager_channel() {

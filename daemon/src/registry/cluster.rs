@@ -75,11 +75,6 @@ impl ClusterRegistry {
         Ok(self.blobs.path(&parsed))
     }
 
-    /// Returns whether the managers store the subjects of manifests.
-    pub(super) fn has_referrers(&self) -> bool {
-        self.gate.cluster().is_some_and(|cluster| cluster.feature_level >= skep_manager::feature::IMAGE_OWNERS)
-    }
-
     /// Returns the images that meet the conditions of a selector.
     pub(super) async fn selected(&self, wanted: pb::ImageSelector) -> Result<Vec<pb::ImageContent>, Status> {
         let entries = self.client().list_cluster_images(wanted).await?.into_inner();

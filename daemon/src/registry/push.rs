@@ -127,7 +127,7 @@ impl ClusterRegistry {
         let document = Document::verified(if let ManifestName::Digest(it) = name { Some(it) } else { None }, bytes)?;
         let parts = Some(self.all_parts(repository, &document).await?);
         let mut reply = created(repository, "manifests", document.digest());
-        let subject = subject_of(&document).filter(|_| self.has_referrers()).map(|digest| digest.to_string());
+        let subject = subject_of(&document).map(|digest| digest.to_string());
         if let Some(value) = subject.as_ref().and_then(|digest| digest.parse().ok()) {
             reply.headers_mut().insert("oci-subject", value);
         }

@@ -6,7 +6,7 @@ use skep_image::registry::Credentials;
 use skep_image::{ImageError, ImageStore, OwnImage, parse_reference};
 use skep_proto::model::image::TOKEN_BUILD_PREFIX;
 use skep_proto::pb::{self, ImageScope};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::ClusterRegistry;
 use crate::grpc::local::LocalService;
@@ -38,14 +38,11 @@ pub(crate) async fn resolve(
         token_build: token_build.as_ref().map(|image| node_image(images, image)),
         ..question(&cluster, &request)
     };
-    // An older leader knows only the scope.
     let scope = if own.is_some() { asked.scope } else { ImageScope::Published.into() };
-    let early = share(&cluster, pb::ShareImageRequest { scope, precedes_registry: true, ..asked.clone() }).await?;
+    let first = pb::ShareImageRequest { scope, precedes_registry: true, ..asked.clone() };
+    let early = cluster.client().share_image(first).await?.into_inner();
     if !early.digest.is_empty() {
         return Ok(reply(early));
-    }
-    if !early.is_decided && own.is_some() {
-        return Ok(resolve_outside(&local.registries, request).await);
     }
     let login = request.credentials.map(credentials);
     let outside = local.registries.pin_in_registry(&name, login.as_ref(), !request.local_only).await;
@@ -54,7 +51,7 @@ pub(crate) async fn resolve(
         confirm_public(local, &cluster, pinned, login.as_ref()).await?;
     }
     let searches_on = outside.content.is_empty() && asked.scope() != ImageScope::Published;
-    let mut found = reply(if searches_on { share(&cluster, asked).await? } else { early });
+    let mut found = reply(if searches_on { cluster.client().share_image(asked).await?.into_inner() } else { early });
     if let Some(why) = outside.failure.as_ref().filter(|_| found.is_shared && !found.notice.is_empty()) {
         found.notice += &format!(" ({why})");
     }
@@ -104,8 +101,10 @@ async fn confirm_public(
     let scope = ImageScope::Published.into();
     let request = pb::ResolveImageRequest { reference: pinned.to_owned(), scope, dry_run: true, ..Default::default() };
     let asked = question(cluster, &request);
-    if share(cluster, asked.clone()).await?.is_withheld && Box::pin(local.registries.has_manifest(&name, login)).await {
-        share(cluster, pb::ShareImageRequest { is_public: true, ..asked }).await?;
+    if cluster.client().share_image(asked.clone()).await?.into_inner().is_withheld
+        && Box::pin(local.registries.has_manifest(&name, login)).await
+    {
+        cluster.client().share_image(pb::ShareImageRequest { is_public: true, ..asked }).await?;
     }
     Ok(())
 }
@@ -140,14 +139,6 @@ async fn published_image(local: &LocalService, cluster: &ClusterRegistry, id: &s
         }
     }
     cluster.check_access(&image.id.to_string()).await.map(|()| image)
-}
-
-async fn share(cluster: &ClusterRegistry, request: pb::ShareImageRequest) -> Result<pb::ShareImageReply, Status> {
-    match cluster.client().share_image(request).await {
-        // The leader has an older version.
-        Err(status) if status.code() == Code::Unimplemented => Ok(pb::ShareImageReply::default()),
-        reply => Ok(reply?.into_inner()),
-    }
 }
 
 fn reply(shared: pb::ShareImageReply) -> pb::ResolveImageReply {

@@ -80,7 +80,7 @@ impl ClusterRegistry {
             ("GET" | "HEAD", []) => Ok(json_reply(&json!({}), Vec::new())),
             ("GET", ["_catalog"]) => self.catalogue(&head).await,
             ("GET", [name @ .., "tags", "list"]) => self.tags(&repository(name)?, &head).await,
-            ("GET" | "HEAD", [name @ .., "referrers", digest]) if self.has_referrers() => {
+            ("GET" | "HEAD", [name @ .., "referrers", digest]) => {
                 self.referrers(&repository(name)?, &Digest::parse(digest)?, &head).await
             }
             ("POST", [name @ .., "blobs", "uploads"]) => self.begin_upload(&repository(name)?, &head, body).await,

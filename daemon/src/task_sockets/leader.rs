@@ -7,9 +7,6 @@ use std::time::Duration;
 use skep_agent::AgentView;
 use skep_agent::client::{Connect, ConnectError, TlsConnect};
 use skep_agent::identity::Identity;
-use skep_proto::model::NodeRole;
-use skep_proto::pb;
-use skep_proto::pb::rights_client::RightsClient;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
@@ -48,11 +45,5 @@ async fn publish(address: Option<&str>, identity: &Identity, leader: &watch::Sen
 }
 
 async fn connect(address: &str, identity: &Identity) -> Result<Channel, ConnectError> {
-    let channel = TlsConnect::new(identity)?.connect(address).await?;
-    // An older leader would ignore the task, and grant all rights of a manager's certificate. Such
-    // a leader does not know this call.
-    if identity.role == NodeRole::Manager {
-        RightsClient::new(channel.clone()).get_caller(pb::GetCallerRequest::default()).await?;
-    }
-    Ok(channel)
+    Ok(TlsConnect::new(identity)?.connect(address).await?)
 }

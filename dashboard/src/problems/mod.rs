@@ -36,12 +36,6 @@ pub const UNDELIVERED_ID: &str = "swarm/notifications";
 /// Number of services whose reasons [`find_problems`] reads. Further ones have only a title.
 const EXPLAINED_MAX: usize = 200;
 
-/// Below this feature level, a swarm has no backups and routes, and its leader may not know their calls.
-const BACKUPS_AND_ROUTES_LEVEL: u32 = 5;
-
-/// Below this feature level, a swarm has no followers of branches.
-const FOLLOWERS_LEVEL: u32 = 6;
-
 /// Returns the current problems, worst first. Fails if the managers do not answer every question.
 #[must_use]
 pub fn find_problems(daemon: ApiLink) -> BoxFuture<'static, Result<Vec<pb::SwarmProblem>, Status>> {
@@ -83,36 +77,32 @@ pub(crate) async fn of_swarm(
     found.extend(confined::of_confinement(services, nodes));
     found.extend(in_services);
     found.extend(in_stacks.into_iter().flatten());
-    let has_followers = cluster.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= FOLLOWERS_LEVEL);
-    let followers = if has_followers { view.followers().await } else { Vec::new() };
+    let followers = view.followers().await;
     followers.iter().for_each(|follower| add_follower(&mut found, follower));
     found.extend(followers.iter().flat_map(|follower| follow::of_login(follower, services)));
     found.extend(cluster.notify.as_ref().and_then(of_webhook));
-    if cluster.cluster.is_some_and(|cluster| cluster.feature_level >= BACKUPS_AND_ROUTES_LEVEL) {
-        let (targets, volumes, routes) =
-            tokio::try_join!(view.backup_targets(), view.volume_backups(), settled_routes(view, services))?;
-        // The nodes of the original swarm are down in each trial restore.
-        if targets.iter().any(|target| target.mode() == pb::BackupTargetMode::Trial) {
-            found
-                .retain(|problem| !nodes.iter().any(|node| problem.id.strip_prefix("node/") == Some(node.id.as_str())));
-        }
-        // An edge that cannot run accepts no connection, but no firewall is to blame.
-        let has_only_failed_edge = |node: &&NodeSummary| {
-            let is_reached = node.entry.unreachable_udp_ports.is_empty() && node.entry.lost_address.is_empty();
-            is_reached && routes.failed_edges.iter().any(|edge| edge.node == node.id)
-        };
-        for node in nodes.iter().filter(has_only_failed_edge) {
-            found.retain(|problem| problem.id != format!("node/{}/network", node.id));
-        }
-        found.extend(of_routes(&routes, now_ms()));
-        follow::forget_old_jobs(&mut found, &followers, services);
-        follow::quiet_previews(&mut found, &followers, &routes);
-        found.extend(of_backups(&targets, &volumes));
-        if nodes.iter().any(|node| node.status.state() != pb::NodeState::Ready) {
-            found.retain(|problem| !backups::follows_from_outage(problem));
-        }
-        nodes.iter().for_each(|node| lost_data::offer_recovery(view, &mut found, node, &volumes));
+    let (targets, volumes, routes) =
+        tokio::try_join!(view.backup_targets(), view.volume_backups(), settled_routes(view, services))?;
+    // The nodes of the original swarm are down in each trial restore.
+    if targets.iter().any(|target| target.mode() == pb::BackupTargetMode::Trial) {
+        found.retain(|problem| !nodes.iter().any(|node| problem.id.strip_prefix("node/") == Some(node.id.as_str())));
     }
+    // An edge that cannot run accepts no connection, but no firewall is to blame.
+    let has_only_failed_edge = |node: &&NodeSummary| {
+        let is_reached = node.entry.unreachable_udp_ports.is_empty() && node.entry.lost_address.is_empty();
+        is_reached && routes.failed_edges.iter().any(|edge| edge.node == node.id)
+    };
+    for node in nodes.iter().filter(has_only_failed_edge) {
+        found.retain(|problem| problem.id != format!("node/{}/network", node.id));
+    }
+    found.extend(of_routes(&routes, now_ms()));
+    follow::forget_old_jobs(&mut found, &followers, services);
+    follow::quiet_previews(&mut found, &followers, &routes);
+    found.extend(of_backups(&targets, &volumes));
+    if nodes.iter().any(|node| node.status.state() != pb::NodeState::Ready) {
+        found.retain(|problem| !backups::follows_from_outage(problem));
+    }
+    nodes.iter().for_each(|node| lost_data::offer_recovery(view, &mut found, node, &volumes));
     Ok(found)
 }
 

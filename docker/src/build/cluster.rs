@@ -82,9 +82,6 @@ pub(super) async fn find(
         base.note = format!("the cluster's {name} is an earlier result of this build, so it is passed over");
         return Ok(base);
     }
-    if client.rights.as_ref().is_some_and(|rights| !rights.allows_stored(&parsed)) {
-        return Err(io::Error::other("it is outside the stacks of this token"));
-    }
     base.note = if is_result { repetition } else { found.notice };
     let is_here = store.get(&found.content).is_ok_and(|image| platform.is_none() || image.id == found.content);
     base.digest = Some(if is_here {

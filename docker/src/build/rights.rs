@@ -22,8 +22,6 @@ pub(crate) struct BuildRights {
     pub(crate) stacks: BTreeSet<String>,
     /// The repositories that were built for a stack, and each pushed `REPOSITORY:TAG`.
     pub(crate) published: BTreeSet<String>,
-    /// Whether the leader is new enough to withhold the images of other stacks.
-    pub(crate) leader_withholds: bool,
     pub(crate) audience: TokenAudience,
     /// The logins of a follower, by registry.
     pub(crate) logins: BTreeMap<String, skep_proto::pb::RegistryLogin>,
@@ -50,16 +48,6 @@ impl BuildRights {
         let is_published = self.published.contains(&repository) || self.published.contains(&name.familiar());
         self.audience.may_use_of_node((&repository, is_loaded), is_stack, |name| self.rights.covers(Some(name)))
             && (is_loaded || !is_published || node_image_stack(&repository, is_loaded, is_stack).is_some())
-    }
-
-    /// Returns whether the token may read the image that the leader has chosen for a name.
-    pub(super) fn allows_stored(&self, name: &ImageReference) -> bool {
-        let pushed = parse_reference(&format!("{}:{}", name.path(), name.tag()));
-        self.leader_withholds
-            || self.rights.covers(self.owner(name.path()).or(self.owner(&name.repository())))
-            || (name.digest().is_none()
-                && self.allows_name(name, false)
-                && pushed.is_ok_and(|it| self.allows_name(&it, false)))
     }
 
     /// Returns the names under which the node stores a build. Only `STACK_…` cannot be the name of a public

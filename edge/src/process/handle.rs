@@ -21,8 +21,7 @@ use super::generation::EdgeGeneration;
 use super::ports;
 use super::wire::{EdgeCommand, StoppedTasks, WireMessage, WorkerSetup, WorkerStatus};
 use crate::{
-    AccessQuery, AccessRecord, EdgeConfig, EdgeCounters, EdgeError, EdgeOptions, NotedRecord, OpenRequests,
-    RouteCounts, VersionReport,
+    AccessQuery, AccessRecord, EdgeConfig, EdgeCounters, EdgeError, EdgeOptions, NotedRecord, OpenRequests, RouteCounts,
 };
 
 /// The folder of the sockets in the run directory.
@@ -116,7 +115,6 @@ impl Edge {
     pub async fn forget_stop(&self, task: &str) {
         self.link.stopped.lock().remove(task);
         let command = EdgeCommand::ForgetStop(task.to_owned());
-        // An edge of version 0.2.0 does not know the command, but is about to be replaced.
         drop(self.blocking(move |link| link.ask_newest::<()>(&command)).await);
     }
 
@@ -132,14 +130,6 @@ impl Edge {
     /// If the process does not answer.
     pub async fn counters(&self) -> Result<Option<EdgeCounters>, EdgeError> {
         self.blocking(|link| link.ask_newest(&EdgeCommand::Counters)).await
-    }
-
-    /// Returns the counts of the newest process for the routes with two versions, by their upstreams.
-    ///
-    /// # Errors
-    /// If the process does not answer.
-    pub async fn version_reports(&self) -> Result<BTreeMap<String, VersionReport>, EdgeError> {
-        Ok(self.blocking(|link| link.ask_newest(&EdgeCommand::Versions)).await?.unwrap_or_default())
     }
 
     /// Returns the counts of the newest process for all routes, by their upstreams.
@@ -194,7 +184,7 @@ impl Edge {
     }
 
     /// Removes the failed and slow requests from all processes, and returns them by service, with the number of
-    /// further ones. An edge before version 0.4.0 has none.
+    /// further ones.
     pub async fn take_failed_requests(&self) -> BTreeMap<String, (Vec<NotedRecord>, u64)> {
         let take = |link: &EdgeLink| {
             let mut all = BTreeMap::<String, (Vec<NotedRecord>, u64)>::new();
@@ -327,14 +317,8 @@ impl EdgeLink {
     }
 
     fn open_requests(&self, task: &str) -> io::Result<OpenRequests> {
-        let ask = |edge: &EdgeGeneration| {
-            // An edge of version 0.2.0 knows only the second command.
-            let open = edge.ask::<OpenRequests>(&EdgeCommand::OpenRequests(task.to_owned())).or_else(|_| {
-                let count = edge.ask::<usize>(&EdgeCommand::StopTask(task.to_owned()));
-                count.map(|count| count.map(|unanswered| OpenRequests { unanswered, downloads: 0 }))
-            });
-            open.map(Option::unwrap_or_default)
-        };
+        let command = EdgeCommand::OpenRequests(task.to_owned());
+        let ask = |edge: &EdgeGeneration| edge.ask::<OpenRequests>(&command).map(Option::unwrap_or_default);
         EdgeGeneration::list(&self.dir)?.iter().map(ask).sum()
     }
 
@@ -359,7 +343,6 @@ impl EdgeLink {
         Ok(all)
     }
 
-    /// Leaves out an edge of version 0.2.0, which does not know the command.
     fn watch_visits(&self, keys: Vec<String>) -> io::Result<Vec<OwnedFd>> {
         let command = WireMessage::new(&EdgeCommand::WatchVisits(keys), Vec::new())?;
         let generations = EdgeGeneration::list(&self.dir)?;

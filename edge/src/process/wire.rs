@@ -49,8 +49,6 @@ pub(super) enum EdgeCommand {
     Counters,
     /// The reply has the `RouteCounts` of each route.
     RouteCounts,
-    /// The reply has a `VersionReport` for each route with two versions.
-    Versions,
     /// The reply has the time since the last request of each upstream.
     IdleTimes,
     /// The reply has a socket. It gets a line with the key of each of these upstreams that has a request. The

@@ -161,7 +161,6 @@ impl EdgeWorker {
                 WireMessage::new(&EdgeCounters { services, connections, restarts: self.start.restarts }, Vec::new())
             }
             EdgeCommand::RouteCounts => WireMessage::new(&self.server.sites.route_counts(), Vec::new()),
-            EdgeCommand::Versions => WireMessage::new(&self.server.sites.upstreams.version_reports(), Vec::new()),
             EdgeCommand::Hanging => WireMessage::new(&self.server.sites.hanging(), Vec::new()),
             EdgeCommand::IdleTimes => WireMessage::new(&self.server.sites.upstreams.idle_times(), Vec::new()),
             EdgeCommand::WatchVisits(keys) => WireMessage::new(&(), vec![self.watch_visits(keys)?]),

@@ -87,7 +87,7 @@ impl RequestFacts {
             task: self.task.as_deref().map(str::to_owned),
             error: self.refusal.map(|refusal| refusal.to_string()),
         };
-        NotedRecord { record, version: self.version, repeat: self.repeat, has_failed: Some(self.has_failed) }
+        NotedRecord { record, version: self.version, repeat: self.repeat, has_failed: self.has_failed }
     }
 }
 

@@ -15,7 +15,7 @@ use super::task::ServedTask;
 use super::versions::RouteVersions;
 use crate::clock::uptime;
 use crate::tls::PeerKeys;
-use crate::{EdgeConfig, EdgeError, EdgeOptions, OpenRequests, PeerTls, UpstreamTask, VersionReport};
+use crate::{EdgeConfig, EdgeError, EdgeOptions, OpenRequests, PeerTls, UpstreamTask};
 
 #[derive(Default)]
 pub(crate) struct UpstreamDirectory {
@@ -87,10 +87,6 @@ impl UpstreamDirectory {
     /// Returns the versions of the route with this upstream, if it has two.
     pub(crate) fn versions(&self, key: &str) -> Option<Arc<RouteVersions>> {
         self.versions.lock().get(key).cloned()
-    }
-
-    pub(crate) fn version_reports(&self) -> BTreeMap<String, VersionReport> {
-        self.versions.lock().iter().map(|(key, versions)| (key.clone(), versions.report())).collect()
     }
 
     /// Returns the time since the last request of each group that has had one.

@@ -1,8 +1,7 @@
-//! Divides the requests of a route between two versions of its service, and counts their failures.
+//! Divides the requests of a route between two versions of its service.
 //!
 //! A page and its hashed script can reach different versions. So a GET or HEAD that one version misses is
-//! repeated once on the other. Both belong to one route, whose rules the request has passed. Only a leader of
-//! version 0.3 reads the counts; later ones read the access log.
+//! repeated once on the other. Both belong to one route, whose rules the request has passed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +11,6 @@ use std::time::Duration;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
-use skep_common::terminal::escape_line;
 
 use super::deliver::Delivery;
 use super::directory::UpstreamDirectory;
@@ -20,7 +18,7 @@ use super::group::{TaskGroup, tag};
 use super::message::{RequestHead, TaskReply};
 use crate::clock::uptime;
 use crate::refusal::EdgeRefusal;
-use crate::{RouteOptions, RouteVersion, VersionReport};
+use crate::{RouteOptions, RouteVersion};
 
 /// The places of the versions.
 const EARLIER: usize = 0;
@@ -31,9 +29,6 @@ const REPEAT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A new task may answer only with 502 or 503 for this time, because it still starts. Probes judge it meanwhile.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
-
-/// Failures on further paths are counted without their path.
-const PATHS_MAX: usize = 32;
 
 /// The two versions of a route.
 pub(crate) struct RouteVersions {
@@ -55,22 +50,19 @@ struct ServedVersion {
 #[derive(Default)]
 struct VersionTally {
     turn: AtomicU64,
-    report: Mutex<VersionReport>,
     /// The time at which the start of each new task ends.
     starts: Mutex<HashMap<Arc<str>, Duration>>,
 }
 
 impl VersionTally {
-    /// Notes the response of a new task. Returns whether the task still starts.
-    fn note_start(&self, result: &DeliveryResult) -> bool {
-        let Ok(reply) = result else { return false };
-        let now = uptime();
+    /// Notes the response of a new task.
+    fn note_start(&self, result: &DeliveryResult) {
+        let Ok(reply) = result else { return };
         let mut starts = self.starts.lock();
-        let end = starts.entry(Arc::clone(&reply.task)).or_insert(now + START_TIME_MAX);
+        let end = starts.entry(Arc::clone(&reply.task)).or_insert(uptime() + START_TIME_MAX);
         if !matches!(reply.response.status().as_u16(), 502 | 503) {
             *end = Duration::ZERO;
         }
-        now < *end
     }
 
     /// Returns whether each new task that has got a request still starts.
@@ -115,10 +107,8 @@ impl RouteVersions {
     /// Returns `None` if the route has one version.
     pub(super) fn new(route: &RouteOptions, directory: &UpstreamDirectory, previous: Option<&Self>) -> Option<Self> {
         let versions = route.versions.as_ref()?;
-        let number = versions[NEWEST].number;
-        let inherited = previous.map(|it| Arc::clone(&it.tally)).filter(|it| it.report.lock().number == number);
-        let tally = inherited.unwrap_or_default();
-        tally.report.lock().number = number;
+        let inherited = previous.filter(|it| it.versions[NEWEST].number == versions[NEWEST].number);
+        let tally = inherited.map(|it| Arc::clone(&it.tally)).unwrap_or_default();
         let served = |version: &RouteVersion| ServedVersion {
             group: directory.group(&version.upstream),
             number: version.number,
@@ -132,10 +122,6 @@ impl RouteVersions {
             repeats_errors: !route.is_unjudged,
             tally,
         })
-    }
-
-    pub(super) fn report(&self) -> VersionReport {
-        self.tally.report.lock().clone()
     }
 
     /// Delivers a request whose path still has its prefix. Returns `None` if no version takes it at once.
@@ -177,7 +163,7 @@ impl RouteVersions {
             .filter(|result| !matches!(result, Err(EdgeRefusal::NoTask | EdgeRefusal::Unreachable)))
     }
 
-    /// Repeats the request if the other version may do better, and counts it.
+    /// Repeats the request if the other version may do better.
     async fn finish(
         &self,
         place: usize,
@@ -185,43 +171,18 @@ impl RouteVersions {
         result: DeliveryResult,
     ) -> Result<VersionReply, EdgeRefusal> {
         let first = status(&result);
-        let is_starting = place == NEWEST && self.tally.note_start(&result);
+        if place == NEWEST {
+            self.tally.note_start(&result);
+        }
         if !is_read(request) || !is_miss(request.head, &result) || (first.is_server_error() && !self.repeats_errors) {
-            if !is_starting {
-                self.count(place, request.head, first, false);
-            }
             return result.map(|reply| VersionReply { reply, is_repeat: false });
         }
         let limit = request.timeout.map_or(REPEAT_TIME_MAX, |limit| limit.min(REPEAT_TIME_MAX));
         let repeat = self.send(1 - place, &Delivery { trace: &Mutex::default(), ..*request }, Some(limit)).await;
         request.trace.lock().repeat = repeat.as_ref().map(|it| [first, status(it)].map(|it| it.as_u16()));
-        // A failure says something about the newest version only if the earlier one does not have it.
-        let other_works = repeat.as_ref().is_some_and(|it| !status(it).is_server_error());
-        if place == EARLIER || (other_works && !is_starting) {
-            self.count(place, request.head, first, other_works);
-        }
         match repeat.filter(|it| !is_miss(request.head, it)) {
             Some(Ok(reply)) => Ok(VersionReply { reply, is_repeat: true }),
             _ => result.map(|reply| VersionReply { reply, is_repeat: false }),
-        }
-    }
-
-    /// Counts a request. The counts of both versions begin when the newest one gets visitors.
-    fn count(&self, place: usize, head: &RequestHead, status: StatusCode, other_works: bool) {
-        if self.versions[NEWEST].share == 0 {
-            return;
-        }
-        let report = &mut *self.tally.report.lock();
-        let counts = if place == NEWEST { &mut report.newest } else { &mut report.earlier };
-        counts.requests += 1;
-        counts.failures += u64::from(status.is_server_error());
-        counts.sole_failures += u64::from(status.is_server_error() && other_works);
-        if place == NEWEST && status.is_server_error() {
-            let (method, host, path) = (head.method.as_str(), head.authority.host(), head.target.path());
-            let line = escape_line(&format!("{method:.16} {host:.80}{path:.80} got {}", status.as_u16()));
-            if report.paths.len() < PATHS_MAX || report.paths.contains_key(&line) {
-                *report.paths.entry(line).or_default() += 1;
-            }
         }
     }
 }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use skep_edge::{
-    AccessQuery, ProbeFailure, RouteVersion, TaskProbe, Upstream, UpstreamTask, VersionCounts, VersionReport,
-};
+use skep_edge::{AccessQuery, ProbeFailure, RouteVersion, TaskProbe, Upstream, UpstreamTask};
 use tokio::io::AsyncWriteExt;
 
 use crate::PATIENCE;
@@ -58,10 +56,6 @@ impl TwoVersions {
         }
         answers.sort();
         answers.join(", ")
-    }
-
-    async fn report(&self) -> VersionReport {
-        self.front.edge.version_reports().await.unwrap().remove("web").unwrap()
     }
 }
 
@@ -121,7 +115,7 @@ async fn task_that_still_starts_gets_no_post() {
 }
 
 #[tokio::test]
-async fn failed_post_is_counted_but_not_repeated() {
+async fn failed_post_is_not_repeated() {
     let site = TwoVersions::start().await;
     for _ in 0..2 {
         let mut request = post("/notes?key=secret", full(""));
@@ -129,41 +123,6 @@ async fn failed_post_is_counted_but_not_repeated() {
         site.front.send(request).await;
     }
     assert_eq!([site.old.count(), site.new.count()], [1, 1]);
-    assert_eq!(site.report().await.paths, [("POST shop.test/notes got 500".to_owned(), 1)].into());
-}
-
-#[tokio::test]
-async fn failure_of_both_versions_does_not_count_against_the_newest() {
-    let site = TwoVersions::start().await;
-    site.get_twice("/broken", &[("old-status", "500"), ("new-status", "500")]).await;
-    site.get_twice("/old.js", &[("new-status", "404")]).await;
-    site.get_twice("/cart", &[("new-status", "502")]).await;
-    let expected = VersionReport {
-        number: 2,
-        earlier: VersionCounts { requests: 3, failures: 1, sole_failures: 0 },
-        newest: VersionCounts { requests: 2, failures: 1, sole_failures: 1 },
-        paths: [("GET shop.test/cart got 502".to_owned(), 1)].into(),
-    };
-    assert_eq!(site.report().await, expected);
-}
-
-#[tokio::test]
-async fn unavailable_task_counts_only_after_its_first_other_response() {
-    let site = TwoVersions::start().await;
-    for (status, failures) in [("502", 0), ("503", 0), ("200", 0), ("503", 1)] {
-        site.get_twice("/", &[("new-status", status)]).await;
-        assert_eq!(site.report().await.newest.failures, failures, "{status}");
-    }
-}
-
-#[tokio::test]
-async fn counts_outlast_more_tasks_but_not_another_release() {
-    let mut site = TwoVersions::start().await;
-    site.get_twice("/", &[("new-status", "500")]).await;
-    site.edit(|[_, newest]| newest.share = 3).await;
-    assert_eq!(site.report().await.newest.failures, 1);
-    site.edit(|[_, newest]| newest.number = 3).await;
-    assert_eq!(site.report().await, VersionReport { number: 3, ..VersionReport::default() });
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ const HOLDER_LABEL: &str = "skep.backups";
 /// A holder may be down for this long before a new copy is due, because a reboot should cause none.
 const ABSENCE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// After this many failures, the next node gets a try. A holder may be full, or of an older version.
+/// After this many failures, the next node gets a try. A holder may be full.
 const FAILURES_MAX: u32 = 2;
 
 /// Maximum number of former holders of a repository. An earlier one keeps its snapshots.

@@ -125,7 +125,7 @@ fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Op
     } else if job.volumes.iter().any(has_old_command) {
         Some("its settings were changed meanwhile".to_owned())
     } else {
-        silent.contains(&job.id).then(|| format!("node {host} does not answer; start its daemon, or upgrade it"))
+        silent.contains(&job.id).then(|| format!("node {host} does not answer; start its daemon"))
     }
 }
 

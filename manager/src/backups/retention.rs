@@ -11,7 +11,7 @@ use skep_proto::model::backup_policy::{
 };
 use skep_proto::model::data::source_text;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Capability, Service, ServiceSpec};
+use skep_proto::model::{Service, ServiceSpec};
 use skep_proto::pb;
 
 use super::coverage::CoveredCopy;
@@ -84,15 +84,10 @@ pub(super) fn with_keep(text: &str, keep: Retention) -> String {
     }
 }
 
-/// Returns the policy for a snapshot of a copy. Nothing expires while one of its labels cannot be read. The
-/// same holds on a node of version 0.2.0, where a safety snapshot would displace that of a user.
+/// Returns the policy for a snapshot of a copy. Nothing expires while one of its labels cannot be read.
 pub(super) fn job_policy(state: &State, copy: &CoveredCopy<'_>, record: &pb::VolumeBackup) -> String {
     let is_readable = copy.users.iter().all(|(_, text)| text.parse::<BackupPolicy>().is_ok());
-    let is_upgraded = state
-        .node(copy.claim.node)
-        .is_some_and(|it| Capability::SeparateSafetySnapshots.is_in(&it.description.engine_version));
-    let may_expire = is_readable && (is_upgraded || state.feature_level() < feature::UNDO);
-    with_keep(copy.policy_text(), if may_expire { keep_of(state, copy, record).0 } else { Retention::ALL })
+    with_keep(copy.policy_text(), if is_readable { keep_of(state, copy, record).0 } else { Retention::ALL })
 }
 
 /// A change of services, whose effect on the retention the user must learn.

@@ -325,21 +325,6 @@ pub(super) fn before_restore(
     if changes.is_empty() { ControlFlow::Continue(notices()) } else { ControlFlow::Break(changes) }
 }
 
-/// Gives the snapshots before a restore their cause, which a node of version 0.2.0 does not store. The restore
-/// has had the lease on their repository, so no user can have ordered one between its start and its end.
-pub(super) fn recognize_before_restore(state: &State, snapshots: &mut [pb::VolumeSnapshot]) {
-    let restores = state.backup_jobs().filter(|it| it.kind() == BackupJobKind::Restore);
-    for restore in restores.filter(|it| it.is_active() || it.phase() == Phase::Done) {
-        let end = if restore.has_ended() { restore.version } else { u64::MAX };
-        for snapshot in snapshots.iter_mut().filter(|it| it.cause() == Cause::User && it.epoch == restore.epoch) {
-            let is_during = snapshot.counter > restore.counter && snapshot.counter < end;
-            if is_during && restore.volumes.iter().any(|it| it.backup == snapshot.backup) {
-                snapshot.set_cause(Cause::Restore);
-            }
-        }
-    }
-}
-
 /// Returns the records of the data that a restore replaces, for each node that can still read it.
 fn replaced<'a>(state: &'a State, restore: &pb::BackupJob) -> BTreeMap<NodeId, Vec<&'a pb::VolumeBackup>> {
     let mut ids = BTreeSet::new();

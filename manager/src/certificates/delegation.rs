@@ -53,7 +53,7 @@ pub(super) fn node_fault(state: &State, reports: &EdgeReports) -> Option<String>
     let settings = state.edge_settings();
     let fault = |node: &Node| {
         let report = reports.get(&node.id).filter(|report| report.generation != 0)?;
-        let fault = report.dns_fault.as_deref().unwrap_or("its Skep is older than 0.4.0; upgrade it");
+        let fault = report.dns_fault();
         (!fault.is_empty()).then(|| format!("on node {}, {fault}", node.description.hostname))
     };
     state

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Capability, DataMount, Mode, Mount, MountKind, Node, NodeId, Service, ServiceId, Slot, Task};
+use skep_proto::model::{DataMount, Mode, Mount, MountKind, Node, NodeId, Service, ServiceId, Slot, Task};
 
 use super::overlap::holds_state;
 use super::tie::is_same_path;
@@ -37,10 +37,9 @@ impl State {
         let Some(node) = task.node.and_then(|node| self.node(node)) else { return false };
         let view = DataView::of(self, service, service.current());
         let is_server = |path: &str| holds_state(&service.spec, path) && !view.covers(path);
-        let shares = Capability::KeepImageVolumes.is_in(&node.description.engine_version);
         let is_exclusive = |tie: &DataTie<'_>| match tie.cause {
             TieCause::HandsOver(_) => true,
-            TieCause::Claim(claim) => self.has_image_volume(claim) && (is_server(tie.target) || !shares),
+            TieCause::Claim(claim) => self.has_image_volume(claim) && is_server(tie.target),
             _ => false,
         };
         view.ties(task.slot).iter().any(is_exclusive)

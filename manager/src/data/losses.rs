@@ -7,7 +7,7 @@ use skep_common::kept_volume::KEPT_SERVICE_ID;
 use skep_common::project_volume::PATH_LABEL;
 use skep_proto::model::data::{ImageVolumeSource, image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
-use skep_proto::model::{Capability, DataKind, Mode, Mount, MountKind, ServiceSpec, Slot, UpdateState};
+use skep_proto::model::{DataKind, Mode, Mount, MountKind, ServiceSpec, Slot, UpdateState};
 use skep_proto::pb::{self, DataChoice};
 
 use super::explain::{DataStory, cache_cure, name_of, place_of};
@@ -147,15 +147,8 @@ impl<'a> DataStory<'a> {
             [&self.live()?.spec.task.container, &self.task.container].map(|it| (&it.image, &it.image_digest));
         let is_dropped = |path: &&str| old != new && !image.paths.iter().any(|other| is_same_path(other, path));
         let mut volumes = self.view.image_volumes().into_iter().filter(|_| self.view.claims_image_volumes());
-        let (mount, path) = volumes.find(|(_, path)| is_dropped(path))?;
+        let (_, path) = volumes.find(|(_, path)| is_dropped(path))?;
         let path = path.escape_debug();
-        let mut holders = self.state.data_holders(&mount.source).filter_map(|(node, _)| self.state.node(node));
-        if holders.any(|node| !Capability::KeepImageVolumes.is_in(&node.description.engine_version)) {
-            return Some(DataLoss::new(
-                format!("no volume at {path}, because the new image has no VOLUME there"),
-                None,
-            ));
-        }
         let message = format!(
             "its anonymous volume at {path}, although the new image has no VOLUME there; if the image keeps its data \
              elsewhere, mount a named volume at {path} and copy the files, or {}",

@@ -96,7 +96,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/RemoveService" | "Control/CreateObject" => Deploy, _, _;
         "Control/UpdateObject" | "Control/AddObjectVersion" | "Control/RemoveObject" => Deploy, object_ref, _;
         "Control/GetStackPlan" | "Control/DeployStack" => Deploy, deploy, plan;
-        "Control/RemoveStack" | "Control/EndDeploy" | "Volumes/ListStackVolumes" => Deploy, stack_ref, _;
+        "Control/RemoveStack"  | "Volumes/ListStackVolumes" => Deploy, stack_ref, _;
         // These two check the stack when the node has told it (`service/orders.rs`).
         "Volumes/RemoveClusterVolume" | "Volumes/RestoreClusterVolume" => Deploy, _, _;
         // These calls find only the volumes of the caller's stacks (`backups/choice.rs`).

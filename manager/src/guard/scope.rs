@@ -250,7 +250,6 @@ pub(super) fn cluster(_: &Scope<'_>, reply: &mut pb::ClusterReply) -> Decision {
 pub(super) fn node(scope: &Scope<'_>, entry: &mut pb::NodeEntry) -> Decision {
     let Some(node) = entry.node.as_mut().filter(|_| !scope.rights.covers(None)) else { return Ok(Passage::Unchanged) };
     entry.bound_data.clear();
-    entry.loose_data.clear();
     entry.data_disks.retain(|disk| scope.sees_service(&disk.service));
     // The empty report still shows that the node has a version that sends one.
     node.description.iter_mut().flat_map(|it| &mut it.data).for_each(|data| *data = pb::NodeData::default());

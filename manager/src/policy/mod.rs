@@ -29,7 +29,7 @@ pub(crate) use significance::{RequestCounts, fisher};
 pub(crate) use sleep::sleep_time;
 pub(crate) use spare_images::uses_digest;
 pub(crate) use step_data::SNAPSHOT_WAIT_MAX;
-pub(crate) use traffic::{TrafficHistory, has_failed, path_key};
+pub(crate) use traffic::{TrafficHistory, path_key};
 #[cfg(test)]
 pub(crate) use trials::Trial;
 pub(crate) use trials::{

@@ -5,8 +5,7 @@ use std::time::Duration;
 use skep_proto::model::network::overlays;
 use skep_proto::model::stack::{SLEEP_LABEL, StackContent, parse_sleep, stack_of};
 use skep_proto::model::{
-    Availability, Capability, DesiredState, MountKind, Node, NodeState, ObjectKind, Service, ServiceSpec, Task,
-    TaskState,
+    Availability, DesiredState, MountKind, Node, NodeState, ObjectKind, Service, ServiceSpec, Task, TaskState,
 };
 
 use crate::store::{NetworkMember, State};
@@ -34,8 +33,6 @@ pub(crate) enum SleepObstacle {
     AnonymousVolume(String, String),
     #[error("a service outside the stack uses the network {0}, and its calls cannot wake a stack; separate them")]
     SharedNetwork(String),
-    #[error("node {0} accepts clients, but its version {1} does not report their requests; upgrade it")]
-    OldEdge(String, String),
 }
 
 impl State {
@@ -118,15 +115,6 @@ impl State {
         Some(SleepObstacle::SharedNetwork(self.object(ObjectKind::Network, shared)?.spec.name.clone()))
     }
 
-    /// Returns the obstacle that a node of an earlier release is for all stacks.
-    fn old_edge(&self) -> Option<SleepObstacle> {
-        let settings = self.edge_settings();
-        let is_old = |node: &Node| !Capability::ReportRequests.is_in(&node.description.engine_version);
-        let node =
-            self.nodes().find(|it| is_old(it) && it.status.state != NodeState::Down && settings.is_public(it))?;
-        Some(SleepObstacle::OldEdge(node.description.hostname.clone(), node.description.engine_version.clone()))
-    }
-
     /// Returns why the label for sleep has no effect on a service that has it.
     pub(crate) fn sleep_warning(&self, spec: &ServiceSpec) -> Option<String> {
         let text = spec.labels.get(SLEEP_LABEL).filter(|text| parse_sleep(text) != Some(Duration::ZERO))?;
@@ -138,10 +126,7 @@ impl State {
                 let specs = || self.services_of_stack(stack).filter(|it| !it.removing).map(|it| &it.spec);
                 match specs().find(|it| !it.routes.is_empty() && own_time(it).is_none()) {
                     Some(other) => format!("service {} has a route too, but not this label", other.name),
-                    None => {
-                        let obstacle = specs().find_map(|it| self.sleep_obstacle(stack, it));
-                        obstacle.or_else(|| self.old_edge())?.to_string()
-                    }
+                    None => specs().find_map(|it| self.sleep_obstacle(stack, it))?.to_string(),
                 }
             }
         };

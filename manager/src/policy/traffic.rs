@@ -41,11 +41,6 @@ pub(crate) fn path_key(route: &pb::HttpRoute, record: &pb::RequestRecord) -> Str
     shorten(&key, PATH_BYTES_MAX).replace(char::is_control, " ")
 }
 
-/// Returns whether a visitor's request has failed. A node of version 0.3.0 says only what a task has answered.
-pub(crate) fn has_failed(record: &pb::RequestRecord) -> bool {
-    record.has_failed.unwrap_or(record.status >= 500 && !record.task.is_empty())
-}
-
 /// The requests of a route since they keep failing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct FailingRequests {

@@ -82,7 +82,7 @@ impl<'a> RouteListing<'a> {
                 ..Default::default()
             }
         };
-        routes.into_iter().map(entry).map(|it| super::pause::marked(self.state, self.reports, it)).collect()
+        routes.into_iter().map(entry).map(|it| super::pause::marked(self.state, it)).collect()
     }
 
     /// Returns a warning if a route for one path takes its whole host away from a wildcard.
@@ -169,9 +169,7 @@ impl<'a> RouteListing<'a> {
         for node in nodes.into_iter().filter(|node| node.status.state == NodeState::Ready) {
             let name = &node.description.hostname;
             let Some(report) = self.reports.get(&node.id).filter(|it| it.generation >= rules.max(target)) else {
-                pending.get_or_insert_with(|| {
-                    format!("node {name} does not have the route yet; it may run an older Skep")
-                });
+                pending.get_or_insert_with(|| format!("node {name} does not have the route yet"));
                 continue;
             };
             for fault in report.faults.iter().filter(|fault| subjects.contains(&fault.subject.as_str())) {

@@ -31,8 +31,6 @@ pub(crate) enum PauseError {
         "change the pause on node {0}: it has not answered; the change is stored, and the node follows when it can"
     )]
     LateNode(String),
-    #[error("pause the routes on node {0}: it runs an older Skep; the other nodes are paused, so upgrade it or resume")]
-    OldNode(String),
 }
 
 /// A stack, or one of its hosts.
@@ -99,7 +97,6 @@ fn pause_of<'a>(state: &'a State, stack: &str, host: &str) -> Option<&'a pb::Rou
 pub(super) struct PausePlan {
     pub(super) changes: Vec<Change>,
     pub(super) hosts: Vec<String>,
-    pub(super) begins: bool,
 }
 
 /// Plans a pause, or another page for it.
@@ -125,7 +122,7 @@ pub(super) fn pause(state: &State, request: pb::PauseRoutesRequest, now: Moment)
     let since = same.first().map_or(now.0, |it| it.since);
     let pause = pb::RoutePause { stack, host, message, page, since, is_ended: false };
     changes.push(Change::SetRoutePause(Box::new(pause)));
-    Ok(PausePlan { changes, hosts, begins: true })
+    Ok(PausePlan { changes, hosts })
 }
 
 /// Plans the end of the pause of a host, or of all pauses of a stack.
@@ -135,7 +132,7 @@ pub(super) fn resume(state: &State, word: &str) -> Result<PausePlan, PauseError>
         return Err(PauseError::WholeStack { host: target.host, stack: target.stack });
     }
     let hosts = target.hosts(state).into_iter().filter(|host| pause_of(state, &target.stack, host).is_some());
-    Ok(PausePlan { changes: target.ends(state), hosts: hosts.collect(), begins: false })
+    Ok(PausePlan { changes: target.ends(state), hosts: hosts.collect() })
 }
 
 /// Checks that each of the `public` nodes that may serve visitors has this generation of the table.
@@ -144,15 +141,11 @@ pub(super) fn check_edges(
     public: &BTreeSet<NodeId>,
     reports: &EdgeReports,
     generation: u64,
-    begins: bool,
 ) -> Result<(), PauseError> {
     let nodes = public.iter().filter_map(|id| state.node(*id));
     for node in nodes.filter(|it| it.status.state == NodeState::Ready || state.away_node(it.id).is_some()) {
-        let name = node.description.hostname.clone();
-        match reports.get(&node.id).filter(|report| report.generation >= generation) {
-            None => return Err(PauseError::LateNode(name)),
-            Some(report) if begins && !report.has_site_options => return Err(PauseError::OldNode(name)),
-            Some(_) => {}
+        if reports.get(&node.id).is_none_or(|report| report.generation < generation) {
+            return Err(PauseError::LateNode(node.description.hostname.clone()));
         }
     }
     Ok(())
@@ -176,30 +169,16 @@ pub(super) fn with_pauses(state: &State, mut items: BTreeMap<String, Item>) -> B
     items
 }
 
-/// Adds the pause to the description of a route, and says if an older edge ignores it or an option.
-pub(super) fn marked(state: &State, reports: &EdgeReports, mut entry: pb::RouteEntry) -> pb::RouteEntry {
+/// Adds the pause to the description of a route.
+pub(super) fn marked(state: &State, mut entry: pb::RouteEntry) -> pb::RouteEntry {
     let Some(route) = &entry.route else { return entry };
     let pause = pause_of(state, &entry.stack, &route.host);
-    let settings = state.edge_settings();
-    let needs_new_edge = route.https || route.hide_password || route.allow_preflight || !settings.senders().is_empty();
-    // The node of a task speaks its protocol. All other settings concern only the nodes that accept clients.
-    let old_node = || {
-        let old = reports.iter().filter(|(_, report)| report.generation != 0 && !report.has_site_options);
-        let node = old.filter_map(|(id, _)| state.node(*id)).find(|node| route.https || settings.is_public(node))?;
-        Some(&node.description.hostname)
-    };
-    if entry.state() == RouteState::Ready {
-        if needs_new_edge && let Some(name) = old_node() {
-            entry.message = format!("node {name} runs an older Skep, which ignores a setting of the route; upgrade it");
-            entry.state = RouteState::Failed.into();
-        } else if let Some(pause) = pause {
-            let word = if pause.host.is_empty() { &pause.stack } else { &pause.host };
-            let own =
-                format!("{word} is paused, so visitors get the maintenance page until `skep route resume {word}`");
-            let ignored = old_node().map(|name| format!("node {name} runs an older Skep, which ignores the pause"));
-            let earlier = Some(std::mem::take(&mut entry.message)).filter(|it| !it.is_empty());
-            entry.message = [Some(own), ignored, earlier].into_iter().flatten().collect::<Vec<_>>().join("; ");
-        }
+    if entry.state() == RouteState::Ready
+        && let Some(pause) = pause
+    {
+        let word = if pause.host.is_empty() { &pause.stack } else { &pause.host };
+        let own = format!("{word} is paused, so visitors get the maintenance page until `skep route resume {word}`");
+        entry.message = if entry.message.is_empty() { own } else { format!("{own}; {}", entry.message) };
     }
     entry.pause = pause.map(|it| pb::RoutePause {
         stack: it.stack.clone(),

@@ -174,7 +174,6 @@ impl<'a> ServiceVersions<'a> {
         let mut rules = new.clone();
         let mut further = Vec::new();
         for (it, old) in earlier.iter().rev() {
-            // An agent of 0.2.0 knows no further rules, so the route has as many as fit.
             let rest = add_access(&mut rules, old);
             if runs_earlier_program(self.service, it.task) {
                 rules.allow_preflight &= old.allow_preflight || old.basic_auth.is_empty();

@@ -273,7 +273,7 @@ impl VolumeAgent for VolumeService {
             node,
             changes: self.store.watch_node(node),
             questions,
-            requests: self.requests.listen(node, request.get_ref().takes_requests),
+            requests: self.requests.listen(node),
             sent: None,
         };
         let messages = stream::unfold(orders, |mut orders| async { Some((Ok(orders.next().await?), orders)) });

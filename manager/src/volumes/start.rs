@@ -60,7 +60,7 @@ pub(super) fn start_with_sizes(
     };
     let users = state.volume_users(source);
     if is_whole_node && !source.description.data.is_complete {
-        let reason = "it has not reported all its volumes; upgrade it and the managers, or move the volumes one by one";
+        let reason = "it has not reported all its volumes; move the volumes one by one";
         return Err(refusal(&format!("data of node {}", source.description.hostname))(reason.to_owned()));
     }
     let (names, mut staying): (Vec<&String>, Vec<&String>) = match is_whole_node {
@@ -334,9 +334,7 @@ impl<'a> VolumeGroup<'a> {
         } else if self.state.volume_moves().any(overlaps) {
             Err(format!("another move of it has not ended on node {host}; wait, or use --cancel"))
         } else if !able.contains(&node.id) {
-            Err(format!(
-                "node {host} runs an older version of skep, or has only just connected; upgrade it, or try again"
-            ))
+            Err(format!("node {host} has only just connected; try again"))
         } else {
             Ok(())
         }

@@ -32,7 +32,6 @@ pub mod autoscale;
 pub mod backup;
 pub mod backup_policy;
 pub mod cache;
-mod capability;
 pub mod cluster;
 pub mod confine;
 pub mod constraint;
@@ -84,7 +83,6 @@ pub mod volume_move;
 pub use api_token::{ApiToken, BearerToken};
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
 pub use autoscale::{Autoscale, MetricTarget, ScaleEvent};
-pub use capability::Capability;
 pub use cluster::{
     BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation, SnapshotSettings,
 };

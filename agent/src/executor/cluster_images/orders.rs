@@ -17,15 +17,14 @@ use skep_proto::pb::image_agent_client::ImageAgentClient;
 use skep_proto::pb::image_order::Order;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::{CONNECT_TIME_MAX, ExchangeError, ImageExchange, blocking_socket};
 use crate::executor::peer::secure_as_source;
 
-/// Delay before the stream of orders is opened again, and the same for a manager of an older version.
+/// Delay before the stream of orders is opened again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
 
 impl ImageExchange {
     /// Follows the orders on the connection of a session, until the caller drops the future.
@@ -35,8 +34,7 @@ impl ImageExchange {
             loop {
                 let status = self.follow(&client).await.err();
                 tracing::debug!(?status, "the manager sends no orders for images; will try again");
-                let is_old = status.is_some_and(|status| status.code() == Code::Unimplemented);
-                sleep(if is_old { OLD_MANAGER_DELAY } else { RETRY_DELAY }).await;
+                sleep(RETRY_DELAY).await;
             }
         };
         tokio::select! { never = following => never, never = self.sweep_regularly(&client) => never }
@@ -70,7 +68,6 @@ impl ImageExchange {
                     is_loaded: self.images.is_loaded(&image.id),
                 });
             }
-            Order::Describe(_) => return Err(Status::unimplemented("read the image: upgrade the managers").into()),
             Order::Export(id) => answer.parts = Some(self.with_store(move |images| export(&images, &id)).await?),
             Order::Keep(places) => self.keep(client, order.number, places).await?,
             Order::Send(delivery) => answer.is_busy = !self.send(delivery).await?,

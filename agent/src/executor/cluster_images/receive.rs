@@ -74,7 +74,7 @@ impl ImageExchange {
     ) -> Result<bool, ExchangeError> {
         let asked = timeout(CONNECT_TIME_MAX, client.get_image_places(claim.clone())).await;
         let places = match asked.map_err(io::Error::from)? {
-            Err(status) if matches!(status.code(), Code::NotFound | Code::Unimplemented) => return Ok(false),
+            Err(status) if status.code() == Code::NotFound => return Ok(false),
             reply => reply?.into_inner(),
         };
         let _turn = self.installing.lock().await;

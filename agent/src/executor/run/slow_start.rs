@@ -38,7 +38,6 @@ impl RuntimeExecutor {
             if let Some((report, channel)) =
                 self.slow_start(task, began.elapsed()).zip(self.supervisor.manager.current_channel())
             {
-                // Older managers do not know the call.
                 drop(timeout(QUIET_TIME, TaskAccessClient::new(channel).report_slow_start(report)).await);
             }
         }

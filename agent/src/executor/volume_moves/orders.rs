@@ -18,8 +18,8 @@ use skep_proto::pb::volume_agent_client::VolumeAgentClient;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::job::{CopyJob, JobOrder};
 use super::requests;
@@ -28,9 +28,6 @@ use crate::identity::Identity;
 
 /// Interval of progress reports, and of attempts to repeat a step or a call that has failed.
 const TICK: Duration = Duration::from_secs(1);
-
-/// Delay before the agent asks a manager of an older version again.
-const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
 
 /// Identifies a job: the move, its phase, and the port to which the source connects.
 type JobKey = (VolumeMoveId, MovePhase, u16);
@@ -77,7 +74,7 @@ impl VolumeMover {
         loop {
             let Err(status) = self.follow(VolumeAgentClient::new(channel.clone())).await;
             tracing::debug!(%status, "the manager sends no orders for volumes; will try again");
-            sleep(if status.code() == Code::Unimplemented { OLD_MANAGER_DELAY } else { TICK }).await;
+            sleep(TICK).await;
         }
     }
 

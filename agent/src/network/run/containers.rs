@@ -137,7 +137,7 @@ impl NodeNetworks {
         let _call = attachments.calls.lock().await;
         let mut updates = attachments.updates.subscribe();
         let reply = match attachments.ask(request).await {
-            Err(status) if matches!(status.code(), Code::NotFound | Code::Unimplemented) => return Ok(None),
+            Err(status) if status.code() == Code::NotFound => return Ok(None),
             answer => answer.map_err(|status| status.message().trim_start_matches("failed to ").to_owned())?,
         };
         let endpoint = reply.endpoint.unwrap_or_default();

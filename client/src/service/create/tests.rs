@@ -184,7 +184,7 @@ fn options_that_would_have_no_effect_are_refused() {
         ("--mode global-job --rollback-delay 1s", "no rolling updates"),
         ("--mode global --placement-pref spread=node.labels.zone", "every suitable node"),
         ("--start-without-data after=1m --mount type=bind,src=/etc/ssl,dst=/ssl,ro", "no local volume"),
-        ("--volume-move after=1m --mount type=bind,src=/etc/ssl,dst=/ssl,ro", "no local volume"),
+        ("--start-without-data after=1m --mount type=bind,src=/etc/ssl,dst=/ssl,ro", "no local volume"),
         ("--start-without-data after=1m --mount src=data,dst=/data", ""),
         ("--start-without-data after=1m --mount src=data-{{.Task.Slot}},dst=/data", ""),
         ("--restart-condition none --restart-max-attempts 3", "condition is none"),

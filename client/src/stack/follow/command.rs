@@ -4,7 +4,6 @@ use anyhow::Context;
 use clap::Args;
 use skep_proto::pb;
 use skep_proto::pb::followers_client::FollowersClient;
-use tonic::Code;
 
 use super::lists::{self, list};
 use super::settings::SettingFlags;
@@ -86,23 +85,7 @@ async fn update(daemon: &Daemon, flags: &FollowFlags) -> anyhow::Result<pb::Aske
     };
     let has_url = request.spec.as_ref().is_some_and(|spec| !spec.url.is_empty());
     anyhow::ensure!(has_url || flags.address.is_none(), "follow a branch: the address has no repository before the #");
-    let asked = match client.update_follower(request.clone()).await {
-        // An older version does not have the call, and gives no token the right to it.
-        Err(status) if has_url && matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-            let pb::UpdateFollowerRequest { name, spec, secrets, .. } = request;
-            let uses_shell = secrets.iter().flat_map(|it| &it.env_sources).any(|it| !it.shell.is_empty());
-            let protects =
-                |it: &pb::FollowSpec| it.confine() || !(it.basic_auth().is_empty() && it.forward_auth().is_empty());
-            anyhow::ensure!(
-                !uses_shell
-                    && spec.iter().all(|it| it.resolve_image.is_empty() && it.wildcard.is_none() && !protects(it)),
-                "follow a branch: --resolve-image, --confine, --wildcard, a login and variables of the shell need \
-                 version 0.4 on all managers"
-            );
-            client.follow_stack(pb::FollowStackRequest { name, spec, secrets }).await?
-        }
-        asked => asked?,
-    };
+    let asked = client.update_follower(request).await?;
     if let Some(wildcard) = flags.settings.wildcard.as_deref().filter(|it| !it.is_empty()) {
         let record = pb::ChallengeZone::of(wildcard).delegation();
         print_to_stderr(&format!(

@@ -18,8 +18,7 @@ pub(super) async fn list(daemon: &Daemon) -> Result<Vec<pb::Follower>, Status> {
 /// Returns the followers that the user may see.
 pub(crate) async fn followers(daemon: &Daemon) -> Result<Vec<pb::Follower>, Status> {
     match list(daemon).await {
-        // An older version does not have the call, and gives no token the right to it.
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Ok(Vec::new()),
+        Err(status) if status.code() == Code::PermissionDenied => Ok(Vec::new()),
         listed => listed,
     }
 }

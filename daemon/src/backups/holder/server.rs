@@ -16,7 +16,7 @@ use skep_proto::pb::{self, HolderRight, TargetMethod};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{CONNECT_TIME_MAX, Holder, LINK_AGE_MAX, blocking_socket, receive, send};
 use crate::backups::{RepoResult, blocking, refused};
@@ -24,9 +24,8 @@ use crate::backups::{RepoResult, blocking, refused};
 /// Maximum number of open connections. Further orders wait.
 const LINKS_MAX: usize = 32;
 
-/// Delay before the stream of orders is opened again, and the same for a manager of an older version.
+/// Delay before the stream of orders is opened again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const OLD_MANAGER_DELAY: Duration = Duration::from_secs(30);
 
 /// Backups leave this share of the disk to the applications, up to a size.
 const RESERVE_PERCENT: u64 = 15;
@@ -59,8 +58,8 @@ impl Holder {
         loop {
             sessions.mark_unchanged();
             let following = async {
-                let is_old = self.follow().await.is_err_and(|status| status.code() == Code::Unimplemented);
-                sleep(if is_old { OLD_MANAGER_DELAY } else { RETRY_DELAY }).await;
+                drop(self.follow().await);
+                sleep(RETRY_DELAY).await;
             };
             tokio::select! {
                 () = following => {}

@@ -23,13 +23,10 @@ use crate::model::swarm::task::NetworksById;
 use crate::request::{Filters, parse_moment};
 use crate::status::lookup_error;
 
-/// Returns all networks of the swarm. Managers of an older version reject this request.
+/// Returns all networks of the swarm.
 pub(super) async fn all(daemon: &DaemonConnection) -> Result<NetworksById, HttpError> {
     let request = pb::ListObjectsRequest { kind: pb::ObjectKind::Network.into(), ..Default::default() };
-    let entries = match daemon.control().list_objects(request).await {
-        Err(status) if status.code() == Code::InvalidArgument => Vec::new(),
-        listed => collect(listed?.into_inner()).await?,
-    };
+    let entries = collect(daemon.control().list_objects(request).await?.into_inner()).await?;
     let objects = entries.into_iter().filter_map(|entry| entry.object);
     Ok(objects.map(|object| (object.meta.clone().unwrap_or_default().id, object)).collect())
 }

@@ -23,9 +23,6 @@ routes! {
     POST "/skep/files" => store_files,
 }
 
-/// The feature level from which each leader knows the stacks of images.
-const OWNERS_LEVEL: u32 = 5;
-
 /// Uploads of the same files take turns, because each one removes their image at its end.
 static TURNS: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
 
@@ -71,10 +68,8 @@ pub(crate) async fn build_rights(call: &Call) -> Result<Option<BuildRights>, Htt
         return Ok(None);
     };
     let (mut stacks, mut published) = (BTreeSet::new(), BTreeSet::new());
-    let mut leader_withholds = false;
     if !client.rights.covers(None) {
         let daemon = DaemonConnection::with_all_rights(call).await?;
-        leader_withholds = daemon.local().info(pb::InfoRequest {}).await?.get_ref().feature_level >= OWNERS_LEVEL;
         let mut services = daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner();
         while let Some(entry) = services.try_next().await? {
             stacks.extend(entry.service.and_then(|it| stack_of(&it.spec?.labels).map(str::to_owned)));
@@ -98,7 +93,6 @@ pub(crate) async fn build_rights(call: &Call) -> Result<Option<BuildRights>, Htt
         caller: call.client.metadata.clone(),
         stacks,
         published,
-        leader_withholds,
         audience: client.audience,
         logins: client.logins.clone(),
         store: call.api.config.images.store().clone(),

@@ -89,7 +89,7 @@ async fn read_refusal(from_node: &mut Replies<pb::TunnelPart>) -> Result<Option<
     while !line.ends_with(b"\n") && line.len() < REASON_BYTES_MAX {
         let part = from_node.next().await.ok_or(AccessError::Broken)??;
         if part.end {
-            return Ok(Some("it has not answered; upgrade it if it has an older version of skep".to_owned()));
+            return Ok(Some("it has not answered".to_owned()));
         }
         line.extend(part.data);
     }

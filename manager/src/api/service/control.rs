@@ -271,11 +271,6 @@ impl Control for ControlService {
         Ok(Response::new(service::rebalance(&self.store, &self.authorize(request)?).await?))
     }
 
-    async fn end_deploy(&self, request: Request<pb::EndDeployRequest>) -> RpcResult<pb::Empty> {
-        self.authorize(request)?;
-        Ok(Response::new(pb::Empty {}))
-    }
-
     async fn rebind_data(&self, request: Request<pb::RebindDataRequest>) -> RpcResult<pb::RebindDataReply> {
         Ok(Response::new(service::rebind_data(&self.store, &self.authorize(request)?).await?))
     }

@@ -131,7 +131,6 @@ fn node_entry(
         load: leader_state.load.machine(node.id),
         short_of_memory_ms: leader_state.load.short_of_memory_ms(node.id),
         bound_data: Vec::new(),
-        loose_data: Vec::new(),
         copy_address: leader_state.copy_address(node.id, sys::now()).unwrap_or_default().to_owned(),
         data_disks: leader_state.load.data_disks(node.id).to_vec(),
         unreachable_udp_ports: leader_state.load.unreachable_ports(state, node),

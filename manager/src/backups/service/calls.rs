@@ -154,7 +154,6 @@ impl BackupService {
                 all.errors.extend(found.errors);
             }
         }
-        safety::recognize_before_restore(&self.store.read(), &mut all.snapshots);
         sort(&mut all.snapshots);
         self.store_findings().await;
         Ok(all)

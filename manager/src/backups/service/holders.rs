@@ -69,7 +69,7 @@ impl BackupHolders for BackupService {
         let (holder, order) = order(&self.store.read(), client, request.into_inner())?;
         if is_listening && self.holders.lock().get(&holder).is_none_or(|queue| queue.try_send(order.clone()).is_err()) {
             let name = order.holder_name;
-            return Err(Status::unavailable(format!("node {name} does not answer; start its daemon, or upgrade it")));
+            return Err(Status::unavailable(format!("node {name} does not answer; start its daemon")));
         }
         Ok(Response::new(order))
     }

@@ -72,15 +72,6 @@ fn unreadable_label_lets_nothing_expire() {
 }
 
 #[test]
-fn node_of_an_earlier_version_lets_nothing_expire() {
-    let mut world = database("keep=last:1");
-    let Node { id: node, status, mut description, .. } = Node::clone(world.state.node(node_id(1)).unwrap());
-    "0.2.0".clone_into(&mut description.engine_version);
-    world.apply(vec![Change::SetNodeStatus { node, status, description: Some(Box::new(description)) }]);
-    assert_eq!(next_keep(&mut world), Retention::ALL);
-}
-
-#[test]
 fn new_keep_shortens_the_retention_with_a_notice() {
     let mut world = database(&format!("keep={LONG}"));
     work(&mut world, "");
@@ -186,27 +177,6 @@ fn restore_without_an_id_skips_the_data_that_an_earlier_one_has_replaced() {
     let given_up = |all: &mut [pb::VolumeSnapshot]| all[2..].iter_mut().for_each(|it| it.set_cause(Cause::Restore));
     let job = restore_with(&mut world, &[(0, 1), (1, 1), (0, 2), (1, 2)], given_up).unwrap();
     assert_eq!(job.volumes[0].repositories[0].snapshot, "01");
-}
-
-#[test]
-fn snapshot_before_a_restore_is_recognized_without_its_tag() {
-    let mut world = restoring();
-    let restore = restore_job(&mut world);
-    let during = save(&mut world)[0].counter;
-    let done = world.state.backup_job(&restore.id).unwrap().in_phase(Phase::Done);
-    world.apply(jobs::put(done));
-    let manual = |(backup, counter): (&str, u64)| pb::VolumeSnapshot {
-        backup: backup.to_owned(),
-        epoch: restore.epoch,
-        counter,
-        cause: Cause::User.into(),
-        ..Default::default()
-    };
-    let mut listed =
-        [(NAMES[0], restore.counter), (NAMES[0], during), ("other", during), (NAMES[0], world.state.index())]
-            .map(manual);
-    safety::recognize_before_restore(&world.state, &mut listed);
-    assert_eq!(listed.map(|it| it.cause()), [Cause::User, Cause::Restore, Cause::User, Cause::User]);
 }
 
 /// Deploys the database in a stack with a job. Another service awaits the job with this condition.

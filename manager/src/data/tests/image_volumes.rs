@@ -178,24 +178,19 @@ fn report_slots(swarm: &mut Swarm, service: ServiceId, slots: &[u32]) {
 
 #[test]
 fn written_start_first_applies_unless_two_servers_would_share_their_files() {
-    let table =
-        [(1, "/d", "0.4.0", 1), (2, "/d", "0.3.0", 2), (1, "/d", "0.3.0", 0), (1, "/var/lib/mysql", "0.4.0", 0)];
-    for (count, path, version, staying) in table {
+    for (count, path, staying) in [(1, "/d", 1), (2, "/d", 2), (1, "/var/lib/mysql", 0)] {
         let mut swarm = Swarm::new();
         let mut spec = unmounted(replicas(count));
         (spec.update.start_first, spec.update.parallelism) = (true, 0);
         let service = swarm.start(spec);
         for node in 1..=3 {
             swarm.put(node, &image_volume_source(service, path), DataContent::Filled);
-            let Node { id, status, mut description, .. } = Node::clone(swarm.world.state.node(node_id(node)).unwrap());
-            description.engine_version = version.into();
-            swarm.world.apply(vec![Change::SetNodeStatus { node: id, status, description: Some(description.into()) }]);
         }
         swarm.settle();
         swarm.world.update(service, |spec| spec.task.force_update += 1);
         (0..3).for_each(|_| drop(swarm.plan()));
         let old = swarm.world.state.tasks_of(service).filter(|task| task.spec_version == 1 && task.is_live());
-        assert_eq!(old.count(), staying, "{count} replicas, {path}, {version}");
+        assert_eq!(old.count(), staying, "{count} replicas, {path}");
     }
 }
 

@@ -41,7 +41,7 @@ pub(crate) type AskNode =
 /// What the answers of all nodes have said beside their data.
 #[derive(Debug, Default)]
 pub(super) struct AnswerNotes {
-    /// The warnings and old nodes that the caller has not got yet.
+    /// The warnings that the caller has not got yet.
     pub page: pb::HistoryPage,
     warnings: usize,
     /// Why nodes have not answered.
@@ -79,19 +79,14 @@ pub(super) struct NodeAnswer {
     received: usize,
 }
 
-/// Why an answer has ended early.
-enum EarlyEnd {
-    Old,
-    Other(String),
-}
-
 impl NodeAnswer {
-    async fn read(&mut self) -> Result<Option<pb::HistoryAnswer>, EarlyEnd> {
-        let broken = || EarlyEnd::Other("has stopped answering".to_owned());
+    /// `Err` says why the answer has ended early.
+    async fn read(&mut self) -> Result<Option<pb::HistoryAnswer>, String> {
+        let broken = || "has stopped answering".to_owned();
         let tunnel = match &mut self.tunnel {
             Ok(tunnel) => tunnel,
             Err(reason) if reason.is_empty() => return Ok(None),
-            Err(reason) => return Err(EarlyEnd::Other(reason.clone())),
+            Err(reason) => return Err(reason.clone()),
         };
         loop {
             if let Ok(length) = prost::decode_length_delimiter(&self.buffer[..]) {
@@ -108,9 +103,8 @@ impl NodeAnswer {
                 timeout(SILENCE_MAX, tunnel.next()).await.ok().flatten().and_then(Result::ok).ok_or_else(broken)?;
             self.received += part.data.len();
             self.buffer.extend_from_slice(&part.data);
-            // An older node closes a tunnel whose purpose it does not know.
             if (part.end && part.data.is_empty()) || self.buffer.len() > 2 * MESSAGE_BYTES_MAX {
-                return Err(if self.received == 0 { EarlyEnd::Old } else { broken() });
+                return Err(broken());
             }
         }
     }
@@ -133,15 +127,8 @@ impl NodeAnswer {
         };
         let mut answer = match message.0 {
             Ok(answer) => answer?,
-            Err(EarlyEnd::Other(reason)) => {
+            Err(reason) => {
                 absent(&reason);
-                return None;
-            }
-            Err(EarlyEnd::Old) => {
-                notes.warn(format!(
-                    "node {name} has a version of Skep without history; upgrade it with `skep swarm upgrade`"
-                ));
-                notes.page.old_nodes.push(name.clone());
                 return None;
             }
         };
@@ -165,7 +152,7 @@ impl NodeAnswer {
 }
 
 /// A message of a node, or the end of its answer.
-pub(super) struct ReceivedMessage(Result<Option<pb::HistoryAnswer>, EarlyEnd>);
+pub(super) struct ReceivedMessage(Result<Option<pb::HistoryAnswer>, String>);
 
 impl HistoryService {
     /// Sends a question to the nodes that meet a condition.
@@ -231,7 +218,7 @@ mod tests {
         for (bytes, count, warning) in [
             ([message(false), message(true)].concat(), 2, ""),
             (message(false), 1, "node n1 has stopped answering"),
-            (Vec::new(), 0, "node n1 has a version of Skep without history"),
+            (Vec::new(), 0, "node n1 has stopped answering"),
         ] {
             let parts = bytes.into_iter().map(|byte| pb::TunnelPart { data: vec![byte], ..Default::default() });
             let parts = parts.chain([pb::TunnelPart { end: true, ..Default::default() }]).map(Ok);
@@ -250,7 +237,6 @@ mod tests {
                 sum == count && warnings.starts_with(warning) && warnings.is_empty() == warning.is_empty(),
                 "{sum} {warnings}"
             );
-            assert_eq!(notes.page.old_nodes.is_empty(), count > 0);
         }
     }
 }

@@ -24,19 +24,16 @@ const TICK: Duration = Duration::from_millis(250);
 enum Reply {
     Status(u32),
     NoResponse(ProbeFailure),
-    /// The node has version 0.2.0.
-    OldAgent,
     SilentNode,
 }
 
-use Reply::{NoResponse, OldAgent, SilentNode, Status};
+use Reply::{NoResponse, SilentNode, Status};
 
 impl Reply {
     fn message(self) -> Option<pb::EdgeReply> {
         let probe = match self {
             Status(status) => Some(pb::ProbeResult { status, failure: 0 }),
             NoResponse(failure) => Some(pb::ProbeResult { status: 0, failure: failure.into() }),
-            OldAgent => None,
             SilentNode => return None,
         };
         Some(pb::EdgeReply { probe, ..Default::default() })
@@ -246,7 +243,6 @@ fn route_fails_only_if_it_has_answered_before() {
         (Status(401), Status(404), ""),
         (Status(500), Status(500), ""),
         (garbled, garbled, ""),
-        (Status(200), OldAgent, ""),
         (Status(200), SilentNode, ""),
     ] {
         let why = failure(Shop::beside(before, |_| {}).play(Beside, after));

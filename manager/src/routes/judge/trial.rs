@@ -53,8 +53,6 @@ struct RouteCheck {
     end: String,
     /// The task of the last probe.
     task: String,
-    /// The node has an older version, which sends no probes.
-    is_unsupported: bool,
 }
 
 /// The result of the probes of a route, or of its visits.
@@ -289,7 +287,7 @@ impl ReleaseTrial {
         for route in scope.earlier_routes() {
             let (key, check) = self.check_of(TrialStage::Before, &route, now);
             let is_late = check.next_at.is_some() && now >= check.since + SHORT_WAIT;
-            if check.last.is_none() && !check.is_unsupported && !is_late {
+            if check.last.is_none() && !is_late {
                 is_complete = false;
                 orders.probes.extend(check.order(key, &route, now));
             }
@@ -355,7 +353,7 @@ impl ReleaseTrial {
         // A proxy may close the connection while its backend starts.
         let is_unchanged = self.baseline_of(route).is_some_and(|(earlier, _)| earlier == route.route);
         let (key, check) = self.check_of(self.stage, route, now);
-        if check.is_unsupported || check.last.is_some_and(|result| !fails(result)) {
+        if check.last.is_some_and(|result| !fails(result)) {
             self.broken.retain(|it| it.route.as_ref() != Some(route.route));
             return CheckOutcome::Passed;
         }
@@ -392,7 +390,7 @@ impl ReleaseTrial {
             return CheckOutcome::Passed;
         }
         let (key, check) = self.check_of(self.stage, route, now);
-        if check.last.is_some() || check.is_unsupported || now >= check.since + SHORT_WAIT {
+        if check.last.is_some() || now >= check.since + SHORT_WAIT {
             return CheckOutcome::Passed;
         }
         orders.probes.extend(check.order(key, route, now));
@@ -405,7 +403,6 @@ impl ReleaseTrial {
         let has_failed = now >= check.since + PATIENCE && check.results >= PROBES_MIN;
         check.next_at = Some(now + if has_failed { FAILED_PAUSE } else { PROBE_PAUSE });
         let Some(reply) = reply else { return };
-        check.is_unsupported = reply.probe.is_none();
         (check.last, check.results) = (reply.probe, check.results + 1);
         check.end.clone_from(&reply.probe_path);
         if key.0 != TrialStage::Before && reply.probe.is_some_and(is_answer) {

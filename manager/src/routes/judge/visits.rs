@@ -10,7 +10,7 @@ use skep_proto::pb;
 
 use super::scope::{ReleaseScope, Side};
 use super::statistic::{Answer, PATIENCE, RouteRequests};
-use crate::policy::{has_failed, path_key, release_version};
+use crate::policy::{path_key, release_version};
 
 /// Until this time, silence and the statuses 502 and 503 can mean that the program still starts.
 pub(super) const START_TIME_MAX: Duration = Duration::from_secs(60);
@@ -46,7 +46,7 @@ fn answer_of(record: &pb::RequestRecord) -> Option<Answer> {
     if record.first_status != 0 {
         return Some(Answer { status: record.first_status, has_failed: record.first_status >= 500 });
     }
-    let has_failed = has_failed(record);
+    let has_failed = record.has_failed();
     (has_failed || (!record.task.is_empty() && (1..499).contains(&record.status)))
         .then_some(Answer { status: record.status, has_failed })
 }

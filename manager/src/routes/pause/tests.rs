@@ -114,24 +114,12 @@ fn unusable_request_is_refused() {
 #[test]
 fn node_that_lacks_the_pause_fails_the_call() {
     let (world, _) = shop_and_bank();
-    let check = |generation, has_site_options, begins| {
-        let reports = [(node_id(1), pb::EdgeReport { generation, has_site_options, ..Default::default() })].into();
-        check_edges(&world.state, &[node_id(1)].into(), &reports, 2, begins)
+    let check = |generation| {
+        let reports = [(node_id(1), pb::EdgeReport { generation, ..Default::default() })].into();
+        check_edges(&world.state, &[node_id(1)].into(), &reports, 2)
     };
-    assert!(matches!(check(1, true, true), Err(PauseError::LateNode(_))));
-    assert!(matches!(check(2, false, true), Err(PauseError::OldNode(_))));
-    assert_eq!([check(2, true, true), check(2, false, false)], [Ok(()), Ok(())]);
-}
-
-#[test]
-fn route_fails_while_an_older_edge_would_pass_its_password_on() {
-    let (world, _) = shop_and_bank();
-    for (has_site_options, state) in [(false, RouteState::Failed), (true, RouteState::Ready)] {
-        let reports = [(node_id(1), pb::EdgeReport { generation: 1, has_site_options, ..Default::default() })].into();
-        let route = "a.test,basic-auth=users,hide-password".parse().ok();
-        let entry = pb::RouteEntry { route, state: RouteState::Ready.into(), ..Default::default() };
-        assert_eq!(marked(&world.state, &reports, entry).state(), state);
-    }
+    assert!(matches!(check(1), Err(PauseError::LateNode(_))));
+    assert_eq!(check(2), Ok(()));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use skep_proto::model::{NodeId, Service, ServiceId};
 use skep_proto::pb;
 use tokio::time::sleep;
 
-use crate::policy::{TrafficHistory, has_failed, is_unfinished, path_key};
+use crate::policy::{TrafficHistory, is_unfinished, path_key};
 use crate::routes::probes::{NEWEST_LIMIT, ProbedRoute, explain, is_answer};
 use crate::routes::versions::route_for;
 use crate::store::{Change, Release, ReleaseFact, State, Store, Transaction};
@@ -44,7 +44,7 @@ pub(super) async fn count_requests(store: &Store) {
 fn worst_paths(store: &Store, records: impl Iterator<Item = pb::RequestRecord>) -> BTreeMap<String, String> {
     let state = store.read();
     let mut counts = BTreeMap::<(String, String), usize>::new();
-    for record in records.filter(has_failed) {
+    for record in records.filter(pb::RequestRecord::has_failed) {
         let place = pb::HttpRoute { host: record.host.clone(), path: record.path.clone(), ..Default::default() };
         let Some(route) = state.service_by_name(&record.service).and_then(|it| route_for(&it.spec, &place)) else {
             continue;

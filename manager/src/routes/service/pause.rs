@@ -17,7 +17,7 @@ const NODES_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl RouteService {
     pub(super) async fn carry_out(&self, plan: PausePlan) -> Result<pb::PausedHosts, Status> {
-        let PausePlan { changes, hosts, begins } = plan;
+        let PausePlan { changes, hosts } = plan;
         let mut index = self.store.read().index();
         if !changes.is_empty() {
             index = self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(ApiError::Write)?;
@@ -28,7 +28,7 @@ impl RouteService {
         let table = table.ok_or(ApiError::Write(ProposeError::NotLeader))?;
         let reports = board.reports.borrow().clone();
         let generation = table.generation.min(index);
-        check_edges(&self.store.read(), &table.public, &reports, generation, begins)?;
+        check_edges(&self.store.read(), &table.public, &reports, generation)?;
         Ok(pb::PausedHosts { hosts })
     }
 }

@@ -117,14 +117,6 @@ fn tasks_stop_only_if_the_edges_confirm_that_the_closed_routes_are_idle() {
 }
 
 #[test]
-fn node_of_an_earlier_release_is_named_as_the_reason_for_no_sleep() {
-    let mut world = running(notes("v1"));
-    assert_eq!(world.state.sleep_warning(&world.named("web").spec), None);
-    world.edit_node(1, |node| "0.2.0".clone_into(&mut node.description.engine_version));
-    assert!(world.state.sleep_warning(&world.named("web").spec).unwrap().contains("its version 0.2.0"));
-}
-
-#[test]
 fn stack_with_a_problem_stays_awake() {
     let mut world = world();
     world.deploy(&request(vec![site(service("web", "v1")), service("worker", "slow")]));

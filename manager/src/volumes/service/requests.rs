@@ -32,11 +32,12 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 /// Maximum number of requests that wait for the stream of one node. Further calls fail.
 const WAITING_MAX: usize = 64;
 
+const NOT_CONNECTED: &str = "the node is not connected; start its daemon";
+
 /// The ways to the nodes, and the calls that wait for an answer.
 #[derive(Debug, Default)]
 pub(super) struct NodeRequests {
-    /// `None` stands for a node of an older version.
-    streams: Mutex<BTreeMap<NodeId, Option<mpsc::Sender<pb::VolumeRequest>>>>,
+    streams: Mutex<BTreeMap<NodeId, mpsc::Sender<pb::VolumeRequest>>>,
     open: Mutex<BTreeMap<(NodeId, u64), oneshot::Sender<pb::VolumeAnswer>>>,
 }
 
@@ -50,9 +51,9 @@ enum NodeFailure {
 
 impl NodeRequests {
     /// Returns the requests for the new stream of a node.
-    pub(super) fn listen(&self, node: NodeId, takes_requests: bool) -> mpsc::Receiver<pb::VolumeRequest> {
+    pub(super) fn listen(&self, node: NodeId) -> mpsc::Receiver<pb::VolumeRequest> {
         let (sender, requests) = mpsc::channel(WAITING_MAX);
-        self.streams.lock().insert(node, takes_requests.then_some(sender));
+        self.streams.lock().insert(node, sender);
         requests
     }
 
@@ -64,12 +65,11 @@ impl NodeRequests {
     }
 
     fn is_connected(&self, node: NodeId) -> bool {
-        self.streams.lock().get(&node).is_some_and(|stream| !stream.as_ref().is_some_and(mpsc::Sender::is_closed))
+        self.streams.lock().get(&node).is_some_and(|stream| !stream.is_closed())
     }
 
     fn send(&self, node: NodeId, request: pb::VolumeRequest) -> Result<oneshot::Receiver<pb::VolumeAnswer>, &str> {
-        let stream = self.streams.lock().get(&node).cloned().flatten();
-        let stream = stream.ok_or("the node runs an older version; upgrade it, or run the command there")?;
+        let stream = self.streams.lock().get(&node).cloned().ok_or(NOT_CONNECTED)?;
         let (number, (call, answer)) = (u64::try_from(sys::random_bits() >> 64).unwrap_or(0), oneshot::channel());
         let mut open = self.open.lock();
         open.retain(|_, call| !call.is_closed());
@@ -100,7 +100,7 @@ impl VolumeService {
             return Err(refused("the node is down; start it, or remove it from the swarm"));
         }
         if !is_decided {
-            return Err(refused("the node is not connected, or runs an older version; start or upgrade it"));
+            return Err(refused(NOT_CONNECTED));
         }
         let time = if request.action() == VolumeAction::Find { FIND_TIME_MAX } else { CHANGE_TIME_MAX };
         match timeout(time, self.requests.send(node, request).map_err(refused)?).await {

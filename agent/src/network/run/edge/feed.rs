@@ -19,7 +19,6 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::probe::version_report;
 use super::{NodeEdge, NodeNetworks, ReceivedRoutes};
 
 /// Delay before the stream is opened again.
@@ -149,17 +148,13 @@ impl NodeEdge {
 
     async fn read(&self, question: pb::EdgeQuestion) -> Result<pb::EdgeReply, EdgeError> {
         let mut reply = pb::EdgeReply::default();
-        if question.asks_versions {
-            let reports = self.process.version_reports().await?;
-            reply.versions = reports.into_iter().map(|(key, report)| (key, version_report(report))).collect();
-        } else if question.asks_visits {
+        if question.asks_visits {
             let times = self.process.idle_times().await?.into_iter();
             let idle_ms = times.map(|(key, time)| (key, saturated(time.as_millis()))).collect();
             reply.visits = Some(pb::TargetVisits { idle_ms });
         } else if question.tail == 0 {
             let services = self.process.counters().await?.unwrap_or_default().services;
             reply.traffic = services.into_iter().map(|(name, counters)| (name, traffic(&counters))).collect();
-            // The edge may still be that of version 0.2.0.
             for (key, counts) in self.process.route_counts().await.unwrap_or_default() {
                 let (requests, server_errors) = (counts.requests, counts.server_errors);
                 reply.route_traffic.insert(key, pb::ServiceTraffic { requests, server_errors, ..Default::default() });
@@ -173,7 +168,6 @@ impl NodeEdge {
             };
             reply.records = self.process.noted_log(query).await?.into_iter().map(record).collect();
             if question.asks_waiting {
-                // The edge may still be that of version 0.3.
                 for mut hanging in self.process.hanging_requests().await.unwrap_or_default() {
                     hanging.record.duration = hanging.record.time.elapsed().unwrap_or_default();
                     reply.waiting.push(record(hanging));
@@ -200,7 +194,7 @@ pub(super) fn record(NotedRecord { record, version, repeat, has_failed }: NotedR
         spec_version: version,
         first_status,
         repeat_status,
-        has_failed,
+        has_failed: Some(has_failed),
         time_ns: saturated(record.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()),
         node: String::new(),
         service: record.service,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_edge::{ProbeFailure, TaskProbe, UpstreamTask, VersionReport};
+use skep_edge::{ProbeFailure, TaskProbe, UpstreamTask};
 use skep_proto::pb;
 
 use super::NodeNetworks;
@@ -36,19 +36,5 @@ impl NodeNetworks {
     /// Returns whether a task of this node accepts TCP connections, if that is known.
     pub(super) async fn is_listening(&self, task: &str) -> Option<bool> {
         Some(!self.inspect_routed_task(task.parse().ok()?).await?.listening?.is_empty())
-    }
-}
-
-/// Converts the counts of the edge for the leader.
-pub(super) fn version_report(report: VersionReport) -> pb::VersionReport {
-    pb::VersionReport {
-        number: report.number,
-        earlier_requests: report.earlier.requests,
-        earlier_failures: report.earlier.failures,
-        newest_requests: report.newest.requests,
-        newest_failures: report.newest.failures,
-        only_earlier_failures: report.earlier.sole_failures,
-        only_newest_failures: report.newest.sole_failures,
-        paths: report.paths,
     }
 }
