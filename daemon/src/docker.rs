@@ -109,7 +109,7 @@ pub(crate) fn guest_api(
             if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {
                 let pb::TunnelOffer { user, peer, denies_privileges, .. } = offer;
                 let origin = CallMetadata::default().with(PEER_HEADER, &peer);
-                api.serve_guest_from(stream, RestrictedClient { task, user, denies_privileges }, origin).await;
+                api.serve_guest(stream, RestrictedClient { task, user, denies_privileges }, origin).await;
             }
         })
     }));

@@ -31,5 +31,4 @@ pub use report::NotedRecord;
 pub use report::{AccessQuery, AccessRecord, EdgeCounters, LATENCY_BOUNDS, OpenRequests, RouteCounts, ServiceCounters};
 pub use server::serve_in_process;
 pub use site::PING_PATH;
-pub use tls::check_identity;
 pub use upstream::{ProbeFailure, TaskProbe};

@@ -24,14 +24,6 @@ static UNNAMED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| self_sign
 
 type TlsResult<T> = Result<T, Box<dyn Error>>;
 
-/// Checks that the edge can use a certificate with its key.
-///
-/// # Errors
-/// If a part is missing, if the key has an unsupported type, or if the parts do not match.
-pub fn check_identity(identity: &PemIdentity) -> Result<(), EdgeError> {
-    parse(identity).map(drop).map_err(|error| unusable("this host", &*error))
-}
-
 fn unusable(host: &str, error: &dyn Error) -> EdgeError {
     EdgeError::Certificate { host: host.to_owned(), reason: error.to_string() }
 }

@@ -9,7 +9,6 @@ pub use skep_wire::build::keeps_xattr;
 /// The reason why an archive or an archive member is refused. Error messages show this reason after
 /// "unpack archive member NAME: " or "read the archive: ".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ArchiveRefusal {
     /// The path leads outside the root, because it contains too many `..` components.
     #[error("its path leads outside the root")]

@@ -11,7 +11,6 @@ use super::archive::ArchiveRefusal;
 
 /// An operation on images failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ImageError {
     /// No image has this name or id.
     #[error(

@@ -87,7 +87,7 @@ pub fn moves_at_once(service: &Service) -> usize {
 }
 
 /// Returns the number of unfinished moves. A move is unfinished while its old task should still
-/// run, or while it [awaits its result](awaits_result).
+/// run, or while it [awaits its result](awaits_result_in).
 #[must_use]
 pub fn unfinished(state: &State, service: &Service) -> usize {
     let is_wanted = |task: &Task| task.desired.is_live();
@@ -97,13 +97,7 @@ pub fn unfinished(state: &State, service: &Service) -> usize {
 }
 
 /// Returns whether this is the new task of a move that stops first, and the service has no result of
-/// the move yet. A result is later than the creation of the task.
-#[must_use]
-pub fn awaits_result(service: &Service, new: &Task) -> bool {
-    lacks_result(service, new) && service.moves_stop_first(&service.spec.task)
-}
-
-/// Like [`awaits_result`], but also knows the data of the task. A node reports the empty volume of an image
+/// the move yet. A result is later than the creation of the task. A node reports the empty volume of an image
 /// only while a task runs on it, so the times of the two tasks count too.
 pub(crate) fn awaits_result_in(state: &State, service: &Service, new: &Task) -> bool {
     let old = new.replaces.and_then(|id| state.task(id));

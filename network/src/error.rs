@@ -10,7 +10,6 @@ use super::Protocol;
 
 /// A network operation failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum NetworkError {
     /// All addresses of a network are leased.
     #[error(

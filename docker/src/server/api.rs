@@ -61,13 +61,9 @@ impl DockerApi {
         self.state.tasks.track_future(connection::serve(state, stream, None, client.into())).await;
     }
 
-    /// Like [`Self::serve`], but for a client that is restricted to one container.
-    pub async fn serve_guest(&self, stream: impl ClientStream, guest: RestrictedClient) {
-        self.serve_guest_from(stream, guest, CallMetadata::default()).await;
-    }
-
-    /// Like [`Self::serve_guest`]. `metadata` has the client's address for the audit log.
-    pub async fn serve_guest_from(&self, stream: impl ClientStream, guest: RestrictedClient, metadata: CallMetadata) {
+    /// Like [`Self::serve_user`], but for a client that is restricted to one container.
+    /// `metadata` has the client's address for the audit log.
+    pub async fn serve_guest(&self, stream: impl ClientStream, guest: RestrictedClient, metadata: CallMetadata) {
         let (state, client) = (Arc::clone(&self.state), ClientIdentity { metadata, ..Default::default() });
         self.state.tasks.track_future(connection::serve(state, stream, Some(guest), client)).await;
     }

@@ -9,7 +9,6 @@ use crate::volume::VolumeError;
 
 /// An operation on a container that failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ContainerError {
     /// No container has this id or name.
     #[error("find container {reference}: there is none with this name or id")]

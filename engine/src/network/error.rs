@@ -8,7 +8,6 @@ use skep_network::NetworkError;
 
 /// An error from an operation on networks.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum NetworksError {
     /// No network has this name or id.
     #[error("find network {reference}: there is none with this name or id")]

@@ -7,7 +7,6 @@ use skep_runtime::files::FilesError;
 
 /// An operation on a volume that failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum VolumeError {
     /// No volume has this name.
     #[error("find volume {name}: there is none with this name")]

@@ -8,7 +8,6 @@ use crate::ImageError;
 
 /// The error of a failed request to a registry.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RegistryError {
     /// An image could not be pulled.
     #[error("pull {image}")]

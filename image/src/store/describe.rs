@@ -50,14 +50,6 @@ pub struct ImageUsage {
     pub containers: usize,
 }
 
-impl ImageUsage {
-    /// Returns the size in bytes of the layers that only this image uses.
-    #[must_use]
-    pub fn unique_bytes(&self) -> u64 {
-        self.image.size_bytes - self.shared_bytes
-    }
-}
-
 impl ImageStore {
     /// Returns an image with all its stored details.
     ///

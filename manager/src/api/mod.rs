@@ -31,9 +31,6 @@ pub mod webhook;
 
 pub use crate::requests::{data, routes};
 #[doc(inline)]
-pub use crate::requests::{error, lookup, network, rollout, single_writer};
-// Releases have these components below `api`.
-#[doc(inline)]
-pub use crate::{guard, images, stack, volumes};
+pub use crate::requests::{error, lookup, network, node_removal, rollout, single_writer};
 pub use error::ApiError;
 pub use service::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};

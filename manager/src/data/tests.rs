@@ -26,8 +26,8 @@ use skep_proto::pb::{self, DataChoice};
 
 use crate::api::data::{admit, admit_rollback, admit_service, rebind, removal};
 use crate::api::service_progress::placement_reason;
-use crate::api::single_writer::check_removal;
 use crate::fixture::{World, node_id, nodes, replicated};
+use crate::requests::node_removal::check_removal;
 use crate::stack::StackTransaction;
 use crate::stack::deploy::deploy;
 use crate::stack::rollback::rollback;

@@ -16,7 +16,7 @@ mod handover_verdict;
 pub(crate) mod login;
 pub mod lookup;
 pub mod network;
-pub(crate) mod node_removal;
+pub mod node_removal;
 pub(crate) mod owner;
 pub mod rollout;
 mod room;

@@ -3,8 +3,6 @@
 
 use skep_proto::model::{DesiredState, NodeId, NodeState, Task};
 
-// Releases have this function here.
-pub use super::node_removal::check_removal;
 use crate::store::State;
 
 /// Returns a message if a task is ready to start but must wait for an older task in its slot. The

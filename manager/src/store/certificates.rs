@@ -194,12 +194,6 @@ impl State {
         }
     }
 
-    /// Returns the status of each certificate that a route needs.
-    pub fn certificate_statuses(&self, now: Moment) -> impl Iterator<Item = CertificateStatus> {
-        let used = self.certificates.hosts.values().filter(|it| it.source() != CertificateSource::Unspecified);
-        used.filter(|it| !it.shares_wildcard).map(move |record| self.certificates.status(record, now))
-    }
-
     /// Switches ACME off in a restored state, before a manager starts with it.
     pub fn switch_acme_off(&mut self) {
         let issuers = &mut Arc::make_mut(&mut self.certificates).issuers;

@@ -6,7 +6,6 @@ use crate::container::{BlockLimitKind, Resources};
 
 /// A limit that the kernel would refuse.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum InvalidLimit {
     /// The CPU limit is specified in two ways: as a number of CPUs, and as a quota or period.
     #[error("set either a number of CPUs or a CPU quota and period, not both")]

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 /// A cgroup operation failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum CgroupError {
     /// The directory of a cgroup could not be created.
     #[error("create the cgroup {}", dir.display())]

@@ -7,7 +7,6 @@ use super::ContainerId;
 /// A container option is invalid or not supported on this machine. Each error text is written to
 /// follow the words "failed to". The runtime has made no changes when it returns this error.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum OptionError {
     /// A mount is not valid.
     #[error("mount something at {target}: {reason}")]

@@ -9,7 +9,6 @@ use crate::security::user::UnknownUser;
 /// An operation on the files of a container failed. Paths in this type are paths in the container,
 /// unless the comment of the field says otherwise.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum FilesError {
     /// The path does not exist.
     #[error("find {path}: the container has no such file or directory")]

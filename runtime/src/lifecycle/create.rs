@@ -163,7 +163,7 @@ impl ContainerBuilder<'_> {
         spec: &ContainerSpec,
         image: &Image,
     ) -> Result<WatchdogConfig, RuntimeError> {
-        let path = watchdog::disk::file_path(&self.runtime.config.run_dir);
+        let path = watchdog::refresh_file::file_path(&self.runtime.config.run_dir);
         Ok(WatchdogConfig {
             path,
             boot_id: self.runtime.boot_id.clone(),

@@ -15,7 +15,6 @@ use crate::security::UnknownCapability;
 
 /// An operation on a container failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RuntimeError {
     /// No container has this id.
     #[error("find container {id}: this node has no such container")]

@@ -57,7 +57,7 @@ impl Runtime {
             end::remove_dir(&host_setup::base_layer(&self.config.data_dir)),
             end::remove_dir(&host_setup::step_base_layer(&self.config.data_dir)),
         ];
-        let _ = fs::remove_file(watchdog::disk::file_path(&self.config.run_dir));
+        let _ = fs::remove_file(watchdog::refresh_file::file_path(&self.config.run_dir));
         // Ignore errors. Removal fails if the caller still has files in the directory, and those
         // must stay.
         let _ = fs::remove_dir(&self.config.run_dir);

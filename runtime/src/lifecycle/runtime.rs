@@ -83,16 +83,8 @@ impl Runtime {
         Self::blocking(move || Self::open_with(Backend::full(&config, NetworkSettings::default())?, config, None)).await
     }
 
-    /// Like [`Self::open`], but `keeper` answers the DNS queries. The runtime starts the keeper for
-    /// its first container.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Self::open`].
-    pub async fn open_with_keeper(config: RuntimeConfig, keeper: Keeper) -> Result<Arc<Self>, RuntimeError> {
-        Self::open_with_settings(config, keeper, NetworkSettings::default()).await
-    }
-
-    /// Like [`Self::open_with_keeper`], but with the operator's settings for networks and DNS.
+    /// Like [`Self::open`], but with the operator's settings for networks and DNS, and `keeper` answers the
+    /// DNS queries. The runtime starts the keeper for its first container.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::open`].
@@ -243,9 +235,9 @@ impl Runtime {
     /// its container after its timeout.
     pub fn refresh_watchdog(&self, at: Duration) -> Result<(), RuntimeError> {
         let dir = &self.config.run_dir;
-        let path = watchdog::disk::file_path(dir);
+        let path = watchdog::refresh_file::file_path(dir);
         let refresh = watchdog::WatchdogRefresh { boot_id: self.boot_id.clone(), at };
-        let written = fs::create_dir_all(dir).and_then(|()| watchdog::disk::write(&path, &refresh));
+        let written = fs::create_dir_all(dir).and_then(|()| watchdog::refresh_file::write(&path, &refresh));
         written.map_err(create::file_error("write", &path))
     }
 
@@ -253,7 +245,7 @@ impl Runtime {
     /// has been no refresh since boot.
     #[must_use]
     pub fn watchdog_refreshed_at(&self) -> Option<Duration> {
-        watchdog::disk::read(&watchdog::disk::file_path(&self.config.run_dir), &self.boot_id)
+        watchdog::refresh_file::read(&watchdog::refresh_file::file_path(&self.config.run_dir), &self.boot_id)
     }
 
     /// Creates a container with its namespaces, root filesystem, cgroups and network. The program

@@ -42,7 +42,4 @@ pub mod tag;
 pub use codec::{FileLimits, LineSplitter};
 pub use config::{JsonFile, LogConfig, LogOptionError, ReceiverConfig, SyslogConfig, SyslogFormat, SyslogServer};
 pub use directory::paths_in_order;
-pub use forward as net;
 pub use line::{LogItem, LogLine, LogQuery, Stream};
-
-pub use self::file as disk;

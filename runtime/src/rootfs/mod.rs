@@ -34,7 +34,6 @@
 
 pub mod extras;
 pub mod mounts;
-pub mod prepared;
 pub mod sys;
 pub mod targets;
 pub mod tmpfs;

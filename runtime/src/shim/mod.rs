@@ -91,7 +91,6 @@ pub mod sysctl;
 pub(crate) mod user_namespace;
 mod watchdog;
 
-pub use datagram as net;
 pub use process::main;
 
 /// Another path to [`main`].

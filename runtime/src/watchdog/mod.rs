@@ -25,4 +25,3 @@ mod policy;
 pub mod refresh_file;
 
 pub use policy::{Watchdog, WatchdogAction, WatchdogRefresh};
-pub use refresh_file as disk;

@@ -21,4 +21,4 @@ mod task;
 mod verdict;
 
 pub use control::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
-pub use notify::{post_message, post_to_webhook};
+pub use notify::post_message;

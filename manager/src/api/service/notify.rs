@@ -4,7 +4,6 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
 use http::{Request, StatusCode, Uri};
 use skep_common::web::WebOptions;
 use skep_proto::pb;
@@ -65,19 +64,11 @@ pub(super) fn status(state: &State) -> Option<pb::NotifyStatus> {
     (!url.is_empty()).then(|| pb::NotifyStatus { error: error.clone(), waiting: to_u32(outbox.len()) })
 }
 
-/// Posts JSON to a URL.
-///
-/// # Errors
-/// If the receiver does not accept it. The error omits the answer's body, which may repeat the URL.
-pub async fn post_to_webhook(store: &Store, url: &str, json: String) -> io::Result<()> {
-    let request = Request::post(url).header(CONTENT_TYPE, "application/json").body(Bytes::from(json));
-    post_message(store, request).await
-}
-
 /// Sends the request of a [`Webhook`].
 ///
 /// # Errors
-/// Like [`post_to_webhook`]. The kind `InvalidData` means that the receiver works, and has refused the request.
+/// If the receiver does not accept it. The error omits the answer's body, which may repeat the URL.
+/// The kind `InvalidData` means that the receiver works, and has refused the request.
 pub async fn post_message(store: &Store, request: Result<Request<Bytes>, http::Error>) -> io::Result<()> {
     let request = request.map_err(io::Error::other)?;
     let posting = async { store.web().await.send(request, &WebOptions::default()).await };

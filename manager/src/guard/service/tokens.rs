@@ -7,7 +7,7 @@ use skep_proto::model::{ApiToken, ApiTokenId, BearerToken};
 use tonic::Status;
 
 use crate::guard::GuardError;
-use crate::guard::identity::{authenticate, valid_token};
+use crate::guard::identity::authenticate;
 use crate::store::Store;
 use crate::sys;
 
@@ -37,11 +37,6 @@ impl ApiTokens {
     #[must_use]
     pub fn has_login_rules(&self) -> bool {
         self.0.read().login_rules().next().is_some()
-    }
-
-    /// Waits until a token is removed or expires, and returns the refusal.
-    pub async fn until_invalid(&self, id: ApiTokenId) -> Status {
-        until_refused(|| valid_token(&self.0.read(), id, sys::now()).map(drop)).await
     }
 }
 
