@@ -12,10 +12,10 @@ use std::io;
 use std::sync::Arc;
 
 use ring::hmac;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{AlertDescription, ClientConfig, ConnectionCommon, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{AlertDescription, ClientConfig, ConnectionCommon, RootCertStore};
+use skep_common::tls::AnyCertificate;
 use skep_proto::model::{BearerToken, RootDigest};
 use skep_proto::tls::{provider, verifier};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -56,7 +56,7 @@ pub async fn connect_to_swarm(
     token: Option<&BearerToken>,
 ) -> io::Result<client::TlsStream<TcpStream>> {
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13]);
-    let later = Arc::new(DeferredVerifier(provider().signature_verification_algorithms));
+    let later = Arc::new(AnyCertificate::WithItsKey);
     let builder = builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(later);
     let mut config = builder.with_no_client_auth();
     config.alpn_protocols = vec![ALPN.to_vec()];
@@ -100,44 +100,5 @@ fn explain(error: io::Error) -> io::Error {
         Some(rustls::Error::AlertReceived(AlertDescription::AccessDenied)) => io::Error::other(NO_MANAGER),
         Some(_) => io::Error::other(OTHER_SERVER),
         None => error,
-    }
-}
-
-/// Checks only that the server has the key of its certificate. [`connect`] checks its identity.
-#[derive(Debug)]
-struct DeferredVerifier(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for DeferredVerifier {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
     }
 }

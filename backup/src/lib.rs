@@ -27,5 +27,5 @@ pub use restore::{LostFiles, Replicas};
 pub use skep_wire::backup::new_recovery_key;
 pub use storage::{
     FolderList, FolderStorage, S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage, Storage,
-    StoredObject, TARGET_MARKER, decode_text, is_object_name, probe, retrying,
+    StoredObject, TARGET_MARKER, is_object_name, probe, retrying,
 };

@@ -11,7 +11,6 @@ use tonic::Code;
 
 use crate::connect::Daemon;
 use crate::exit::Exit;
-use crate::json::spec::spec_or_null;
 use crate::output::print;
 
 /// The default port, so that bookmarks stay valid.
@@ -56,7 +55,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &DashboardFlags) -> anyhow::Resu
     daemon.follow_managers();
     let (channel, authorization) = daemon.parts();
     let authorization = authorization.as_deref().map(str::parse).transpose()?;
-    let (dashboard, mut codes) = Dashboard::with_codes(channel, spec_or_null, authorization);
+    let (dashboard, mut codes) = Dashboard::with_codes(channel, authorization);
     let link = move |code: &str| format!("  http://{address}/ui/login?code={code}\n");
     print(&format!("The dashboard runs until you press Ctrl+C. This link logs in once:\n{}", link(&codes.borrow())))?;
     tokio::spawn(async move {

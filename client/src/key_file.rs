@@ -29,7 +29,7 @@ pub(crate) fn read_key(path: &Path) -> anyhow::Result<String> {
 pub(crate) fn key_text(bytes: Vec<u8>) -> anyhow::Result<String> {
     String::from_utf8(bytes).or_else(|error| {
         let text = decode_text(error.as_bytes());
-        ensure!(!text.contains(char::REPLACEMENT_CHARACTER), "it is no text in UTF-8 or UTF-16; save it as UTF-8");
+        ensure!(!text.contains(char::REPLACEMENT_CHARACTER), "it is no text in UTF-8; save it as UTF-8");
         Ok(text)
     })
 }
@@ -47,21 +47,23 @@ mod tests {
     #[test]
     fn each_encoding_gives_the_same_key() {
         for key in ["correct horse", "caf\u{e9} au lait !"] {
-            for text in [format!("{key}\r\n"), format!("\u{feff}{key}\r\n")] {
-                let wide = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect::<Vec<u8>>();
-                for file in [text.clone().into_bytes(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
-                    let stored = skep_proto::model::recovery_key::to_store(&read(&file).unwrap());
-                    assert_eq!(stored.as_deref(), Ok(key), "{file:?}");
-                }
+            let text = format!("\u{feff}{key}\r\n");
+            let wide = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect::<Vec<u8>>();
+            for file in [key.into(), text.clone().into_bytes(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
+                let stored = skep_proto::model::recovery_key::to_store(&read(&file).unwrap());
+                assert_eq!(stored.as_deref(), Ok(key), "{file:?}");
             }
         }
     }
 
     #[test]
     fn file_without_a_text_is_not_called_a_wrong_key() {
-        for (file, expected) in
-            [(&b""[..], "is empty"), (b"\xef\xbb\xbf\r\n", "is empty"), (b"caf\xe9 au lait", "as UTF-8")]
-        {
+        for (file, expected) in [
+            (&b""[..], "is empty"),
+            (b"\xef\xbb\xbf\r\n", "is empty"),
+            (b"caf\xe9 au lait", "as UTF-8"),
+            (b"f\0\xe9\0", "as UTF-8"),
+        ] {
             assert!(read(file).unwrap_err().contains(expected), "{file:?}");
         }
     }

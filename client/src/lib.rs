@@ -39,7 +39,6 @@ pub(crate) mod dashboard;
 mod deferred;
 pub(crate) mod docker;
 pub(crate) mod error;
-mod exit;
 pub(crate) mod flags;
 pub(crate) mod format;
 mod help;
@@ -85,7 +84,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
-pub(crate) use skep_api::json;
+pub(crate) use skep_api::{exit, json};
 
 pub use crate::exit::Exit;
 

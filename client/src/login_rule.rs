@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use skep_common::text::decode;
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 
 use crate::connect::Daemon;
-use crate::key_file::{key_text, read_small};
+use crate::key_file::read_small;
 use crate::output::{print, print_to_stderr};
 use crate::token::parse_life;
 
@@ -46,12 +47,14 @@ pub(crate) struct RuleFlags {
 }
 
 async fn read(path: Option<&Path>, what: &'static str) -> anyhow::Result<String> {
-    let text = match path {
-        None => String::new(),
-        Some(path) if path == Path::new("-") => crate::secret::ask(&format!("The {what}: "), what).await?,
-        Some(path) => read_small(path).and_then(key_text).with_context(|| format!("read {}", path.display()))?,
+    let Some(path) = path else { return Ok(String::new()) };
+    let action = || format!("read {}", path.display());
+    let bytes = if path == Path::new("-") {
+        crate::secret::ask(&format!("The {what}: "), what).await?.into_bytes()
+    } else {
+        read_small(path).with_context(action)?
     };
-    Ok(text.trim_start_matches('\u{feff}').trim().to_owned())
+    Ok(decode(&bytes).exact().with_context(action)?.trim().to_owned())
 }
 
 impl RuleFlags {

@@ -14,12 +14,16 @@ pub mod kept_volume;
 pub mod kernel;
 pub mod label;
 pub mod name;
+pub mod path;
 pub mod project_volume;
 pub mod reach;
 pub mod request_path;
+pub mod shell;
 pub mod size;
 pub mod sys;
 pub mod terminal;
+pub mod text;
+pub mod tls;
 pub mod web;
 
 pub use container_id::ContainerId;

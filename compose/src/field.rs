@@ -141,7 +141,9 @@ impl<'a> Field<'a> {
     /// Returns the words of a command. A single string is split into words as in a shell.
     pub(crate) fn words(self) -> Result<Vec<String>> {
         if self.is_text() {
-            return Ok(self.parsed("a command whose quotes are closed", text::words)?.unwrap_or_default());
+            return Ok(self
+                .parsed("a command whose quotes are closed", skep_common::shell::words)?
+                .unwrap_or_default());
         }
         self.texts()
     }

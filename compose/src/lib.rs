@@ -33,7 +33,7 @@ mod yaml;
 pub use convert::{
     BuildSection, LocalFiles, PathFacts, ProjectMount, SERVICE_CONTEXT, ServiceBuild, ServiceCheck, Stack,
 };
+pub use load::check_env_files;
 pub use load::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, absolute as absolute_path, load};
-pub use load::{check_env_files, env_text};
 pub use remark::{ComposeError, Place, Remark, Remarks};
 pub use yaml::compose_text;

@@ -1,4 +1,4 @@
-//! Parses durations and command lines.
+//! Parses durations, and finds the word that a typo stands for.
 
 use skep_common::duration;
 
@@ -6,28 +6,6 @@ use skep_common::duration;
 pub(crate) fn duration_ms(text: &str) -> Option<u64> {
     let nanos = if text.is_empty() { 0 } else { u64::try_from(duration::parse(text)?.as_nanos()).ok()? };
     Some(nanos.div_ceil(1_000_000))
-}
-
-/// Splits a command into words as a shell does. Returns `None` if a closing quotation mark is
-/// missing.
-pub(crate) fn words(text: &str) -> Option<Vec<String>> {
-    let (mut all, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    let mut letters = text.chars();
-    while let Some(letter) = letters.next() {
-        match (letter, quote) {
-            _ if quote == Some(letter) => quote = None,
-            ('\\', None | Some('"')) => match letters.next()? {
-                '\n' => {}
-                next if quote.is_none() || "\"\\$`".contains(next) => word.get_or_insert_default().push(next),
-                next => word.get_or_insert_default().extend(['\\', next]),
-            },
-            ('"' | '\'', None) => (quote, word) = (Some(letter), Some(word.unwrap_or_default())),
-            (' ' | '\t' | '\n' | '\r', None) => all.extend(word.take()),
-            _ => word.get_or_insert_default().push(letter),
-        }
-    }
-    all.extend(word);
-    quote.is_none().then_some(all)
 }
 
 /// Returns the known word that is most similar to a misspelled word.
@@ -44,14 +22,5 @@ mod tests {
     fn durations_are_rounded_up_to_milliseconds() {
         assert_eq!(["", "0", "10us", "250ms", "1m30s"].map(duration_ms), [0, 0, 1, 250, 90_000].map(Some));
         assert_eq!(["30", "-1s", "10000000h"].map(duration_ms), [None; 3]);
-    }
-
-    #[test]
-    fn commands_are_split_as_in_a_shell() {
-        assert_eq!(
-            words("sh -c 'a \"b\"' \"\\\"\\d\" e\\ f \\\n ''").unwrap(),
-            ["sh", "-c", "a \"b\"", "\"\\d", "e f", ""]
-        );
-        assert_eq!(words("echo 'a"), None);
     }
 }

@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use clap::builder::Resettable;
 use clap::error::{ContextKind, ErrorKind};
@@ -102,10 +102,10 @@ pub fn load(file: Option<&Path>) -> Result<DaemonOptions, ConfigError> {
 /// Parses one command line, in which each flag has its words from `given`, or else from the file.
 fn complete(file: Option<&Path>, given: impl Fn(&Arg) -> Option<Vec<OsString>>) -> Result<DaemonOptions, ConfigError> {
     let path = file.unwrap_or(Path::new(DEFAULT_FILE));
-    let text = match fs::read(path) {
+    let text = match skep_common::text::read(path) {
         Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => {
             check_no_misspelt_file(path)?;
-            Vec::new()
+            String::new()
         }
         read => read.map_err(|source| ConfigError::Read { path: path.to_owned(), source })?,
     };
@@ -169,14 +169,13 @@ type Entries = Vec<(String, Vec<OsString>)>;
 /// Reads the file twice. The first pass finds the shape of each value. So the second pass can ask
 /// for the text of each scalar, and `1.10` does not become `1.1`. Errors that the second pass
 /// returns get the line at which it stands.
-fn parse(text: &[u8]) -> Result<Entries, serde_yaml::Error> {
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-    let shape: Value = serde_yaml::from_slice(text)?;
+fn parse(text: &str) -> Result<Entries, serde_yaml::Error> {
+    let shape: Value = serde_yaml::from_str(text)?;
     if shape.is_null() {
         return Ok(Vec::new());
     }
     let command = without_requirements(command());
-    serde_yaml::Deserializer::from_slice(text).deserialize_map(Document { command: &command, shape: &shape })
+    serde_yaml::Deserializer::from_str(text).deserialize_map(Document { command: &command, shape: &shape })
 }
 
 struct Document<'a> {
@@ -303,6 +302,8 @@ impl<'de> Visitor<'de> for Values<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn options(text: &str, flags: &[&str]) -> Result<DaemonOptions, String> {

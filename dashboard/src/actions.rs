@@ -161,7 +161,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         form.card.form method="post" action=(action.url(name)) {
             h2 #question { (label) " " (shown) @if to > 0 { " to " (unit) " " (to) } "?" }
             p { (effect) }
-            @if let Some((current, target)) = versions { (diff::between(view.spec_format, current, target)) }
+            @if let Some((current, target)) = versions { (diff::between(current, target)) }
             @if let Some(count) = replicas { label { "Replicas" input type="number" name="replicas" min="0" value=(count) required; } }
             (details)
             input type="hidden" name="to" value=(to);

@@ -1,25 +1,17 @@
 //! Calls the gRPC API in the name of one user.
 
-use std::convert::Infallible;
-use std::fmt;
-use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::http::{self, StatusCode};
-use futures_util::TryFutureExt;
-use futures_util::future::BoxFuture;
+use axum::http::StatusCode;
+use skep_api::link::ApiLink;
 use skep_proto::model::rights::PEER_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::rights_client::RightsClient;
-use tonic::body::Body;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
-use tower::{Service, ServiceExt};
 
 /// Time limit of a read. It is longer than a manager waits for a leader, so that the manager can
 /// say why there is none.
@@ -29,40 +21,6 @@ pub(crate) const READ_TIME_MAX: Duration = Duration::from_secs(5);
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(crate) type UserChannel = InterceptedService<ApiLink, UserClient>;
-
-type PendingReply<E> = BoxFuture<'static, Result<http::Response<Body>, E>>;
-
-/// The way to the gRPC API of a daemon.
-#[derive(Clone)]
-pub enum ApiLink {
-    /// A connection.
-    Remote(Channel),
-    /// A function within the daemon.
-    Inside(Arc<dyn Fn(http::Request<Body>) -> PendingReply<Infallible> + Send + Sync>),
-}
-
-impl fmt::Debug for ApiLink {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ApiLink")
-    }
-}
-
-impl Service<http::Request<Body>> for ApiLink {
-    type Response = http::Response<Body>;
-    type Error = tonic::transport::Error;
-    type Future = PendingReply<Self::Error>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        match self {
-            Self::Remote(channel) => Box::pin(channel.clone().oneshot(request)),
-            Self::Inside(answer) => Box::pin(TryFutureExt::map_err(answer(request), |never| match never {})),
-        }
-    }
-}
 
 /// The connection to the daemon, with the metadata of one user.
 #[derive(Clone)]

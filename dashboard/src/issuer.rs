@@ -7,13 +7,14 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
+use skep_api::link::ApiLink;
 use skep_proto::model::rights::PEER_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::rights_client::RightsClient;
 use tonic::transport::Channel;
 
 use crate::Dashboard;
-use crate::client::{ApiLink, READ_TIME_MAX, UserClient, within};
+use crate::client::{READ_TIME_MAX, UserClient, within};
 use crate::server::Site;
 use crate::session::header;
 

@@ -32,7 +32,5 @@ mod summary;
 mod terminal;
 mod view;
 
-pub use client::ApiLink;
-pub use diff::SpecFormat;
 pub use problems::{UNDELIVERED_ID, find_problems, list_problems};
 pub use server::{Dashboard, TokenCheck};

@@ -16,6 +16,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use hyper::body::Incoming;
 use maud::Markup;
 use serde::Deserialize;
+use skep_api::link::ApiLink;
 use skep_proto::model::rights::PEER_HEADER;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -24,10 +25,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::client::{ApiLink, UserClient, explain, http_status, is_outage};
+use crate::client::{UserClient, explain, http_status, is_outage};
 use crate::session::{BrowserSession, BrowserSessions, header, is_same, is_same_origin, new_secret};
 use crate::view::{ClusterView, PageQuery, ReplyCache};
-use crate::{SpecFormat, actions, assets, issuer, layout, logs, pages, terminal};
+use crate::{actions, assets, issuer, layout, logs, pages, terminal};
 
 /// Maximum size of a form. A larger one is refused.
 const FORM_BYTES_MAX: usize = 4 << 10;
@@ -61,7 +62,6 @@ pub(crate) struct Site {
     login: LoginMethod,
     sessions: BrowserSessions,
     pub cache: ReplyCache,
-    pub spec_format: SpecFormat,
 }
 
 /// The user of a request.
@@ -83,30 +83,20 @@ impl Dashboard {
 
     /// Returns a dashboard for HTTPS, whose users log in with their API tokens.
     #[must_use]
-    pub fn with_tokens(daemon: Channel, spec_format: SpecFormat) -> Self {
-        Self::new(daemon, spec_format, LoginMethod::Token)
+    pub fn with_tokens(daemon: Channel) -> Self {
+        Self::new(daemon, LoginMethod::Token)
     }
 
     /// Returns a dashboard for loopback, whose calls have the metadata `authorization`. Also returns
     /// the code for `/ui/login?code=CODE`. Each login replaces the code.
     #[must_use]
-    pub fn with_codes(
-        daemon: Channel,
-        spec_format: SpecFormat,
-        authorization: Option<AsciiMetadataValue>,
-    ) -> (Self, watch::Receiver<String>) {
+    pub fn with_codes(daemon: Channel, authorization: Option<AsciiMetadataValue>) -> (Self, watch::Receiver<String>) {
         let (next, codes) = watch::channel(new_secret());
-        (Self::new(daemon, spec_format, LoginMethod::Code { next, authorization }), codes)
+        (Self::new(daemon, LoginMethod::Code { next, authorization }), codes)
     }
 
-    fn new(daemon: Channel, spec_format: SpecFormat, login: LoginMethod) -> Self {
-        let site = Arc::new(Site {
-            daemon,
-            login,
-            sessions: BrowserSessions::default(),
-            cache: ReplyCache::default(),
-            spec_format,
-        });
+    fn new(daemon: Channel, login: LoginMethod) -> Self {
+        let site = Arc::new(Site { daemon, login, sessions: BrowserSessions::default(), cache: ReplyCache::default() });
         let router = Router::new()
             .route("/ui/actions/{action}/{name}", get(page).post(actions::run))
             .route("/ui/sockets/logs", get(logs::open))
@@ -297,7 +287,7 @@ async fn page(
 ) -> Response {
     let is_refresh = headers.contains_key("dashboard-refresh");
     let query = PageQuery { has_key: visitor.session.has_key_in(&headers), ..query };
-    let view = match ClusterView::open(&site.cache, site.spec_format, visitor.client, query, is_refresh).await {
+    let view = match ClusterView::open(&site.cache, visitor.client, query, is_refresh).await {
         Ok(view) => view,
         Err(status) => {
             visitor.session.ended.cancel();

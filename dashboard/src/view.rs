@@ -24,7 +24,6 @@ use skep_proto::pb::volumes_client::VolumesClient;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::SpecFormat;
 use crate::client::{READ_TIME_MAX, UserClient, is_outage, reference, within};
 use crate::html::now_ms;
 use crate::summary::{NodeSummary, ServiceSummary, TaskSummary};
@@ -92,7 +91,6 @@ impl ReplyCache {
 /// The cluster as one request sees it.
 pub(crate) struct ClusterView<'a> {
     cache: &'a ReplyCache,
-    pub spec_format: SpecFormat,
     pub query: PageQuery,
     pub caller: pb::CallerReply,
     /// The first failure to reach the managers. Later reads do not try again.
@@ -119,7 +117,6 @@ impl<'a> ClusterView<'a> {
     /// Asks for the user's rights. Fails only if the user's token is not valid.
     pub(crate) async fn open(
         cache: &'a ReplyCache,
-        spec_format: SpecFormat,
         client: UserClient,
         query: PageQuery,
         is_refresh: bool,
@@ -131,7 +128,6 @@ impl<'a> ClusterView<'a> {
         };
         let mut view = Self {
             cache,
-            spec_format,
             query,
             caller: pb::CallerReply::default(),
             outage: OnceLock::new(),

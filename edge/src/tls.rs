@@ -6,13 +6,13 @@ use std::sync::{Arc, LazyLock};
 
 use parking_lot::RwLock;
 use ring::digest::{SHA256, digest};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::{Ticketer, default_provider, sign};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, ServerConnection, SignatureScheme};
+use rustls::{ClientConfig, RootCertStore, ServerConfig, ServerConnection};
+use skep_common::tls::AnyCertificate;
 
 use crate::{ChallengeAnswer, EdgeConfig, EdgeError, PEER_NAME, PeerTls, PemIdentity};
 
@@ -170,51 +170,18 @@ pub(crate) fn is_peer(connection: &ServerConnection) -> bool {
     leaf.is_some_and(|leaf| rustls::client::verify_server_name(&leaf, &peer_name()).is_ok())
 }
 
-/// Returns the settings for tasks that speak only HTTPS.
+/// Returns the settings for tasks that speak only HTTPS. Such programs sign their own certificates,
+/// and the connection does not leave the node.
 pub(crate) fn task_config() -> Result<Arc<ClientConfig>, rustls::Error> {
     static CONFIG: LazyLock<Result<Arc<ClientConfig>, rustls::Error>> = LazyLock::new(|| {
         let builder =
             ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions()?;
-        Ok(Arc::new(builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyTask)).with_no_client_auth()))
+        Ok(Arc::new(
+            builder
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(AnyCertificate::Unchecked))
+                .with_no_client_auth(),
+        ))
     });
     CONFIG.clone()
-}
-
-/// Accepts each certificate. Such programs sign their own, and the connection does not leave the node.
-#[derive(Debug)]
-struct AnyTask;
-
-impl ServerCertVerifier for AnyTask {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
-    }
 }

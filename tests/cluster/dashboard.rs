@@ -233,7 +233,7 @@ fn failed_deploy_leads_to_its_logs_and_changes(browser: &Browser<'_>, machine: &
     browser.click("li[contains(., 'shop was rolled back')]", "Last logs");
     browser.see("sold-42");
     browser.open(&format!("{LOCAL}/ui/stacks/shop/history"));
-    browser.see("+ Mounts[/cache].Type: tmpfs");
+    browser.see("Target=/cache");
     browser.click("header", "Roll back");
     browser.see("Roll back shop to revision 1?");
     skep(machine, "stack rm shop");

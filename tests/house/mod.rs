@@ -26,7 +26,7 @@ const CRATES: [(&str, &[&str]); 21] = [
     ("builder", &["image", "network", "runtime", "engine"]),
     ("history", &["proto", "runtime"]),
     ("compose", &["proto"]),
-    ("dashboard", &["proto"]),
+    ("dashboard", &["proto", "api"]),
     ("manager", &["proto", "api"]),
     ("agent", &["proto", "api", "edge", "image", "network", "runtime", "engine", "history"]),
     ("docker", &["proto", "api", "image", "network", "runtime", "engine", "builder"]),

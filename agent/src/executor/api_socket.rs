@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use skep_common::path::clean_path;
 use skep_proto::model::{API_SOCKET_LABEL, TaskId};
 use skep_runtime::ContainerSpec;
 use skep_runtime::container::{Mount, MountAccess, MountSource, Propagation};
-use skep_runtime::rootfs::targets;
 use skep_runtime::security::selinux::Relabel;
 
 use super::task_dir::TaskDir;
@@ -38,7 +38,7 @@ impl ApiSocketMounts {
         let Some(target) = spec.labels.get(API_SOCKET_LABEL).cloned() else { return Ok(()) };
         dir.create()?;
         self.0.as_ref().ok_or(io::ErrorKind::Unsupported)?.open(task, &dir.api_socket())?;
-        spec.relabel.extend([(targets::clean(&target), Relabel::Private)]);
+        spec.relabel.extend([(clean_path(&target), Relabel::Private)]);
         let source = MountSource::Path { path: dir.api_socket(), subpath: String::new(), recursive: false };
         spec.mounts.push(Mount { target, source, access: MountAccess::ReadOnly, propagation: Propagation::default() });
         Ok(())

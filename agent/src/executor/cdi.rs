@@ -5,13 +5,9 @@
 
 use std::path::PathBuf;
 
-use saphyr_parser::{Event, Parser};
 use serde_json::Value;
 use skep_runtime::ContainerSpec;
 use skep_runtime::container::{Device, Mount, MountAccess, MountSource, Propagation};
-
-/// Maximum nesting of lists and maps in a file. The specification uses seven levels.
-const DEPTH_MAX: usize = 16;
 
 /// One device in a CDI file.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,7 +31,7 @@ pub struct CdiDevice {
 /// # Errors
 /// Returns a message that describes the first problem in the file.
 pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
-    let file: Value = serde_json::from_str(text).or_else(|_| read_yaml(text))?;
+    let file: Value = serde_yaml::from_str(text).map_err(|error| format!("it is neither JSON nor YAML: {error}"))?;
     let kind = word(&file["kind"]);
     let (_, class) = kind.split_once('/').ok_or("its kind must be VENDOR/CLASS")?;
     let read = |device: &Value| {
@@ -105,35 +101,7 @@ fn items(list: &Value) -> &[Value] {
 
 /// Converts a string or a number to a string. Returns an empty string for any other value.
 fn word(value: &Value) -> String {
-    value.as_str().map(str::to_owned).or_else(|| value.as_u64().map(|number| number.to_string())).unwrap_or_default()
-}
-
-/// Parses the first YAML document in `text`. Every scalar becomes a string.
-fn read_yaml(text: &str) -> Result<Value, String> {
-    // A stack with the values of each open list or map. In a map, keys and values alternate.
-    let mut open: Vec<Vec<Value>> = Vec::new();
-    for event in Parser::new_from_str(text) {
-        let value = match event.map_err(|error| format!("it is neither JSON nor YAML: {error}"))?.0 {
-            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() < DEPTH_MAX => {
-                open.push(Vec::new());
-                continue;
-            }
-            Event::SequenceStart(..) | Event::MappingStart(..) | Event::Alias(_) => {
-                return Err("it has an alias or too many levels".to_owned());
-            }
-            Event::Scalar(text, ..) => Value::String(text.to_string()),
-            Event::SequenceEnd => Value::Array(open.pop().unwrap_or_default()),
-            Event::MappingEnd => {
-                open.pop().unwrap_or_default().chunks_exact(2).map(|pair| (word(&pair[0]), pair[1].clone())).collect()
-            }
-            _ => continue,
-        };
-        match open.last_mut() {
-            Some(values) => values.push(value),
-            None => return Ok(value),
-        }
-    }
-    Err("it is empty".to_owned())
+    value.as_str().map(str::to_owned).or_else(|| value.as_number().map(ToString::to_string)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -170,7 +138,7 @@ containerEdits:
     #[test]
     fn only_valid_cdi_files_are_accepted() {
         let json = r#"{"kind": "a.b/c", "devices": [{"name": "x", "containerEdits": {"hooks": [{}], "additionalGids": [44]}}]}"#;
-        let device = read_devices(json).unwrap().remove(0);
+        let device = read_devices(&json.replace(' ', "\n\t")).unwrap().remove(0);
         assert_eq!((device.name.as_str(), device.has_hooks, device.groups), ("a.b/c=x", true, vec!["44".to_owned()]));
         for bad in ["", "[", "text", "kind: gpu", "{kind: a/b, devices: [{}]}", &"[".repeat(99)] {
             assert!(read_devices(bad).is_err(), "{bad}");

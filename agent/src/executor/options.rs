@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use skep_common::path::clean_path;
 use skep_common::project_volume::SENT_LABEL;
 use skep_engine::container::{ContainerConfig, ContainerError, HealthCheck, HealthTest, LogChoice, VolumeMount};
 use skep_proto::model::backup::TRIAL_LABEL;
@@ -18,7 +19,6 @@ use skep_runtime::container::{
     BlockLimit, BlockLimitKind, Device, Mount, MountAccess, MountSource, NamespaceMode, NodeIsolation, Propagation,
     SeccompProfile, StdinMode, Ulimit,
 };
-use skep_runtime::rootfs::targets;
 use skep_runtime::security::selinux::{self, Relabel};
 use skep_runtime::{ContainerSpec, Resources};
 
@@ -87,7 +87,7 @@ pub fn add_options(
         propagation: Propagation::default(),
     });
     spec.mounts.extend(files);
-    spec.relabel.extend(wanted.files().map(|(kind, file)| (targets::clean(&file.path(kind)), Relabel::Private)));
+    spec.relabel.extend(wanted.files().map(|(kind, file)| (clean_path(&file.path(kind)), Relabel::Private)));
     config.health = (wanted.health != model::HealthCheck::default()).then(|| health(&wanted.health));
     let host_ports = order.template.ports.iter().filter(|port| port.mode == model::PublishMode::Host);
     config.exposed_ports.extend(host_ports.map(|port| format!("{}/{}", port.target, port.protocol)));

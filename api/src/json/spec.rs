@@ -2,17 +2,12 @@
 
 use serde_json::{Value, json};
 use skep_proto::model::autoscale::millis_text;
-use skep_proto::model::{Constraint, PortConfig, PublishMode, ServiceSpec, UpdateConfig};
+use skep_proto::model::{Constraint, PortConfig, PublishMode, UpdateConfig};
 use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
 use super::container::{container, log_driver};
 use super::parts::{each_or_null, map_or_null, nanos, number_or_null, or_null, text_or_null, true_or_null};
-
-/// Returns the spec of a service.
-pub fn service_spec(spec: &ServiceSpec) -> Value {
-    spec_or_null(Some(&spec.into()))
-}
 
 /// Converts a spec from its protobuf message to JSON. Returns null if there is no spec.
 pub fn spec_or_null(spec: Option<&pb::ServiceSpec>) -> Value {

@@ -21,7 +21,7 @@ pub(crate) use self::folder::TEMPORARY_INFIX;
 pub use self::probe::probe;
 pub(crate) use self::probe::put_verified;
 pub use self::retry::retrying;
-pub use self::s3::{S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage, decode_text};
+pub use self::s3::{S3Bucket, S3Credentials, S3Location, S3Request, S3Signer, S3Storage};
 use crate::error::{RepoError, RepoErrorKind, Result};
 
 /// The object that [`probe()`] leaves in a target. A folder without it is not mounted.

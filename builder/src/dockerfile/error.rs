@@ -1,8 +1,5 @@
 //! Mistakes in a Dockerfile, and their places.
 
-/// A value, or the reason of a [`DockerfileError`] whose place the caller knows.
-pub(crate) type Checked<T> = Result<T, String>;
-
 /// The lines of an instruction, counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LineRange {

@@ -1,7 +1,9 @@
 //! Parses the arguments of one instruction.
 
+use skep_wire::build::expand::{json_array, shell_words};
+
 use super::lines::LogicalLine;
-use super::words::{first_word, json_array, shell_words};
+use super::words::first_word;
 use super::{Checked, Heredoc, LineRange, StatementFlags, mount_fields, quoted};
 
 /// The instructions, each with the form of its arguments.

@@ -4,8 +4,9 @@ use std::iter::Peekable;
 use std::str::Lines;
 
 use skep_image_reference::ImageReference;
+use skep_wire::build::expand::shell_words;
 
-use super::words::{first_word, shell_words, unquote};
+use super::words::{first_word, unquote};
 use super::{DockerfileError, LineRange, quoted};
 
 /// The lines between `<<NAME` and `NAME`.

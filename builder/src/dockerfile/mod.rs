@@ -7,11 +7,11 @@
 //! **Why not a crate?** The existing parsers lack heredocs or expansion.
 //!
 //! To learn more, read `lines.rs` for directives, continued lines and heredocs, `instruction.rs`
-//! for arguments and flags, and `expand.rs` for variables. `checks.rs` collects warnings.
+//! for arguments and flags, and `skep_wire::build::expand` for variables.
+//! `checks.rs` collects warnings.
 
 mod checks;
 mod error;
-mod expand;
 mod file;
 mod instruction;
 mod lines;
@@ -20,13 +20,12 @@ mod words;
 
 pub use checks::CheckWarning;
 pub(crate) use checks::Checks;
-pub(crate) use error::Checked;
 pub use error::{DockerfileError, LineRange};
-pub(crate) use expand::{Expander, TextBudget, Variables};
 pub use file::Dockerfile;
 pub(crate) use file::{StageText, parse_trigger};
 pub(crate) use instruction::{CommandForm, Statement, StatementKind};
 pub(crate) use lines::Heredoc;
 pub use lines::check_frontend;
+pub(crate) use skep_wire::build::expand::{Checked, Expander, TextBudget, Variables};
 pub(crate) use skep_wire::build::{decode, quoted};
 pub(crate) use words::{StatementFlags, mount_fields, parse_bool};

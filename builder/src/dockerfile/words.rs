@@ -1,39 +1,13 @@
 //! Splits the text of an instruction into flags and words.
 
+use skep_wire::build::expand::first_shell_word;
+
 use super::{Checked, quoted};
 
 /// Returns the text before the first space, and the trimmed rest.
 pub(super) fn first_word(text: &str) -> (&str, &str) {
     let (word, rest) = text.split_once(|it: char| it.is_ascii_whitespace()).unwrap_or((text, ""));
     (word, rest.trim())
-}
-
-/// Like [`first_word`], but a space does not count in quotes, after `escape` or after `<<`.
-fn first_shell_word(text: &str, escape: Option<char>) -> (&str, &str) {
-    let after_marker = text.strip_prefix("<<-").or(text.strip_prefix("<<")).map_or(text, str::trim_start);
-    let (mut letters, mut quote) = (after_marker.char_indices(), None);
-    while let Some((at, letter)) = letters.next() {
-        match (quote, letter) {
-            (None, _) if letter.is_whitespace() => {
-                let (word, rest) = text.split_at(text.len() - after_marker.len() + at);
-                return (word, rest.trim_start());
-            }
-            (None, '"' | '\'') => quote = Some(letter),
-            _ if quote == Some(letter) => quote = None,
-            (None | Some('"'), _) if escape == Some(letter) => _ = letters.next(),
-            _ => {}
-        }
-    }
-    (text, "")
-}
-
-/// Returns the words of a trimmed text. They keep their quotes.
-pub(super) fn shell_words(mut text: &str, escape: Option<char>) -> impl Iterator<Item = &str> {
-    std::iter::from_fn(move || {
-        let word;
-        (word, text) = first_shell_word(text, escape);
-        (!word.is_empty()).then_some(word)
-    })
 }
 
 /// Removes the quotes and the escape characters of a word.
@@ -48,14 +22,6 @@ pub(super) fn unquote(word: &str, escape: char) -> String {
         }
     }
     plain
-}
-
-/// Returns the strings of a JSON array, or `None` if the text is not one.
-pub(super) fn json_array(text: &str) -> Checked<Option<Vec<String>>> {
-    if serde_json::from_str::<Vec<serde::de::IgnoredAny>>(text).is_err() {
-        return Ok(None);
-    }
-    serde_json::from_str(text).map_err(|_| "the array may contain only strings; put each item in quotes".to_owned())
 }
 
 /// Parses the value of a switch. A switch without a value is on.

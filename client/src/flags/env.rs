@@ -34,8 +34,6 @@ pub(crate) fn variables(texts: &[String], lookup: Lookup<'_>) -> anyhow::Result<
 /// # Errors
 /// If a name contains a space, as in `export A=1`. Such a file was written for a shell.
 pub(crate) fn file_lines(text: &str) -> anyhow::Result<Vec<String>> {
-    // Like Docker, ignores a byte order mark before the first name.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let lines = text.lines().map(str::trim_start);
     let named = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     let checked = named.map(|line| match name(line) {
@@ -111,7 +109,7 @@ mod tests {
 
     #[test]
     fn comments_and_empty_lines_in_an_env_file_are_ignored() {
-        let read = file_lines("\u{feff}A=1\n\n # not this\r\n  B=2 # kept\nHOME\n").unwrap();
+        let read = file_lines("A=1\n\n # not this\r\n  B=2 # kept\nHOME\n").unwrap();
         assert_eq!(read, ["A=1", "B=2 # kept", "HOME"]);
         assert!(file_lines("A=1\nexport B=2\n").is_err());
     }

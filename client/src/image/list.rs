@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use skep_proto::model::Moment;
 use skep_proto::pb;
+use skep_wire::build::pattern::Wildcard;
 
 use crate::connect::Daemon;
 use crate::exit::Exit;
@@ -154,22 +155,9 @@ fn split_reference(reference: &str) -> (&str, &str) {
 /// Returns whether the image matches the pattern `REPOSITORY[:TAG]`, which can contain `*` and `?`.
 fn is_match(pattern: &str, name: &str, tag: &str) -> bool {
     let (wanted, wanted_tag) = split_reference(short_pattern(pattern));
-    glob(wanted.as_bytes(), name.as_bytes()) && (wanted_tag == NONE || glob(wanted_tag.as_bytes(), tag.as_bytes()))
-}
-
-/// Matches text with a pattern. `*` matches any number of bytes except slashes, and `?` matches one
-/// byte except a slash. Patterns are short, so backtracking is cheap.
-fn glob(pattern: &[u8], text: &[u8]) -> bool {
-    match (pattern, text) {
-        ([], []) => true,
-        ([b'*', rest @ ..], _) => {
-            let reach = text.iter().take_while(|byte| **byte != b'/').count();
-            (0..=reach).any(|taken| glob(rest, &text[taken..]))
-        }
-        ([b'?', rest @ ..], [byte, after @ ..]) if *byte != b'/' => glob(rest, after),
-        ([letter, rest @ ..], [byte, after @ ..]) if letter == byte => glob(rest, after),
-        _ => false,
-    }
+    // The brackets of an IPv6 address are a part of a name.
+    let fits = |wanted: &str, text: &str| wanted == text || Wildcard::new(wanted).is_ok_and(|it| it.matches(text));
+    fits(wanted, name) && (wanted_tag == NONE || fits(wanted_tag, tag))
 }
 
 #[cfg(test)]
@@ -223,6 +211,7 @@ mod tests {
         assert_eq!(names(&["reference=hel*:lat*"], None), "hello\n");
         assert_eq!(names(&["reference=*/*/?"], None), "reg:5000/a/b\n");
         assert_eq!(names(&[], Some("docker.io/library/hello:latest")), "hello\n");
+        assert_eq!(names(&["reference=[g-i]*"], None), "hello\n");
         assert_eq!(names(&["reference=hello:2"], None), "");
     }
 

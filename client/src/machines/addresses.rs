@@ -4,8 +4,9 @@
 use std::net::IpAddr;
 
 use skep_common::address::{is_inner_bridge, is_private, private_addresses};
+use skep_common::terminal::quote;
 
-use super::login::{Login, quoted};
+use super::login::Login;
 use crate::host::DaemonHost;
 use crate::remote::ssh;
 
@@ -81,7 +82,7 @@ fn block(address: IpAddr) -> Option<u8> {
 
 /// Returns the address from which a machine would call `target`.
 pub(super) async fn source_to(login: &mut Login, target: IpAddr) -> anyhow::Result<Option<IpAddr>> {
-    Ok(login.run(&format!("source_to {}", quoted(&target.to_string()))).await?.parse().ok())
+    Ok(login.run(&format!("source_to {}", quote(&target.to_string()))).await?.parse().ok())
 }
 
 /// Returns the address of the first machine of a new swarm, with the reason for the user. Returns `None`

@@ -5,10 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::Context;
 use futures_util::future::join_all;
 use skep_common::firewall::SwarmPorts;
+use skep_common::terminal::quote;
 use skep_proto::pb;
 use skep_proto::pb::followers_client::FollowersClient;
 
-use super::login::{Login, on_machine, quoted};
+use super::login::{Login, on_machine};
 use super::nodes::KnownNode;
 use super::swarm::ReachedSwarm;
 use crate::error::{all, message, split_results};
@@ -64,7 +65,7 @@ async fn open_on(login: &mut Login, ports: &NeededPorts) -> anyhow::Result<()> {
     let lines = lines(login, ports);
     for (program, line) in &lines {
         login
-            .run(&format!("open_ports {}", quoted(line)))
+            .run(&format!("open_ports {}", quote(line)))
             .await
             .with_context(|| format!("add the rules to {program}"))?;
         let public = if ports.has_wildcard { "53, 80 and 443" } else { "80 and 443" };

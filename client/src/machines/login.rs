@@ -7,6 +7,7 @@ use std::io;
 use std::process::{Output, Stdio};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use skep_common::terminal::quote;
 use skep_proto::pb;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -131,14 +132,14 @@ impl Login {
                     sudo::ask(&machine, typed > 1).await?
                 }
             };
-            match self.exchange(&format!("step try_password {}\n", quoted(&password.0))).await? {
+            match self.exchange(&format!("step try_password {}\n", quote(&password.0))).await? {
                 Ok(_) => return Ok(sudo::remember(&machine, password)),
                 Err(text) => why = format!("sudo has refused the password ({text})"),
             }
         }
     }
 
-    /// Runs a function of `steps.sh`, and returns its output. Text of users in `call` must be [`quoted`].
+    /// Runs a function of `steps.sh`, and returns its output. Text of users in `call` must pass [`quote`].
     pub(super) async fn run(&mut self, call: &str) -> anyhow::Result<String> {
         self.send(&format!("step {call}\n")).await
     }
@@ -183,9 +184,9 @@ impl Login {
     /// Runs `skep system check` with these flags on the machine, and shows its warnings, except for those
     /// of the part `skipped`.
     pub(super) async fn check(&mut self, skipped: &str, flags: &[String]) -> anyhow::Result<()> {
-        let words: Vec<String> = flags.iter().map(|flag| quoted(flag)).collect();
+        let words: Vec<String> = flags.iter().map(|flag| quote(flag)).collect();
         let warnings =
-            self.run(&format!("check {} {}", quoted(skipped), words.join(" "))).await.context("pass the check")?;
+            self.run(&format!("check {} {}", quote(skipped), words.join(" "))).await.context("pass the check")?;
         warnings.lines().try_for_each(|line| self.warn(line))
     }
 
@@ -235,11 +236,6 @@ impl Login {
     pub(super) fn warn(&self, text: impl Display) -> anyhow::Result<()> {
         print_to_stderr(&format!("WARNING: {}: {text}", self.name))
     }
-}
-
-/// Returns a text as one word of a POSIX shell.
-pub(super) fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Waits for a process, which the end of this command would end too.

@@ -4,8 +4,9 @@ use std::io::{self, IsTerminal};
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, ensure};
+use skep_common::terminal::quote;
 
-use super::login::{Login, quoted};
+use super::login::Login;
 use crate::connect::Daemon;
 use crate::host::{DaemonHost, SUDO_PATH, SUDO_PATH_WITH_OPT, SUDO_WITH_PASSWORD, SudoPassword};
 use crate::output::client_variable;
@@ -99,7 +100,7 @@ pub(super) async fn write_rule(login: &mut Login) -> anyhow::Result<()> {
         let start = format!(r"/usr/bin/env PATH\={} skep system dial-stdio", path.replace(':', r"\:"));
         format!("{start} --api grpc, {start} --api docker")
     });
-    let call = format!("allow_user {}", quoted(&commands.join(", ")));
+    let call = format!("allow_user {}", quote(&commands.join(", ")));
     let file = login.run(&call).await.context("write a rule for sudo")?;
     ensure!(!needs_rule(login).await, "use the rule in {file}: sudo ignores it; check /etc/sudoers");
     login.say(format!("wrote the rule {file}"))

@@ -8,10 +8,11 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use semver::Version;
+use skep_common::terminal::quote;
 use skep_proto::pb;
 
 use super::files::{ProgramFlags, ProgramKind, Programs};
-use super::login::{Login, on_machine, parse_machine, quoted, with_result};
+use super::login::{Login, on_machine, parse_machine, with_result};
 use super::nodes::{self, KnownNode, until};
 use super::swarm::{NodeMachine, ReachedSwarm};
 use super::transfer;
@@ -218,7 +219,7 @@ impl SwarmUpgrade<'_> {
 
         login.say("restarting the daemon")?;
         let kind = ProgramKind::of_owner(&login.facts).unwrap_or(ProgramKind::Binary);
-        let call = format!("upgrade {} {}", kind.word(), quoted(key.as_deref().unwrap_or_default()));
+        let call = format!("upgrade {} {}", kind.word(), quote(key.as_deref().unwrap_or_default()));
         if let Err(error) = login.run(&call).await {
             // The previous daemon may run again, and wait for its key. The first error matters more.
             let _ = unlock(&login, key.as_deref()).await;

@@ -1,7 +1,5 @@
 //! The `service create` command.
 
-use std::fs;
-
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 use skep_proto::client::PinnedImages;
@@ -205,7 +203,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::
 fn read_files(paths: &[String]) -> anyhow::Result<Vec<String>> {
     let mut all = Vec::new();
     for path in paths {
-        let text = fs::read_to_string(path).with_context(|| format!("read the env file {path}"))?;
+        let text = skep_common::text::read(path).with_context(|| format!("read the env file {path}"))?;
         all.extend(file_lines(&text)?);
     }
     Ok(all)

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Context;
 use clap::Args;
 use serde_json::json;
+use skep_api::diff::{FieldChange, changes, fields, short_text};
 use skep_proto::model::{Moment, SpecOutcome, SpecRecord};
 use skep_proto::pb;
 
-use super::conflict::{FieldChange, changes, short_text};
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
@@ -114,7 +114,7 @@ fn state_word(records: &[SpecRecord], place: usize) -> &'static str {
 /// Returns the differences between two versions. The autoscaler changes the replicas of a version
 /// after its creation. So for an autoscaled service, they count only if nothing else differs.
 fn user_changes(from: &SpecRecord, to: &SpecRecord) -> Vec<FieldChange> {
-    let mut changed = changes(&from.spec, &to.spec);
+    let mut changed = changes(&(&from.spec).into(), &(&to.spec).into());
     if changed.len() > 1 && to.spec.autoscale.is_some() {
         changed.retain(|change| change.name() != "Replicas");
     }
@@ -128,7 +128,8 @@ fn row(records: &[SpecRecord], place: usize, now: Moment) -> Row {
         (None, Some(before)) => {
             let changed = user_changes(&records[before], record);
             let names: BTreeSet<&str> = changed.iter().map(FieldChange::name).collect();
-            if names.is_empty() && crate::json::spec::service_spec(&record.spec).to_string().contains("<hidden>") {
+            let is_hidden = |value: &serde_json::Value| value.to_string().contains("<hidden>");
+            if names.is_empty() && fields(&(&record.spec).into()).values().any(is_hidden) {
                 "hidden values".to_owned()
             } else {
                 names.into_iter().collect::<Vec<_>>().join(", ")

@@ -2,7 +2,6 @@
 //! its value in the spec does not change. The flags for lists are in
 //! [`option_lists`](super::option_lists).
 
-use std::fs;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -155,9 +154,9 @@ fn parse_security_option(text: &str) -> Result<SecurityOption, String> {
         ("no-new-privileges", value @ ("true" | "false")) => SecurityOption::NoNewPrivileges(value == "true"),
         ("seccomp", "builtin") => SecurityOption::Seccomp(String::new()),
         ("seccomp", UNCONFINED) => SecurityOption::Seccomp(UNCONFINED.to_owned()),
-        ("seccomp", path) => {
-            SecurityOption::Seccomp(fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?)
-        }
+        ("seccomp", path) => SecurityOption::Seccomp(
+            skep_common::text::read(path).map_err(|error| format!("cannot read {path}: {error}"))?,
+        ),
         ("apparmor", profile) => SecurityOption::AppArmor(profile.to_owned()),
         ("label", option) => SecurityOption::Selinux(option.to_owned()),
         _ => {

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use skep_api::diff::{self, DiffLine};
 use skep_compose::Stack;
 use skep_proto::model::{Mode, PortConfig, PublishMode, ServiceSpec};
 use skep_proto::pb::{self, StackAction};
 
 use crate::format::words::without_digest;
-use crate::service::conflict::{changes, short_text};
 
 /// Maximum number of lines with the same problem. More such lines become one line.
 const REPEATS_MAX: usize = 3;
@@ -145,24 +145,18 @@ fn port_text(port: &PortConfig) -> String {
 
 /// Returns diff lines for the changed fields. Each field's old values come before its new values.
 fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
-    let mut values = Vec::new();
+    let mut lines = diff::lines(&before.into(), &after.into());
     // A global mode has no fields, so the comparison of fields would not show it.
     if before.mode.name() != after.mode.name() {
-        let mode = |is_new, spec: &ServiceSpec| ("Mode".to_owned(), is_new, spec.mode.name().to_owned());
-        values.extend([mode(false, before), mode(true, after)]);
+        let mode = |is_new, spec: &ServiceSpec| DiffLine {
+            field: "Mode".to_owned(),
+            is_new,
+            text: spec.mode.name().to_owned(),
+        };
+        lines.extend([mode(false, before), mode(true, after)]);
+        lines.sort();
     }
-    for change in changes(before, after) {
-        let path = change.field();
-        let field = path.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
-        for (is_new, value) in [(false, &change.old), (true, &change.new)] {
-            values.extend(value.iter().map(|value| (field.to_owned(), is_new, short_text(value))));
-        }
-    }
-    values.sort();
-    values
-        .into_iter()
-        .map(|(field, is_new, text)| format!("{} {field}: {text}", if is_new { '+' } else { '-' }))
-        .collect()
+    lines.iter().map(|line| format!("{} {}: {}", if line.is_new { '+' } else { '-' }, line.field, line.text)).collect()
 }
 
 fn place(stack: &Stack, problem: &pb::StackProblem) -> String {

@@ -48,8 +48,8 @@ impl AcmeFlags {
             request.external_account = Some(line.unwrap_or_default() + "\n");
         }
         if let Some(path) = self.acme_root.as_ref().filter(|path| !path.is_empty()) {
-            let bytes = std::fs::read(path).with_context(|| format!("read {path}"))?;
-            request.root = Some(String::from_utf8_lossy(&bytes).into_owned() + "\n");
+            let text = skep_common::text::read(path).with_context(|| format!("read {path}"))?;
+            request.root = Some(text + "\n");
         }
         daemon.certificates().update_acme(request).await?;
         Ok(())

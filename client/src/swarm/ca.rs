@@ -1,6 +1,5 @@
 //! The `swarm ca` command: shows the root certificate, or replaces it and shows the progress.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -130,7 +129,7 @@ impl CaFlags {
 }
 
 fn read(path: &Path) -> anyhow::Result<String> {
-    fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+    skep_common::text::read(path).with_context(|| format!("read {}", path.display()))
 }
 
 /// Prints the progress if the root certificate is being replaced, and nothing otherwise.

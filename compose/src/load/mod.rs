@@ -27,4 +27,4 @@ mod values;
 
 pub(crate) use expand::RELATIVE_KEY;
 pub use path::absolute;
-pub use project::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, check_env_files, env_text, load};
+pub use project::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, check_env_files, load};

@@ -5,15 +5,7 @@
 #[must_use]
 pub fn absolute(folder: &str, path: &str) -> String {
     let start = if path.starts_with('/') { "" } else { folder };
-    let mut parts = Vec::new();
-    for part in start.split('/').chain(path.split('/')) {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            _ => parts.push(part),
-        }
-    }
-    format!("/{}", parts.join("/"))
+    skep_common::path::clean_path(&format!("{start}/{path}"))
 }
 
 /// Returns the folder of an absolute path.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
+use skep_common::text::{DecodedText, decode};
+
 use super::env_file::EnvFileReader;
 use super::expand::Expander;
 use super::include::VariableScopes;
@@ -115,17 +117,6 @@ pub fn check_env_files(
     let mut found = loader.variables(&paths, here, &options.environment)?;
     found.retain(|name, _| !options.environment.contains_key(name));
     Ok((found.into_keys().collect(), loader.remarks))
-}
-
-/// Returns the text of an env file, which may be in UTF-16 or begin with a byte order mark.
-#[must_use]
-pub fn env_text(bytes: &[u8]) -> String {
-    let text = match bytes {
-        [0xff, 0xfe, ..] => from_utf16(bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] => from_utf16(bytes, u16::from_be_bytes),
-        _ => None,
-    };
-    text.unwrap_or_else(|| String::from_utf8_lossy(bytes).into_owned()).trim_start_matches('\u{feff}').to_owned()
 }
 
 pub(super) struct Loader<'a> {
@@ -297,27 +288,22 @@ impl<'a> Loader<'a> {
     pub(super) fn text(&mut self, path: &str) -> Result<io::Result<String>> {
         match self.read_ahead.remove(path) {
             Some(text) => Ok(text),
-            None => self.decoded(path, |bytes| String::from_utf8(bytes).ok()),
+            None => self.decoded(path, DecodedText::exact),
         }
     }
 
     /// Same as [`Loader::text`], but replaces bytes that are not UTF-8, as Compose does in env files.
     pub(super) fn lossy_text(&mut self, path: &str) -> Result<io::Result<String>> {
-        self.decoded(path, |bytes| Some(String::from_utf8_lossy(&bytes).into_owned()))
+        self.decoded(path, |text| DecodedText { is_damaged: false, ..text }.exact())
     }
 
-    fn decoded(&mut self, path: &str, from_utf8: fn(Vec<u8>) -> Option<String>) -> Result<io::Result<String>> {
+    fn decoded(&mut self, path: &str, accept: fn(DecodedText) -> io::Result<String>) -> Result<io::Result<String>> {
         let (place, bytes) = (self.place(path), self.machine.read(path));
         self.budget.spend(bytes.as_ref().map_or(0, Vec::len).max(FILE_BYTES_MIN), &place)?;
-        let text = match bytes {
-            Ok(bytes) if bytes.starts_with(&[0xff, 0xfe]) => from_utf16(&bytes, u16::from_le_bytes),
-            Ok(bytes) if bytes.starts_with(&[0xfe, 0xff]) => from_utf16(&bytes, u16::from_be_bytes),
-            Ok(bytes) => from_utf8(bytes),
-            Err(error) => return Ok(Err(error)),
-        };
-        let text = text.filter(|text| !text.contains('\0'));
-        let text = text.ok_or_else(|| place.error("the file is not a text in UTF-8; save it with this encoding"))?;
-        Ok(Ok(text.trim_start_matches('\u{feff}').to_owned()))
+        match bytes {
+            Ok(bytes) => accept(decode(&bytes)).map(Ok).map_err(|error| place.error(error.to_string())),
+            Err(error) => Ok(Err(error)),
+        }
     }
 
     pub(super) fn place(&self, path: &str) -> Place {
@@ -387,11 +373,6 @@ impl<'a> Loader<'a> {
         }
         Ok(ServiceSource { path, folder, services })
     }
-}
-
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let (pairs, []) = bytes.as_chunks() else { return None };
-    char::decode_utf16(pairs.iter().copied().map(unit)).map(|letter| letter.ok()).collect()
 }
 
 /// Returns the file and the service to which `extends` refers. The file name is empty for a service

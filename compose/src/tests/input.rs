@@ -86,9 +86,6 @@ fn layouts_that_docker_reads_are_read() {
         ("command: [ls, -, -l]", "ls - -l"),
         ("command: \"root\"# note", "root"),
         ("command: \"a\nb\"", "a b"),
-        ("command: [\"\u{e4}\\'s\", \"\\'\"]", "\u{e4}'s '"),
-        ("command: [\n]\n\t# note\nuser: a", ""),
-        ("user: &a.b x\ncommand: [::1, *a.b]", "::1 x"),
     ];
     for (keys, wanted) in cases {
         assert_eq!(stack(&web(keys)).container("web").args.join(" "), wanted, "{keys}");
@@ -108,6 +105,17 @@ fn syntax_error_shows_its_line() {
     for (keys, line) in cases {
         let error = try_stack(&[("compose.yaml", &web(keys))]).unwrap_err();
         assert_eq!(error.place.to_string(), format!("compose.yaml:{line}"), "{error}");
+    }
+}
+
+#[test]
+fn syntax_error_says_how_to_replace_a_tab_or_a_backslash() {
+    for (keys, line, advice) in [
+        ("user: \"\u{e4}\"\n\t\ntty: true", 5, "replace the tab with spaces"),
+        ("user: \"\u{e4}\\'s\"", 4, r"remove the backslash, or write \\ to keep it"),
+    ] {
+        let error = try_stack(&[("compose.yaml", &web(keys))]).unwrap_err();
+        assert!(error.place.line == line && error.message.ends_with(advice), "{error}");
     }
 }
 

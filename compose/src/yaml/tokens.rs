@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use saphyr_parser::{Event, Parser, ScalarStyle};
-
 use super::sys::Libyaml;
 use super::tree::{MAP_BYTES, MemoryBudget, YamlNode};
-use crate::remark::{Place, Result};
+use crate::remark::{ComposeError, Place, Result};
 
 /// Maximum depth of a tree. Real Compose files need eight levels. The limit prevents a stack
 /// overflow, because the tree functions are recursive.
@@ -38,79 +36,35 @@ pub(super) enum TokenKind {
 }
 
 /// A text that is not YAML.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SyntaxError {
     /// The position of the problem in bytes.
     pub(super) offset: usize,
     pub(super) message: String,
 }
 
-type Parsed<T> = std::result::Result<T, SyntaxError>;
+impl SyntaxError {
+    fn explain(&self, text: &str, file: &Place) -> ComposeError {
+        let line = 1 + text.bytes().take(self.offset).filter(|byte| *byte == b'\n').count();
+        let advice = match text.as_bytes().get(self.offset) {
+            Some(b'\t') => "; replace the tab with spaces",
+            Some(b'\\') => "; remove the backslash, or write \\\\ to keep it",
+            _ => "",
+        };
+        file.at_line(line).error(format!("this is not valid YAML: {}{advice}", self.message))
+    }
+}
 
-/// Returns the tokens of all documents of a file, and adds the size of their trees to the budget.
+/// Returns the tokens of all documents of a file with their aliases resolved, and adds the size of
+/// their trees to the budget.
 pub(super) fn read(text: &str, file: &Place, budget: &mut MemoryBudget) -> Result<Vec<Token>> {
-    let mut repaired = text.to_owned();
-    let error = loop {
-        let error = match collect(Libyaml::new(&repaired), file, budget)? {
-            Ok(tokens) => return Ok(tokens),
-            Err(error) => error,
-        };
-        if !repaired.get(error.offset..).is_some_and(is_skipped_by_docker) {
-            break error;
-        }
-        // The budget also limits the number of attempts.
-        budget.spend(text.len(), file)?;
-        repaired.remove(error.offset);
-    };
-    collect(version_1_2(text), file, budget)?.map_err(|_| {
-        let line = 1 + repaired.bytes().take(error.offset).filter(|byte| *byte == b'\n').count();
-        file.at_line(line).error(format!("this is not valid YAML: {}", error.message))
-    })
-}
-
-/// Returns whether the text begins with a character that libyaml refuses and Docker skips: the
-/// backslash of `\'`, or a tab in a line without a value.
-fn is_skipped_by_docker(rest: &str) -> bool {
-    let after_blanks = rest.trim_start_matches([' ', '\t']).chars().next();
-    rest.starts_with("\\'") || (rest.starts_with('\t') && matches!(after_blanks, None | Some('#' | '\r' | '\n')))
-}
-
-/// Reads a text as YAML 1.2, which has some forms that libyaml refuses, such as `[::1]` and `&a.b`.
-fn version_1_2(text: &str) -> impl Iterator<Item = Parsed<Token>> {
-    Parser::new_from_str(text).filter_map(|parsed| {
-        let Ok((event, span)) = parsed else { return Some(Err(SyntaxError::default())) };
-        let (kind, anchor, tag) = match event {
-            Event::Scalar(text, style, anchor, tag) => {
-                (TokenKind::Scalar { text: text.into_owned(), is_plain: style == ScalarStyle::Plain }, anchor, tag)
-            }
-            Event::SequenceStart(anchor, tag) => (TokenKind::ListStart, anchor, tag),
-            Event::MappingStart(anchor, tag) => (TokenKind::MapStart, anchor, tag),
-            Event::SequenceEnd | Event::MappingEnd => (TokenKind::End, 0, None),
-            Event::Alias(anchor) => (TokenKind::Alias { start: 0 }, anchor, None),
-            _ => return None,
-        };
-        let tag = tag.map(|tag| format!("{}{}", tag.handle, tag.suffix));
-        Some(Ok(Token { kind, anchor: (anchor != 0).then(|| anchor.to_string()), tag, line: span.start.line() }))
-    })
-}
-
-/// Collects the tokens of one parser and resolves their aliases. After a syntax error, the budget
-/// is unchanged.
-fn collect(
-    parser: impl Iterator<Item = Parsed<Token>>,
-    file: &Place,
-    budget: &mut MemoryBudget,
-) -> Result<Parsed<Vec<Token>>> {
-    let (mut tokens, mut spent) = (Vec::new(), budget.clone());
+    let mut tokens = Vec::new();
     // The keys of `sizes` and the values of `anchors` are positions in `tokens`.
     let (mut anchors, mut sizes) = (BTreeMap::<String, usize>::new(), BTreeMap::<usize, usize>::new());
     let mut open: Vec<(usize, usize)> = Vec::new();
-    for token in parser {
-        let mut token = match token {
-            Ok(token) => token,
-            Err(error) => return Ok(Err(error)),
-        };
-        let (place, own) = (file.at_line(token.line), (tokens.len(), spent.used()));
+    for token in Libyaml::new(text) {
+        let mut token = token.map_err(|error| error.explain(text, file))?;
+        let (place, own) = (file.at_line(token.line), (tokens.len(), budget.used()));
         let (bytes, ended) = match &mut token.kind {
             TokenKind::Scalar { text, .. } => (size_of::<YamlNode>() + text.len(), Some(own)),
             TokenKind::ListStart => (size_of::<YamlNode>(), None),
@@ -128,15 +82,16 @@ fn collect(
             check_depth(open.len(), &place)?;
             open.push(own);
         }
-        spent.spend(bytes, &place)?;
-        anchors.extend(token.anchor.clone().map(|name| (name, tokens.len())));
+        budget.spend(bytes, &place)?;
+        if let Some(name) = &token.anchor {
+            anchors.insert(name.clone(), tokens.len());
+        }
         tokens.push(token);
         if let Some((start, before)) = ended.filter(|(start, _)| tokens[*start].anchor.is_some()) {
-            sizes.insert(start, spent.used() - before);
+            sizes.insert(start, budget.used() - before);
         }
     }
-    *budget = spent;
-    Ok(Ok(tokens))
+    Ok(tokens)
 }
 
 pub(super) fn check_depth(depth: usize, place: &Place) -> Result<()> {

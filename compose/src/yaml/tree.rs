@@ -128,7 +128,7 @@ impl YamlNode {
 }
 
 /// Counts the memory that a project has used.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct MemoryBudget {
     used: usize,
     deadline: Option<Instant>,

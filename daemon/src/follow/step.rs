@@ -4,7 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_dashboard::ApiLink;
+use skep_api::exit::Exit;
+use skep_api::link::ApiLink;
 use skep_docker::DockerApi;
 use skep_image::{ImageError, ImageStore};
 use skep_proto::model::image::{TOKEN_BUILD_PREFIX, digest_in, is_of_stack};
@@ -132,7 +133,7 @@ impl FollowerRound {
             Ok(head) => head,
             Err(error) => {
                 let log = failure(&self.router, &self.follower, ("fetch", true), &error);
-                return self.end(fetch, CommandEnd { exit_code: 1, log }).await;
+                return self.end(fetch, CommandEnd { exit_code: Exit::Failed.into(), log }).await;
             }
         };
         let tag = listed.reference.strip_prefix("refs/tags/").map(|tag| format!("{tag}: ")).unwrap_or_default();
@@ -219,12 +220,12 @@ impl FollowerRound {
         let request = pb::WaitForStackRequest { name, revision, timeout_ms, until_removed: false };
         let mut client = AutomationClient::new(self.link()).max_decoding_message_size(usize::MAX);
         let Err(status) = client.wait_for_stack(request).await else { return Ok(CommandEnd::default()) };
-        let exit_code = match Reason::of(&status) {
-            Some(Reason::RolledBack) => 3,
-            Some(Reason::Failed | Reason::Replaced) => 1,
-            _ if status.code() == Code::DeadlineExceeded => 4,
+        let exit = match Reason::of(&status) {
+            Some(Reason::RolledBack) => Exit::RolledBack,
+            Some(Reason::Failed | Reason::Replaced) => Exit::Failed,
+            _ if status.code() == Code::DeadlineExceeded => Exit::TimedOut,
             _ => return Err(status),
         };
-        Ok(CommandEnd { exit_code, log: status.message().to_owned() })
+        Ok(CommandEnd { exit_code: exit.into(), log: status.message().to_owned() })
     }
 }

@@ -10,7 +10,7 @@ use http::{Request, Response};
 use http_body_util::Full;
 use parking_lot::Mutex;
 use prost::Message;
-use skep_dashboard::ApiLink;
+use skep_api::link::ApiLink;
 use skep_manager::follow::merged;
 use skep_proto::pb;
 use skep_proto::pb::followers_client::FollowersClient;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use prost::Message;
+use skep_api::exit::Exit;
 use skep_common::disk::remove_tree;
 use skep_proto::model::BearerToken;
 use skep_proto::model::follow::COMMIT_VARIABLE;
@@ -134,7 +135,7 @@ impl Workspace {
         let log = Arc::clone(&socket.log);
         Box::pin(self.run_in_container(socket, arguments)).await.unwrap_or_else(|error| {
             log.add(&format!("skep: failed to run the command of the follower: {error:#}"));
-            1
+            Exit::Failed.into()
         })
     }
 
@@ -190,12 +191,12 @@ impl Workspace {
         };
         let Ok(exit) = exit else {
             log.add("skep: failed to deploy: it has taken more than an hour");
-            return Ok(4);
+            return Ok(Exit::TimedOut.into());
         };
-        Ok(match exit?.code {
-            code @ (0 | 3 | 4) => code.unsigned_abs(),
-            _ => 1,
-        })
+        let code = exit?.code;
+        let verdict =
+            [Exit::Done, Exit::RolledBack, Exit::TimedOut].into_iter().find(|it| code == i32::from(it.number()));
+        Ok(verdict.unwrap_or(Exit::Failed).into())
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
-use skep_dashboard::ApiLink;
+use skep_api::link::ApiLink;
 use skep_manager::LocalApi;
 use skep_proto::pb::backups_client::BackupsClient;
 use skep_proto::pb::routes_client::RoutesClient;

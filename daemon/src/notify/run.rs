@@ -4,8 +4,9 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_api::link::ApiLink;
 use skep_common::delay::DoublingDelay;
-use skep_dashboard::{ApiLink, UNDELIVERED_ID, find_problems};
+use skep_dashboard::{UNDELIVERED_ID, find_problems};
 use skep_manager::api::service::post_message;
 use skep_manager::api::webhook::Webhook;
 use skep_manager::guard::hide_values;

@@ -81,7 +81,7 @@ fn certified(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<CertifiedKey>> {
 
 /// Removes the byte order marks and the indentation that editors and YAML files add.
 fn plain_lines(pem: &[u8]) -> String {
-    String::from_utf8_lossy(pem).replace('\u{feff}', "").lines().flat_map(|line| [line.trim(), "\n"]).collect()
+    skep_common::text::decode(pem).lossy.replace('\u{feff}', "").lines().flat_map(|line| [line.trim(), "\n"]).collect()
 }
 
 impl ApiCertificate {

@@ -33,7 +33,7 @@ fn connect(socket: PathBuf) -> Dashboard {
     let connector = service_fn(move |_| UnixStream::connect(socket.clone()).map_ok(TokioIo::new));
     let endpoint = Endpoint::from_static("http://skep").initial_stream_window_size(CALL_WINDOW);
     let channel = endpoint.initial_connection_window_size(CONNECTION_WINDOW).connect_with_connector_lazy(connector);
-    Dashboard::with_tokens(channel, skep_docker::json::spec::spec_or_null)
+    Dashboard::with_tokens(channel)
 }
 
 /// Answers a request. The token of its login passes the same checks and limits as other tokens.

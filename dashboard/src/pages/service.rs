@@ -195,7 +195,7 @@ async fn history(view: &ClusterView<'_>, service: &ServiceSummary) -> Result<Mar
                         @else if record.outcome() != SpecOutcome::Failed { (PageAction::Rollback.button_to(view, &service.spec.name, record.spec_version)) }
                     }
                 }
-                @if let Some(before) = records[..place].last() { (diff::between(view.spec_format, before, record)) }
+                @if let Some(before) = records[..place].last() { (diff::between(before, record)) }
             }
         }
     })

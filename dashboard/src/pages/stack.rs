@@ -237,7 +237,7 @@ async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Ma
                 @if !revision.note.is_empty() { p { strong { (revision.note) } } }
                 (prose(&revision.summary))
                 (prose(revision.message()))
-                (changes(view, histories.as_deref().unwrap_or_default(), revision.created_at..next.map_or(u64::MAX, |next| next.created_at)))
+                (changes(histories.as_deref().unwrap_or_default(), revision.created_at..next.map_or(u64::MAX, |next| next.created_at)))
             }
         }
         @if let Err(status) = &histories { (missing(status)) }
@@ -245,7 +245,7 @@ async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Ma
 }
 
 /// Shows the versions of services that were stored in a period. The API has no specs of revisions.
-fn changes(view: &ClusterView<'_>, histories: &[Vec<pb::SpecRecord>], period: Range<u64>) -> Markup {
+fn changes(histories: &[Vec<pb::SpecRecord>], period: Range<u64>) -> Markup {
     let mut pairs: Vec<_> = histories
         .iter()
         .flat_map(|records| records.windows(2))
@@ -260,7 +260,7 @@ fn changes(view: &ClusterView<'_>, histories: &[Vec<pb::SpecRecord>], period: Ra
                 a href={ (url("services", name)) "/history" } { (name) } ", version " (pair[1].spec_version)
                 @if delay >= 1_000 { ", changed " (duration(delay)) " after this revision" }
             }
-            (diff::between(view.spec_format, &pair[0], &pair[1]))
+            (diff::between(&pair[0], &pair[1]))
         }
         @if pairs.len() > DETAILS_MAX { small { "The pages of the services have " (pairs.len() - DETAILS_MAX) " more changes." } }
     }

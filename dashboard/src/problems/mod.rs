@@ -16,10 +16,11 @@ mod routes;
 mod services;
 
 use futures_util::future::{BoxFuture, join_all};
+use skep_api::link::ApiLink;
 use skep_proto::pb;
 use tonic::Status;
 
-use crate::client::{ApiLink, UserClient};
+use crate::client::UserClient;
 use crate::html::{Tone, now_ms};
 use crate::summary::{NodeSummary, ServiceSummary};
 use crate::view::{ClusterView, PageQuery, ReplyCache};
@@ -48,7 +49,7 @@ pub fn list_problems(daemon: ApiLink) -> BoxFuture<'static, Result<pb::ProblemLi
     Box::pin(async move {
         let cache = ReplyCache::default();
         let client = UserClient { daemon, authorization: None, peer: None };
-        let view = ClusterView::open(&cache, |_| serde_json::Value::Null, client, PageQuery::default(), true).await?;
+        let view = ClusterView::open(&cache, client, PageQuery::default(), true).await?;
         let (services, nodes) = tokio::try_join!(view.services(), view.nodes())?;
         let mut found = of_swarm(&view, &services, &nodes, EXPLAINED_MAX).await?;
         found.sort_by_key(|problem| problem.tone);

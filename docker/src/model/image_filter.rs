@@ -2,10 +2,11 @@
 
 use skep_image::Image;
 use skep_image_reference::ImageReference;
+use skep_wire::build::pattern::Wildcard;
 
 use super::image::unix_seconds;
 use crate::error::HttpError;
-use crate::request::{Filters, Pattern, parse_moment};
+use crate::request::{Filters, parse_moment};
 
 /// The filters of `/images/json`.
 pub(crate) const LIST_FILTERS: [&str; 7] = ["before", "dangling", "label", "label!", "reference", "since", "until"];
@@ -19,7 +20,7 @@ pub(crate) struct ImageFilter {
     /// `Some(true)` selects images without a tag, and `Some(false)` images with a tag. `None`
     /// selects both.
     pub(crate) dangling: Option<bool>,
-    references: Vec<Pattern>,
+    references: Vec<Wildcard>,
     /// The image must be older than this time in Unix seconds.
     before_s: Option<i64>,
     /// The image must be newer than this time in Unix seconds.
@@ -37,7 +38,8 @@ impl ImageFilter {
         now_ns: u64,
         created: &dyn Fn(&str) -> Result<i64, HttpError>,
     ) -> Result<Self, HttpError> {
-        let references = filters.values("reference").map(Pattern::glob).collect::<Result<_, _>>()?;
+        let references = filters.values("reference").map(Wildcard::new).collect::<Result<_, _>>();
+        let references = references.map_err(|_| HttpError::internal("syntax error in pattern"))?;
         let until = filters.values("until").map(|text| parse_moment(text, now_ns));
         let until = until.map(|at_ns| at_ns.map(|at_ns| i64::try_from(at_ns / 1_000_000_000).unwrap_or(i64::MAX)));
         let before = filters.values("before").map(created).chain(until).collect::<Result<Vec<_>, _>>()?;
@@ -77,7 +79,7 @@ impl ImageFilter {
     fn has_reference(&self, name: &str) -> bool {
         let repository = ImageReference::parse(name).map(|name| name.repository());
         let texts = [Some(name.to_owned()), repository.ok()];
-        texts.iter().flatten().any(|text| self.references.iter().any(|pattern| pattern.is_match(text)))
+        texts.iter().flatten().any(|text| self.references.iter().any(|pattern| pattern.matches(text)))
     }
 }
 

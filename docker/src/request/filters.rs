@@ -4,12 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use regex::bytes::RegexBuilder;
 use serde::Deserialize;
 
 use skep_common::label::has_label;
 
-use super::Pattern;
 use crate::error::HttpError;
+
+/// Maximum size in bytes of a compiled pattern. Without this limit, a short pattern such as
+/// `(a{999}){999}` could make the daemon use a lot of memory.
+const PATTERN_BYTES_MAX: usize = 1 << 20;
 
 /// The values of each filter, by filter name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,8 +96,8 @@ impl Filters {
     /// value is an unanchored regular expression. An invalid expression is compared as a plain
     /// string.
     pub(crate) fn allows_pattern(&self, name: &str, text: &str) -> bool {
-        let is_match =
-            |wanted: &str| wanted == text || Pattern::regex(wanted).is_some_and(|pattern| pattern.is_match(text));
+        let compile = |wanted: &str| RegexBuilder::new(wanted).unicode(false).size_limit(PATTERN_BYTES_MAX).build();
+        let is_match = |wanted: &str| wanted == text || compile(wanted).is_ok_and(|it| it.is_match(text.as_bytes()));
         !self.has(name) || self.values(name).any(is_match)
     }
 
@@ -163,6 +167,7 @@ mod tests {
         };
         assert!(allows("web", "my-web-1") && allows("^w.b$", "web") && !allows("^web$", "web-1"));
         assert!(!allows("(", "web") && allows("(", "("));
+        assert!(allows(r"^\w+.\d$", "web-1") && !allows("web|(a{999}){999}", "web"));
         assert!(filters("").allows_pattern("name", "web"));
     }
 }

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, Error, SignatureScheme};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use skep_common::tls::AnyCertificate;
 use skep_edge::{ChallengeAnswer, EdgeError, PEER_NAME, PemIdentity, PortRole};
 use tokio::io::AsyncWriteExt;
 
@@ -55,43 +54,12 @@ async fn http_challenge_comes_before_redirects_and_access_rules() {
     assert_eq!(node.get(&format!("{path}2"), &[]).await.status(), 403);
 }
 
-/// Accepts every certificate, as an authority does before it looks for the proof.
-#[derive(Debug)]
-struct AnyCertificate;
-
-type Signature = Result<HandshakeSignatureValid, Error>;
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer,
-        _: &[CertificateDer],
-        _: &ServerName,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer, _: &DigitallySignedStruct) -> Signature {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(&self, _: &[u8], _: &CertificateDer, _: &DigitallySignedStruct) -> Signature {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![SignatureScheme::ECDSA_NISTP256_SHA256]
-    }
-}
-
 #[tokio::test]
 async fn only_the_protocol_of_acme_gets_the_certificate_with_the_proof() {
     let challenge = ChallengeAnswer::TlsAlpn { host: HOST.into(), key_authorization: "t.k".into() };
     let (node, _program) = TestNode::with(|it| it.challenges.push(challenge)).await;
     let mut config = trusting(&SITE).with_no_client_auth();
-    config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate));
+    config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate::Unchecked));
     config.alpn_protocols = vec![b"acme-tls/1".to_vec()];
     let (_, session) = connect_tls(node.config.listen[&PortRole::Https], HOST, config).await.unwrap().into_inner();
     let proof = ring::digest::digest(&ring::digest::SHA256, b"t.k");
@@ -104,7 +72,7 @@ async fn only_the_protocol_of_acme_gets_the_certificate_with_the_proof() {
 async fn balancer_needs_no_name_in_the_handshake() {
     let (node, _program) = TestNode::with(|_| {}).await;
     let mut config = trusting(&SITE).with_no_client_auth();
-    config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate));
+    config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate::Unchecked));
     config.enable_sni = false;
     let mut stream = connect_tls(node.config.listen[&PortRole::Https], HOST, config).await.unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\nHost: shop.test\r\n\r\n").await.unwrap();

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use skep_common::path::clean_path;
 use skep_runtime::container::{Mount, MountSource};
 
 use super::engine::Engine;
-use super::mounts::clean;
 use super::record::Record;
 use super::{ContainerError, Containers};
 use crate::volume::{NewVolume, Volumes};
@@ -94,7 +94,7 @@ impl DockerPaths {
     }
 
     fn data_path(&self, source: &Path) -> Option<DataPath> {
-        let relative = Path::new(&clean(source.to_str()?)).strip_prefix(&self.docker_root).ok()?.to_owned();
+        let relative = Path::new(&clean_path(source.to_str()?)).strip_prefix(&self.docker_root).ok()?.to_owned();
         let is_shared = relative.iter().next().is_none_or(|first| first == VOLUMES || first == CONTAINERS);
         // The data directory of this daemon can be in Docker's place.
         (is_shared && !source.starts_with(&self.data_dir))
@@ -153,7 +153,7 @@ impl DockerPaths {
     }
 
     fn find<'a>(&self, source: &Path, volumes: impl FnOnce() -> &'a Volumes) -> BindSource {
-        if source.to_str().is_some_and(|text| DOCKER_SOCKETS.contains(&clean(text).as_str())) {
+        if source.to_str().is_some_and(|text| DOCKER_SOCKETS.contains(&clean_path(text).as_str())) {
             return BindSource::Daemon(self.socket.clone());
         }
         match self.data_path(source).filter(|path| !self.stays_literal(path, volumes())) {

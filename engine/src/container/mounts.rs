@@ -2,28 +2,16 @@
 
 use std::path::PathBuf;
 
+use skep_common::path::clean_path;
 use skep_runtime::container::{MountAccess, MountSource, Propagation};
 
 use super::record::Record;
 use super::{ContainerConfig, ContainerError, MountKind, MountPoint, VolumeMount};
 
-/// Returns the normalized absolute path, which has no empty, `.` or `..` components.
-pub(super) fn clean(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            _ => parts.push(part),
-        }
-    }
-    format!("/{}", parts.join("/"))
-}
-
 /// Returns the number of path components. The engine mounts shallower paths first, because mounts
 /// can be nested.
 pub(super) fn depth(path: &str) -> usize {
-    clean(path).matches('/').count()
+    clean_path(path).matches('/').count()
 }
 
 fn targets(config: &ContainerConfig) -> impl Iterator<Item = &str> {
@@ -32,7 +20,7 @@ fn targets(config: &ContainerConfig) -> impl Iterator<Item = &str> {
 }
 
 fn has_target(config: &ContainerConfig, target: &str) -> bool {
-    targets(config).any(|other| clean(other) == clean(target))
+    targets(config).any(|other| clean_path(other) == clean_path(target))
 }
 
 /// Returns an error if a mount has an invalid path in the container, or if two mounts have the same
@@ -40,7 +28,7 @@ fn has_target(config: &ContainerConfig, target: &str) -> bool {
 pub(super) fn check(config: &ContainerConfig) -> Result<(), ContainerError> {
     let mut seen = Vec::new();
     for target in targets(config) {
-        let path = clean(target);
+        let path = clean_path(target);
         let reason = match path.as_str() {
             _ if !target.starts_with('/') => "it must be absolute",
             "/" => "a mount cannot replace the root directory",
@@ -59,8 +47,8 @@ pub(super) fn check(config: &ContainerConfig) -> Result<(), ContainerError> {
 /// this path.
 pub(super) fn add_image_volumes(config: &mut ContainerConfig, image_volumes: &[String]) {
     for target in image_volumes {
-        if clean(target) != "/" && !has_target(config, target) {
-            config.volumes.push(VolumeMount { target: clean(target), ..VolumeMount::default() });
+        if clean_path(target) != "/" && !has_target(config, target) {
+            config.volumes.push(VolumeMount { target: clean_path(target), ..VolumeMount::default() });
         }
     }
 }
@@ -163,7 +151,7 @@ mod tests {
     fn equivalent_paths_are_normalized_to_the_same_path() {
         let table = [("/", "/"), ("/a/", "/a"), ("//a/./b", "/a/b"), ("/a/../b", "/b"), ("/../..", "/"), ("a", "/a")];
         for (path, expected) in table {
-            assert_eq!(clean(path), expected);
+            assert_eq!(clean_path(path), expected);
         }
     }
 
@@ -215,10 +203,10 @@ mod tests {
     proptest! {
         #[test]
         fn normalized_path_has_no_empty_components_and_no_dot_components(path in "[a./]{0,20}") {
-            let cleaned = clean(&path);
+            let cleaned = clean_path(&path);
             prop_assert!(cleaned.starts_with('/'));
             prop_assert!(cleaned == "/" || cleaned[1..].split('/').all(|part| !["", ".", ".."].contains(&part)));
-            prop_assert_eq!(clean(&cleaned), cleaned.clone());
+            prop_assert_eq!(clean_path(&cleaned), cleaned.clone());
         }
     }
 }

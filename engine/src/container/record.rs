@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skep_common::path::clean_path;
 use skep_runtime::ContainerSpec;
 use skep_runtime::container::{Mount, MountAccess, MountSource, Propagation};
 use skep_runtime::security::selinux::Relabel;
 
-use super::mounts::{clean, depth};
+use super::mounts::depth;
 use super::{ContainerConfig, VolumeMount};
 
 /// Version of the stored records. A daemon skips records with a newer version.
@@ -97,7 +98,7 @@ impl Record {
         // As in Docker, give a volume the shared SELinux label, which lets all containers use it.
         // The mount option `:Z` overrides this default.
         for volume in &self.config.volumes {
-            spec.relabel.entry(clean(&volume.target)).or_insert(Relabel::Shared);
+            spec.relabel.entry(clean_path(&volume.target)).or_insert(Relabel::Shared);
         }
         spec.mounts.sort_by_key(|mount| depth(&mount.target));
         spec

@@ -6,8 +6,7 @@ use std::time::Duration;
 use skep_common::duration;
 use skep_image::{ImageConfig, ImageHealthCheck};
 use skep_runtime::container::signal;
-
-use super::words;
+use skep_wire::build::expand::{Checked, Expander, TextBudget, Variables, json_array, shell_words};
 
 /// Default shell for commands that are not written as a JSON list.
 pub(crate) const SHELL: [&str; 2] = ["/bin/sh", "-c"];
@@ -24,7 +23,7 @@ pub struct ImageChangeError {
     /// The text of the instruction.
     pub line: String,
     /// The reason why the instruction is refused.
-    pub reason: &'static str,
+    pub reason: String,
 }
 
 /// Applies the Dockerfile instructions in `changes` to `config`. Each string in `changes` can have
@@ -33,7 +32,7 @@ pub struct ImageChangeError {
 /// # Errors
 /// If an instruction is invalid. The error contains the first invalid instruction.
 pub fn apply(config: ImageConfig, changes: &[String]) -> Result<ImageConfig, ImageChangeError> {
-    let mut changed = ChangedConfig { config, has_command: false };
+    let mut changed = ChangedConfig { config, has_command: false, budget: TextBudget::default() };
     for line in logical_lines(changes) {
         changed.apply(&line).map_err(|reason| ImageChangeError { line, reason })?;
     }
@@ -61,10 +60,11 @@ struct ChangedConfig {
     config: ImageConfig,
     /// Whether an earlier instruction has set the image's command (`CMD`).
     has_command: bool,
+    budget: TextBudget,
 }
 
 impl ChangedConfig {
-    fn apply(&mut self, line: &str) -> Result<(), &'static str> {
+    fn apply(&mut self, line: &str) -> Checked<()> {
         let (word, rest) = line.split_once(char::is_whitespace).ok_or("it has no argument")?;
         let rest = rest.trim();
         match word.to_ascii_uppercase().as_str() {
@@ -96,18 +96,22 @@ impl ChangedConfig {
             "USER" => self.config.user = Some(self.expand(rest)?),
             "VOLUME" => self.add_volumes(rest)?,
             "WORKDIR" => self.set_working_dir(rest)?,
-            _ => return Err("the instruction is not supported"),
+            _ => return Err("the instruction is not supported".to_owned()),
         }
         Ok(())
     }
 
-    fn expand(&self, word: &str) -> Result<String, &'static str> {
-        words::expand(word, &self.config.env)
+    fn expand(&self, word: &str) -> Checked<String> {
+        let mut variables = Variables::default();
+        for (name, value) in self.config.env.iter().filter_map(|entry| entry.split_once('=')) {
+            variables.set(name, value);
+        }
+        Expander::new(&variables, &self.budget, '\\').word(word)
     }
 
     /// Parses a command, which is either a JSON list of strings or a shell command line.
-    fn command(&self, text: &str) -> Result<Vec<String>, &'static str> {
-        if let Some(list) = json_list(text)? {
+    fn command(&self, text: &str) -> Checked<Vec<String>> {
+        if let Some(list) = json_array(text)? {
             return Ok(list);
         }
         let shell = self.config.shell.iter().cloned();
@@ -116,8 +120,8 @@ impl ChangedConfig {
     }
 
     /// Parses `NAME=VALUE …`, or the older form `NAME VALUE` for one pair.
-    fn pairs(&self, text: &str) -> Result<Vec<(String, String)>, &'static str> {
-        let words = words::split(text);
+    fn pairs(&self, text: &str) -> Checked<Vec<(String, String)>> {
+        let words = Vec::from_iter(shell_words(text, Some('\\')));
         let is_old = words.first().is_some_and(|first| !first.contains('='));
         let pairs = if is_old {
             vec![text.split_once(char::is_whitespace).ok_or("it needs NAME=VALUE")?]
@@ -126,12 +130,16 @@ impl ChangedConfig {
         };
         let expand = |(name, value): (&str, &str)| {
             let name = self.expand(name)?;
-            if name.is_empty() { Err("a name is empty") } else { Ok((name, self.expand(value.trim_start())?)) }
+            if name.is_empty() {
+                Err("a name is empty".to_owned())
+            } else {
+                Ok((name, self.expand(value.trim_start())?))
+            }
         };
         pairs.into_iter().map(expand).collect()
     }
 
-    fn expose(&mut self, text: &str) -> Result<(), &'static str> {
+    fn expose(&mut self, text: &str) -> Checked<()> {
         for word in text.split_whitespace() {
             for word in self.expand(word)?.split_whitespace() {
                 for port in ports(word)? {
@@ -144,12 +152,12 @@ impl ChangedConfig {
         Ok(())
     }
 
-    fn add_volumes(&mut self, text: &str) -> Result<(), &'static str> {
-        let paths = json_list(text)?.unwrap_or_else(|| text.split_whitespace().map(str::to_owned).collect());
+    fn add_volumes(&mut self, text: &str) -> Checked<()> {
+        let paths = json_array(text)?.unwrap_or_else(|| text.split_whitespace().map(str::to_owned).collect());
         for path in paths {
             let path = self.expand(path.trim())?;
             if path.is_empty() {
-                return Err("the path of a volume is empty");
+                return Err("the path of a volume is empty".to_owned());
             }
             if !self.config.volumes.contains(&path) {
                 self.config.volumes.push(path);
@@ -159,7 +167,7 @@ impl ChangedConfig {
     }
 
     /// Sets the working directory. A relative path is added to the current working directory.
-    fn set_working_dir(&mut self, text: &str) -> Result<(), &'static str> {
+    fn set_working_dir(&mut self, text: &str) -> Checked<()> {
         let path = self.expand(text)?;
         let current = self.config.working_dir.as_deref().unwrap_or_default().trim_matches('/');
         self.config.working_dir = Some(match (path.starts_with('/'), current) {
@@ -168,17 +176,6 @@ impl ChangedConfig {
             (false, current) => format!("/{current}/{path}"),
         });
         Ok(())
-    }
-}
-
-/// Parses a JSON list of strings. Returns `None` if the text is not a JSON list.
-fn json_list(text: &str) -> Result<Option<Vec<String>>, &'static str> {
-    match serde_json::from_str::<Vec<serde_json::Value>>(text) {
-        Err(_) => Ok(None),
-        Ok(items) => {
-            let strings = items.into_iter().map(|item| item.as_str().map(str::to_owned));
-            strings.collect::<Option<_>>().map(Some).ok_or("the JSON list has an element that is not a string")
-        }
     }
 }
 
@@ -214,7 +211,7 @@ fn trigger(text: &str) -> Result<String, &'static str> {
 }
 
 /// Parses the arguments of `HEALTHCHECK`: `NONE`, or `[OPTION…] CMD COMMAND`.
-fn health_check(text: &str) -> Result<ImageHealthCheck, &'static str> {
+fn health_check(text: &str) -> Checked<ImageHealthCheck> {
     if text.eq_ignore_ascii_case("none") {
         return Ok(ImageHealthCheck { test: vec!["NONE".to_owned()], ..ImageHealthCheck::default() });
     }
@@ -228,16 +225,16 @@ fn health_check(text: &str) -> Result<ImageHealthCheck, &'static str> {
             "start-period" => check.start_period = health_time(value)?,
             "start-interval" => check.start_interval = health_time(value)?,
             "retries" => check.retries = value.parse().map_err(|_| "the number of retries is invalid")?,
-            _ => return Err("it has an unknown option"),
+            _ => return Err("it has an unknown option".to_owned()),
         }
         rest = after.trim_start();
     }
     let (word, command) = rest.split_once(char::is_whitespace).ok_or("it needs CMD and a command")?;
     if !word.eq_ignore_ascii_case("cmd") {
-        return Err("it needs CMD and a command");
+        return Err("it needs CMD and a command".to_owned());
     }
     let command = command.trim();
-    check.test = match json_list(command)? {
+    check.test = match json_array(command)? {
         Some(program) => [vec!["CMD".to_owned()], program].concat(),
         None => vec!["CMD-SHELL".to_owned(), command.to_owned()],
     };
@@ -275,7 +272,7 @@ mod tests {
                 "VOLUME /a /b",
                 r#"VOLUME ["/c d", "/a"]"#,
                 "WORKDIR /srv/",
-                "WORKDIR $D",
+                "WORKDIR ${D%x}",
                 "ONBUILD RUN make",
                 "HEALTHCHECK --interval=1m30s --retries=2 CMD curl -f x",
             ],

@@ -13,7 +13,6 @@ mod conflict;
 mod filter;
 mod history;
 mod images;
-mod words;
 
 pub use conflict::conflict_text;
 pub use filter::{PruneFilter, has_labels};

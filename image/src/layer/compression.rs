@@ -1,14 +1,13 @@
 //! Decompresses archives and layers. The compression is detected from the first bytes, because file
 //! names and media types can be wrong.
 
-use std::error::Error;
 use std::io::{self, BufRead, Cursor, Read};
 
 use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
 use lzma_rust2::XzReader;
-use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
+use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
+use zstd::zstd_safe::{DCtx, DParameter, ErrorCode, InBuffer, OutBuffer, get_error_name};
 
 use crate::archive::ArchiveRefusal;
 
@@ -79,9 +78,9 @@ impl Compression {
             Self::Gzip => Box::new(JoinedStreams::new(input, GzDecoder::new, GzDecoder::into_inner)),
             Self::Bzip2 => Box::new(JoinedStreams::new(input, BzDecoder::new, BzDecoder::into_inner)),
             Self::Zstd => {
-                let mut decoder = FrameDecoder::new();
-                decoder.set_max_window_size(u64::from(window_mib) << 20);
-                Box::new(ZstdFrames { input, decoder, open: false })
+                let (mut decoder, window_log) = (DCtx::create(), (window_mib.ilog2() + 20).min(31));
+                decoder.set_parameter(DParameter::WindowLogMax(window_log)).expect("zstd allows windows up to 2 GiB");
+                Box::new(ZstdFrames { input, decoder, is_in_frame: false })
             }
             // The additional MiB is for the state of the decoder.
             Self::Xz => {
@@ -150,73 +149,34 @@ impl<R: Read> Read for XzStreams<R> {
     }
 }
 
-/// Reads all zstd frames of a stream and checks their checksums.
+/// Reads all zstd frames of a stream. The library's own reader would refuse the zeros after a frame,
+/// and hide the code of an error.
 struct ZstdFrames<R> {
     input: R,
-    decoder: FrameDecoder,
-    open: bool,
-}
-
-impl<R: BufRead> ZstdFrames<R> {
-    /// Starts the next frame that has content. Returns false at the end of the stream.
-    fn open_frame(&mut self) -> io::Result<bool> {
-        while !self.open && skip_padding(&mut self.input)? {
-            match self.decoder.reset(&mut self.input) {
-                Ok(()) => self.open = true,
-                Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
-                    io::copy(&mut self.input.by_ref().take(u64::from(length)), &mut io::sink())?;
-                }
-                Err(FrameDecoderError::WindowSizeTooBig { .. }) => return Err(window_too_large()),
-                Err(error) => return Err(decode_error(&error)),
-            }
-        }
-        Ok(self.open)
-    }
-
-    /// Decodes blocks until there is output. The decoder doubles its buffer if more than two blocks
-    /// wait beside the window.
-    fn decode(&mut self) -> io::Result<()> {
-        while self.decoder.can_collect() == 0 && !self.decoder.is_finished() {
-            let strategy = BlockDecodingStrategy::UptoBlocks(1);
-            self.decoder.decode_blocks(&mut self.input, strategy).map_err(|error| decode_error(&error))?;
-        }
-        Ok(())
-    }
-
-    fn finish_frame(&mut self) -> io::Result<()> {
-        self.open = false;
-        let stated = self.decoder.get_checksum_from_data();
-        if stated.is_some() && stated != self.decoder.get_calculated_checksum() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a zstd frame has a wrong checksum"));
-        }
-        Ok(())
-    }
-}
-
-/// Converts a decoder error to an I/O error. If one of this crate's readers caused the error (for
-/// example, an exceeded limit or an unexpected EOF), returns that original error.
-fn decode_error(error: &(dyn Error + 'static)) -> io::Error {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        if let Some(read) = error.downcast_ref::<io::Error>() {
-            let refusal = read.get_ref().and_then(|inner| inner.downcast_ref::<ArchiveRefusal>());
-            return refusal.map_or_else(|| read.kind().into(), |refusal| io::Error::other(refusal.clone()));
-        }
-        cause = error.source();
-    }
-    io::Error::new(io::ErrorKind::InvalidData, "a zstd frame is malformed")
+    decoder: DCtx<'static>,
+    is_in_frame: bool,
 }
 
 impl<R: BufRead> Read for ZstdFrames<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while !buffer.is_empty() && self.open_frame()? {
-            self.decode()?;
-            let count = self.decoder.read(buffer)?;
-            if count > 0 {
-                return Ok(count);
+        let mut output = OutBuffer::around(buffer);
+        while output.pos() == 0 && output.capacity() > 0 && (self.is_in_frame || skip_padding(&mut self.input)?) {
+            let mut input = InBuffer::around(self.input.fill_buf()?);
+            self.is_in_frame = self.decoder.decompress_stream(&mut output, &mut input).map_err(zstd_error)? > 0;
+            if self.is_in_frame && input.src.is_empty() && output.pos() == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            self.finish_frame()?;
+            let used = input.pos();
+            self.input.consume(used);
         }
-        Ok(0)
+        Ok(output.pos())
     }
+}
+
+fn zstd_error(code: ErrorCode) -> io::Error {
+    // The library returns the negative number of an error.
+    if code.wrapping_neg() == ZSTD_error_frameParameter_windowTooLarge as usize {
+        return window_too_large();
+    }
+    io::Error::new(io::ErrorKind::InvalidData, format!("a zstd frame is malformed: {}", get_error_name(code)))
 }

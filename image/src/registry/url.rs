@@ -2,39 +2,16 @@
 
 use http::Uri;
 use http::uri::Authority;
-use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
-
-/// Characters that servers send in URLs, although a request line must not contain them.
-const FORBIDDEN: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
+use percent_encoding::{CONTROLS, percent_encode};
+use url::Url;
 
 /// Resolves `location` against `base`, the URL of the server that sent it. Returns the absolute
 /// URL, or `None` if the URL is invalid.
-///
-/// *Source*: RFC 3986, sections 4.2 and 5.2.
 pub(super) fn resolve(base: &Uri, location: &[u8]) -> Option<Uri> {
-    let (scheme, authority) = (base.scheme_str()?, base.authority()?);
-    let location = percent_encode(location, FORBIDDEN).to_string();
-    let own_scheme = location.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
-    let text = if matches!(own_scheme.as_deref(), Some("https" | "http")) {
-        location
-    } else if location.starts_with("//") {
-        format!("{scheme}:{location}")
-    } else if location.starts_with('/') {
-        format!("{scheme}://{authority}{location}")
-    } else if location.starts_with('?') {
-        format!("{scheme}://{authority}{}{location}", base.path())
-    } else {
-        let (mut directory, mut rest) = (parent(base.path()), location.trim_start_matches("./"));
-        while let Some(below) = rest.strip_prefix("../") {
-            (directory, rest) = (parent(directory), below);
-        }
-        format!("{scheme}://{authority}{directory}/{rest}")
-    };
-    text.parse::<Uri>().ok().filter(|url| url.authority().is_some_and(is_server))
-}
-
-fn parent(path: &str) -> &str {
-    path.rsplit_once('/').map_or("", |(directory, _)| directory)
+    let location = percent_encode(location, CONTROLS).to_string();
+    let url: Uri = Url::parse(&base.to_string()).ok()?.join(&location).ok()?.as_str().parse().ok()?;
+    let is_web = matches!(url.scheme_str(), Some("http" | "https"));
+    (is_web && url.authority().is_some_and(is_server)).then_some(url)
 }
 
 /// Returns the scheme, the host and the port of a URL as text.
@@ -95,14 +72,9 @@ mod tests {
         ] {
             assert_eq!(resolve(&base, location.as_bytes()), Some(url(target)), "{location}");
         }
-        for location in ["https://", "https://a b/", "https://reg.io@evil.io/", "https://reg.io:x/"] {
+        for location in ["https://", "https://a b/", "https://reg.io@evil.io/", "https://reg.io:x/", "ftp://x/"] {
             assert_eq!(resolve(&base, location.as_bytes()), None, "{location}");
         }
-        assert_eq!(
-            resolve(&base, b"ftp://x/"),
-            Some(url("https://reg.io:5000/v2/a/blobs/ftp://x/")),
-            "a relative path"
-        );
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_api::exit::Exit;
 use skep_proto::model::Moment;
 use skep_proto::pb::follower_report::Step;
 use skep_proto::pb::{self, FollowState, FollowedStack, FollowerOrder, FollowerTask, StackState};
@@ -29,8 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const BUILDS_MAX: usize = 4;
 
 /// Exit codes of `skep`.
-const FAILED: u32 = 1;
-const ROLLED_BACK: u32 = 3;
+const FAILED: u32 = Exit::Failed.number() as u32;
+const ROLLED_BACK: u32 = Exit::RolledBack.number() as u32;
 
 /// Records a step, and returns the next order.
 pub(super) fn take(state: &State, follower: &mut pb::Follower, step: &Step, now: Moment) -> Option<FollowerOrder> {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+pub use skep_common::path::clean_path;
+
 /// One mount of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mount {
@@ -91,19 +93,4 @@ pub struct TmpfsOptions {
     pub mode: u32,
     /// Further mount options, such as `exec` or `uid=1000`.
     pub options: Vec<String>,
-}
-
-/// Returns the normalized absolute path, which has no empty, `.` or `..` components. So different
-/// spellings of the same path compare as equal.
-#[must_use]
-pub fn clean_path(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            _ => parts.push(part),
-        }
-    }
-    format!("/{}", parts.join("/"))
 }

@@ -2,12 +2,14 @@
 
 use std::path::Path;
 
+use skep_common::path::clean_path;
+
 use super::RuntimeError;
 use super::create::file_error;
 use super::host_setup::{base_layer, step_base_layer};
 use super::runtime::Runtime;
 use crate::container::{Confinement, ContainerId, ContainerSpec, MountSource, NamespaceMode, OptionError};
-use crate::rootfs::{OverlayDirs, targets};
+use crate::rootfs::OverlayDirs;
 use crate::security::apparmor::{DEFAULT_PROFILE, INIT_PROFILE};
 use crate::security::modules::{SelinuxSupport, relabel};
 use crate::security::selinux::{self, SelinuxLabels};
@@ -111,7 +113,7 @@ pub(super) fn label_files(
     [&overlay.upper, &overlay.work].into_iter().try_for_each(|dir| set_label(dir, "", &labels.mount))?;
     for mount in &spec.mounts {
         if let MountSource::Path { path, subpath, .. } = &mount.source
-            && let Some(relabel) = spec.relabel.get(&targets::clean(&mount.target))
+            && let Some(relabel) = spec.relabel.get(&clean_path(&mount.target))
         {
             set_label(path, subpath, &labels.for_source(*relabel))?;
         }

@@ -6,13 +6,14 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use rustix::fs::{major, minor};
+use skep_common::path::clean_path;
 
 use super::runtime::Runtime;
 use crate::cgroup::device_access::{own_rules_parent, parse_access, parse_rule, use_own_rules};
 use crate::cgroup::devices::DeviceRule;
 use crate::cgroup::{self, ControlGroup, DeviceAccess};
 use crate::container::{ContainerSpec, Device, OptionError};
-use crate::rootfs::{DeviceNode, targets};
+use crate::rootfs::DeviceNode;
 
 /// Directory with the devices of the machine. Privileged containers get all these devices.
 const DEVICES: &str = "/dev";
@@ -65,7 +66,7 @@ pub(crate) fn find(spec: &ContainerSpec) -> Result<Devices, OptionError> {
 /// Adds a device, or all devices in a directory, to `nodes`. Returns the permissions as a bit mask.
 fn add_device(device: &Device, nodes: &mut Vec<DeviceNode>) -> Result<u32, String> {
     let access = parse_access(&device.access).ok_or("the access must consist of the letters r, w and m")?;
-    let (path, first) = (targets::clean(&device.path), nodes.len());
+    let (path, first) = (clean_path(&device.path), nodes.len());
     if !device.path.starts_with('/') || path == "/" {
         return Err("its path in the container must be absolute".to_owned());
     }

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
+use skep_common::path::clean_path;
 
 use super::endpoints::Connections;
 use super::runtime::Runtime;
@@ -242,7 +243,7 @@ fn is_hostname(name: &str) -> bool {
 /// of the machine also gets the shared memory of the machine.
 fn mounts(spec: &ContainerSpec, namespaces: &SharedNamespaces) -> Result<Vec<Mount>, OptionError> {
     let mut mounts = spec.mounts.clone();
-    let has_own = mounts.iter().any(|mount| targets::clean(&mount.target) == SHARED_MEMORY);
+    let has_own = mounts.iter().any(|mount| clean_path(&mount.target) == SHARED_MEMORY);
     if namespaces.ipc == SharedNamespace::Host && !has_own {
         mounts.push(Mount {
             target: SHARED_MEMORY.to_owned(),

@@ -1,7 +1,9 @@
 //! Checks and sorts the mounts that a user has requested. Refuses mount targets that would weaken
 //! the protection of the container.
 
-use std::path::{Component, Path};
+use std::path::Path;
+
+use skep_common::path::clean_path;
 
 use super::{mounts, tmpfs};
 use crate::container::{Mount, MountSource};
@@ -25,21 +27,6 @@ const REPLACEABLE: [&str; 11] = [
     "/proc/uptime",
 ];
 
-/// Normalizes a path: removes `.`, `..` and repeated slashes. `..` removes the preceding component,
-/// even if that component is a symlink in the image. *Source:* Docker.
-#[must_use]
-pub fn clean(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for component in Path::new(path).components() {
-        match component {
-            Component::Normal(part) => parts.extend(part.to_str()),
-            Component::ParentDir => drop(parts.pop()),
-            _ => {}
-        }
-    }
-    format!("/{}", parts.join("/"))
-}
-
 /// Checks the mounts of a container and returns them in the order in which they must be attached:
 /// outer directories before inner ones.
 ///
@@ -48,7 +35,7 @@ pub fn clean(path: &str) -> String {
 pub fn plan(mounts: &[Mount]) -> Result<Vec<Mount>, (String, String)> {
     let mut planned: Vec<Mount> = Vec::with_capacity(mounts.len());
     for mount in mounts {
-        let target = clean(&mount.target);
+        let target = clean_path(&mount.target);
         let is_duplicate = planned.iter().any(|other| other.target == target);
         let problem = if is_duplicate { Some("another mount has the same path".to_owned()) } else { problem(mount) };
         if let Some(problem) = problem {
@@ -66,7 +53,7 @@ fn problem(mount: &Mount) -> Option<String> {
     if !mount.target.starts_with('/') || !is_path(&mount.target) {
         return Some("the path must be absolute and valid".to_owned());
     }
-    if clean(&mount.target) == "/" {
+    if clean_path(&mount.target) == "/" {
         return Some("a mount cannot replace the root of the container".to_owned());
     }
     match &mount.source {
@@ -87,7 +74,7 @@ fn problem(mount: &Mount) -> Option<String> {
 /// Returns whether `path` is the target of a mount, or below such a target.
 #[must_use]
 pub fn is_covered(mounts: &[Mount], path: &str) -> bool {
-    mounts.iter().any(|mount| Path::new(&clean(path)).starts_with(clean(&mount.target)))
+    mounts.iter().any(|mount| Path::new(&clean_path(path)).starts_with(clean_path(&mount.target)))
 }
 
 /// Returns why a mount is not allowed at a path, or `None` if it is allowed. `target` is the path

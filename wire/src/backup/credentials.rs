@@ -85,6 +85,9 @@ impl S3Credentials {
         let values = |wanted| settings.iter().filter(move |(name, _)| *name == wanted).map(|(_, value)| value.clone());
         let first = |wanted| values(wanted).next();
         let key = |wanted, name| match Vec::from_iter(values(wanted).collect::<BTreeSet<_>>()).as_slice() {
+            [value] if value.contains([char::REPLACEMENT_CHARACTER, '\0']) => {
+                Err(RepoError::invalid("the credentials are no text in UTF-8; save them with this encoding"))
+            }
             [value] => Ok(value.clone()),
             [] => Err(RepoError::invalid(format!("the credentials lack {name}; add a line {name}=VALUE"))),
             _ => Err(RepoError::invalid(format!("the credentials have several values for {name}; keep one"))),
@@ -107,14 +110,7 @@ impl fmt::Debug for S3Credentials {
 
 /// Returns the text of a file in UTF-8 or UTF-16, with the line ends of Unix.
 pub fn decode_text(file: &[u8]) -> String {
-    let wide = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&file.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    let text = match file {
-        [0xff, 0xfe, ..] | [_, 0, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, _, ..] => wide(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(file).into_owned(),
-    };
+    let text = skep_common::text::decode(file).lossy;
     text.replace(['\u{feff}', '\u{200b}', '\u{1a}'], "").replace('\r', "\n")
 }
 
@@ -221,6 +217,7 @@ mod tests {
     fn unclear_files_are_refused_without_their_values() {
         for (text, profile, expected) in [
             (r#"{"AccessKeyId": "hidden",}"#, None, "no valid JSON"),
+            ("access_key=\0a\0\nsecret_key=hidden", None, "no text in UTF-8"),
             ("ID:hidden", None, "lack AWS_ACCESS_KEY_ID"),
             ("Access key ID,Secret access key\na,hidden\nb,hidden", None, "several values"),
             ("[a]\naccess_key=hidden\n[b]\naccess_key=hidden", None, "one of: a, b"),

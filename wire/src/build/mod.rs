@@ -3,6 +3,7 @@
 //! `list.rs` lists a context with the rules of [`pattern`], and `files.rs` transfers it with the calls
 //! of [`rpc`] and [`session`]. `skep_docker::build` and `skep_builder` are the daemon's half.
 
+pub mod expand;
 mod files;
 mod folder;
 mod links;

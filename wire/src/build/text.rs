@@ -1,17 +1,11 @@
 //! Reads and quotes the text of the files that describe a build.
 
-/// Returns the text of a file in UTF-8, or in UTF-16 as PowerShell writes it, without a BOM.
+use skep_common::text;
+
+/// Returns the text of a file. A file without a line feed has the line ends of old Macs.
 pub fn decode(bytes: &[u8]) -> String {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    let text = text.trim_start_matches('\u{feff}');
-    if text.contains('\n') { text.to_owned() } else { text.replace('\r', "\n") }
+    let text = text::decode(bytes).lossy;
+    if text.contains('\n') { text } else { text.replace('\r', "\n") }
 }
 
 /// Returns the start of a user's text in quotes, with control characters escaped.

@@ -216,7 +216,7 @@ impl CredentialStore {
     }
 
     fn read(&self) -> Result<DockerConfig, CredentialError> {
-        let text = match fs::read_to_string(&self.path) {
+        let text = match skep_common::text::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
             other => other.map_err(|error| self.failed("read", error)),
         }?;

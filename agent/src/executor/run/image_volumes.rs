@@ -21,13 +21,13 @@ use parking_lot::Mutex;
 use skep_common::kept_volume::{
     KEPT_IMAGE, KEPT_PATH, KEPT_PREFIX, KEPT_SERVICE, KEPT_SERVICE_ID, KEPT_SLOT, KEPT_USED_AT, LOST_BY, TURN,
 };
+use skep_common::path::clean_path;
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
 use skep_engine::volume::{ANONYMOUS, Volume, VolumeError};
 use skep_proto::model::data::ImageVolumeSource;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Mount, MountKind, TaskId, one_off};
 use skep_runtime::container::MountAccess;
-use skep_runtime::rootfs::targets::clean;
 use tokio::task::spawn_blocking;
 
 use super::RuntimeExecutor;
@@ -123,7 +123,8 @@ impl SlotVolumes {
 
     /// Notes that the slot goes on without its volumes at other paths than these.
     fn leave_others(&self, mounts: &[VolumeMount]) -> Result<(), VolumeError> {
-        let others = self.paths().into_iter().filter(|path| mounts.iter().all(|mount| clean(&mount.target) != *path));
+        let others =
+            self.paths().into_iter().filter(|path| mounts.iter().all(|mount| clean_path(&mount.target) != *path));
         let labels = BTreeMap::from([(KEPT_IMAGE.to_owned(), String::new())]);
         let mut volumes = others.flat_map(|path| self.at(&path)).filter(|it| !is_left(it));
         volumes.try_for_each(|it| self.containers.volumes().keep(&it.name, labels.clone(), false))
@@ -133,7 +134,8 @@ impl SlotVolumes {
     fn predecessor_of(&self, mount: &VolumeMount) -> Option<Volume> {
         let is_named = !mount.name.is_empty() && !mount.labels.contains_key(ANONYMOUS);
         let is_plain = mount.driver_options.is_empty() && mount.subpath.is_empty();
-        let path = (is_named && is_plain && mount.access == MountAccess::Writable).then(|| clean(&mount.target))?;
+        let path =
+            (is_named && is_plain && mount.access == MountAccess::Writable).then(|| clean_path(&mount.target))?;
         let has_data = |it: &Volume| self.is_listed(it) && self.containers.volumes().has_kept_data(&it.name);
         self.at(&path).into_iter().find(has_data)
     }
@@ -174,7 +176,7 @@ impl SlotVolumes {
     /// Takes the volumes of these mounts for a start. Returns false if they do not follow the rule.
     fn take(&self, mounts: &[VolumeMount]) -> Result<bool, VolumeError> {
         let _turn = self.unstarted.taking.lock();
-        let is_right = |mount: &VolumeMount| match self.best(&clean(&mount.target), true) {
+        let is_right = |mount: &VolumeMount| match self.best(&clean_path(&mount.target), true) {
             Some(best) => best == mount.name,
             None => self.containers.volumes().get(&mount.name).is_ok_and(|volume| self.is_free(&volume)),
         };
@@ -191,7 +193,7 @@ impl SlotVolumes {
 
     /// Makes the volume of a mount the last used one of its slot and path.
     fn label(&self, mount: &VolumeMount, is_unused: bool) -> Result<(), VolumeError> {
-        let path = clean(&mount.target);
+        let path = clean_path(&mount.target);
         let next = self.at(&path).first().map_or(1, |last| turn(last) + u64::from(last.name != mount.name));
         let mut labels = self.labels.clone();
         labels.extend([(KEPT_PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
@@ -226,14 +228,15 @@ impl RuntimeExecutor {
 
     fn declared_paths(&self, image: &str) -> Vec<String> {
         let image = self.runtime.images().get(image);
-        image.map(|image| image.config.volumes.iter().map(|path| clean(path)).collect()).unwrap_or_default()
+        image.map(|image| image.config.volumes.iter().map(|path| clean_path(path)).collect()).unwrap_or_default()
     }
 
     /// Returns the anonymous volumes that a container has at the paths which its image declares.
     fn image_volumes(&self, container: &ContainerDetails) -> Vec<VolumeMount> {
         let is_plain = |it: &&VolumeMount| it.labels.contains_key(ANONYMOUS) && it.driver_options.is_empty();
         let is_declared = |it: &&VolumeMount| {
-            it.labels.contains_key(KEPT_PATH) || self.declared_paths(&container.image_id).contains(&clean(&it.target))
+            it.labels.contains_key(KEPT_PATH)
+                || self.declared_paths(&container.image_id).contains(&clean_path(&it.target))
         };
         container.config.volumes.iter().filter(is_plain).filter(is_declared).cloned().collect()
     }
@@ -266,11 +269,11 @@ impl RuntimeExecutor {
         let mut paths = BTreeSet::from_iter(spawn_blocking(move || slot.bound_paths()).await.map_err(failure)?);
         paths.extend(self.declared_paths(&config.spec.image));
         for path in paths {
-            let own = config.volumes.iter().position(|mount| clean(&mount.target) == path);
+            let own = config.volumes.iter().position(|mount| clean_path(&mount.target) == path);
             let is_chosen = own
                 .map(|at| &config.volumes[at])
                 .is_some_and(|it| !it.name.is_empty() || !it.driver_options.is_empty());
-            if is_chosen || config.spec.mounts.iter().any(|mount| clean(&mount.target) == path) {
+            if is_chosen || config.spec.mounts.iter().any(|mount| clean_path(&mount.target) == path) {
                 continue;
             }
             let is_due = self.unstarted.edit(order.task, |it| {
@@ -340,8 +343,9 @@ impl RuntimeExecutor {
         let declared =
             self.declared_paths(if is_pinned { &container.image_digest } else { container.fallback_image() });
         let is_anonymous = |mount: &&Mount| matches!(mount.kind, MountKind::Volume(_)) && mount.source.is_empty();
-        let own = container.mounts.iter().filter(is_anonymous).map(|mount| clean(&mount.target));
-        let added = declared.iter().filter(|path| container.mounts.iter().all(|mount| clean(&mount.target) != **path));
+        let own = container.mounts.iter().filter(is_anonymous).map(|mount| clean_path(&mount.target));
+        let added =
+            declared.iter().filter(|path| container.mounts.iter().all(|mount| clean_path(&mount.target) != **path));
         own.chain(added.cloned()).map(|path| declared.contains(&path).then_some(path)).collect()
     }
 

@@ -6,7 +6,7 @@
 mod bucket;
 mod client;
 
-pub use skep_wire::backup::{S3Credentials, S3Location, decode_text};
+pub use skep_wire::backup::{S3Credentials, S3Location};
 
 pub use self::bucket::{S3Bucket, S3Request, S3Signer};
 pub use self::client::S3Storage;

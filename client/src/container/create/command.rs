@@ -49,7 +49,7 @@ pub(in crate::container) fn with_context<T>(
     let current_dir = env::current_dir().unwrap_or_else(|_| Path::new("/").to_owned());
     function(&ContainerClientContext {
         lookup: &client_variable,
-        read: &|path| fs::read_to_string(path).with_context(|| format!("read the file {path}")),
+        read: &|path| skep_common::text::read(path).with_context(|| format!("read the file {path}")),
         current_dir: &current_dir,
         terminal_size: terminal_size().unwrap_or_default(),
     })

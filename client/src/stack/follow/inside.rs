@@ -6,7 +6,8 @@ use std::{fs, io};
 
 use anyhow::Context;
 use prost::Message;
-use skep_compose::{Remark, Stack, env_text};
+use skep_common::text::decode;
+use skep_compose::{Remark, Stack};
 use skep_proto::model::follow::follow_command;
 use skep_proto::pb;
 
@@ -61,7 +62,7 @@ impl FollowedDeploy {
             return own;
         }
         let own = if is_missing { None } else { Some(own?) };
-        Ok(Vec::from_iter(own.as_deref().into_iter().chain(stored).map(env_text)).join("\n").into())
+        Ok(Vec::from_iter(own.as_deref().into_iter().chain(stored).map(|file| decode(file).lossy)).join("\n").into())
     }
 
     /// Adds the way out to each remark about a missing variable or env file.

@@ -6,7 +6,8 @@ use std::{env, fs, io};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use skep_compose::{LoadOptions, ProjectFiles, check_env_files, env_text};
+use skep_common::text::decode;
+use skep_compose::{LoadOptions, ProjectFiles, check_env_files};
 use skep_proto::model::Allowance;
 use skep_proto::model::follow::COMMIT_VARIABLE;
 use skep_proto::pb;
@@ -123,7 +124,7 @@ impl SettingFlags {
 fn read_token(id: &str, source: &SecretSource) -> anyhow::Result<String> {
     let is_unset = matches!(source, SecretSource::File(path) if path == Path::new(id) && !path.exists());
     ensure!(!is_unset, "read the token: the variable {id} is not set; export it, or add src=FILE");
-    let token = env_text(&read_secret(id, source)?).trim().to_owned();
+    let token = decode(&read_secret(id, source)?).exact().context("read the token")?.trim().to_owned();
     ensure!(!token.is_empty(), "read the token: {id} is empty; give it the token");
     ensure!(!token.contains(char::is_control), "read the token: {id} has several lines; leave only the token");
     Ok(token)
@@ -151,7 +152,7 @@ fn env_sources(paths: &[PathBuf], contents: &[Vec<u8>]) -> anyhow::Result<Vec<pb
     let mut all = LoadOptions { env_files: names.clone(), working_directory: here, environment, ..Default::default() };
     let mut sources = Vec::new();
     for ((path, name), content) in paths.iter().zip(names).zip(contents) {
-        let text = env_text(content);
+        let text = decode(content).lossy;
         let used = used_names(&text).filter(|name| !OWN_VARIABLES.contains(name) && !is_set_in(contents, name));
         let shell = BTreeMap::from_iter(used.filter_map(|name| Some((name.to_owned(), env::var(name).ok()?))));
         let alone = LoadOptions { env_files: vec![name], environment: BTreeMap::new(), ..all.clone() };
@@ -174,7 +175,7 @@ fn is_set_in(contents: &[Vec<u8>], name: &str) -> bool {
         let pair = line.trim().trim_start_matches("export ").split_once('=');
         pair.is_some_and(|(key, value)| key.trim() == name && !value.contains(name))
     };
-    contents.iter().any(|content| env_text(content).lines().any(sets))
+    contents.iter().any(|content| decode(content).lossy.lines().any(sets))
 }
 
 /// Returns the names that follow a `$` or stand alone in their line.

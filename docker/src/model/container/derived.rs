@@ -1,13 +1,13 @@
 //! Reconstructs the create request of a container that was not created through this API, such as a
 //! task's container.
 
+use skep_common::path::clean_path;
 use skep_engine::container::{ContainerConfig, RestartPolicy};
 use skep_engine::volume::ANONYMOUS;
 use skep_runtime::ContainerSpec;
 use skep_runtime::container::{
     BlockLimitKind, LogTarget, MountAccess, MountSource, NamespaceMode, NetworkMode, SeccompProfile, StdinMode,
 };
-use skep_runtime::rootfs::targets;
 use skep_wire::bodies::{
     self, ContainerBody, DeviceMapping, HostConfig, MountRequest, PortBinding, ThrottleDevice, Ulimit, VolumeDriver,
     VolumeOptions, WeightDevice,
@@ -125,7 +125,7 @@ fn mounts_of(config: &ContainerConfig) -> Vec<MountRequest> {
     });
     // In a task, only secrets and configs are relabelled. Docker does not list them as mounts.
     let others =
-        config.spec.mounts.iter().filter(|mount| !config.spec.relabel.contains_key(&targets::clean(&mount.target)));
+        config.spec.mounts.iter().filter(|mount| !config.spec.relabel.contains_key(&clean_path(&mount.target)));
     let others = others.filter_map(|mount| match &mount.source {
         MountSource::Path { path, .. } => Some(request("bind", &path.to_string_lossy(), &mount.target, mount.access)),
         MountSource::Tmpfs { .. } => Some(request("tmpfs", "", &mount.target, mount.access)),

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use skep_common::path::clean_path;
 use skep_engine::container::VolumeMount;
 use skep_runtime::container::{Mount, MountAccess, MountSource, Propagation};
-use skep_runtime::rootfs::targets;
 use skep_runtime::security::selinux::Relabel;
 use skep_wire::bodies::{BindOptions, ContainerBody, HostConfig, MountRequest, TmpfsOptions};
 
@@ -97,7 +97,7 @@ pub(super) fn mounts(body: &ContainerBody, context: &CreateContext<'_>) -> Resul
     };
     for text in host.binds.iter().flatten() {
         let bind = parse_bind(text)?;
-        mounts.relabel.extend(bind.relabel.map(|relabel| (targets::clean(bind.target), relabel)));
+        mounts.relabel.extend(bind.relabel.map(|relabel| (clean_path(bind.target), relabel)));
         if bind.source.starts_with('/') {
             let source = MountSource::Path { path: bind.source.into(), subpath: String::new(), recursive: true };
             let target = bind.target.to_owned();

@@ -258,7 +258,7 @@ async fn broken_upload_is_sent_whole_if_the_registry_refuses_parts() {
 #[tokio::test]
 async fn new_manifest_names_the_true_compression_of_a_base_layer() {
     let layer = tar(1, 10);
-    let zstd = ruzstd::encoding::compress_to_vec(&layer[..], ruzstd::encoding::CompressionLevel::Uncompressed);
+    let zstd = zstd::encode_all(&layer[..], 1).unwrap();
     for (blob, format, ending) in
         [(gzip(&layer), "vnd.docker", ".tar.gzip"), (zstd, "vnd.oci", ".tar+zstd"), (layer.clone(), "vnd.oci", ".tar")]
     {

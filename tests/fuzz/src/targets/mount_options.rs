@@ -9,14 +9,15 @@
 mod volume;
 
 use rustix::mount::MountFlags;
-use skep_runtime::rootfs::{targets, tmpfs};
+use skep_common::path::clean_path;
+use skep_runtime::rootfs::tmpfs;
 
 pub(super) fn check(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
     let mut lines = text.splitn(4, '\n');
     let [options, filesystem, device, target] = [(); 4].map(|()| lines.next().unwrap_or_default());
-    let clean = targets::clean(target);
-    assert_eq!(targets::clean(&clean), clean);
+    let clean = clean_path(target);
+    assert_eq!(clean_path(&clean), clean);
     assert!(clean == "/" || clean[1..].split('/').all(|part| !matches!(part, "" | "." | "..")), "{clean}");
     [check_tmpfs(options), check_volume(options, filesystem, device)].contains(&true)
 }

@@ -128,7 +128,7 @@ fn gzip_member(bytes: &[u8]) -> Vec<u8> {
 pub(super) fn zstd(bytes: &[u8]) -> Vec<u8> {
     let skipped = [&[0x50, 0x2a, 0x4d, 0x18, 3, 0, 0, 0][..], b"abc"].concat();
     let (first, second) = bytes.split_at(bytes.len() / 2);
-    let frame = |part| ruzstd::encoding::compress_to_vec(part, ruzstd::encoding::CompressionLevel::Fastest);
+    let frame = |part| ::zstd::encode_all(part, 1).unwrap();
     [skipped, frame(first), frame(second)].concat()
 }
 

@@ -99,6 +99,18 @@ fn every_zstd_frame_has_the_same_window_limit() {
 }
 
 #[test]
+fn cut_or_damaged_zstd_frame_is_refused() {
+    let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
+    encoder.include_checksum(true).unwrap();
+    encoder.write_all(&Tar::new().file("a", b"a").finish()).unwrap();
+    let mut packed = encoder.finish().unwrap();
+    assert_eq!(Fixture::new().import(&packed, "web").unwrap().size_bytes, 1);
+    assert_eq!(refusal(&packed[..packed.len() - 1]), ArchiveRefusal::Truncated);
+    *packed.last_mut().unwrap() ^= 1;
+    assert!(Fixture::new().import(&packed, "web").is_err());
+}
+
+#[test]
 fn xz_dictionary_has_the_limit_of_a_zstd_window() {
     let with_dictionary = |log: u8| {
         // The header of the first block follows the 12 bytes of the stream's header.

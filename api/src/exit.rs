@@ -21,7 +21,7 @@ pub enum Exit {
 
 impl Exit {
     /// The `problems` command has found a problem.
-    pub(crate) const PROBLEMS: Self = Self::Program(5);
+    pub const PROBLEMS: Self = Self::Program(5);
     /// The `run` command could not create or start the container. Docker uses the same code.
     pub const NOT_STARTED: Self = Self::Program(125);
     /// The program of a container exists but cannot be executed.
@@ -42,6 +42,12 @@ impl Exit {
             Self::TimedOut => 4,
             Self::Program(code) => code,
         }
+    }
+}
+
+impl From<Exit> for u32 {
+    fn from(exit: Exit) -> Self {
+        exit.number().into()
     }
 }
 

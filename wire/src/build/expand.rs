@@ -1,11 +1,15 @@
-//! Expands variables and removes quotes.
+//! Splits the arguments of Dockerfile instructions into words, expands their variables, and removes
+//! their quotes. Builds and `commit --change` share these rules.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use regex::Regex;
 
-use super::{Checked, quoted};
+use super::quoted;
+
+/// A result whose error says what is wrong with a text.
+pub type Checked<T> = Result<T, String>;
 
 /// A word with deeper `${…}` is refused.
 const NESTING_MAX: usize = 64;
@@ -14,11 +18,15 @@ const NESTING_MAX: usize = 64;
 const TEXT_MIB_MAX: usize = 64;
 
 /// Counts the bytes of text that one plan creates.
-#[derive(Default)]
-pub(crate) struct TextBudget(Cell<usize>);
+#[derive(Debug, Default)]
+pub struct TextBudget(Cell<usize>);
 
 impl TextBudget {
-    pub(crate) fn spend(&self, bytes: usize) -> Checked<()> {
+    /// Counts more bytes.
+    ///
+    /// # Errors
+    /// If the plan has created too much text.
+    pub fn spend(&self, bytes: usize) -> Checked<()> {
         self.0.set(self.0.get().saturating_add(bytes));
         if self.0.get() > TEXT_MIB_MAX << 20 {
             return Err(format!("the file expands to more than {TEXT_MIB_MAX} MiB; use shorter variables"));
@@ -29,33 +37,36 @@ impl TextBudget {
 
 /// Variables in the order of their first definition.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Variables(BTreeMap<String, (usize, String)>);
+pub struct Variables(BTreeMap<String, (usize, String)>);
 
 impl Variables {
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+    /// Returns the value of a variable.
+    pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(|(_, value)| value.as_str())
     }
 
-    pub(crate) fn set(&mut self, name: &str, value: &str) {
+    /// Sets a variable. An existing one keeps its position.
+    pub fn set(&mut self, name: &str, value: &str) {
         let position = self.0.len();
         self.0.entry(name.to_owned()).or_insert((position, String::new())).1 = value.to_owned();
     }
 
-    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+    /// Returns the names and the values.
+    pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         let mut entries: Vec<_> = self.0.iter().collect();
         entries.sort_by_key(|(_, (position, _))| position);
         entries.into_iter().map(|(name, (_, value))| (name.as_str(), value.as_str()))
     }
 
     /// Returns each variable as `NAME=value`.
-    pub(crate) fn assignments(&self) -> Vec<String> {
+    pub fn assignments(&self) -> Vec<String> {
         self.pairs().map(|(name, value)| format!("{name}={value}")).collect()
     }
 }
 
 /// Expands words with one set of variables.
-#[derive(Clone, Copy)]
-pub(crate) struct Expander<'a> {
+#[derive(Clone, Copy, Debug)]
+pub struct Expander<'a> {
     variables: &'a Variables,
     budget: &'a TextBudget,
     unset: Option<&'a RefCell<BTreeSet<String>>>,
@@ -66,26 +77,37 @@ pub(crate) struct Expander<'a> {
 }
 
 impl<'a> Expander<'a> {
-    pub(crate) fn new(variables: &'a Variables, budget: &'a TextBudget, escape: char) -> Self {
+    /// Returns an expander for a file with this escape character.
+    pub fn new(variables: &'a Variables, budget: &'a TextBudget, escape: char) -> Self {
         Self { variables, budget, unset: None, escape, keeps_quotes: false, keeps_escapes: false, depth: 0 }
     }
 
     /// Returns an expander that adds the names of the variables without a value to `unset`.
-    pub(crate) fn noting(self, unset: &'a RefCell<BTreeSet<String>>) -> Self {
+    pub fn noting(self, unset: &'a RefCell<BTreeSet<String>>) -> Self {
         Self { unset: Some(unset), ..self }
     }
 
-    pub(crate) fn word(self, text: &str) -> Checked<String> {
+    /// Expands one word.
+    ///
+    /// # Errors
+    /// If the text is malformed, or if the budget is spent.
+    pub fn word(self, text: &str) -> Checked<String> {
         self.until(&mut &*text, None).map_err(|reason| format!("cannot expand {}: {reason}", quoted(text)))
     }
 
     /// Expands the value of a flag. An empty result counts as no flag.
-    pub(crate) fn flag(self, text: Option<&str>) -> Checked<Option<String>> {
+    ///
+    /// # Errors
+    /// If the text is malformed, or if the budget is spent.
+    pub fn flag(self, text: Option<&str>) -> Checked<Option<String>> {
         Ok(Some(self.word(text.unwrap_or_default())?).filter(|it| !it.is_empty()))
     }
 
     /// Expands the body of a heredoc, in which quotes have no meaning.
-    pub(crate) fn heredoc(self, text: &str) -> Checked<String> {
+    ///
+    /// # Errors
+    /// If the text is malformed, or if the budget is spent.
+    pub fn heredoc(self, text: &str) -> Checked<String> {
         Self { keeps_quotes: true, escape: '\\', ..self }.word(text)
     }
 
@@ -171,6 +193,46 @@ impl<'a> Expander<'a> {
         self.budget.spend(replacement.len().saturating_mul(regex.find_iter(value).count()))?;
         Ok(regex.replacen(value, usize::from(!is_double), regex::NoExpand(&replacement)).into_owned())
     }
+}
+
+/// Returns the first word and the trimmed rest. A space does not count in quotes, after `escape` or
+/// after `<<`.
+pub fn first_shell_word(text: &str, escape: Option<char>) -> (&str, &str) {
+    let after_marker = text.strip_prefix("<<-").or(text.strip_prefix("<<")).map_or(text, str::trim_start);
+    let (mut letters, mut quote) = (after_marker.char_indices(), None);
+    while let Some((at, letter)) = letters.next() {
+        match (quote, letter) {
+            (None, _) if letter.is_whitespace() => {
+                let (word, rest) = text.split_at(text.len() - after_marker.len() + at);
+                return (word, rest.trim_start());
+            }
+            (None, '"' | '\'') => quote = Some(letter),
+            _ if quote == Some(letter) => quote = None,
+            (None | Some('"'), _) if escape == Some(letter) => _ = letters.next(),
+            _ => {}
+        }
+    }
+    (text, "")
+}
+
+/// Returns the words of a trimmed text. They keep their quotes.
+pub fn shell_words(mut text: &str, escape: Option<char>) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let word;
+        (word, text) = first_shell_word(text, escape);
+        (!word.is_empty()).then_some(word)
+    })
+}
+
+/// Returns the strings of a JSON array, or `None` if the text is not one.
+///
+/// # Errors
+/// If an item is no string.
+pub fn json_array(text: &str) -> Checked<Option<Vec<String>>> {
+    if serde_json::from_str::<Vec<serde::de::IgnoredAny>>(text).is_err() {
+        return Ok(None);
+    }
+    serde_json::from_str(text).map_err(|_| "the array may contain only strings; put each item in quotes".to_owned())
 }
 
 fn to_regex(mut pattern: &str, star: &str) -> String {
